@@ -2782,6 +2782,10 @@ components:
           type: array
           items: {enum: [Every, Credential, AgeKey, Webhook, Prune, RegistryAuth]}
           description: Fields that keep their stored values. `Credential` is kept only for the same Git server.
+        Logins:
+          type: object
+          additionalProperties: {type: string}
+          description: '`X-Registry-Auth` values for the `Registries` of a preview. The next deploy saves them.'
         Prune: {type: boolean}
         RegistryAuth: {type: boolean}
         IsProject: {type: boolean, description: True for a Compose project.}
@@ -2799,6 +2803,7 @@ components:
         Steps: {type: array, items: {$ref: '#/components/schemas/PlanStep'}}
         Lines: {type: array, items: {type: string}, description: The steps as text.}
         Builds: {type: array, items: {type: string}, description: Services whose images would be built.}
+        Registries: {type: array, items: {type: string}, description: Registries for which the sync accepts `Logins`.}
         Losses: {type: array, items: {type: string}, description: Settings that the running stack would lose.}
         HostKeys: {type: string, description: 'Scanned SSH host keys, if the request had none.'}
         Fingerprints: {type: array, items: {type: string}}

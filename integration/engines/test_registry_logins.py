@@ -14,6 +14,7 @@ from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster
 from testkit.commands import CommandFailed, output
 from testkit.forked_cli import shoal
+from testkit.git_server import Repository, serve_repository
 from testkit.images import saved_image
 from testkit.registry import (
     OTHER_PASSWORD,
@@ -144,6 +145,31 @@ def test_colleague_deploys_a_new_tag_with_the_saved_login(project: Project) -> N
     (project.directory / "config.json").write_text(json.dumps({"credsStore": "missing.exe"}))
     project.manager.shoal("--config", str(project.directory), "up", "-d", "-f", str(project.file))
     project.check_starts()
+
+
+def test_sync_gets_the_login_of_its_user_and_keeps_it_for_later_commits(project: Project) -> None:
+    repository = Repository(project.directory)
+
+    def commit(image: str) -> None:
+        project.write(image=image, replicas=0)
+        (repository.tree / "compose.yaml").write_text(project.file.read_text())
+        repository.git("add", ".")
+        repository.git("commit", "-m", image)
+        repository.git("push", str(repository.bare), "main")
+
+    commit(APP)
+    with serve_repository(repository, host=project.manager.host):
+        sync = ("up", "-p", "logins", "--every", "0s", "--git", f"{repository.url}#main:compose.yaml")
+        project.run(BOTH, *sync)
+        (project.registry / "password").write_text("second")
+        assert mentions(project.run({REGISTRY: "second"}, *sync), "new login")
+        archive = saved_image(project.directory, "any", {"Env": ["PATH=/bin", f"BUILD={uuid.uuid4()}"]})
+        push(project.manager.host, archive, "private/login-app:2")
+        commit(f"{REGISTRY}/private/login-app:2")
+        project.run({}, "stack", "sync", "logins")
+        project.run({}, "stack", "unfollow", "logins")
+    project.check_starts()
+    assert OTHER_PASSWORD not in (project.registry / "logins.log").read_text()
 
 
 def test_hook_and_one_off_container_use_their_own_logins(project: Project) -> None:

@@ -159,7 +159,7 @@ def _is_stored(snapshot: Snapshot, stack: Stack) -> bool:
         stack.gitops,
     ):
         return False
-    return not list_changed_services(
+    return not stored.sync_logins and not list_changed_services(
         snapshot, stack.id, decompress_services(stored), decompress_services(stack)
     )
 
@@ -303,7 +303,8 @@ def set_repository(snapshot: Snapshot, command: SetStackRepository) -> Admission
     if before is None:
         services = compress_services(_collect_services(snapshot, command.name))
         before = Stack(id=command.name, spec=StackSpec(name=command.name), services=services)
-    return admit_update(before, replace(before, gitops=command.following), command.request_id)
+    after = replace(before, gitops=command.following, sync_logins={**before.sync_logins, **command.logins})
+    return admit_update(before, after, command.request_id)
 
 
 def _check_repository(snapshot: Snapshot, repository: Repository, stack: str) -> None:
@@ -339,7 +340,9 @@ def remove_stack(snapshot: Snapshot, command: RemoveStack) -> Admission:
         raise NotFound(f"no stack file is stored for stack {command.name}", kind="stack", name=command.name)
     stack = snapshot.stacks[command.name]
     if command.repository_only and (stack.spec.text or snapshot.revisions_of(stack.id)):
-        return admit_update(stack, replace(stack, gitops=None, previous=None), command.request_id)
+        return admit_update(
+            stack, replace(stack, gitops=None, previous=None, sync_logins={}), command.request_id
+        )
     request_record = RecordRequest(request_id=command.request_id, object_id=command.name)
     return Admission(id=command.name, changes=(Remove(kind=Kind.STACK, id=command.name), request_record))
 

@@ -24,10 +24,11 @@ from manager.store.revisions import is_deployed_from_git
 from manager.store.snapshot import Snapshot
 from node_agent.gitops.git import Checkout, RepositoryError
 from node_agent.gitops.submodules import fetch_submodules
-from shoal.deploy.git.messages import PreparedCommit, PrepareJob, RenderedCommit, RenderJob
+from shoal.deploy.git.messages import PreparedCommit, PrepareJob, RenderedCommit, RenderJob, SyncLogins
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import Unavailable
 from shoal_common.api.features import DEFERRED_COMMITS
+from shoal_common.api.registry_logins import merge_saved_logins
 from shoal_common.api.specs import SECOND
 from shoal_common.api.stacks.gitops import (
     DEFAULT_BUILD_TIMEOUT,
@@ -81,7 +82,12 @@ class DeployPlanner:
         """
         job = _build_job(snapshot, stack, repository, commit, read_local_files(snapshot, repository))
         _, prepared = await self._render_and_prepare(
-            job, repository, checkout, is_preview=False, is_retry=is_retry
+            job,
+            repository,
+            checkout,
+            logins=_collect_logins(snapshot, stack, {}),
+            is_preview=False,
+            is_retry=is_retry,
         )
         if prepared.is_submodule_missing:
             raise RepositoryError(summarize_rejection(prepared.refusal))
@@ -100,13 +106,16 @@ class DeployPlanner:
         checkout: Checkout,
         *,
         local: LocalFiles,
+        logins: Mapping[str, str] = {},
     ) -> Mapping[str, Any]:
         """Return a dry-run plan or a `Refusal` field, along with the stack file's variables.
 
         Nothing is built or uploaded. Raises RepositoryError on timeout.
         """
         job = _build_job(snapshot, stack, repository, commit, local)
-        rendered, prepared = await self._render_and_prepare(job, repository, checkout, is_preview=True)
+        rendered, prepared = await self._render_and_prepare(
+            job, repository, checkout, logins=_collect_logins(snapshot, stack, logins), is_preview=True
+        )
         file = (
             {"Part": "Path"}
             if rendered.text is None
@@ -127,6 +136,7 @@ class DeployPlanner:
         repository: Repository,
         checkout: Checkout,
         *,
+        logins: SyncLogins,
         is_preview: bool,
         is_retry: bool = False,
     ) -> tuple[RenderedCommit, PreparedCommit]:
@@ -144,6 +154,7 @@ class DeployPlanner:
             # The subprocess has a different HOME but needs root's registry credentials.
             config_dir=os.environ.get("DOCKER_CONFIG", "/root/.docker"),
             registry_auth=repository.registry_auth,
+            logins=logins,
             is_preview=is_preview,
             is_retry=is_retry,
         )
@@ -202,6 +213,12 @@ class DeployPlanner:
             return msgspec.json.decode(output, type=result_type)
         except msgspec.DecodeError as error:
             raise Unavailable(f"invalid output of {module}: {error}", code="planner_failed") from error
+
+
+def _collect_logins(snapshot: Snapshot, stack: str, offered: Mapping[str, str]) -> SyncLogins:
+    pending = snapshot.stacks[stack].sync_logins if stack in snapshot.stacks else {}
+    saved = merge_saved_logins(snapshot.services_of_stack(stack).values())
+    return SyncLogins(offered={**pending, **offered}, saved=saved)
 
 
 def _build_job(

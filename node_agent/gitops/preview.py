@@ -52,7 +52,9 @@ class GitOpsPreviewer:
             _, ref = await repo.fetch_head()
             commit = await repo.fetch(ref)
             local = request.repository.local.apply(get_local_files(snapshot, repository))
-            plan = await self._planner.preview(snapshot, stack, repository, commit, repo, local=local)
+            plan = await self._planner.preview(
+                snapshot, stack, repository, commit, repo, local=local, logins=request.repository.logins
+            )
         rejection = summarize_rejection(plan.get("Refusal", ""))
         return {**host_key_fields, "Commit": msgspec.to_builtins(commit), **plan, "Refusal": rejection}
 

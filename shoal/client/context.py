@@ -56,6 +56,9 @@ class ClientContext:
         self._reported_warnings = set[str]()
         self.warnings: list[str] = []
         """The warnings so far, one line each."""
+        self.offered_logins: Mapping[str, str] = {}
+        self.saved_logins: Mapping[str, str] = {}
+        """Both are set only for a Git sync. See `shoal.deploy.git.messages.SyncLogins`."""
         self.is_partial = False
         """True if the results are incomplete. See `warn_partial`."""
         self.is_pinned = False

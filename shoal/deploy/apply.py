@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -38,7 +38,7 @@ from shoal.deploy.plan import (
     Rejection,
 )
 from shoal_common.api.features import DEPLOYMENTS
-from shoal_common.api.registry_logins import format_logins, get_registry
+from shoal_common.api.registry_logins import format_logins, get_registry, parse_logins
 from shoal_common.api.stacks.deployments import MAX_DEPLOY_BYTES
 from shoal_common.api.stacks.origins import Origin
 from shoal_common.text.suggestion import Suggestion
@@ -74,6 +74,14 @@ def with_registry_auth(context: ClientContext, manifest: Manifest) -> Manifest:
                 logins[get_registry(image)] = by_server[server]
             by_service[service.stack_name] = format_logins(logins, service.image)
     return replace(manifest, registry_auth=by_service)
+
+
+def load_logins(context: ClientContext, registries: Iterable[str]) -> dict[str, str]:
+    """Return the user's logins for those of the registries that have one."""
+    logins: dict[str, str] = {}
+    for image in (f"{registry}/any" for registry in registries):
+        logins |= parse_logins(registry_auth.load_auth_header(context, image), image)
+    return logins
 
 
 def fetch_last_deploy(context: ClientContext, stack: str) -> Json:

@@ -697,6 +697,8 @@ class SetStackRepository(_Command, frozen=True, kw_only=True, tag=23):
     following: GitOpsState
     version: int = 0
     """Expected version of the stack object, or 0 for a new stack."""
+    logins: Mapping[str, str] = {}
+    """Added to `Stack.sync_logins`."""
 
     def audit_args(self) -> AuditArgs:
         return "stack deploy --git", ObjectRef(Kind.STACK, self.name)

@@ -248,7 +248,7 @@ def _feature_for_command_fields(command: Command, current: Object | None) -> Fea
         case DeployStack():
             return _feature_for_deploy(command)
         case SetStackRepository(following=GitOpsState() as sync):
-            return _feature_for_sync(sync)
+            return features.SYNC_LOGINS if command.logins else _feature_for_sync(sync)
         case ChangeTeams(change=change):
             return _feature_for_team_change(change)
         case AttributedCommand(command=command, user=user):
@@ -494,6 +494,8 @@ def _feature_for_history(change: Change) -> Feature:
 
 
 def _feature_for_stack(stack: Stack) -> Feature:
+    if stack.sync_logins:
+        return features.SYNC_LOGINS
     if stack.values:
         return features.VALUE_CHANGES
     if stack.gitops is not None and stack.gitops.repository.has_checkout_options:

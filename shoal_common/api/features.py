@@ -372,6 +372,8 @@ RUNNING_IMAGE_COPIES = Feature(16, "copying a running service's registry image b
 """ImageSource.is_from_registry. Implicit: below this level, only `--share-images` makes nodes ask for such a
 copy, because an older manager would not check that the service already runs the image.
 """
+SYNC_LOGINS = Feature(16, "passing registry logins to a Git sync")
+"""SetStackRepository.logins and Stack.sync_logins."""
 SUCCESSOR_TASKS = Feature(16, "retrying a replacement task that never started")
 """Task.is_successor. Implicit: below this level, the restart policy applies to such a task."""
 ADDRESSED_ADVICE = Feature(16, "suggesting commands with the client's flags")

@@ -619,6 +619,8 @@ class Stack(Value, frozen=True, kw_only=True, tag="stack", tag_field="t"):
     """The rollback target that older leaders stored for a Git commit. Dropped by the next deploy."""
     registry_auth: Mapping[str, str] = {}
     """Latest credentials for each image repository that a rollback may pull from. Never sent to clients."""
+    sync_logins: Mapping[str, str] = {}
+    """The logins of the user who set up the sync, by registry, until a deploy saves them in the services."""
     values: Mapping[str, ValueChange] = {}
 
 

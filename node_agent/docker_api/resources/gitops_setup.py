@@ -22,7 +22,7 @@ from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.docker_api.resources.requests import decode_body
 from shoal_common.api.commands import CreateSecret, SetStackRepository
 from shoal_common.api.errors import Conflict, InvalidArgument
-from shoal_common.api.features import CHECKOUT_OPTIONS
+from shoal_common.api.features import CHECKOUT_OPTIONS, SYNC_LOGINS
 from shoal_common.api.specs import STACK_LABEL, SecretSpec
 from shoal_common.api.stacks.gitops import (
     CHECKOUT_FIELDS,
@@ -41,6 +41,8 @@ class RepositoryUpdate(Repository, frozen=True, kw_only=True):
     keep: tuple[Literal["Every", "Credential", "AgeKey", "Webhook", "Prune", "RegistryAuth"], ...] = ()
     """The fields that keep their stored values if the stack is already synced."""
     local: LocalFilesUpdate = LocalFilesUpdate()
+    logins: Mapping[str, str] = {}
+    """X-Registry-Auth values, for the `Registries` of a preview."""
 
 
 class PreviewRequest(Value, frozen=True, kw_only=True):
@@ -92,6 +94,7 @@ class GitOpsSetupResource:
             name=name,
             following=assign_sync(snapshot, sync, TEAM_USER.get()),
             version=0 if stack is None else stack.version,
+            logins=update.logins if snapshot.feature_level >= SYNC_LOGINS.level else {},
         )
         try:
             await self._swarm.execute(command)

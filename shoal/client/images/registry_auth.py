@@ -16,7 +16,7 @@ from typing import Any
 from shoal.client.connection.docker_config import read_config
 from shoal.client.context import ClientContext
 from shoal.client.errors import CliError
-from shoal_common.text.registries import HUB, HUB_LOGIN_KEY, HUB_NAMES
+from shoal_common.text.registries import HUB, HUB_LOGIN_KEY, HUB_NAMES, normalize_registry
 from stack_specs import images
 
 AUTH_CONFIG_ENV = "DOCKER_AUTH_CONFIG"
@@ -32,6 +32,8 @@ def load_auth_header(session: ClientContext, image: str) -> str:
     As in Docker, a broken credential helper is no error: the image may be public, or have a saved login.
     """
     server = get_auth_server(image)
+    if offered := session.offered_logins.get(normalize_registry(server)):
+        return offered
     try:
         return encode_auth(load_credentials(session, server))
     except CredentialHelperError as error:

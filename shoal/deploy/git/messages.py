@@ -67,6 +67,15 @@ class RenderedCommit(Value, frozen=True, kw_only=True):
     """A `Manifest` or a `ParsedProject`. The daemon passes it on without decoding it."""
 
 
+class SyncLogins(Value, frozen=True, kw_only=True):
+    """X-Registry-Auth values, by registry."""
+
+    offered: Mapping[str, str] = {}
+    """From the user who has just set up the sync. They take precedence over the manager's own."""
+    saved: Mapping[str, str] = {}
+    """From the stack's services."""
+
+
 class PrepareJob(Value, frozen=True, kw_only=True):
     """Input of `shoal.deploy.git.prepare`."""
 
@@ -76,6 +85,7 @@ class PrepareJob(Value, frozen=True, kw_only=True):
     config_dir: str
     """Location of the registry credentials."""
     registry_auth: bool = False
+    logins: SyncLogins = SyncLogins()
     is_preview: bool = False
     is_retry: bool = False
     """True if the commit has been waiting for an image."""

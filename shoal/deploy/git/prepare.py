@@ -33,12 +33,14 @@ from shoal.deploy.planner.images import get_image
 from shoal.deploy.planner.steps import format_plan, step_to_json
 from shoal.deploy.project.build_tags import Holds
 from shoal.deploy.project.change_summary import describe_orphans, format_project_plan
+from shoal_common.api.registry_logins import get_registry, select_login
 from shoal_common.api.storage.file_deliveries import format_paths
 from stack_specs.names import STACK_IMAGE_LABEL
 
 
 def prepare_commit(context: ClientContext, job: PrepareJob) -> PreparedCommit:
     """Return the manifest to apply, a preview, or the reason for rejection. Raises CliError."""
+    context.offered_logins, context.saved_logins = job.logins.offered, job.logins.saved
     with closing(Holds(context)) as holds:
         return _prepare(context, job, holds)
 
@@ -53,7 +55,9 @@ def _prepare(context: ClientContext, job: PrepareJob, holds: Holds) -> PreparedC
         losses = _fetch_losses(context, job, pending, builds)
         for loss in losses:
             context.warn_once(loss)
-        return PreparedCommit(refusal=refusal, preview={**_format_preview(pending, builds), "Losses": losses})
+        registries = _list_registries(pending.manifest) if job.registry_auth else []
+        preview = {**_format_preview(pending, builds), "Losses": losses, "Registries": registries}
+        return PreparedCommit(refusal=refusal, preview=preview)
     if refusal:
         return PreparedCommit(refusal=refusal, is_image_missing=bool(missing_image))
     manifest, requests = pending.manifest, None
@@ -84,6 +88,15 @@ def _render(context: ClientContext, job: PrepareJob, holds: Holds) -> tuple[Rend
             if files.is_submodule_missing:
                 raise SubmoduleUnavailable(error.message) from error
             raise
+
+
+def _list_registries(manifest: Manifest) -> list[str]:
+    """Include those of built images that have a repository, because a login may show them to be published."""
+    services = manifest.objects.services
+    images = [image for service in services for image in service.registry_images]
+    return sorted(
+        {*map(get_registry, images + [service.image for service in services if "/" in service.image])}
+    )
 
 
 def _fetch_losses(
@@ -144,7 +157,9 @@ def _find_missing_image(context: ClientContext, pending: PendingDeployment, job:
         if not is_rejected and (is_deployed or _is_on_a_node(context, image)):
             continue
         path, headers = digests.build_distribution_request(
-            image, pending.manifest.registry_auth.get(request.stack_name)
+            image,
+            select_login(pending.manifest.registry_auth.get(request.stack_name, ""), image)
+            or job.logins.saved.get(get_registry(image)),
         )
         try:
             client.get(path, headers=headers)

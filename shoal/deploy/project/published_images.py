@@ -18,6 +18,7 @@ from shoal.client.images.digests import is_nodes_only, resolve_digest, with_defa
 from shoal.deploy.deployed import fetch_deployed_project
 from shoal.deploy.project.build import get_image_name
 from shoal_common.api.images.image_gc import normalize_image_name
+from shoal_common.api.registry_logins import get_registry
 from stack_specs.compose.model import Service
 from stack_specs.compose.project import Project
 from stack_specs.compose.selecting import build_dependencies
@@ -118,7 +119,8 @@ def _should_pull(
 
 def is_published(context: ClientContext, image: str) -> bool:
     auth = registry_auth.load_auth_header(context, image)
-    return resolve_digest(context.client, with_default_tag(image), auth) is not None
+    logins = dict.fromkeys((auth, context.saved_logins.get(get_registry(image), auth)))
+    return any(resolve_digest(context.client, with_default_tag(image), login) for login in logins)
 
 
 def _has_local_build(context: ClientContext, image: str) -> bool:

@@ -84,6 +84,7 @@ def enable_gitops(
     """
     # Imported lazily, because `up` imports this module just for its flags.
     from shoal.cli.commands.stacks.sync_request import SyncRequest  # noqa: PLC0415 - slow import
+    from shoal.deploy.apply import load_logins  # noqa: PLC0415 - slow import
 
     if "resolve-image" in flags:
         raise CliError("cannot use --resolve-image with --git: images are resolved for each commit")
@@ -97,6 +98,9 @@ def enable_gitops(
     if body["Credential"] and body["URL"].startswith("http://"):
         session.warn("The repository URL uses http://, so the token is sent unencrypted")
     preview = _fetch_preview(session, stack, body)
+    if logins := load_logins(session, preview.get("Registries") or ()):
+        body["Logins"] = logins
+        preview = _fetch_preview(session, stack, body)
     if flags.is_enabled("dry-run"):
         _show_preview(session, stack, preview)
         return
