@@ -152,10 +152,7 @@ def test_sync_gets_the_login_of_its_user_and_keeps_it_for_later_commits(project:
 
     def commit(image: str) -> None:
         project.write(image=image, replicas=0)
-        (repository.tree / "compose.yaml").write_text(project.file.read_text())
-        repository.git("add", ".")
-        repository.git("commit", "-m", image)
-        repository.git("push", str(repository.bare), "main")
+        repository.push(image, compose__yaml=project.file.read_text())
 
     commit(APP)
     with serve_repository(repository, host=project.manager.host):

@@ -140,7 +140,7 @@ async def test_copy_waits_for_a_manager_or_a_worker_that_may_run_the_service(cha
 
 
 async def test_image_of_a_sidecar_follows_the_constraints_of_its_main_service():
-    rig = Rig(n1=(WEB,), n2=())
+    rig = Rig("", n1=(WEB,), n2=())
     sidecar = rig.store.snapshot.services["s"]
     spec = constrain(replace(sidecar.spec, name="main"), "node.id==n1")
     main = replace(sidecar, id="main", spec=spec, extensions=Extensions())

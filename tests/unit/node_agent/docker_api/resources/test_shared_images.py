@@ -62,7 +62,7 @@ class World:
         async def knows(*_: str) -> bool:
             return self.registry
 
-        images._exists_in_registry = knows  # type: ignore[method-assign]
+        images.exists_in_registry = knows  # type: ignore[method-assign]
         before = Service(id="s", spec=spec(had), extensions=Extensions(image_from=came)) if had else None
         chosen = await images.resolve(spec(image), Extensions(image_from=wished), "", current_service=before)
         container = chosen.spec.task_template.container_spec
