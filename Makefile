@@ -15,7 +15,7 @@ PYTHONS ?= 3.13 3.14
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-newest-python test-pythons test-integration test-newest-engine test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak test-upgrade release-check release-status demo console-demo console-picture console-pages bench test-swarm-clients test-ansible deb dist clean
+.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-newest-python test-pythons test-integration test-newest-engine test-apps test-compose test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak test-upgrade release-check release-status demo console-demo console-picture console-pages bench test-swarm-clients test-ansible deb dist clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 24
@@ -97,6 +97,7 @@ INTEGRATION = $(PYTEST) -n $(SIDE_BY_SIDE) --dist loadgroup --no-loadscope-reord
 other-engines: setup-test  # that the tests want beside the installed one
 	@packaging/engines.sh 28 || echo "The tests of Docker 28 will be skipped."
 	@packaging/engines.sh cli-29 || echo "The test of Docker CLI 29 will be skipped."
+	@packaging/engines.sh compose || echo "The comparison with Docker Compose will be skipped."
 	@packaging/engines.sh podman || echo "The tests of Podman will be skipped."
 	@packaging/engines.sh nft-old nft-new || echo "The tests with other versions of nftables will be skipped."
 	@packaging/engines.sh rclone || echo "The tests of backups to S3 and REST servers will be skipped."
@@ -123,6 +124,10 @@ test-apps: setup-apps  ## Test real applications, and compare with Docker Compos
 	@packaging/engines.sh 28 $(ENGINE) compose buildx rclone
 	@$(PY) -m integration.apps.image_builder >/dev/null
 	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PY) -m pytest -q integration/apps
+
+test-compose: setup-test  ## Compare every project command and flag with Docker Compose (root) [CELLS=creation]
+	@packaging/engines.sh 28 compose buildx
+	$(PY) -m pytest -q integration/compose -m "soak or not soak" -k "$(CELLS)"
 
 test-week: setup-test  ## Play a team's week on a project, which is a part of test-apps (root) [APP_SEEDS=1-30]
 	@packaging/engines.sh 28 $(ENGINE)
@@ -180,7 +185,7 @@ release-status: setup  ## Show on which commit each part of release-check last p
 	@$(PY) -m testkit.release_check --status $(RELEASE_CHECKS)
 
 soak: setup-test setup-apps setup-postgres  ## Run the long test scenarios and extended property tests (root)
-	@packaging/engines.sh 26 28-containerd buildx || echo "Some tests of builds will be skipped."
+	@packaging/engines.sh 26 28-containerd buildx compose || echo "Some tests of builds will be skipped."
 	@packaging/engines.sh traefik || echo "The test of Traefik will be skipped."
 	$(PY) -m pytest -q -n 3 --dist loadgroup --no-loadscope-reorder tests integration -m "soak or hypothesis" \
 		--hypothesis-profile=seeded

@@ -52,6 +52,8 @@ class ProjectOptions(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     profiles: Sequence[str] = ()
     services: Sequence[str] = ()
+    check_container_names: bool = True
+    """False if no service is created. Services that never run together may share a name."""
 
 
 class ProjectFiles(NamedTuple):

@@ -64,6 +64,8 @@ def read_project(
             model, options.services, _get_profiles(options, variables), check=check_consistency
         )
         env_files = tuple(file for service in model.services.values() for file in service.env_file)
+        if check_consistency and options.check_container_names:
+            consistency.check_container_names(model.services)
         # Runs after selection, because the files of disabled services may be missing.
         if resolve_env_files:
             model = _load_env_and_label_files(model, files, variables, loader)
@@ -210,7 +212,6 @@ def _select_services(
             replace(model, services=enabled), _disabled_services(model.services, enabled)
         )
     enabled = selecting.select_by_names(enabled, names)
-    consistency.check_container_names(enabled)  # alternatives may share a name
     disabled = _disabled_services(model.services, enabled)
     return selecting.prune_unused_resources(replace(model, services=enabled), disabled), disabled
 

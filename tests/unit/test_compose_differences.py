@@ -1,16 +1,45 @@
-"""The comparison with Docker Compose in `make test-apps` covers all commands, and accepts only documented differences."""
+"""The comparison with Docker Compose covers all commands and flags, and accepts only documented differences."""
 
+import shlex
 from pathlib import Path
 
 import pytest
 
 from integration.apps.differences import ALLOWED, Mismatch, is_allowed
 from integration.apps.sequences import Step, generate_steps
+from integration.compose.scenarios import OWN_COMMANDS, OWN_FLAGS, SCENARIOS
+from shoal.cli.commands.projects.project import PROJECT_FLAGS, group
+from shoal.cli.framework.command import resolve_command
+from shoal.cli.project.rejected_flags import ANY_COMMAND, REJECTED_FLAGS
 
 MANUAL = Path(__file__).parents[2] / "docs" / "reference" / "compose.md"
+STEPS = [step for steps in SCENARIOS.values() for step in steps]
 
 
-@pytest.mark.parametrize("difference", ALLOWED)
+def test_every_project_command_and_flag_has_a_scenario() -> None:
+    used: dict[str, set[str]] = {}
+    for step in STEPS:
+        command, _, words = resolve_command(group, "", shlex.split(step.line))
+        used.setdefault(command.name, set()).update(command.parse(words).flags.names())
+    assert used.keys() == group.entries.keys() - OWN_COMMANDS
+    shared = {flag.name for flag in PROJECT_FLAGS} & set().union(*used.values())
+    missing = [
+        f"{name} --{flag.name}"
+        for name, flags in used.items()
+        for flag in group.find(name).flags
+        if flag.name not in {"help", *flags, *shared, *OWN_FLAGS.get(name, ())}
+    ]
+    assert not missing, "add a step to integration/compose/scenarios.py"
+
+
+def test_the_manual_lists_the_rejected_flags_and_no_command_has_them() -> None:
+    [row] = [line for line in MANUAL.read_text().splitlines() if line.startswith("| Rejected commands")]
+    for name, flags in REJECTED_FLAGS.items():
+        assert all(f"--{flag}`" in row for flag in flags if len(flag) > 1), name
+        assert name == ANY_COMMAND or not flags.keys() & {flag.name for flag in group.find(name).flags}
+
+
+@pytest.mark.parametrize("difference", sorted({*ALLOWED, *(step.difference for step in STEPS if step.shoal)}))
 def test_each_allowed_difference_is_a_row_in_the_manual(difference: str) -> None:
     section = MANUAL.read_text().partition("## Differences from Docker Compose\n")[2].partition("\n## ")[0]
     assert difference in [line.split("|")[1].strip() for line in section.splitlines() if line.startswith("|")]

@@ -13,7 +13,6 @@ REJECTED_FLAGS: Mapping[str, Mapping[str, str]] = {
     ANY_COMMAND: {
         "all-resources": "only the networks and volumes that services use are created, so add them to one",
         "dry-run": "this command has no preview. To preview a deployment, run `<up --dry-run>`",
-        "no-ansi": "set NO_COLOR=1",
     },
     "build": dict.fromkeys(("check", "m", "memory", "print"), _BUILD_WITH_COMPOSE),
     "config": {

@@ -48,7 +48,7 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
     # Volume copies on other nodes have no project label, so get their names from the Compose files.
     needs_volumes = flags.is_enabled("volumes") and not flags.text("project-name")
     # With --project-name, the working directory may have no Compose files.
-    local_project = load_project(session, flags) if needs_volumes else None
+    local_project = load_project(session, flags, is_deployed=True) if needs_volumes else None
     name = resolve_project_name(session, flags) if local_project is None else local_project.model.name
     check_manager(session)
     confirm_project(session, flags)

@@ -51,6 +51,8 @@ PROJECT_FLAGS = (
     # Accepted and ignored, for compatibility with scripts written for Compose.
     Flag("ansi", TEXT, "Ignored, for Compose compatibility (use NO_COLOR)", hidden=True),
     Flag("compatibility", SWITCH, "Ignored, because `deploy` keys always apply", hidden=True),
+    Flag("no-ansi", SWITCH, "Ignored, for Compose compatibility (use NO_COLOR)", hidden=True),
+    Flag("verbose", SWITCH, "Ignored, for Compose compatibility", hidden=True),
     Flag(
         "parallel",
         TEXT,
@@ -100,7 +102,12 @@ Content = TypeVar("Content")
 
 
 def load_project_files(
-    session: Session, flags: Flags, services: tuple[str, ...], reader: Callable[..., Content]
+    session: Session,
+    flags: Flags,
+    services: tuple[str, ...],
+    reader: Callable[..., Content],
+    *,
+    is_deployed: bool = False,
 ) -> Content:
     """Call `reader` on the Compose files selected by the flags. Raises CliError if they are invalid."""
     selection = ProjectOptions(
@@ -110,6 +117,7 @@ def load_project_files(
         name=flags.text("project-name"),
         profiles=flags.get_list("profile"),
         services=services,
+        check_container_names=not is_deployed,
     )
     # Use the logical working directory: a symlink's target may change with each release.
     cwd = get_working_directory(session.env)
@@ -123,9 +131,14 @@ def load_project_files(
         raise CliError(f"{error}{advice}") from error
 
 
-def load_project(session: Session, flags: Flags, services: tuple[str, ...] = ()) -> Project:
-    """Load the project selected by the flags and print its warnings. Raises CliError if it is invalid."""
-    project = load_project_files(session, flags, services, read_project)
+def load_project(
+    session: Session, flags: Flags, services: tuple[str, ...] = (), *, is_deployed: bool = False
+) -> Project:
+    """Load the project selected by the flags and print its warnings. Raises CliError if it is invalid.
+
+    `is_deployed` is for a command that acts only on deployed services.
+    """
+    project = load_project_files(session, flags, services, read_project, is_deployed=is_deployed)
     for warning in project.warnings:
         session.warn(f"WARNING: {warning}")
     return project
@@ -244,7 +257,7 @@ def try_load_project(session: Session, flags: Flags) -> Project | None:
     if "-" in flags.get_list("file"):
         return None
     try:
-        return load_project_files(session, flags, (), read_project)
+        return load_project_files(session, flags, (), read_project, is_deployed=True)
     except CliError:
         return None
 
@@ -263,7 +276,7 @@ def load_external_volumes(session: Session, flags: Flags) -> tuple[str, ...]:
     Other invalid files are accepted, because a cleanup job often lacks the deployment's variables.
     """
     try:
-        return load_project_files(session, flags, (), read_project).external_volumes
+        return load_project_files(session, flags, (), read_project, is_deployed=True).external_volumes
     except CliError as error:
         with suppress(CliError):
             volumes = as_mapping(load_project_files(session, flags, (), read_merged_files).get("volumes"))

@@ -98,7 +98,7 @@ def _load_local_and_deployed(session: Session, flags: Flags) -> tuple[Project | 
                 "with -f FILE"
             )
         return local_project, project
-    local_project = load_project(session, flags)
+    local_project = load_project(session, flags, is_deployed=True)
     identity.confirm_same_project(session, local_project)
     return local_project, fetch_deployed_project(session, local_project.model.name)
 
@@ -527,7 +527,11 @@ wait = Command(
     _wait,
     help="Wait for containers to exit and return their exit code",
     arguments="SERVICE [SERVICE...]",
-    flags=(*PROJECT_FLAGS, Flag("down-project", SWITCH, "Remove the project afterward, preserving its data")),
+    flags=(
+        *PROJECT_FLAGS,
+        Flag("down-project", SWITCH, "Remove the project afterward, preserving its data"),
+        YES,
+    ),
     waits=Waits.OTHER,
 )
 rm = Command(
@@ -538,6 +542,7 @@ rm = Command(
     flags=(
         # As in Compose, -f means --force here.
         *(flag._replace(short="") if flag.name == "file" else flag for flag in PROJECT_FLAGS),
+        Flag("all", SWITCH, "Ignored, as in Compose", short="a", hidden=True),
         Flag("force", SWITCH, "Skip the confirmation prompt", short="f"),
         Flag("stop", SWITCH, "Stop running services before removing them", short="s"),
         Flag("volumes", SWITCH, "Also remove the services' anonymous volumes", short="v"),

@@ -117,6 +117,8 @@ def _ps(session: Session, parsed: ParsedArguments) -> None:
     """List the project's containers. Exited containers are only shown with --all."""
     flags = parsed.flags
     project = fetch_selected_project(session, flags)
+    for name in group_filters(flags.get_list("filter")).keys() - {"status"}:
+        session.warn(f"WARNING: filter {name} is ignored: only status=STATE is supported")
     has_orphans = parsed.args or flags.value("orphans", True)
     parts = (resolve_defined_targets if has_orphans else select_targets)(session, parsed, project)
     if flags.is_enabled("all"):
@@ -263,9 +265,13 @@ def _build_ps_row(
         label = NOT_READY
     if label and task.is_running and status_text.startswith(("Up", "Running")):
         status_text += f" ({label})"
+    # The node mounts this file itself.
+    mounts = [
+        mount for mount in container.get("Mounts") or () if mount.get("Destination") != "/etc/resolv.conf"
+    ]
     context = CellContext(humanize.utc_now(), no_trunc)
     return {
-        **{column.field: column.cell(container, context) for column in _ENGINE_COLUMNS},
+        **{column.field: column.cell({**container, "Mounts": mounts}, context) for column in _ENGINE_COLUMNS},
         **dict.fromkeys(("Name", "Names"), project.container_name(task)),
         "Image": _get_task_image(project.services[task.service], task),
         "Command": f'"{command if no_trunc else truncate(command, 20)}"',
