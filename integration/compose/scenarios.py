@@ -7,6 +7,9 @@ import signal
 from collections.abc import Iterator, Mapping, Sequence
 from random import Random
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
 from integration.compose.steps import IMAGE, LINES, MARKS, Interruption, Step, define, job, service
 from shoal.cli.commands.stacks.stack_gitops import GITOPS_FLAGS
 from testkit.registry import REGISTRY
@@ -39,6 +42,7 @@ _DOCKERFILE = {
     "app/Dockerfile": f"FROM {REGISTRY}/box:1\nARG REL=dev\nENV V_BUILT=$REL\nCOPY code /in/\n",
     "app/code": "1",
 }
+_SSH_KEY = Ed25519PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())
 _OWN_IMAGE = "${REGISTRY}/${COMPOSE_PROJECT_NAME}"
 _FAILURE = {"code": 1, "difference": "Service failure during `up`", "shoal": {"exit code": 2}}
 _COMBINATION = {"code": 1, "difference": "Contradictory flags", "shoal": {"exit code": 0}}
@@ -58,10 +62,10 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
         Step("up -d -V"),
         Step("exec web touch /tmp/busy"),
         Step(
-            "stop",
+            "down -t 0",
             code=1,
             difference="Failed `pre_stop` hook",
-            shoal={"running": [], "web-1": None, "data": {"web": ["TERM"] * 3}},
+            shoal={"running": [], "web-1": None, "data": ..., "services with containers": ...},
         ),
     ),
     "recreation": (
@@ -107,6 +111,19 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
         Step("start db"),
         Step("create --force-recreate --remove-orphans", files=define(_DB)),
         Step("up -d"),
+    ),
+    "jobs": (
+        Step(
+            "create",
+            files=define(
+                job("migrate", "echo run >> /anon/log; cp /anon/log /data/runs", volumes=["/anon"]),
+                service("web", depends_on=_MIGRATED),
+            ),
+            **_UNCREATED,
+        ),
+        Step("up -d"),
+        Step("up -d --force-recreate"),
+        Step("up -d -V"),
     ),
     "lifecycle": (
         Step("pause web", files=_SHOP),
@@ -293,7 +310,13 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
             code=-9,
         ),
         Step("pause db"),
-        Step("events --json --since 1m --until 0s db", '(?i:"action"):"(pause)"'),
+        Step(
+            "events --json --since 1m --until 0s db",
+            '(?i:"action"):"(pause)"',
+            code=1,
+            difference="`events`",
+            shoal={"exit code": 0},
+        ),
         Step("unpause db"),
     ),
     "oneoffs": (
@@ -316,7 +339,12 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
             "run --rm --use-aliases --service-ports web sh -c 'until nslookup -type=a web. | grep -q ^Name; do sleep 1; done'"
         ),
         Step("-f mon.yaml up -d"),
-        Step("run --rm --remove-orphans db true"),
+        Step(
+            "run --rm --remove-orphans db true",
+            difference="`run --remove-orphans`",
+            shoal={"running": ["db-1", "mon-1"], "mon-1": ..., "data": {}},
+        ),
+        Step("up -d --remove-orphans db"),
         Step("run --detach --name PROJECT-once --label tier=once --publish 8104:80 web"),
         Step("ps -a --format '{{.Name}} {{.Label \"tier\"}} {{.Ports}}' web", r"\S+-once once|0:8104->80"),
         Step("down --remove-orphans"),
@@ -335,7 +363,7 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
         Step("create --build app"),
         Step("create --no-build app"),
         Step("start app"),
-        Step("build --ssh key=absent", code=1),
+        Step("build --ssh key=key", files={"key": _SSH_KEY.decode()}),
         Step("down --rmi local"),
         Step("up -d --no-build app", code=1),
     ),

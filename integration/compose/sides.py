@@ -5,6 +5,7 @@ import re
 import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -148,7 +149,11 @@ class Side:
             number = "run" if labels[f"{_LABEL}oneoff"] == "True" else labels[f"{_LABEL}container-number"]
             name = f"{_get_service(container)}-{number}"
             name += " (twice)" if name in running else ""
-            running[name] = api_client.get(engine, f"/containers/{container['Id']}/json")
+            # An engine still lists a container for a moment after its process has exited.
+            with suppress(api_client.RequestFailed):
+                details = api_client.get(engine, f"/containers/{container['Id']}/json")
+                if os.path.exists(f"/proc/{details['State']['Pid']}/root"):
+                    running[name] = details
         return running
 
 

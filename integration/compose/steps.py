@@ -34,7 +34,7 @@ class Step(NamedTuple):
     difference: str = ""
     """The first cell of the row in the manual that explains `shoal`."""
     shoal: Mapping[str, Any] = {}
-    """The observations in which Shoal deliberately differs, with their values. None means absent."""
+    """The observations in which Shoal deliberately differs, with their values. None means absent, and `...` anything."""
 
 
 class Interruption(NamedTuple):
@@ -51,6 +51,7 @@ def service(name: str, **keys: Any) -> dict[str, Any]:
     is_anonymous = "/anon" in keys.get("volumes", ()) or "volume" in keys.get("image", "")
     environment = {"V_NAME": name, "V_ANON": "1" * is_anonymous, "V_RELEASE": f"${{{name.upper()}:-1}}"}
     defaults = {"image": IMAGE, "command": ["sh", "-c", _SCRIPT], "environment": environment}
+    defaults["stop_grace_period"] = "2m"  # so that a busy machine kills no container or hook
     # Without a network, a container starts with much less processor time.
     network = {} if keys.keys() & {"ports", "networks"} else {"network_mode": "none"}
     merged = {**defaults, **network, **keys, "volumes": ["data:/data", *keys.get("volumes", ())]}

@@ -73,7 +73,7 @@ def compare_step(step: Step, sides: tuple[Side, Side]) -> list[str]:
 
     # The containers write their files after the command has returned.
     with suppress(TimeoutError):
-        wait_until(lambda: not compare(), what="both agree", seconds=15)
+        wait_until(lambda: not compare(), what="both agree")
         return []
     return compare()
 

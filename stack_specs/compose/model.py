@@ -220,6 +220,7 @@ class EnvFile(ModelStruct, frozen=True, kw_only=True):
     short_forms = _STRING_SHORT_FORM
     required_keys = ("path",)
     extensible = False
+    default_true_keys = ("required",)
 
     path: str = ""
     format: str = ""

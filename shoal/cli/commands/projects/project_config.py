@@ -15,6 +15,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util.files import open_output_file
 from stack_specs.compose.interpolation import InterpolationError, iter_variable_uses
+from stack_specs.compose.model_codec import encode_struct
 from stack_specs.compose.project import Project
 from stack_specs.compose.project_loader import (
     read_merged_files,
@@ -55,6 +56,9 @@ def _show_config(session: Session, parsed: ParsedArguments) -> None:
         text = "".join(f"{line}\n" for line in _hash_services(project, flags.text("hash")))
     else:
         tree = project.to_dict(in_yaml=flags.text("format", "yaml") == "yaml")
+        for name, service in project.model.services.items():
+            if flags.is_enabled("no-env-resolution") and service.env_file:
+                tree["services"][name]["env_file"] = [*map(encode_struct, service.env_file)]
         # Escape dollar signs, which Compose would otherwise interpolate.
         text = _format_project(tree, flags).replace("$", "$$")
     _write_output(session, flags, text)

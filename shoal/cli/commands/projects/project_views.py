@@ -122,12 +122,12 @@ def _ps(session: Session, parsed: ParsedArguments) -> None:
     has_orphans = parsed.args or flags.value("orphans", True)
     parts = (resolve_defined_targets if has_orphans else select_targets)(session, parsed, project)
     if flags.is_enabled("all"):
-        selected = {part.service for part in parts}
+        selected = {*parsed.args, *(part.service for part in parts)}
         project = fetch_deployed_project(session, project.name, with_runs=True)
         parts += [
             ProjectTarget(name)
             for name, service in project.services.items()
-            if get_run_service(service) in selected
+            if (source := get_run_service(service)) and (source in selected or not parsed.args)
         ]
     current = fetch_project_tasks(session, project, parts, with_predecessors=True)
     current = _drop_lost_predecessors(session, current)
