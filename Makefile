@@ -90,6 +90,10 @@ test-newest-python: setup  ## Run the socket, TLS and venv tests on the newest s
 test-pythons: setup  ## Run the fast tests on other Python versions [PYTHONS="3.12 3.13 3.14"]
 	for version in $(PYTHONS); do $(PY) -m testkit.newest_python --all --version $$version || exit 1; done
 
+.PHONY: test-lowest
+test-lowest: setup-smoke  ## Test with the lowest version of each dependency that pyproject.toml allows
+	$(PY) -m testkit.lowest_dependencies
+
 AREAS = $(sort $(patsubst integration/%/,%,$(dir $(wildcard integration/*/test_*.py))))
 AREA_PATHS = $(foreach area,$(AREA),$(if $(filter $(area),$(AREAS)),integration/$(area),$(error AREA must be among: $(AREAS))))
 INTEGRATION = $(PYTEST) -n $(SIDE_BY_SIDE) --dist loadgroup --no-loadscope-reorder $(or $(AREA_PATHS),integration) -m "not soak"
@@ -176,7 +180,7 @@ chaos: setup-apps  ## Run random operations and faults (root) [SEED=n] [DURATION
 test-upgrade: setup-test  ## Test upgrades from older versions, and rolling restarts under load (root)
 	$(PY) -m pytest -q integration/upgrades/test_cluster_upgrade*.py
 
-RELEASE_CHECKS ?= test-newest-engine test-apps test-guides test-rollouts test-backup-faults chaos sim soak test-vm
+RELEASE_CHECKS ?= test-lowest test-newest-engine test-apps test-guides test-rollouts test-backup-faults chaos sim soak test-vm
 
 release-check: setup-test  ## Run the long suites that haven't passed on this commit (root, takes hours) [RELEASE_CHECKS="chaos sim"]
 	@$(PY) -m testkit.release_check $(RELEASE_CHECKS)

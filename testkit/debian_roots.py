@@ -14,7 +14,7 @@ def ensure_unstable_root() -> Path:
     """Return Debian unstable with sudo-rs and uutils in place of sudo and GNU coreutils, as on Ubuntu 26.04."""
     packages = (
         f"{_NODE} sudo-rs rust-coreutils openssh-server mount procps passwd python3-venv python3-dev gcc "
-        "libc6-dev docker-cli curl ca-certificates rsync restic"
+        "libc6-dev docker-cli curl ca-certificates rsync restic wireguard-go"
     )
     return _ensure_root("unstable-root", packages, ("--variant=apt", "unstable"), _prefer_rust_tools)
 

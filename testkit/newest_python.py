@@ -18,6 +18,8 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 VERSION = "3.14"
+CLIENT_VERSION = "3.15"
+"""The newest Python that the client is tested on. Nodes do not support it."""
 DEFAULT_TESTS = (
     "tests/unit/shoal_common/http",
     "tests/unit/shoal_common/rpc/test_bootstrap_client.py",
@@ -69,6 +71,10 @@ def _download(version: str) -> str:
     return find_interpreter(version)
 
 
+def ensure_interpreter(version: str) -> str:
+    return find_interpreter(version) or _download(version)
+
+
 def _install(interpreter: str, venv: Path, *, everything: bool) -> None:
     """Create the environment, unless a previous run completed it."""
     stamp = venv / (".all" if everything else ".installed")
@@ -90,7 +96,7 @@ def main() -> int:
     if not options.all and sys.version_info[:2] == tuple(map(int, options.version.split("."))):
         print(f"All tests run on Python {options.version} here.")
         return 0
-    interpreter = find_interpreter(options.version) or _download(options.version)
+    interpreter = ensure_interpreter(options.version)
     if not interpreter:
         print(f"Skipped: {SKIP_REASON.format(options.version)}")
         return int(options.all)

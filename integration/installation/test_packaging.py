@@ -122,6 +122,15 @@ def test_a_venv_that_lost_its_python_is_made_anew(host: Host) -> None:
     """) == ["shoald , installed 2"]
 
 
+def test_a_host_without_apt_is_told_to_use_its_own_package_manager(host: Host) -> None:
+    """Rocky Linux 9 ships Python 3.9."""
+    output = host.run("""
+        mkdir /srv/bin; ln -s /bin/false /srv/bin/python3; ln -s /bin/false /srv/bin/dnf; unset PYTHON
+        . packaging/python.sh; (PATH=/srv/bin; find_python python3) || true
+    """)
+    assert_lines(output, ["dnf install python3.12"])
+
+
 def test_an_unsupported_python_is_skipped_or_rejected_with_the_reason(host: Host) -> None:
     """Ubuntu 22.04 ships Python 3.10."""
     output = host.run("""

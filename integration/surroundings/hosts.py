@@ -1,8 +1,9 @@
-"""Rows of the table for host firewalls, NAT and system tools."""
+"""Rows of the table for host firewalls, NAT, system tools and laptops."""
 
 import json
 import re
 import socket
+from copy import copy
 
 import pytest
 
@@ -10,7 +11,10 @@ from integration.installation.test_cloud import edit_client
 from integration.installation.test_provision import says
 from integration.surroundings.site import Site, Surrounding, find_firewall_fixes
 from testkit.cloud_lab import Cloud
+from testkit.cluster_rig import REPOSITORY
+from testkit.commands import run
 from testkit.debian_roots import ensure_unstable_root
+from testkit.newest_python import CLIENT_VERSION, SKIP_REASON, ensure_interpreter
 from testkit.ssh_host import SUDO_USER, SshHost
 
 FINAL_REJECT = """
@@ -116,3 +120,29 @@ class RustTools(Surrounding):
         new_daemon, *new_containers = site.server.run(observe).split()
         assert (new_daemon != daemon, new_containers) == (True, containers)
         site.wait_for_page()
+
+
+class NewLaptop(Surrounding):
+    """A newer Python than nodes support, no compiler, and a clone of HEAD by a Git that converts to CRLF."""
+
+    def arrange(self, site: Site) -> None:
+        python = ensure_interpreter(CLIENT_VERSION) or pytest.skip(SKIP_REASON.format(CLIENT_VERSION))
+        clone, venv = site.cloud.directory / "clone", site.cloud.directory / "new-venv"
+        run(
+            (
+                "git",
+                "clone",
+                "--quiet",
+                "--shared",
+                "--config=core.autocrlf=true",
+                str(REPOSITORY),
+                str(clone),
+            )
+        )
+        assert b"\r" not in (clone / "packaging/install.sh").read_bytes()
+        run((python, "-m", "venv", str(venv)))
+        run(
+            (str(venv / "bin/pip"), "install", "--only-binary=:all:", "--no-compile", str(clone)), timeout=900
+        )
+        site.shoal = copy(site.shoal)
+        site.shoal.venv = venv

@@ -98,7 +98,12 @@ def build_installer(wheel: Wheel) -> bytes:
 
 
 def read_host_file(path: str) -> bytes:
-    return (_find_host_files() / path).read_bytes()
+    return _normalize_newlines(path, (_find_host_files() / path).read_bytes())
+
+
+def _normalize_newlines(path: str, content: bytes) -> bytes:
+    """A clone that is older than .gitattributes may still have CRLF, which breaks scripts and units."""
+    return content.replace(b"\r\n", b"\n") if path.startswith("packaging/") else content
 
 
 def _find_distribution() -> Distribution:
@@ -118,7 +123,7 @@ def _find_host_files() -> Path:
 def _iter_host_files() -> Iterator[tuple[str, bytes]]:
     root = _find_host_files()
     for name in HOST_FILES:
-        yield from _iter_files(root, name)
+        yield from ((path, _normalize_newlines(path, content)) for path, content in _iter_files(root, name))
 
 
 def _iter_files(root: Path, name: str) -> Iterator[tuple[str, bytes]]:
