@@ -9,6 +9,7 @@ from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
 from shoal.client.errors import CliError
+from shoal_common.api.external_addresses import parse_public_address
 from shoal_common.api.network.address_pools import (
     find_hidden_network,
     format_renumbering_advice,
@@ -209,16 +210,20 @@ def check_repair(facts: HostFacts, version: str) -> None:
         )
 
 
-def list_manager_addresses(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+def list_manager_addresses(nodes: Sequence[Mapping[str, Any]], *, uses_wireguard: bool) -> list[str]:
     """Return the addresses to join through. In a mesh, a manager behind 1:1 NAT has a private one too."""
     private, preferred = [], []
     for node in nodes:
         status = node.get("ManagerStatus") or {}
         if status.get("Reachability") == "reachable":
+            port = status["Addr"].rpartition(":")[2]
+            # Right after `swarm update --wireguard`, the status still has the private address.
+            if uses_wireguard and (public := parse_public_address(node["Spec"].get("Labels") or {})):
+                preferred.append(f"{public}:{port}")
             preferred.append(status["Addr"])
             mesh = (node.get("Shoal") or {}).get("WireGuard") or {}
             for endpoint in filter(is_private_endpoint, mesh.get("Endpoints", ())):
-                private.append(f"{endpoint.rpartition(':')[0]}:{status['Addr'].rpartition(':')[2]}")
+                private.append(f"{endpoint.rpartition(':')[0]}:{port}")
     return [*dict.fromkeys((*preferred, *private))]
 
 

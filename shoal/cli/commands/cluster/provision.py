@@ -411,8 +411,8 @@ def _plan_join(
     session: Session, host: RemoteHost, facts: HostFacts, nodes: Sequence[Json], flags: Flags, *, role: str
 ) -> tuple[_Action, Flags]:
     """Check that the host can reach the managers. Also return the flags with the host's address."""
-    managers = plan.list_manager_addresses(nodes)
     uses_wireguard = _uses_wireguard(session.client.get("/swarm"))
+    managers = plan.list_manager_addresses(nodes, uses_wireguard=uses_wireguard)
     required = plan.list_required_ports(managers, uses_wireguard=uses_wireguard)
     probed = host.run_step(
         "probe", *(str(part) for ports in required.values() for port in ports for part in port)

@@ -151,7 +151,17 @@ def test_a_worker_needs_one_manager_and_a_manager_needs_all():
 def test_a_manager_behind_nat_is_tried_at_both_addresses():
     mesh = {"WireGuard": {"Endpoints": ["10.0.0.1:51820", "203.0.113.1:51820"]}}
     node = {"ManagerStatus": {"Reachability": "reachable", "Addr": "203.0.113.1:2377"}, "Shoal": mesh}
-    assert plan.list_manager_addresses([node, {}]) == ["203.0.113.1:2377", "10.0.0.1:2377"]
+    node["Spec"] = {"Labels": {"io.shoal.public-address": "203.0.113.1"}}
+    unmigrated = {
+        "Spec": node["Spec"],
+        "ManagerStatus": {"Reachability": "reachable", "Addr": "10.0.0.1:2377"},
+    }
+    for manager in (node, unmigrated):
+        assert plan.list_manager_addresses([manager, {}], uses_wireguard=True) == [
+            "203.0.113.1:2377",
+            "10.0.0.1:2377",
+        ]
+    assert plan.list_manager_addresses([unmigrated], uses_wireguard=False) == ["10.0.0.1:2377"]
 
 
 def test_an_unreachable_mesh_is_not_told_to_enable_wireguard():
@@ -228,10 +238,12 @@ def test_a_wheel_rebuilt_from_its_installed_files_is_identical(tmp_path, monkeyp
     modules = (f"{package}/main.py" for package in distribution("shoal").read_text("top_level.txt").split())
     for name in (*wheel.HOST_FILES, *modules, "shoal/__pycache__/main.pyc", "shoal/console/vendor/xterm.mjs"):
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
-        (checkout / name).write_text(name)
+        (checkout / name).write_text(f"{name}\r\n")
     (checkout / "pyproject.toml").write_bytes((ROOT / "pyproject.toml").read_bytes())
     monkeypatch.setattr(wheel, "_ROOT", checkout)
     first = wheel.build_wheel()
+    assert wheel.read_host_file("packaging/provision.sh") == b"packaging/provision.sh\n"
+    assert b"packaging/install.sh\n" in wheel.build_installer(first)
     with zipfile.ZipFile(io.BytesIO(first.content)) as archive:
         archive.extractall(tmp_path / "site-packages")
         *records, _ = archive.read(archive.namelist()[-1]).decode().splitlines()
