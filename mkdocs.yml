@@ -48,6 +48,7 @@ nav:
           - guides/upgrade.md
           - guides/upgrade-notes.md
           - guides/reboot.md
+          - guides/replace-a-server.md
           - guides/multi-site.md
           - guides/migrate-from-swarm.md
       - Deploy:

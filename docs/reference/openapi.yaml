@@ -552,6 +552,7 @@ paths:
       parameters:
         - {name: order, in: query, schema: {type: string, enum: [start-first, stop-first]}}
         - {name: force, in: query, description: Ignore disruption budgets., schema: {type: boolean}}
+        - {name: volumes, in: query, description: Move volumes with their tasks., schema: {type: boolean}}
       responses:
         '200':
           description: Success.

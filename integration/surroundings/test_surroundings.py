@@ -6,8 +6,9 @@ An outside visitor gets a page that needs a second service, or `up` named the ca
 import pytest
 
 from integration.installation.test_provision import pytestmark
-from integration.surroundings.hosts import DROP_POLICY, FINAL_REJECT, Nat, OwnRules, RustTools, Ufw
+from integration.surroundings.hosts import DROP_POLICY, FINAL_REJECT, Nat, NewLaptop, OwnRules, RustTools, Ufw
 from integration.surroundings.proxies import BehindProxy
+from integration.surroundings.replacement import Replacement
 from integration.surroundings.site import Site
 from testkit.cloud_lab import Cloud
 from testkit.netlab import Lab
@@ -24,6 +25,8 @@ SURROUNDINGS = {
     "tls-trusted": BehindProxy(Mode.FLEXIBLE, "203.0.113.111", trusts_proxy=True),
     "tls-redirect": BehindProxy(Mode.REDIRECT, "203.0.113.112"),
     "tls-full": BehindProxy(Mode.FULL, "203.0.113.113"),
+    "replacement": Replacement(),
+    "new-laptop": NewLaptop(),
     "rust-tools": RustTools(),
 }
 """A name is also the server's hostname, and must be unique in its first 13 characters."""

@@ -23,8 +23,14 @@ from manager.scheduler import plan as scheduler
 from manager.scheduler.explain import NodeRejection, RejectionCache
 from manager.store.apply import apply_change_set
 from manager.store.indexes import Slot, slot_of
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_pinned_volumes
+from manager.store.volumes import (
+    get_movable_volumes,
+    get_pinned_volumes,
+    is_awaiting_volume_move,
+)
+from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate, plan_evacuation
 from shoal_common.api.changes import Change, ChangeSet, Put
 from shoal_common.api.errors import Internal
 from shoal_common.api.ids import Id
@@ -32,6 +38,7 @@ from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.specs import STOP_FIRST
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES
 
 PER_SERVICE = "per-service"
 """The order reported when none is specified and some services start their replacements first."""
@@ -86,12 +93,16 @@ class DrainPreview(Struct, frozen=True, kw_only=True, gc=False):
     """Services with ready tasks on the node, excluding jobs."""
 
 
-def preview_drain(snapshot: Snapshot, node: Node, *, order: str = "", force: bool = False) -> DrainPreview:
+def preview_drain(
+    snapshot: Snapshot, node: Node, *, order: str = "", force: bool = False, moves_volumes: bool = False
+) -> DrainPreview:
     """Predict the effect of draining `node`.
 
     `order` is stop-first or start-first. It defaults to the node's drain order label, then to each service's
-    own order. `force` ignores disruption budgets.
+    own order. `force` ignores disruption budgets. With `moves_volumes`, tasks take their volumes along.
     """
+    if moves_volumes:
+        node = replace(node, spec=replace(node.spec, labels={**node.spec.labels, DRAIN_VOLUMES: "move"}))
     order = order or node.spec.labels.get(DRAIN_ORDER, "")
     tasks = [task for task in snapshot.tasks_on(node.id).values() if _is_active(task)]
     tasks.sort(key=lambda task: (_format_task_name(snapshot, task), task.id))
@@ -99,6 +110,9 @@ def preview_drain(snapshot: Snapshot, node: Node, *, order: str = "", force: boo
     after = _schedule_replacements(
         _create_replacements(_mark_node_drained(snapshot, node, order, force=force), slots), slots
     )
+
+    moved = _predict_volume_moves(after, node.id, tasks) if moves_volumes else {}
+    stopped = {task_id for task_id, effect in moved.items() if effect.outcome is TaskOutcome.MOVES}
 
     service_ids = {task.service_id for task in tasks if _is_serving(snapshot, task)}
     services = [
@@ -110,9 +124,11 @@ def preview_drain(snapshot: Snapshot, node: Node, *, order: str = "", force: boo
         order = PER_SERVICE if any(should_drain_start_first(after, task) for task in tasks) else STOP_FIRST
     return DrainPreview(
         order=order,
-        tasks=tuple(_predict_task_outcome(snapshot, after, task, rejections) for task in tasks),
+        tasks=tuple(
+            moved.get(task.id) or _predict_task_outcome(snapshot, after, task, rejections) for task in tasks
+        ),
         services=tuple(
-            _predict_service_availability(snapshot, after, service)
+            _predict_service_availability(snapshot, after, service, stopped)
             for service in services
             if service.job_status is None
         ),
@@ -204,12 +220,40 @@ def _predict_task_outcome(
     )
 
 
-def _predict_service_availability(snapshot: Snapshot, after: Snapshot, service: Service) -> DrainedService:
+def _predict_volume_moves(snapshot: Snapshot, node_id: Id, tasks: Sequence[Task]) -> dict[Id, DrainedTask]:
+    """Start the moves off a drained node, and return the outcomes of the tasks that wait for them."""
+    if snapshot.nodes[node_id].status.state is not NodeState.READY:
+        return {}
+    for name in list_volumes_to_evacuate(snapshot, snapshot.nodes[node_id]):
+        snapshot = _apply_changes(snapshot, plan_evacuation(snapshot, name, name, avoid=(), at=FAR_FUTURE))
+    effects = {}
+    for task in tasks:
+        if not is_awaiting_volume_move(snapshot, task):
+            continue
+        services = {task.service_id, *find_sidecars(snapshot, task.service_id)}
+        group = (other for other in tasks if other.service_id in services and other.slot == task.slot)
+        names = sorted({name for other in group for name in get_movable_volumes(snapshot, other)})
+        volumes = (snapshot.volumes[name] for name in names if name in snapshot.volumes)
+        target = next((volume.move.target for volume in volumes if volume.move), "")
+        obstacles = (explain_blocked_evacuation(snapshot, name) for name in names)
+        effects[task.id] = DrainedTask(
+            task=task,
+            name=_format_task_name(snapshot, task),
+            outcome=TaskOutcome.MOVES if target else TaskOutcome.STAYS,
+            node_id=target,
+            reason=f"moves with volume {', '.join(names)}" if target else next(filter(None, obstacles), ""),
+        )
+    return effects
+
+
+def _predict_service_availability(
+    snapshot: Snapshot, after: Snapshot, service: Service, stopped: set[Id]
+) -> DrainedService:
     serving = [task for task in snapshot.tasks_of(service.id).values() if _is_serving(snapshot, task)]
     return DrainedService(
         service=service,
         running=len(serving),
-        min_running=sum(_is_active(after.tasks[task.id]) for task in serving),
+        min_running=sum(_is_active(after.tasks[task.id]) for task in serving if task.id not in stopped),
     )
 
 

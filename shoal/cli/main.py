@@ -409,6 +409,8 @@ def run(args: Sequence[str]) -> int:
         except UsageError as error:
             raise error.with_usage(call.command.format_usage(call.path), call.path) from None
         except CliError as error:
+            if scope == "cluster":
+                session.explain_stale_context(error)
             session.check_advice(error.message)
             raise
         finally:

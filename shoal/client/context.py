@@ -24,7 +24,7 @@ from shoal.client.connection.endpoint import (
     parse_endpoint,
     resolve_endpoint,
 )
-from shoal.client.errors import CliError
+from shoal.client.errors import ApiError, CliError, NotAManager
 from shoal_common.text.escape import escape_control_chars
 
 if TYPE_CHECKING:
@@ -133,11 +133,26 @@ class ClientContext:
     def cluster_name(self) -> str:
         """What to call the cluster in messages: its context, or else the daemon's host."""
         if (name := self.context) not in ("", "default"):
-            return name
+            if not self._has_used_ssh_context():
+                return name
+            from shoal.client.connection.ssh import describe_context  # noqa: PLC0415 - lazy import
+
+            return describe_context(self.endpoint)
         endpoint = self.endpoint
         if endpoint.address == DEFAULT_HOST:
             return os.uname().nodename
         return endpoint.host.rpartition("@")[2] or endpoint.address
+
+    def _has_used_ssh_context(self) -> bool:
+        return "endpoint" in vars(self) and bool(self.endpoint.context)
+
+    def explain_stale_context(self, error: CliError) -> None:
+        """Replace the advice to create a cluster if the context's host used to manage one."""
+        is_refusal = isinstance(error, ApiError) and error.error_code in ("not_in_swarm", "not_a_manager")
+        if (is_refusal or isinstance(error, NotAManager)) and self._has_used_ssh_context():
+            from shoal.client.connection.ssh import explain_former_manager  # noqa: PLC0415 - lazy import
+
+            error.message = explain_former_manager(self.endpoint) or error.message
 
     @cached_property
     def endpoint(self) -> Endpoint:

@@ -81,6 +81,10 @@ class TypographicDash(UsageError):
     """A flag starts with an en dash or a similar character instead of hyphens."""
 
 
+class NotAManager(CliError):
+    """The daemon is a worker, or is in no cluster."""
+
+
 class DaemonUnavailable(CliError):
     """The daemon is unreachable, or the connection dropped mid-response.
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from shoal.client.connection.client import Json, check_manager_usable, escape_path_segment, get_or_none
 from shoal.client.context import ClientContext
-from shoal.client.errors import ApiError, CliError, DaemonUnavailable
+from shoal.client.errors import ApiError, CliError, DaemonUnavailable, NotAManager
 from shoal.client.images import registry_auth
 from shoal.client.services.feature_gate import fetch_feature_level
 from shoal.client.waiting import RETRY_INTERVAL, Pace, Poller, explain_interrupt
@@ -100,7 +100,7 @@ def check_swarm_manager(context: ClientContext) -> None:
     swarm = context.swarm_info
     if not swarm.get("ControlAvailable"):
         check_manager_usable(context.client, swarm)
-        raise CliError(
+        raise NotAManager(
             'this node is not a swarm manager. Use "shoal swarm init" or "shoal swarm join" to connect '
             "this node to swarm and try again"
         )

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from shoal.client.connection.client import Json, check_manager_usable
 from shoal.client.context import ClientContext
-from shoal.client.errors import ApiError, CliError
+from shoal.client.errors import ApiError, CliError, NotAManager
 from shoal.client.tasks import NameCache, is_running
 from shoal.client.util.names import natural_sort_key
 from shoal_common.api.services import replicas
@@ -113,8 +113,8 @@ def check_manager(session: ClientContext) -> None:
         return
     check_manager_usable(session.client, swarm)
     if not swarm.get("NodeID"):
-        raise CliError("this host is not part of a swarm. Create one with `shoal swarm init`")
-    raise CliError(
+        raise NotAManager("this host is not part of a swarm. Create one with `shoal swarm init`")
+    raise NotAManager(
         "this node is not a swarm manager. Run the command on a manager, or connect to one with -H ssh://MANAGER"
     )
 

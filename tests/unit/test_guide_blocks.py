@@ -7,7 +7,11 @@ from integration.guides.not_run import NOT_RUN
 from testkit.guides import PAGES, find_block, find_cited_blocks, parse_blocks, substitute
 
 REPOSITORY = Path(__file__).parents[2]
-TESTS = ("integration/guides/test_sequence.py", "integration/apps/test_service_restore.py")
+TESTS = (
+    "integration/guides/test_sequence.py",
+    "integration/apps/test_service_restore.py",
+    "integration/surroundings/replacement.py",
+)
 
 
 def test_each_shell_block_is_either_run_or_listed():

@@ -79,7 +79,13 @@ class ExplanationsResource:
             )
         snapshot = await self._swarm.read()
         node: Node = resolve_object(snapshot, Kind.NODE, request.params["id"])
-        preview = preview_drain(snapshot, node, order=order, force=request.query.get_bool("force"))
+        preview = preview_drain(
+            snapshot,
+            node,
+            order=order,
+            force=request.query.get_bool("force"),
+            moves_volumes=request.query.get_bool("volumes"),
+        )
         return json_response(_drain_preview_to_json(preview, node, snapshot))
 
     async def list_evictions(self, request: ApiRequest) -> ApiResponse:

@@ -33,6 +33,10 @@ JOBS = {
     "node create, node clone, node join, cluster add, cluster join": (
         "To add a server, run `<node add USER@HOST>`"
     ),
+    "cluster connect, cluster login, cluster use": (
+        "To connect to a cluster, run `shoal context create NAME --docker host=ssh://USER@HOST`, "
+        "then `shoal context use NAME`"
+    ),
     "release, rollout, revision, deployment": "To list the revisions, run `<project history>`",
     "rollback, revert, undo, release rollback": "To restore the previous revision, run `<rollback>`",
     "destroy, teardown, uninstall, undeploy, project destroy, project delete": (

@@ -36,7 +36,7 @@ def _describe_outcome(task: Json) -> str:
     reason = f": {task['Reason']}" if task["Reason"] else ""
     match task["Outcome"]:
         case "moves":
-            return f"rescheduled to {task['Node']}"
+            return f"rescheduled to {task['Node']}{reason}"
         case "stays":
             return f"keeps running (no eligible node for a replacement){reason}"
         case "held":

@@ -19,7 +19,7 @@ from typing import Any
 
 from shoal.client.connection.endpoint import Endpoint, parse_endpoint
 from shoal.client.connection.http import Connection, HttpError
-from shoal.client.connection.managers import read_managers, record_managers
+from shoal.client.connection.managers import KnownManagers, read_managers, record_managers
 from shoal.client.connection.ssh_login import Login
 from shoal.client.errors import CliError, DaemonUnavailable, SshFailed
 from shoal_common.text.escape import escape_control_chars
@@ -42,6 +42,12 @@ class _Route:
         self._logins: dict[str, Login] = {}
         self._current: Login | None = None
         self.is_suspect = False
+        self.status = ""
+        """The swarm status of the context's own host, if it has responded."""
+
+    @property
+    def selected(self) -> Endpoint:
+        return self._endpoint if self._current is None else self._current.endpoint
 
     def dial(self, *, is_stream: bool) -> socket.socket:
         with self._lock:
@@ -68,6 +74,8 @@ class _Route:
             address = login.endpoint.address
             try:
                 sock, status = login.open(is_stream=is_stream)
+                if address == endpoint.address:
+                    self._note_status(status)
                 if address == endpoint.address and candidates and status not in ("", _MANAGER):
                     is_responding = True
                     sock.close()
@@ -90,6 +98,13 @@ class _Route:
             self._current = self._logins[endpoint.address]
             return self._current.open(is_stream=is_stream)[0]
         raise _combine_errors(endpoint, errors, others)
+
+    def _note_status(self, status: str) -> None:
+        """Warn a command that acts on one node, because it would succeed on a host that has left."""
+        previous, self.status = self.status, status
+        is_news = self._endpoint.is_pinned and status == "inactive" != previous
+        if is_news and (text := explain_former_manager(self._endpoint)):
+            sys.stderr.write(f"WARNING: {text}\n")
 
     def _iter_logins(self, others: list[str], errors: dict[str, CliError]) -> Iterator[Login]:
         """Yield the current manager, the context's own and the others. Those that just failed come last."""
@@ -159,6 +174,39 @@ def check_login(endpoint: Endpoint) -> None:
     Login(endpoint).open()[0].close()
 
 
+def describe_context(endpoint: Endpoint) -> str:
+    """Return the context's name, with the host in use if the name could suggest another."""
+    name, selected = endpoint.context, _get_route(endpoint).selected
+    host = selected.host.rpartition("@")[2]
+    # `cluster create` names a context after its first host.
+    former = (parse_endpoint(login).host for login in _read_known(endpoint).logins.values())
+    if name.replace(".", "").isdecimal() or name in (login.rpartition("@")[2] for login in former):
+        return name if name == host else f"{host} (context {name})"
+    return name if selected.address == endpoint.address else f"{name} ({host})"
+
+
+def explain_former_manager(endpoint: Endpoint) -> str:
+    """Return what to do if the context's own host has stopped being a manager, or else an empty string."""
+    if _get_route(endpoint).status not in ("inactive", "active/worker") or not _read_known(endpoint).managers:
+        return ""
+    return escape_control_chars(
+        f"{endpoint.address} is no longer a manager of its cluster. {_format_replacement_hint(endpoint)}"
+    )
+
+
+def _read_known(endpoint: Endpoint) -> KnownManagers:
+    return read_managers(endpoint.managers_file, endpoint.address)
+
+
+def _format_replacement_hint(endpoint: Endpoint) -> str:
+    others = (address for address in _read_known(endpoint).managers.values() if address != endpoint.address)
+    return f"If the server was replaced, run `{_format_update(endpoint, next(others, 'ssh://USER@HOST'))}`"
+
+
+def _format_update(endpoint: Endpoint, address: str) -> str:
+    return f"shoal context update {shlex.quote(endpoint.context)} --docker host={shlex.quote(address)}"
+
+
 def _is_recent(endpoint: Endpoint) -> bool:
     with suppress(OSError):
         return time.time() - os.path.getmtime(endpoint.managers_file) < _REFRESH_INTERVAL
@@ -178,7 +226,7 @@ def _fetch_swarm(login: Login, sock: socket.socket) -> Any:
 
 
 def _warn_about_failover(endpoint: Endpoint, address: str, cause: CliError) -> None:
-    update = f"shoal context update {shlex.quote(endpoint.context)} --docker host={shlex.quote(address)}"
+    update = _format_update(endpoint, address)
     warning = f"WARNING: {cause.message}\nUsing the manager at {address}. To always use it, run `{update}`\n"
     sys.stderr.write(escape_control_chars(warning, keep="\n"))
     sys.stderr.flush()
@@ -186,7 +234,11 @@ def _warn_about_failover(endpoint: Endpoint, address: str, cause: CliError) -> N
 
 def _combine_errors(endpoint: Endpoint, errors: Mapping[str, CliError], others: list[str]) -> CliError:
     if not others:
-        return errors[endpoint.address]
+        error = errors[endpoint.address]
+        if isinstance(error, SshFailed) and _read_known(endpoint).managers:
+            error = SshFailed(error.address, error.reason)  # the login keeps the original
+            error.message += f"\n{_format_replacement_hint(endpoint)}"
+        return error
     lines = [error.message for error in errors.values()]
     if endpoint.is_pinned:
         lines.append(

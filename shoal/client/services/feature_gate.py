@@ -76,6 +76,7 @@ STICKY_LABEL = f"{LABEL_PREFIX}sticky"
 """Label that pins tasks to their volume's node. Older daemons ignore it."""
 DATA_VERSIONS, LOG_SEARCH, VOLUME_HOMES, REQUEST_LOGS, WIREGUARD_PORTS = 3, 5, 6, 14, 15
 UNSET_VARIABLES = 15
+MOVE_PREVIEWS = 16
 
 
 # -- service and cluster options -----------------------------------------------------------------------------

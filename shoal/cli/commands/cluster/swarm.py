@@ -13,12 +13,16 @@ from shoal.cli.cmdutil.notify_test import send_test_notification
 from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, fetch_swarm_info
-from shoal.client.errors import CliError
+from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
 from shoal.client.flags.swarm import JOIN_FLAGS, SETTINGS, SUBNETS, merge_swarm_flags
 from shoal.client.services import feature_gate
+from shoal.client.waiting import Waiter
+from shoal_common.text.suggestion import Suggestion
 
 ROLES = ("worker", "manager")
+
+_DEMOTION_TIMEOUT = 30.0
 
 
 # -- init, join and leave ------------------------------------------------------------------------------------
@@ -133,8 +137,30 @@ def _join(session: Session, parsed: ParsedArguments) -> None:
 
 
 def _leave(session: Session, parsed: ParsedArguments) -> None:
-    session.client.post("/swarm/leave", query={"force": True} if parsed.flags.is_enabled("force") else None)
+    query = {"force": True} if parsed.flags.is_enabled("force") else None
+    waiter = Waiter(session, timeout=_DEMOTION_TIMEOUT)
+    while True:
+        try:
+            session.client.post("/swarm/leave", query=query)
+            break
+        except ApiError as error:
+            if not error.has_code("manager_leave_requires_force"):
+                raise
+            if waiter.is_expired or not _may_be_demoted(session):
+                demote = Suggestion("node demote NODE")
+                error.message += f"\nTo keep the cluster, run `{demote}` first, and do not use `--force`"
+                raise
+        waiter.pause()
     session.print_line("Node left the swarm.")
+
+
+def _may_be_demoted(session: Session) -> bool:
+    """`node demote` returns before the manager has become a worker."""
+    swarm = fetch_swarm_info(session.client)
+    try:
+        return bool(session.client.get(f"/nodes/{swarm.get('NodeID')}")["Spec"]["Role"] == "worker")
+    except ApiError:  # it may have left Raft already
+        return swarm.get("LocalNodeState") != "error"
 
 
 # -- settings ------------------------------------------------------------------------------------------------

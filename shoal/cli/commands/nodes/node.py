@@ -161,7 +161,13 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
             session.client.delete(f"/nodes/{name}", query)
         except ApiError as error:
             if error.has_code("node_not_down"):
-                error.message += "\nRun `shoal swarm leave` on that host, then remove the node again"
+                drain = Suggestion("node update --availability drain --move-volumes", name)
+                error.message += (
+                    f"\nMove its tasks and data with `{drain}`. Run `shoal swarm leave` on that host, then "
+                    "remove the node again"
+                )
+            elif error.has_code("node_is_manager"):
+                error.message += f"\nRun `{Suggestion('node demote', name)}` first"
             raise
 
     run_for_each(session, parsed.args, remove)
@@ -290,18 +296,25 @@ def _check_relay(node: Json) -> None:
 
 def _show_drain_preview(session: Session, node: Json, flags: Flags) -> None:
     """Show which tasks a drain would move. Rejects other flags, because only drains support a dry run."""
-    other_flags = set(flags.names()) - {"availability", "order", "force", "dry-run"}
+    other_flags = set(flags.names()) - {"availability", "order", "force", "move-volumes", "detach", "dry-run"}
     if other_flags or flags.text("availability").lower() != "drain":
         raise CliError(
             "--dry-run only previews a drain: it requires --availability drain and cannot be combined with "
-            "other flags except --order and --force"
+            "other flags except --order, --force and --move-volumes"
+        )
+    if flags.is_enabled("move-volumes"):
+        from shoal.client.services import feature_gate  # noqa: PLC0415 - only needed for this flag
+
+        feature_gate.check_options_supported(
+            session.client, {"--dry-run --move-volumes": feature_gate.MOVE_PREVIEWS}
         )
     preview = session.client.get(f"/shoal/nodes/{node['ID']}/drain", _build_preview_query(flags))
     session.print_advice(format_page([*format_drain_preview(preview)]))
 
 
 def _build_preview_query(flags: Flags) -> dict[str, str]:
-    return {"order": flags.text("order"), **({"force": "true"} if flags.is_enabled("force") else {})}
+    switches = {"force": flags.is_enabled("force"), "volumes": flags.is_enabled("move-volumes")}
+    return {"order": flags.text("order"), **{name: "true" for name, is_set in switches.items() if is_set}}
 
 
 def _apply_drain_order(labels: Mapping[str, str], order: str, *, is_drained: bool) -> Mapping[str, str]:
@@ -323,12 +336,25 @@ def _apply_drain_order(labels: Mapping[str, str], order: str, *, is_drained: boo
 
 def _submit_spec(session: Session, node: Json, spec: Json) -> None:
     """Post an updated node spec. The managers reject it if the node's version is stale."""
-    session.client.post(f"/nodes/{node['ID']}/update", spec, {"version": node["Version"]["Index"]})
+    try:
+        session.client.post(f"/nodes/{node['ID']}/update", spec, {"version": node["Version"]["Index"]})
+    except ApiError as error:
+        if error.has_code("last_manager"):
+            error.message += (
+                f"\nFirst add another manager with `{Suggestion('node add --manager USER@HOST')}` or "
+                f"`{Suggestion('node promote NODE')}` (docs/guides/replace-a-server.md)"
+            )
+        elif error.has_code("quorum_at_risk"):
+            error.message += (
+                f"\nFirst start or demote the managers that `{Suggestion('node ls')}` shows as down"
+            )
+        raise
     if spec.get("Role") == "manager" != node["Spec"].get("Role") and session.endpoint.context:
         from shoal.client.connection.ssh import refresh_managers  # noqa: PLC0415 - lazy import
 
         mesh = (node.get("Shoal") or {}).get("WireGuard")
         host = mesh.get("ExternalAddr", "") if mesh else node["Status"].get("Addr", "")
+        host = (spec.get("Labels") or {}).get("io.shoal.public-address") or host
         refresh_managers(session.endpoint, promoted={node["ID"]: host})
 
 

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.controlapi.volumes import release_volume_copy, remove_terminated_tasks
+from manager.diagnostics.drain import preview_drain
 from manager.store.volume_stops import plan_stop_tasks
 from manager.store.volumes import filter_sticky_volumes
 from manager.volumes.moves import plan
@@ -440,6 +441,16 @@ def test_a_volume_without_a_home_says_too_why_it_stays_on_a_drained_node(replica
     (trouble,) = status(world.now, at=world.at.wall).problems
     assert trouble.code == "volume_drain_blocked"
     assert mentions(trouble.title, "data", world.home)
+
+
+@pytest.mark.parametrize(("constraints", "outcome"), [((), "moves"), (("node.hostname==n1",), "stays")])
+def test_a_drain_preview_says_whether_the_volume_can_move(constraints, outcome) -> None:
+    world = Moving(database(placement=Placement(constraints=constraints)))
+    preview = preview_drain(world.now, world.now.nodes[world.home], moves_volumes=True)
+    (task,), (service,) = preview.tasks, preview.services
+    assert (task.outcome, service.min_running) == (outcome, len(constraints))
+    assert task.node_id != world.home
+    assert ("node.hostname" if constraints else "data") in task.reason
 
 
 def test_a_task_that_dies_on_a_node_that_is_being_emptied_starts_there_again() -> None:
