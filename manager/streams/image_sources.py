@@ -33,9 +33,13 @@ _DISK_PROBLEM_PREFIX = DISK_PROBLEM.partition("{")[0]
 
 
 def get_task_images(snapshot: Snapshot, task: Task) -> frozenset[str]:
-    """Return the task's container image and the images that back its directory mounts."""
+    """Return the task's container image and the images that it mounts."""
     container = snapshot.template_of(task).spec.container
-    mounted_images = (mount.source for mount in container.mounts if directory_image_tag(mount.source))
+    mounted_images = (
+        mount.source
+        for mount in container.mounts
+        if mount.type == "image" or directory_image_tag(mount.source)
+    )
     return frozenset((container.image, *mounted_images))
 
 

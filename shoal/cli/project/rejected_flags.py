@@ -14,7 +14,7 @@ REJECTED_FLAGS: Mapping[str, Mapping[str, str]] = {
         "all-resources": "only the networks and volumes that services use are created, so add them to one",
         "dry-run": "this command has no preview. To preview a deployment, run `<up --dry-run>`",
     },
-    "build": dict.fromkeys(("check", "m", "memory", "print"), _BUILD_WITH_COMPOSE),
+    "build": dict.fromkeys(("check", "print"), _BUILD_WITH_COMPOSE),
     "config": {
         "lock-image-digests": "omit it, because `up` pins image digests at deploy time",
         "no-normalize": _NO_INTERPOLATE,

@@ -9,7 +9,6 @@ A build has up to three tags:
 
 from __future__ import annotations
 
-import re
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -26,14 +25,9 @@ from shoal_common.api.images.build_holds import format_hold, is_expired_hold
 from shoal_common.api.images.image_gc import normalize_image_name
 from stack_specs import images
 
-_BUILD_TAG = re.compile("[0-9a-f]{12}")
 _RETAINED_BUILDS = 2
 """Most recent builds per service that the node retains even if they were never deployed."""
 _RETRY_TIMEOUT, _RETRY_PACE = 1.0, Pace(0.05, 0.5, 2)
-
-
-def has_build_tag(image: str) -> bool:
-    return bool(_BUILD_TAG.fullmatch(image.rpartition(":")[2]))
 
 
 def get_repository(image: str) -> str:

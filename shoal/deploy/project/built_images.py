@@ -23,10 +23,11 @@ from shoal.client.util.humanize import parse_rfc3339
 from shoal.deploy.deployed import fetch_deployed_project
 from shoal.deploy.project.build import build_all, get_buildable_services, get_image_name, keep_deployed_names
 from shoal.deploy.project.build_records import BuildRecord, load_record, save_record
-from shoal.deploy.project.build_tags import Holds, add_tag, format_build_tag, has_build_tag, has_tag
+from shoal.deploy.project.build_tags import Holds, add_tag, format_build_tag, has_tag
 from shoal.deploy.wait import stack_path
 from shoal_common.api.images.build_holds import HOLD_DURATION
 from shoal_common.api.images.image_gc import normalize_image_name
+from shoal_common.api.images.images import has_build_tag
 from stack_specs.compose.model import Service
 from stack_specs.compose.project import Project
 from stack_specs.names import STACK_IMAGE_LABEL

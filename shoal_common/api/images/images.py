@@ -93,6 +93,11 @@ def directory_image_repository(project: str) -> str:
     return DIRECTORY_IMAGE_PREFIX + re.sub("[^a-z0-9]+", "-", project).strip("-")
 
 
+def has_build_tag(image: str) -> bool:
+    """Return True if the tag is a short image ID, by which services refer to a project's build."""
+    return bool(re.fullmatch("[0-9a-f]{12}", image.rpartition(":")[2]))
+
+
 def directory_image_tag(reference: str) -> str:
     """Return a directory image's tag, which is a hash of its files; empty for other images."""
     if not reference.startswith(DIRECTORY_IMAGE_PREFIX):

@@ -4,7 +4,9 @@ from collections.abc import Mapping
 
 import msgspec
 
-from stack_specs.compose.model import Deploy, Mount, Service
+from shoal_common.api.images.image_gc import normalize_image_name
+from shoal_common.api.images.images import has_build_tag
+from stack_specs.compose.model import Deploy, Model, Mount, Service
 from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.hooks import add_rerun_labels, convert_hooks
 from stack_specs.compose.swarm.host_paths import EMBEDDED_MOUNT, EmbeddedFile
@@ -116,6 +118,9 @@ def _convert_service(
     """Build the request for a service, and add its embedded files to `embedded`."""
     model = project.model
     service = msgspec.structs.replace(service, image=context.images.get(name) or service.image)
+    service = msgspec.structs.replace(
+        service, volumes=[_pin_mounted_build(model, mount, context.images) for mount in service.volumes]
+    )
     if not service.image:
         raise FieldError(("services", name), "no image or build specified", "add `image:` or `build:`")
     files: list[Mapping[str, Json]] = []
@@ -147,6 +152,15 @@ def _convert_service(
         always_pull=service.build is None and is_always_pulled(service),
         omits_restart=not service.restart and (service.deploy or Deploy()).restart_policy is None,
     )
+
+
+def _pin_mounted_build(model: Model, mount: Mount, builds: Mapping[str, str]) -> Mount:
+    """Mount another service's build by its build tag, so that a new build replaces the containers."""
+    for name, service in model.services.items() if mount.type == "image" else ():
+        image = normalize_image_name(service.image or f"{model.name}-{name}")
+        if has_build_tag(builds.get(name, "")) and normalize_image_name(mount.source) == image:
+            return msgspec.structs.replace(mount, source=builds[name])
+    return mount
 
 
 def _embed_file(

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing, nullcontext
+from io import StringIO
 
 from shoal.cli.commands.projects.project import PROJECT_FLAGS, load_project
 from shoal.cli.framework.command import Command
 from shoal.cli.session import Session
 from shoal.client.connection.client import get_or_none
 from shoal.client.errors import CliError
-from shoal.client.flags.parser import LIST, MAP, SWITCH, TEXT, Flag, Flags, ParsedArguments
+from shoal.client.flags.parser import LIST, MAP, SWITCH, TEXT, Flag, Flags, FlagType, ParsedArguments
 from shoal.client.images.pull_push import pull_for_next_up
 from shoal.deploy.project import build as building
 from shoal.deploy.project.built_images import find_latest_builds, push_build
@@ -22,6 +24,7 @@ from stack_specs.images import with_default_tag
 
 def _pull(session: Session, parsed: ParsedArguments) -> None:
     """Pull service images for use by the next `up`."""
+    parsed = _drop_parallel_limit(parsed)
     flags = parsed.flags
     project = share_builds(load_project(session, flags, parsed.args))
     if flags.text("policy") not in ("", "missing", "always"):
@@ -133,7 +136,10 @@ def _transfer_images(
 
 def _build(session: Session, parsed: ParsedArguments) -> None:
     """Build service images, as `up` also does."""
+    parsed = _drop_parallel_limit(parsed)
     flags = parsed.flags
+    if "memory" in flags:
+        session.warn("WARNING: --memory is ignored, because BuildKit does not support it")
     project = load_project(session, flags, parsed.args)
     services = building.get_buildable_services(project.model)
     if parsed.args and not flags.is_enabled("with-dependencies"):
@@ -146,21 +152,41 @@ def _build(session: Session, parsed: ParsedArguments) -> None:
         f"--{name}={flags.text(name)}" for name in ("builder", "provenance", "sbom") if name in flags
     ]
     build_flags += [f"--ssh={key}" for key in flags.get_list("ssh")]
-    builds = building.build_all(
-        session, project, services, flags=build_flags, all_platforms=True, arguments=arguments
-    )
+    is_quiet = flags.is_enabled("quiet")
+    with (
+        closing(session.clone(out=StringIO(), err=session.err))
+        if is_quiet
+        else nullcontext(session) as builder
+    ):
+        builds = building.build_all(
+            builder, project, services, flags=build_flags, all_platforms=True, arguments=arguments
+        )
     if flags.is_enabled("push"):
-        _push_built_images(session, project, builds, is_quiet=flags.is_enabled("quiet"))
+        _push_built_images(session, project, builds, is_quiet=is_quiet)
+
+
+def _drop_parallel_limit(parsed: ParsedArguments) -> ParsedArguments:
+    """Accept `--parallel 4` as other commands do, although the flag takes no value here."""
+    if parsed.flags.text("parallel") != "true":
+        return parsed
+    return parsed._replace(args=tuple(word for word in parsed.args if not word.isdecimal()))
 
 
 # -- command definitions -------------------------------------------------------------------------------------
+_IGNORED = "Ignored, for Compose compatibility"
+# In `build --parallel web`, the last word is a service.
+_FLAGS = tuple(
+    flag._replace(kind=FlagType("", is_boolean=True)) if flag.name == "parallel" else flag
+    for flag in PROJECT_FLAGS
+)
 pull = Command(
     "pull",
     _pull,
     help="Pull service images for the next `up`",
     arguments="[SERVICE...]",
     flags=(
-        *PROJECT_FLAGS,
+        *_FLAGS,
+        Flag("no-parallel", SWITCH, _IGNORED, hidden=True),
         Flag("ignore-buildable", SWITCH, "Skip images that can be built"),
         Flag("ignore-pull-failures", SWITCH, "Continue if an image cannot be pulled"),
         Flag("include-deps", SWITCH, "Include service dependencies"),
@@ -186,14 +212,16 @@ build = Command(
     help="Build service images",
     arguments="[SERVICE...]",
     flags=(
-        *PROJECT_FLAGS,
+        *_FLAGS,
+        *(Flag(name, SWITCH, _IGNORED, hidden=True) for name in ("compress", "force-rm", "no-rm")),
+        Flag("memory", TEXT, _IGNORED, short="m", hidden=True),
         Flag("build-arg", MAP, "Set build arguments"),
         Flag("builder", TEXT, "Name of the buildx builder"),
         Flag("no-cache", SWITCH, "Build without using the cache"),
         Flag("provenance", TEXT, "Provenance attestation to add (e.g. mode=max)"),
         Flag("pull", SWITCH, "Pull newer base images if available"),
         Flag("push", SWITCH, "Push the images after building"),
-        Flag("quiet", SWITCH, "Suppress progress output (always enabled)", short="q", hidden=True),
+        Flag("quiet", SWITCH, "Suppress progress output", short="q"),
         Flag("sbom", TEXT, "SBOM attestation to add (e.g. true)"),
         Flag("ssh", LIST, "SSH agent or keys to expose to the build (default or ID=KEY)"),
         Flag("with-dependencies", SWITCH, "Include service dependencies"),

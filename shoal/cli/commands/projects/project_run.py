@@ -96,11 +96,11 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
     # By default, a closed terminal or `timeout` would kill this process without running the cleanup below.
     for signum in (signal.SIGHUP, signal.SIGTERM):
         signal.signal(signum, _exit_on_signal)
-    is_detached = False
+    is_kept = False
     try:
         if flags.is_enabled("detach"):
             wait_until_started(session, str(service["ID"]), quiet=flags.is_enabled("quiet"))
-            is_detached = True
+            is_kept = True
             session.print_line(flags.text("name", spec["Name"]))
             return
         interactive = "interactive" not in flags or flags.is_enabled("interactive")
@@ -112,9 +112,11 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
             interactive=interactive,
             quiet=flags.is_enabled("quiet"),
         )
+        # A script names a container in order to inspect it or copy its results afterward.
+        is_kept = "name" in flags and not flags.is_enabled("rm")
     finally:
         # A completed job persists until it is removed.
-        if not is_detached:
+        if not is_kept:
             session.client.delete(f"/services/{service['ID']}")
             one_off.remove_copies(session, copies)
     if exit_code:
@@ -340,7 +342,7 @@ run = Command(
             "Ignored, for Compose compatibility (use `up` to remove orphans)",
             hidden=True,
         ),
-        Flag("rm", SWITCH, "Remove the container when it exits (always enabled)"),
+        Flag("rm", SWITCH, "Remove the container when it exits (the default without --name)"),
         Flag("service-ports", SWITCH, "Publish the service's ports", short="P"),
         Flag("tty", SWITCH, "Allocate a TTY (the default in a terminal)", short="t", hidden=True),
         Flag("use-aliases", SWITCH, "Apply the service's network aliases to the container"),

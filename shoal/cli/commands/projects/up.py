@@ -57,11 +57,12 @@ from shoal.deploy.pending import PendingDeployment, RenderedStack
 from shoal.deploy.plan import ApplyResult
 from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project import build, built_images, removal
-from shoal.deploy.project.build_tags import Holds, has_build_tag
+from shoal.deploy.project.build_tags import Holds
 from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.published_images import is_pullable, share_builds, use_published_images
 from shoal.deploy.project.render import render_project
 from shoal_common.api.features import COMPOSE_COMMANDS, PROJECT_FILES
+from shoal_common.api.images.images import has_build_tag
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.resources import external_networks
