@@ -274,10 +274,13 @@ class ProjectWatcher:
                             client.stream(path, {"path": "/"}, method="PUT", body=iter_chunks(data)).close()
                         if removed:
                             exec_hook(
-                                client, container, Hook(command=["rm", "-rf", "--", *removed], user="0")
+                                self._session,
+                                client,
+                                container,
+                                Hook(command=["rm", "-rf", "--", *removed], user="0"),
                             )
                         for command in actions.commands:
-                            for line in exec_hook(client, container, command).splitlines():
+                            for line in exec_hook(self._session, client, container, command).splitlines():
                                 self._session.print_line(line)
                     except ApiError as error:
                         if error.status not in _CONTAINER_GONE_STATUSES:
@@ -309,7 +312,7 @@ def write_archive(archive: IO[bytes], files: Mapping[str, str]) -> None:
                 raise CliError(f"cannot read {path}: {error.strerror}") from error
 
 
-def exec_hook(client: Client, container: str, hook: Hook) -> str:
+def exec_hook(session: Session, client: Client, container: str, hook: Hook) -> str:
     """Run a command in a container, and return its output. Raises CliError if it fails."""
     command = hook.command or []
     request = {
@@ -325,6 +328,6 @@ def exec_hook(client: Client, container: str, hook: Hook) -> str:
     with client.hijack(f"/exec/{exec_id}/start", {"Detach": False, "Tty": False}) as output:
         raw_output = b"".join(text for _, text in iter_frames(output))
     text = raw_output.decode("utf-8", "replace").strip()
-    if code := fetch_finished_exec(client, exec_id)["ExitCode"]:
+    if code := fetch_finished_exec(session, client, exec_id)["ExitCode"]:
         raise CliError(f"{' '.join(command)}: exit code {code}: {text}".rstrip(": "))
     return text

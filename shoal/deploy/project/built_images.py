@@ -125,7 +125,8 @@ def select_builds_with_arguments(
         record = load_record(session, project, get_image_name(project.model.name, name, service))
         if record is None or not record.has_arguments:
             continue
-        if service.pull_policy != "build" and _fetch_builds(session, project, name, service).own:
+        builds = _fetch_builds(session, project, name, service)
+        if service.pull_policy != "build" and builds.own and builds.latest:  # `rmi` asks for a new build
             session.warn(
                 f"Using {record.image} for {name}, which was built with --build-arg. To include later edits, "
                 "repeat that build, or add --build to build without the arguments"

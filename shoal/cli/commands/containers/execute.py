@@ -61,7 +61,7 @@ def _exec(session: Session, parsed: ParsedArguments) -> None:
         return
     if not _run_attached(session, flags, exec_id, stdin_fd):
         return
-    exec_state = fetch_finished_exec(session.client, exec_id)
+    exec_state = fetch_finished_exec(session, session.client, exec_id)
     has_not_started = exec_state.get("ExitCode") in (126, 127) and not exec_state.get("Pid")
     if has_not_started and command[0].rpartition("/")[2] in ("sh", "bash"):
         session.warn(fill_template(NO_SHELL_HINT))

@@ -74,10 +74,12 @@ def _resolve_container_name(session: Session, target: str, flags: Flags) -> str:
     try:
         task = fetch_running_task(session, project, target, flags.number("index"))
     except CliError:
-        runs = [] if flags.number("index") else _fetch_runs(session, project, target)
-        if running := [run for run in runs if run.is_running]:
-            return running[0].container
-        raise
+        running = [run for run in _fetch_runs(session, project, target) if run.is_running]
+        if not running:
+            raise
+        if index := flags.number("index"):
+            raise CliError(f"service {target} is not running container #{index}") from None
+        return running[0].container
     if get_run_service(project.services[task.service]):
         return task.container
     return project.full_name(ProjectTarget(task.service, task.slot))

@@ -10,8 +10,8 @@ from shoal.client.errors import CliError
 
 @pytest.mark.parametrize("unfinished", [{"ExitCode": None}, {"Running": True, "ExitCode": 0}])
 def test_exit_code_is_awaited(unfinished):
-    replies = [unfinished, {"ExitCode": 7}, unfinished, unfinished]
+    replies = [unfinished, {"ExitCode": 7}, unfinished]
     client = SimpleNamespace(get=lambda _: replies.pop(0))
-    assert fetch_finished_exec(client, "id", (0,))["ExitCode"] == 7
+    assert fetch_finished_exec(None, client, "id", timeout=600)["ExitCode"] == 7
     with pytest.raises(CliError):
-        fetch_finished_exec(client, "id", (0,))
+        fetch_finished_exec(None, client, "id", timeout=0)
