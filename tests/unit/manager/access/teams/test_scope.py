@@ -756,7 +756,10 @@ def test_a_warning_does_not_name_other_teams_services() -> None:
     snapshot = apply_changes(
         swarm(),
         *admit(
-            swarm(), CreateService(id="s-proxy", spec=replace(service("bank_proxy"), endpoint_spec=port))
+            swarm(),
+            CreateService(
+                id="s-proxy", spec=replace(service("bank_proxy"), endpoint_spec=port), restore=True
+            ),
         ).changes,
     )
     asked = made(service("shop_db"), web=web())

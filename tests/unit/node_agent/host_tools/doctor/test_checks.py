@@ -33,6 +33,7 @@ from node_agent.host_tools.doctor.gather_mesh import HOST_UNREACHABLE, MESH_UNRE
 from node_agent.host_tools.doctor.gather_swarm import probe_managers
 from node_agent.host_tools.doctor.host_checks import check_software
 from node_agent.host_tools.doctor.leftovers import check_leftovers
+from node_agent.host_tools.doctor.network_checks import check_haproxy_version
 from node_agent.host_tools.doctor.socket_check import check_docker_socket
 from shoal_common.api.network.endpoint import EndpointUpdate, OverlayNetwork, Peer, ServiceEndpoint
 from shoal_common.api.specs import PortConfig
@@ -375,7 +376,10 @@ def test_each_check_fails_once() -> None:
         check_web_ports,
         check_ineffective_rules,
     }
-    assert {check for check, *_ in SICK.values()} | elsewhere | {check_software} == set(CHECKS)
+    assert {check for check, *_ in SICK.values()} | elsewhere | {
+        check_software,
+        check_haproxy_version,
+    } == set(CHECKS)
 
 
 def test_everything_of_ours_is_left_over_once_a_host_is_no_member() -> None:
