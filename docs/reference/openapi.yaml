@@ -2186,7 +2186,7 @@ components:
       in: query
       schema: {enum: [quick, wait]}
       description: >-
-        Check the URLs of the services, and wait up to 0.3 or 3 seconds for the results. A stack has them in
+        Check the URLs of the services, and wait up to 0.3 or 5 seconds for the results. A stack has them in
         `URLChecks`. An administrator's status has a note for each failure.
     id:
       name: id

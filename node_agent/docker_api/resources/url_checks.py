@@ -11,7 +11,7 @@ from node_agent.docker_api.http.messages import ApiRequest
 from node_agent.docker_api.resources.views import Json
 from shoal_common.api.objects import Service
 
-_PATIENCE = {"quick": 0.3, "wait": 3.0}
+_PATIENCE = {"quick": 0.3, "wait": 5.0}
 """Seconds that a response waits for a check."""
 
 
