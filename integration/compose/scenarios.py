@@ -369,7 +369,7 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
     ),
     "registry": (
         Step(
-            "build --push",
+            "build --push --parallel --compress --force-rm --no-rm --memory 1g",
             files=define(
                 service("app", image=f"{_OWN_IMAGE}-$PROGRAM:1", build="app"),
                 service("web", image=f"{_OWN_IMAGE}:1", depends_on=["app"]),
@@ -387,7 +387,7 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
             code=1,
             files=define(service("db", image=f"{IMAGE}-absent"), file="absent.yaml"),
         ),
-        Step("-f absent.yaml pull --ignore-pull-failures"),
+        Step("-f absent.yaml pull --no-parallel --ignore-pull-failures"),
     ),
     "config": (
         Step(
