@@ -63,7 +63,8 @@ def _is_set_up_like_traefik(spec: ServiceSpec) -> bool:
 def iter_service_keys(service: Service) -> Iterator[tuple[ServiceKey, str]]:
     """Yield the service's keys, each with its value or ""."""
     options, template = service.extensions, service.spec.task_template
-    image = template.container.image
+    container = template.container
+    image = container.image
     for web in (options.web, None if service.endpoint is None else service.endpoint.web):
         if web is not None:
             yield ServiceKey.WEB, ""
@@ -74,7 +75,10 @@ def iter_service_keys(service: Service) -> Iterator[tuple[ServiceKey, str]]:
         yield ServiceKey.TRAEFIK_LABELS, ""
     if TRAEFIK_IMAGE_NAME in image:
         yield ServiceKey.TRAEFIK_IMAGE, ""
-    if _is_set_up_like_traefik(service.spec):
+    has_settings = (
+        container.command or container.args or container.env or container.mounts or container.configs
+    )
+    if has_settings and _is_set_up_like_traefik(service.spec):
         yield ServiceKey.LABEL_PROXY, ""
     for reference in options.network_ip:
         yield ServiceKey.STATIC_ADDRESS, reference
