@@ -146,6 +146,10 @@ class RemoteContainers:
         task = find_remote_task(snapshot, name, local_node_id=self._nodes.node_id)
         if task is None and self._compose_names:
             task = _find_named_task(snapshot, name, self._nodes.node_id)
+            # As on its own node, the name of a replica is unknown to a removal.
+            if task is not None and method == "DELETE":
+                labels = snapshot.services[task.service_id].spec.labels
+                task = task if labels.get(CONTAINER_NAME_LABEL) == name else None
         # The client may have learned of the container from a more up-to-date manager.
         if task is None and _TASK_CONTAINER_REF.fullmatch(name):
             snapshot = await self._try_read_snapshot() or snapshot

@@ -55,6 +55,7 @@ from shoal_common.api.states import Kind, NodeState, TaskState
 from shoal_common.api.storage.backup_settings import BACKUP_KEYS_LABEL, BACKUP_REPOSITORY_LABEL
 from shoal_common.api.storage.volumes import VolumeBackup
 from testkit.snapshots import apply_changes
+from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.engines.docker.address import EngineAddress
 from worker.engines.docker.client import EngineClient
 from worker.interfaces import TASK_LABEL
@@ -378,6 +379,7 @@ class Swarm:
         self._nodes, self._node_server, self._streams = nodes, node_server, set()
         self.generate_id = self.generate_secret = partial(next, _ids)
         self.ping, self.warnings, self.managers = (lambda: "active/manager"), tuple, dict
+        self.list_local_tasks, self.get_plane_state = tuple, NodeNetworkState
         self.info = AsyncMock(return_value={})
         self.sticky_volumes = self.wake_event_watchers = self.wait_for_local_snapshot = MagicMock()
         self.find_unpullable_images = AsyncMock(return_value=())
