@@ -387,7 +387,9 @@ def test_gitops(site):
 
         repository.push("Add a project", compose__yaml=site.read("install.md", "services:", {"app": "docs"}))
         site.follow(
-            "gitops.md", "up --git", {"https://git.example.org/shop.git": repository.url, "up": "up -p docs"}
+            "gitops.md",
+            "#main:compose.yaml",
+            {"https://git.example.org/shop.git": repository.url, "up": "up -p docs"},
         )
         wait_until(lambda: site.serves("docs", "80", "/port"), what="the project is served", every=1)
         site.shell("shoal stack unfollow ops; shoal stack rm docs")

@@ -11,6 +11,7 @@ TESTS = (
     "integration/guides/test_sequence.py",
     "integration/apps/test_service_restore.py",
     "integration/surroundings/replacement.py",
+    "integration/apps/test_gitops_guide.py",
 )
 
 

@@ -5,6 +5,7 @@ Rollback is tested in tests/unit/manager/deployments.
 
 from __future__ import annotations
 
+import base64
 import hmac
 import itertools
 from typing import Any
@@ -331,3 +332,16 @@ def test_only_who_knows_the_secret_calls_the_swarm_to_the_repository() -> None:
         assert not has_valid_signature(Headers([field]), body, b"other")
     assert not has_valid_signature(Headers([("X-Gitea-Signature", signature)]), b"{}", secret)
     assert not has_valid_signature(Headers([]), body, b" ")
+
+
+def test_signing_token_of_gitlab_is_verified() -> None:
+    key = b"k" * 32
+    signature = base64.b64encode(hmac.digest(key, b"id.1700000000.body", "sha256")).decode()
+    fields = {"id": "id", "timestamp": "1700000000", "signature": f"v1,other v1,{signature}"}
+    headers = Headers([(f"webhook-{name}", value) for name, value in fields.items()])
+    token = b"whsec_" + base64.b64encode(key) + b"\n"
+    assert has_valid_signature(headers, b"body", token)
+    assert not has_valid_signature(headers, b"edited", token)
+    assert not any(
+        has_valid_signature(headers, b"body", other) for other in (b"whsec_", b"whsec_a", b"other")
+    )

@@ -18,6 +18,8 @@ STORED = Repository(
     age_key="age",
     webhook="hook",
     prune=True,
+    files=("prod.yaml",),
+    profiles=("admin",),
     variables={"A": "1", "B": "1"},
 )
 
@@ -46,3 +48,9 @@ def test_other_options_and_variables_are_kept():
 )
 def test_credential_is_kept_only_for_its_server(url, credential):
     assert update(url=url, keep=("Credential",)).credential == credential
+
+
+def test_request_can_reset_a_list_but_cannot_name_the_secret_of_the_local_files():
+    updated = update(url=STORED.url, profiles=(), local_files="other_local-files", is_like_clone=True)
+    assert (updated.files, updated.profiles) == (STORED.files, None)
+    assert (updated.local_files, updated.is_like_clone) == ("", False)

@@ -51,3 +51,12 @@ def test_dropped_override_file_is_named():
     running = RunningStack("# compose.yaml\nservices: {}\n---\n# prod.yaml\nservices: {}\n", {}, {})
     (loss,) = describe_lost_settings(RenderJob(**JOB), render("", {}), {}, running)
     assert "with prod.yaml," in loss
+
+
+def test_dropped_stack_file_is_named():
+    source = StackFiles(["/compose.yaml", "/prod.yaml"], lambda _: b"services: {db: {image: a}}", "/")
+    live = render_stack("shop", source, {}, Policies(), DeploymentOptions())
+    running = RunningStack(live.file.text, {}, {})
+    (loss,) = describe_lost_settings(RenderJob(**JOB), render("", {}), {}, running)
+    assert "with prod.yaml," in loss
+    assert not [*describe_lost_settings(RenderJob(**JOB), live, {}, running)]

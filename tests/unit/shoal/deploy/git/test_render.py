@@ -15,7 +15,7 @@ from shoal.deploy.git.missing_content import MissingContent, check_missing_conte
 from shoal.deploy.git.project import ParsedProject, list_builds, restore_project
 from shoal.deploy.git.render import MAX_MEMORY, render_commit
 from shoal_common.api.stacks import gitops
-from shoal_common.api.stacks.local_files import LocalFiles
+from shoal_common.api.stacks.local_files import LocalFile, LocalFiles
 from stack_specs.errors import FieldError
 from testkit.git_server import Repository
 from tests.unit.manager.orchestrator.conftest import World
@@ -159,3 +159,43 @@ def test_context_of_the_directory_is_accepted(tmp_path, is_project):
     rendered = render(repository, repository.push("Tie", compose__yaml=text), is_project=is_project)
     assert rendered.content
     assert not rendered.refusal
+
+
+def with_dotenv(text):
+    return {"local": LocalFiles(files={".env": LocalFile(data=text.encode())})}
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"path": "compose.yaml"}, "base"),
+        ({"path": ""}, "base"),
+        ({}, "override"),
+        ({"files": ("prod.yaml",)}, "prod"),
+        (with_dotenv("COMPOSE_FILE=prod.yaml\nIMAGE=local"), "local"),
+        (with_dotenv("COMPOSE_FILE=../private"), "outside the repository"),
+        (with_dotenv("COMPOSE_FILE=swordfish"), "file ${COMPOSE_FILE} not found"),
+        ({"env_files": ("link",)}, "outside the repository"),
+        ({"env_files": ("missing",)}, "--local-files"),
+        ({"local": LocalFiles(files={"prod.yaml": LocalFile()})}, "the commit changes prod.yaml"),
+    ],
+)
+def test_files_are_selected_as_by_up(tmp_path, monkeypatch, options, expected):
+    repository = Repository(tmp_path)
+    (repository.bare / "private").write_text("IMAGE=private")
+    (repository.tree / "link").symlink_to(repository.bare / "private")
+    images = {"compose.yaml": "base", "compose.override.yaml": "override", "prod.yaml": "${IMAGE:-prod}"}
+    texts = {name: f"services: {{web: {{image: '{image}'}}}}" for name, image in images.items()}
+    job = RenderJob(
+        stack="shop", commit=repository.push("First", **texts), is_project=True, **{"path": "./", **options}
+    )
+    monkeypatch.chdir(repository.bare)
+    with closing(RepositoryFiles(job)) as files:
+        rendered = render_commit(job, files)
+    if expected.isalpha():
+        assert (
+            msgspec.json.decode(rendered.content, type=ParsedProject).model.services["web"].image == expected
+        )
+    else:
+        assert expected in rendered.refusal
+        assert "create the file" not in rendered.refusal

@@ -1,0 +1,168 @@
+"""Containers get the same environment, files and routes from `up` and from Git, also across an upgrade.
+
+Every Compose project in this repository is deployed in both ways. Its programs are replaced with an idle one,
+because only what they are given is compared.
+"""
+
+import json
+import os
+import re
+import shutil
+from contextlib import closing
+
+import pytest
+import yaml
+
+from integration.upgrades.test_cluster_upgrade_from import extract_commit
+from shoal.client.connection.client import Client
+from shoal.client.connection.endpoint import parse_endpoint
+from shoal.client.services.feature_gate import fetch_feature_level
+from shoal_common.api.features import FEATURE_LEVEL
+from testkit import commands, forked_cli, node_disk
+from testkit.cluster_rig import REPOSITORY
+from testkit.git_server import Repository, serve_repository
+from testkit.remote_checkout import SERVICE, start_remote_cluster
+from testkit.waits import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak, pytest.mark.timeout(900)]
+PROJECTS = sorted(
+    path.parent for top in ("integration", "stack_specs") for path in (REPOSITORY / top).rglob("compose.yaml")
+)
+REPORT = (
+    "env | grep -vE '^(HOSTNAME|SHOAL_TASK)' | sort; "
+    "for path in $(find / -path /proc -prune -o -path /sys -prune -o -path /dev -prune -o -path /bin -prune "
+    "-o -path /etc -prune -o -name .git -prune -o -print | sort); do "
+    "stat -c '%N %a %u' $path; [ ! -f $path ] || md5sum $path; done"
+)
+VERSION_1_2 = "a1fab2bb3"
+
+
+def make_idle(tree):
+    compose, dockerfile = yaml.safe_load((tree / "compose.yaml").read_text()), tree / "Dockerfile"
+    for service in compose["services"].values():
+        for key in ("image", "healthcheck", "depends_on", "deploy"):
+            service.pop(key, None)
+        routes = service.pop("x-shoal", {}).get("web")
+        service.update({"entrypoint": ["httpd", "-f"], "command": [], "stop_grace_period": "0s"})
+        service.update({} if "build" in service else {"image": "shoal-lab"})
+        service.update({"x-shoal": {"web": {"routes": routes, "plain": True}}} if routes else {})
+    for name in compose.get("secrets", ()):
+        compose["secrets"][name] = {"file": "password"}
+    (tree / "compose.yaml").write_text(json.dumps(compose))
+    copies = re.findall(r"(?m)^(?:COPY|WORKDIR) .*\n", dockerfile.read_text())
+    dockerfile.write_text("".join(("FROM shoal-lab\n", *copies)))
+
+
+def write_mixed_project(repository, directory):
+    """Write a project with everything that a clone has and a single file lacks."""
+    theme = Repository(directory, "theme")
+    theme.push("Theme", color="blue")
+    repository.add_submodule("www/theme", theme)
+    (repository.tree / "www/storage").symlink_to("/var/storage")
+    (repository.tree / "www/script").touch(0o755)
+    (repository.tree / "data").mkdir()
+    mounts = ["./www:/www:ro", "./data:/data", "./app.ini:/app.ini:ro", "./.env:/app.env:ro"]
+    web = {**SERVICE, "image": "localhost/mixed", "pull_policy": "build", "build": ".", "volumes": mounts}
+    files = {
+        "compose.yaml": json.dumps({"services": {"web": web, "admin": {**SERVICE, "profiles": ["admin"]}}}),
+        "compose.override.yaml": "services: {web: {env_file: data/web.env, environment: [PW, FROM_SHELL]}}",
+        "Dockerfile": "FROM shoal-lab\nCOPY . /src\n",
+        ".dockerignore": "password\n.git",
+        ".gitattributes": "www/script export-ignore",
+        ".env": "PW=swordfish\nCOMPOSE_PROFILES=admin",
+        "data/web.env": "URL=db://$PW",
+        "data/seed": "seed",
+        "app.ini": "setting",
+    }
+    for name, text in files.items():
+        (repository.tree / name).write_text(text)
+
+
+def run(remote, repository, *arguments):
+    env = {**os.environ, "FROM_SHELL": "shell", "PWD": str(repository.tree)}
+    options = {"cwd": repository.tree, "env": env, "namespace": remote.client.namespace}
+    return commands.output(forked_cli.shoal(*remote.connection, *arguments, **options))
+
+
+@pytest.fixture(scope="module")
+def remote(archive):
+    with start_remote_cluster("gitpar", archive) as started:
+        yield started
+
+
+@pytest.mark.parametrize("source", [None, *PROJECTS], ids=lambda path: path.name if path else "mixed")
+def test_containers_are_the_same_from_git(remote, tmp_path, source):
+    repository, reports = Repository(tmp_path), []
+    if source is None:
+        write_mixed_project(repository, tmp_path)
+    else:
+        shutil.copytree(source, repository.tree, dirs_exist_ok=True)
+        make_idle(repository.tree)
+    repository.push("First", __gitignore="*.env\npassword", password="secret")
+    with serve_repository(repository, host=remote.client):
+        repository.git("remote", "add", "origin", repository.url)
+        for flags in (("-d",), ("--git", repository.url)):
+            try:
+                run(remote, repository, "up", "-p", "app", *flags)
+                reports.append(report := {})
+                for service in remote.manager.get("/services"):
+                    key = service["Spec"]["Name"].removeprefix("app_")
+                    seen = run(
+                        remote, repository, "project", "-p", "app", "exec", "-T", key, "sh", "-c", REPORT
+                    )
+                    routes = service["Spec"].get("EndpointSpec"), service.get("Shoal", {}).get("Web")
+                    report[key] = seen.splitlines(), routes
+            finally:
+                run(remote, repository, "down", "-p", "app", "--volumes", "--yes")
+    assert reports[0]
+    assert reports[0] == reports[1]
+    assert remote.manager.get("/secrets") == []
+
+
+def test_sync_of_version_1_2_restarts_nothing(archive, tmp_path):
+    repository, old = Repository(tmp_path), extract_commit(VERSION_1_2, tmp_path / "old")
+    for name in ("www", "data"):
+        (repository.tree / name).mkdir()
+        (repository.tree / name / "page").write_text("one")
+    mounts = ["./www:/www:ro", "./data:/data", "./Dockerfile:/file:ro"]
+    web = {
+        **SERVICE,
+        "image": "localhost/old",
+        "build": ".",
+        "volumes": mounts,
+        "environment": ["PW", "MODE"],
+    }
+    repository.push(
+        "First",
+        compose__yaml=json.dumps({"services": {"web": web}}),
+        compose__override__yaml="services: {web: {environment: {PW: development}}}",
+        Dockerfile="FROM shoal-lab\nCOPY www /src\n",
+        __gitignore=".env",
+        __env="MODE=development",
+    )
+    with (
+        start_remote_cluster("gitold", archive, old) as remote,
+        serve_repository(repository, host=remote.client),
+    ):
+        repository.git("remote", "add", "origin", repository.url)
+        up = ("up", "--git", f"{repository.url}#main:compose.yaml", "--every", "0s", "--env", "PW=swordfish")
+        commands.run((*remote.checkout("ann/ops", old).program, *up))
+        (task,) = remote.manager.tasks("ops_web")
+        run(remote, repository, *up)
+        for daemon in remote.cluster.daemons.values():
+            node_disk.keep_namespace(remote.cluster.folder / "disks", daemon.name, daemon.engine_pid)
+            daemon.stop()
+            daemon.source = REPOSITORY
+            daemon.start()
+        client = Client(parse_endpoint(remote.manager.url))
+        with closing(client):
+            wait_until(lambda: fetch_feature_level(client) == FEATURE_LEVEL, what="the upgrade ends")
+        commit = repository.push("Document", README="text")
+        assert commit[:7] in run(remote, repository, "stack", "sync", "ops")
+        run(remote, repository, "up", "--git", repository.url, "--every", "5m")
+        commands.run((*remote.checkout("ann/ops", old).program, *up))
+        assert [item["ID"] for item in remote.manager.tasks("ops_web")] == [task["ID"]]
+        assert (
+            run(remote, repository, "project", "-p", "ops", "exec", "-T", "web", "sh", "-c", "echo $PW$MODE")
+            == "swordfish"
+        )
