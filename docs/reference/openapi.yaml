@@ -2772,7 +2772,8 @@ components:
                 By path in the repository: `Data` in base64, `Mode`, `UID`, `GID`, and as `Base` the object ID of the
                 committed file, if there is one. Null removes a file.
             Variables: {type: object, additionalProperties: {type: string}, description: Replaces the stored ones.}
-            Clear: {type: boolean, description: Discard everything that is stored first.}
+            Logins: {type: object, additionalProperties: {type: string}, description: 'For `BaseImages`, by registry.'}
+            Clear: {type: boolean, description: Discard the stored files and variables first.}
         Every: {type: integer, description: Poll interval in nanoseconds. 0 syncs only on request.}
         Credential: {type: string, description: Name of the secret with the deploy key or token.}
         HostKeys: {type: string, description: known_hosts entries for an SSH remote.}
@@ -2805,6 +2806,7 @@ components:
         Lines: {type: array, items: {type: string}, description: The steps as text.}
         Builds: {type: array, items: {type: string}, description: Services whose images would be built.}
         Registries: {type: array, items: {type: string}, description: Registries for which the sync accepts `Logins`.}
+        BaseImages: {type: array, items: {type: string}, description: Images of builds that may need a login.}
         Losses: {type: array, items: {type: string}, description: Settings that the running stack would lose.}
         HostKeys: {type: string, description: 'Scanned SSH host keys, if the request had none.'}
         Fingerprints: {type: array, items: {type: string}}

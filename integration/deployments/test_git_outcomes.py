@@ -13,7 +13,7 @@ from testkit.commands import run
 from testkit.forked_cli import shoal
 from testkit.git_server import LFS_POINTER, Repository, serve_repository
 from testkit.images import saved_image
-from testkit.registry import REGISTRY, push, serve_registry
+from testkit.registry import REGISTRY, log_in, push, serve_registry
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -402,3 +402,25 @@ def test_commit_waits_for_its_submodule(site, tmp_path):
     assert "submodule www" in site.deploy(1)
     (tmp_path / "away").rename(theme.bare)
     site.wait_for("theme")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_later_builds_use_the_login_for_their_base_image(site, tmp_path):
+    def commit(version):
+        base = f"private/base:{version}"
+        push(site.node.host, saved_image(tmp_path, "any", {"Env": ["PATH=/bin", f"BASE={version}"]}), base)
+        site.commit(
+            version,
+            image="based",
+            pull_policy="build",
+            build={"dockerfile_inline": f"FROM {REGISTRY}/{base}"},
+        )
+
+    up = (*COMMANDS["project"], "--every", "0s", "--git", site.repository.url)
+    commit("v1")
+    site.expect(1, *up)
+    site.expect(0, "--config", str(log_in(tmp_path / "ann")), *up)
+    commit("v2")
+    site.expect(0, "--config", str(log_in(tmp_path / "bob", {REGISTRY: "expired"})), *up)
+    site.wait_for("v2")

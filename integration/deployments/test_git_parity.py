@@ -8,15 +8,12 @@ import json
 import os
 import re
 import shutil
-from contextlib import closing
 
 import pytest
 import yaml
 
+from integration.upgrades.test_cluster_upgrade import level
 from integration.upgrades.test_cluster_upgrade_from import extract_commit
-from shoal.client.connection.client import Client
-from shoal.client.connection.endpoint import parse_endpoint
-from shoal.client.services.feature_gate import fetch_feature_level
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit import commands, forked_cli, node_disk
 from testkit.cluster_rig import REPOSITORY
@@ -154,9 +151,7 @@ def test_sync_of_version_1_2_restarts_nothing(archive, tmp_path):
             daemon.stop()
             daemon.source = REPOSITORY
             daemon.start()
-        client = Client(parse_endpoint(remote.manager.url))
-        with closing(client):
-            wait_until(lambda: fetch_feature_level(client) == FEATURE_LEVEL, what="the upgrade ends")
+        wait_until(lambda: level(remote.manager) == FEATURE_LEVEL, what="the upgrade ends")
         commit = repository.push("Document", README="text")
         assert commit[:7] in run(remote, repository, "stack", "sync", "ops")
         run(remote, repository, "up", "--git", repository.url, "--every", "5m")

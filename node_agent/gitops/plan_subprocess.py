@@ -22,6 +22,7 @@ from manager.secrets.secret_consumers import (
 )
 from manager.store.revisions import is_deployed_from_git
 from manager.store.snapshot import Snapshot
+from node_agent.docker_api.resources.gitops_setup import get_local_files
 from node_agent.gitops.git import Checkout, RepositoryError
 from node_agent.gitops.submodules import fetch_submodules
 from shoal.deploy.git.messages import PreparedCommit, PrepareJob, RenderedCommit, RenderJob, SyncLogins
@@ -225,7 +226,7 @@ def _build_job(
     snapshot: Snapshot, stack: str, repository: Repository, commit: Commit, local: LocalFiles
 ) -> RenderJob:
     stored = snapshot.stacks[stack].gitops if stack in snapshot.stacks else None
-    drops_local_files = bool(repository.local_files) and local == LocalFiles()
+    drops_local_files = not local.files and bool(get_local_files(snapshot, repository).files)
     return RenderJob(
         stack=stack,
         commit=commit.id,

@@ -69,7 +69,7 @@ def build_stack_file(
         merged = load(
             list(sources),
             env={},
-            read=sources.__getitem__,
+            read=lambda path: sources.get(path, b""),  # the values of an `env_file` are not stored
             working_dir=working_dir,
             interpolate_variables=False,
         )

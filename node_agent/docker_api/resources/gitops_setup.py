@@ -146,7 +146,10 @@ def plan_sync(snapshot: Snapshot, name: str, update: RepositoryUpdate) -> GitOps
     repository = replace(repository, **kept, variables={**stored.variables, **update.variables})
     sync = GitOpsState(repository=repository, paused_by=previous.paused_by)
     local = get_local_files(snapshot, stored)
-    if _source_settings(stored) != _source_settings(repository) or update.local.apply(local) != local:
+    if (
+        _source_settings(stored) != _source_settings(repository)
+        or replace(update.local, logins={}).apply(local) != local
+    ):
         return sync
     # Only settings such as the interval changed, so the deployed revision is still valid.
     return replace(

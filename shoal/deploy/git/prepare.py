@@ -57,6 +57,11 @@ def _prepare(context: ClientContext, job: PrepareJob, holds: Holds) -> PreparedC
             context.warn_once(loss)
         registries = _list_registries(pending.manifest) if job.registry_auth else []
         preview = {**_format_preview(pending, builds), "Losses": losses, "Registries": registries}
+        if builds:
+            from shoal.deploy.git import project  # noqa: PLC0415 - needed only for Compose projects
+
+            parsed = msgspec.json.decode(job.content, type=project.ParsedProject)
+            preview["BaseImages"] = project.list_base_images(project.restore_project(parsed))
         return PreparedCommit(refusal=refusal, preview=preview)
     if refusal:
         return PreparedCommit(refusal=refusal, is_image_missing=bool(missing_image))

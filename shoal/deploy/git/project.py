@@ -18,9 +18,11 @@ import msgspec
 from msgspec.structs import replace
 
 from shoal.client.builder.context import default_dockerfile, is_remote_context
+from shoal.client.builder.dockerfile import iter_image_references
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError, DaemonUnavailable
 from shoal.deploy.confinement import is_within
+from shoal.deploy.git.build_logins import fetch_build_environment
 from shoal.deploy.git.checkout import add_local_file
 from shoal.deploy.git.files import CHECKOUT_DIRECTORY, UNCOMMITTED_REMEDY, RepositoryFiles
 from shoal.deploy.git.messages import PrepareJob, RenderJob
@@ -29,17 +31,19 @@ from shoal.deploy.manifest import Location
 from shoal.deploy.pending import RenderedStack
 from shoal.deploy.project import build, built_images
 from shoal.deploy.project.build_tags import Holds
+from shoal.deploy.project.build_flags import read_dockerfile
 from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.published_images import use_published_images
 from shoal.deploy.project.relative_binds import check_relative_binds
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from shoal_common.api.images.images import has_build_tag
+from shoal_common.api.images.image_gc import normalize_image_name
 from shoal_common.api.stacks.deployments import DeploymentSource
 from shoal_common.api.stacks.gitops import list_named_files
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.values import Value
 from stack_specs.compose.files import NoProjectFiles, ProjectOptions, find_project_files
-from stack_specs.compose.model import Build, Model, Service
+from stack_specs.compose.model import Build, EnvFile, Model, Service
 from stack_specs.compose.project import Project
 from stack_specs.compose.project_loader import read_project, read_project_name
 from stack_specs.compose.selecting import build_dependencies
@@ -98,6 +102,9 @@ class ParsedProject(Value, frozen=True, kw_only=True):
     relative_binds: Mapping[str, str]
     locations: dict[str, Location]
     """Source locations by key path."""
+    variable_files: tuple[str, ...] = ()
+    env_files: tuple[EnvFile, ...] = ()
+    included_environments: tuple[tuple[KeyPath, dict[str, str]], ...] = ()
     other_name: str = ""
     """See `RenderedCommit.project_name`."""
 
@@ -185,6 +192,9 @@ def flatten_project(project: Project) -> ParsedProject:
         warnings=project.warnings,
         relative_binds=project.relative_binds,
         locations=locations,
+        variable_files=project.variable_files,
+        env_files=project.env_files,
+        included_environments=tuple((path, dict(env)) for path, env in project.included_environments.items()),
     )
 
 
@@ -198,6 +208,7 @@ def _iter_key_paths(value: object, path: KeyPath = ()) -> Iterator[KeyPath]:
 def restore_project(parsed: ParsedProject) -> Project:
     fields = msgspec.structs.asdict(parsed)
     del fields["other_name"]
+    fields["included_environments"] = dict(parsed.included_environments)
     return Project(origins=_LocationTable(fields.pop("locations")), **fields)
 
 
@@ -238,6 +249,10 @@ def build_commit_project(
             # An image that has not been built cannot be pulled.
             policies = replace(policies, resolve_image="never")
     else:
+        context.env = {
+            **context.env,
+            **fetch_build_environment(context, list_base_images(project), job.job.local.logins),
+        }
         try:
             images = build.build_all(context, project, services, holds, read=read, is_checkout=False)
         except CliError as error:
@@ -273,6 +288,23 @@ def list_builds(project: Project) -> dict[str, Build]:
             if dependency in disabled
         ]
     return {name: service.build for name, service in services if service.build is not None}
+
+
+def list_base_images(project: Project) -> list[str]:
+    """Return the images that the builds use and that may be private. Call `check_builds` first."""
+    builds = list_builds(project).values()
+    own = {
+        normalize_image_name(service.image) for service in project.model.services.values() if service.build
+    }
+    images = {
+        reference.image
+        for item in builds
+        for reference in iter_image_references(read_dockerfile(item), item.args)
+    }
+    images |= {
+        text.partition("docker-image://")[2] for item in builds for text in item.additional_contexts.values()
+    }
+    return sorted(image for image in images if "/" in image and normalize_image_name(image) not in own)
 
 
 def check_builds(project: Project, root: str) -> None:

@@ -47,6 +47,8 @@ def render_commit(job: RenderJob, files: RepositoryFiles) -> RenderedCommit:
             names = list_tree(job.commit)
             job = replace(job, path=next((name for name in DEFAULT_FILE_NAMES if name in names), ""))
         path = _find_first_file(job, files)
+        if path in job.local.files:  # its text would be shown
+            raise CliError(f"{path} is not committed")
         try:
             text = files.read(f"/{path}").decode("utf-8", "replace")
         except (FileNotFoundError, IsADirectoryError):

@@ -147,6 +147,8 @@ def confirm_prune_all(manifest: Manifest, existing: ExistingStack) -> Iterator[C
         yield Confirmation(code=plan.PRUNE_ALL, message=message, names=names)
 
 
-def confirm_git_override(stack: str, url: str) -> Confirmation:
-    message = f"stack {stack} is synced from {url}: the next commit will overwrite this deployment"
+def confirm_git_override(stack: str, sync: Json) -> Confirmation:
+    message = f"stack {stack} is synced from {sync['URL']}: the next commit will overwrite this deployment"
+    if sync.get("LocalFiles"):
+        message += ". To keep an edit of a file such as .env, also deploy with --git and --local-files"
     return Confirmation(code=plan.OVERRIDE_GIT, message=message)

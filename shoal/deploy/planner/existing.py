@@ -49,8 +49,8 @@ def fetch_stored_file(api: PlannerApi, stack: str) -> Mapping[str, Json]:
     return get_or_none(api, f"/shoal/stacks/{escape_path_segment(stack)}/file") or {}
 
 
-def fetch_repository_url(api: PlannerApi, stack: str) -> str:
-    """Return the URL of the Git repository that the stack is synced from, or an empty string."""
+def fetch_repository(api: PlannerApi, stack: str) -> Json:
+    """Return the status of the stack's Git sync, which is empty if it has none."""
     stacks: Iterable[Json] = get_or_none(api, "/shoal/stacks") or ()
     repositories = (row.get("Repository") or {} for row in stacks if row["Name"] == stack)
-    return str(next(repositories, {}).get("URL", ""))
+    return next(repositories, {})

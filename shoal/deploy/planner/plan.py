@@ -36,7 +36,7 @@ from shoal.deploy.plan import (
 )
 from shoal.deploy.planner import confirmations, images, policies, prepare, reach
 from shoal.deploy.planner.api import PlanError, PlannerApi, is_transient
-from shoal.deploy.planner.existing import ExistingStack, fetch_repository_url, fetch_stack, fetch_stored_file
+from shoal.deploy.planner.existing import ExistingStack, fetch_repository, fetch_stack, fetch_stored_file
 from shoal.deploy.planner.exited_services import find_crash_loops, find_exited_services, find_failed_updates
 from shoal.deploy.planner.host_groups import describe_host_groups, fetch_host_groups
 from shoal.deploy.planner.host_ports import publish_host_ports
@@ -176,8 +176,8 @@ def _plan_placed(
         *confirmations.confirm_drift(manifest, stored_file, existing, steps),
         *confirmations.confirm_placement(placement),
     ]
-    if manifest.options.source is not DeploymentSource.GIT and (url := fetch_repository_url(api, stack)):
-        required.append(confirmations.confirm_git_override(stack, url))
+    if manifest.options.source is not DeploymentSource.GIT and (sync := fetch_repository(api, stack)):
+        required.append(confirmations.confirm_git_override(stack, sync))
         warnings.append(required[-1].message)
 
     declared = {request.name for request in manifest.objects.services}

@@ -1,4 +1,4 @@
-"""What a Git sync needs and Git does not carry: a checkout's uncommitted files and shell variables.
+"""What a Git sync needs and Git does not carry: a checkout's uncommitted files, variables and logins.
 
 They are the data of one secret, which `Repository.local_files` names. Clients can change it, but not read it.
 """
@@ -23,6 +23,8 @@ class LocalFiles(Value, frozen=True, kw_only=True):
     files: Mapping[str, LocalFile] = {}
     """By path, which is absolute or relative to the repository root."""
     variables: Mapping[str, str] = {}
+    logins: Mapping[str, str] = {}
+    """For the base images of builds, by registry."""
 
     def __repr__(self) -> str:
         return f"LocalFiles({[*self.files, *self.variables]})"
@@ -33,14 +35,16 @@ class LocalFilesUpdate(Value, frozen=True, kw_only=True):
     """None removes a file. Files that are not listed are kept, because a checkout may lack them."""
     variables: Mapping[str, str] | None = None
     """None keeps the stored ones."""
+    logins: Mapping[str, str] = {}
     clear: bool = False
-    """True to discard everything that is stored first."""
+    """True to discard the stored files and variables first."""
 
     def apply(self, stored: LocalFiles) -> LocalFiles:
-        stored = LocalFiles() if self.clear else stored
+        stored = LocalFiles(logins=stored.logins) if self.clear else stored
         return LocalFiles(
             files={path: file for path, file in {**stored.files, **self.files}.items() if file is not None},
             variables=stored.variables if self.variables is None else self.variables,
+            logins={**stored.logins, **self.logins},
         )
 
 

@@ -85,6 +85,7 @@ def enable_gitops(
     # Imported lazily, because `up` imports this module just for its flags.
     from shoal.cli.commands.stacks.sync_request import SyncRequest  # noqa: PLC0415 - slow import
     from shoal.deploy.apply import load_logins  # noqa: PLC0415 - slow import
+    from shoal.deploy.git.build_logins import collect_build_logins  # noqa: PLC0415 - slow import
 
     if "resolve-image" in flags:
         raise CliError("cannot use --resolve-image with --git: images are resolved for each commit")
@@ -104,6 +105,7 @@ def enable_gitops(
     if flags.is_enabled("dry-run"):
         _show_preview(session, stack, preview)
         return
+    body["Local"]["Logins"] = collect_build_logins(session, preview.get("BaseImages") or ())
     builds = preview.get("Builds") or ()
     for line in (preview.get("Lines") or ())[len(builds) :] if is_project else ():
         session.print_line(escape_control_chars(line))

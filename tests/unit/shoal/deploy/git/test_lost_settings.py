@@ -54,8 +54,11 @@ def test_dropped_override_file_is_named():
 
 
 def test_dropped_stack_file_is_named():
-    source = StackFiles(["/compose.yaml", "/prod.yaml"], lambda _: b"services: {db: {image: a}}", "/")
+    files = dict.fromkeys(("/compose.yaml", "/prod.yaml"), b"services: {db: {image: a, env_file: env}}")
+    source = StackFiles([*files], lambda path: files.get(path, b"PW=swordfish"), "/")
     live = render_stack("shop", source, {}, Policies(), DeploymentOptions())
+    assert "swordfish" not in live.file.text
+    assert "env_file" in live.file.text
     running = RunningStack(live.file.text, {}, {})
     (loss,) = describe_lost_settings(RenderJob(**JOB), render("", {}), {}, running)
     assert "with prod.yaml," in loss

@@ -16,6 +16,7 @@ from shoal.deploy.git.project import ParsedProject, list_builds, restore_project
 from shoal.deploy.git.render import MAX_MEMORY, render_commit
 from shoal_common.api.stacks import gitops
 from shoal_common.api.stacks.local_files import LocalFile, LocalFiles
+from stack_specs.compose.project import Project
 from stack_specs.errors import FieldError
 from testkit.git_server import Repository
 from tests.unit.manager.orchestrator.conftest import World
@@ -175,6 +176,7 @@ def with_dotenv(text):
         (with_dotenv("COMPOSE_FILE=prod.yaml\nIMAGE=local"), "local"),
         (with_dotenv("COMPOSE_FILE=../private"), "outside the repository"),
         (with_dotenv("COMPOSE_FILE=swordfish"), "file ${COMPOSE_FILE} not found"),
+        ({"path": ".env", **with_dotenv("A=1")}, "not committed"),
         ({"env_files": ("link",)}, "outside the repository"),
         ({"env_files": ("missing",)}, "--local-files"),
         ({"local": LocalFiles(files={"prod.yaml": LocalFile()})}, "the commit changes prod.yaml"),
@@ -199,3 +201,8 @@ def test_files_are_selected_as_by_up(tmp_path, monkeypatch, options, expected):
     else:
         assert expected in rendered.refusal
         assert "create the file" not in rendered.refusal
+
+
+def test_every_field_of_a_project_reaches_the_second_process():
+    only_for_clients = {"origins", "is_name_inferred", "external_volumes"}
+    assert {*Project.__struct_fields__} - {*ParsedProject.__struct_fields__} == only_for_clients
