@@ -49,7 +49,7 @@ def render_stack(
         raise InvalidStackError(error) from error
     objects = replace(objects, warnings=(*loaded.warnings, *objects.warnings))
     sources = {path: read(path) for path in files.paths}
-    file = build_stack_file(sources, files.working_dir, variables.accessed, objects)
+    file = build_stack_file(sources, files.working_dir, variables.accessed, objects, read)
     return Manifest(stack=stack, objects=objects, file=file, policies=policies, options=options)
 
 

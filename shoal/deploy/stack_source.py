@@ -9,7 +9,10 @@ from __future__ import annotations
 import base64
 import posixpath
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+
+from msgspec.structs import replace
 
 from shoal.client.errors import CliError
 from shoal.deploy.manifest import StackFile
@@ -53,7 +56,11 @@ class RecordingEnvironment(Mapping[str, str]):
 
 
 def build_stack_file(
-    sources: Mapping[str, bytes], working_dir: str, variables: Mapping[str, str], plan: convert.StackRequests
+    sources: Mapping[str, bytes],
+    working_dir: str,
+    variables: Mapping[str, str],
+    plan: convert.StackRequests,
+    read: Callable[[str], bytes],
 ) -> StackFile:
     """Build the file to store. Multiple files are merged into one text without interpolation.
 
@@ -66,13 +73,25 @@ def build_stack_file(
     else:
         from stack_specs.loader import load  # noqa: PLC0415 - Compose projects do not need it
 
+        def read_without_values(path: str) -> bytes:
+            """The loader would inline env files. The only other files that it reads are JSON profiles."""
+            with suppress(OSError):  # the path may contain a variable
+                if path in sources or read(path).lstrip().startswith(b"{"):
+                    return read(path)
+            return b""
+
         merged = load(
             list(sources),
             env={},
-            read=lambda path: sources.get(path, b""),  # the values of an `env_file` are not stored
+            read=read_without_values,
             working_dir=working_dir,
             interpolate_variables=False,
         )
+        services = (
+            replace(item, extras={**item.extras, "env_file": [*item.env_file]}) if item.env_file else item
+            for item in merged.services
+        )
+        merged = replace(merged, services=tuple(services))
         names = " ".join(", ".join(map(posixpath.basename, sources)).split())
         text = f"{_MERGED_PREFIX}{names}\n{convert.render_config(merged, interpolate_variables=False)}"
     return StackFile(text=text, variables=redact_variables(variables, plan))

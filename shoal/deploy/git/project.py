@@ -30,14 +30,14 @@ from shoal.deploy.git.missing_content import check_missing_content, find_missing
 from shoal.deploy.manifest import Location
 from shoal.deploy.pending import RenderedStack
 from shoal.deploy.project import build, built_images
-from shoal.deploy.project.build_tags import Holds
 from shoal.deploy.project.build_flags import read_dockerfile
+from shoal.deploy.project.build_tags import Holds
 from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.published_images import use_published_images
 from shoal.deploy.project.relative_binds import check_relative_binds
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
-from shoal_common.api.images.images import has_build_tag
 from shoal_common.api.images.image_gc import normalize_image_name
+from shoal_common.api.images.images import has_build_tag
 from shoal_common.api.stacks.deployments import DeploymentSource
 from shoal_common.api.stacks.gitops import list_named_files
 from shoal_common.api.storage.sticky_paths import is_subpath
