@@ -7,6 +7,8 @@ exists. The other names apply while the container is running, in this order:
 2. The Compose `container_name`, under which the container is also listed, and the replica's Compose name.
 3. The hostname that Shoal gave the replica. Programs expect it to be their container's ID.
 
+On a manager, the names under 2 also let scripts read the results of a container that has exited.
+
 A name that several replicas have resolves to none. The replica's names come from the leader, because anyone
 who deploys a service can set labels. The handlers for teams resolve none of these names.
 """
@@ -20,7 +22,7 @@ from node_agent.docker_api.http.filters import Filters
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, EnginePassthrough, Json, Query
 from node_agent.docker_api.manager_types import Snapshot
 from node_agent.docker_api.passthrough.engine_proxy import RemoteResolver
-from node_agent.docker_api.passthrough.remote_containers import list_named_tasks
+from node_agent.docker_api.passthrough.remote_containers import find_exited_container, list_named_tasks
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL
 from worker.engines.docker.client import EngineClient, quote_path_segment
@@ -40,9 +42,10 @@ def with_compose_name(container: Json) -> Json:
     if CONTAINER_NAME_LABEL not in labels or TASK_LABEL not in labels:
         return container
     name, state = f"/{labels[CONTAINER_NAME_LABEL]}", container["State"]
+    is_one_off = labels.get("com.docker.compose.oneoff") == "True"  # no successor needs its name
     if "Names" in container:
-        return {**container, "Names": [name]} if state in ("running", "paused") else container
-    return {**container, "Name": name} if state.get("Running") else container
+        return {**container, "Names": [name]} if is_one_off or state in ("running", "paused") else container
+    return {**container, "Name": name} if is_one_off or state.get("Running") else container
 
 
 async def _list_named_containers(client: EngineClient, selector: str) -> list[Json]:
@@ -84,6 +87,11 @@ class ContainerNames:
         running = [item for reply in replies if reply.ok and (item := reply.json())["State"]["Running"]]
         # During a start-first update, it is the new container that looks itself up.
         return max(running, key=lambda item: item["Created"])["Id"] if running else ""
+
+    def find_exited(self, name: str, *, only_one_off: bool) -> str:
+        """Return the ID of the exited container that had this name on any node, or ""."""
+        snapshot = self._get_snapshot()
+        return "" if snapshot is None else find_exited_container(snapshot, name, only_one_off=only_one_off)
 
     async def translate(self, reference: str) -> str:
         """Return the reference by which the engine knows a container."""
@@ -148,4 +156,12 @@ class NamedContainers:
             frees_name = method == "DELETE" or match[2] == "/rename"
             if container_id := await self._names.find(match[1], replicas=not frees_name):
                 return replace(passthrough, path=f"/containers/{container_id}{match[2] or ''}")
+            is_read = method in ("GET", "HEAD") or match[2] == "/wait"
+            if (is_read or method == "DELETE") and (
+                container_id := self._names.find_exited(match[1], only_one_off=not is_read)
+            ):
+                path = f"/containers/{container_id}{match[2] or ''}"
+                return await self._remote.resolve(method, path, passthrough) or replace(
+                    passthrough, path=path
+                )
         return await self._remote.resolve(method, path, passthrough)

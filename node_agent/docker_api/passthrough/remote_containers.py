@@ -32,7 +32,7 @@ from node_agent.docker_api.passthrough.scoped_proxy import (
 from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, ShoalError, Unavailable
 from shoal_common.api.ids import Id
-from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL
+from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL, RUN_OF
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.states import TaskState
 from shoal_common.http.connection import AsyncConnection, HangupMonitor
@@ -269,7 +269,7 @@ def find_remote_task(snapshot: Snapshot, name: str, *, local_node_id: Id) -> Tas
     return None
 
 
-def list_named_tasks(snapshot: Snapshot, name: str) -> list[Task]:
+def list_named_tasks(snapshot: Snapshot, name: str, *, with_exited: bool = False) -> list[Task]:
     """Return the started tasks with this `container_name`, or with a Compose name such as `shop-web-1`."""
     from manager.store.replicas import get_compose_name  # noqa: PLC0415 - only on managers
 
@@ -280,10 +280,24 @@ def list_named_tasks(snapshot: Snapshot, name: str) -> list[Task]:
             tasks += (
                 task
                 for task in snapshot.tasks_of(service.id).values()
-                if task.state in (TaskState.STARTING, TaskState.RUNNING)
+                if (
+                    task.state in (TaskState.STARTING, TaskState.RUNNING)
+                    or (with_exited and _get_container_id(task))
+                )
                 and (has_name or get_compose_name(snapshot, task) == name)
             )
     return tasks
+
+
+def find_exited_container(snapshot: Snapshot, name: str, *, only_one_off: bool) -> str:
+    """Return the ID of the last container with this Compose name, if all of them have exited."""
+    tasks = list_named_tasks(snapshot, name, with_exited=True)
+    owners = {(task.service_id, task.slot or task.node_id) for task in tasks}
+    if len(owners) != 1 or not all(task.state.is_terminal for task in tasks):
+        return ""
+    if only_one_off and RUN_OF not in snapshot.services[tasks[0].service_id].spec.labels:
+        return ""
+    return _get_container_id(max(tasks, key=lambda task: task.created_at))
 
 
 def _find_named_task(snapshot: Snapshot, name: str, local_node_id: Id) -> Task | None:
