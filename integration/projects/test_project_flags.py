@@ -131,3 +131,38 @@ def test_run_uses_a_newer_image_only_after_a_pull(manager, project, define, tmp_
         release(3)
         project("pull")
         assert (read("run", "-q"), read("exec")) == ("3", "1")
+
+
+@pytest.mark.parametrize("node", ["m1", pytest.param("w1", marks=pytest.mark.soak)])
+def test_results_of_a_named_run_can_be_copied(manager, project, define, tmp_path, node):
+    define(
+        tests={"network_mode": "none", "deploy": {"placement": {"constraints": [f"node.hostname == {node}"]}}}
+    )
+    skip_without_dockerd()
+    for text in "12":
+        project("run", "--name", "pflags-tests", "tests", "sh", "-c", f"echo {text} > /report")
+        manager.docker("cp", "pflags-tests:/report", str(tmp_path))
+        assert (tmp_path / "report").read_text().strip() == text
+
+
+def test_pull_never_rejects_a_missing_image(project, define):
+    define(web={"image": "localhost/pflags-absent"})
+    with pytest.raises(CommandFailed, match="no node has image"):
+        project("up", "-d", "--pull", "never")
+
+
+def test_commands_report_the_state_of_the_container(manager, project, define):
+    skip_without_dockerd()
+    define(web={"command": "httpd -f -h /etc", "ports": [{"target": 80, "mode": "host"}], **ON_MANAGER})
+    project("up", "-d")
+    port = project("port", "web", "80").strip().partition(":")[2]
+    wait_until(lambda: fetch(manager.host, f"127.0.0.1:{port}"), what="the port answers")
+    project("pause")
+    with pytest.raises(CommandFailed, match="paused"):
+        project("start")
+    project("unpause")
+    project("stop")
+    assert "shoal-lab" in project("images")
+    assert manager.get("/containers/pflags-web-1/json")["State"]["Status"] == "exited"
+    with pytest.raises(CommandFailed, match="No such container"):
+        manager.docker("start", "pflags-web-1")

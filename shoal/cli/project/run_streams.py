@@ -67,6 +67,13 @@ def wait_until_started(session: Session, service_id: str, *, quiet: bool) -> Non
             return
 
 
+def wait_until_exit_is_reported(session: Session, service_id: str) -> None:
+    """Wait until the managers agree with the engine. The container is still running if the user detached."""
+    for task in _poll_task(session, service_id, quiet=True):
+        if task.state in TERMINAL_STATES or _fetch_container_status(session, task.container) == "running":
+            return
+
+
 def _check_started(session: Session, task: ProjectTask) -> bool:
     """Return True if the task's process has started. Raises CliError if it never will."""
     if task.state not in TERMINAL_STATES:

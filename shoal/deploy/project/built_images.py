@@ -189,7 +189,7 @@ def ensure_images(
             missing[name] = service
             continue
         builds = _fetch_builds(session, project, name, service)
-        own = builds.own
+        own = builds.own if live or builds.latest else None  # `rmi` asks for a new build
         if (
             own
             and (own.hold or not live)

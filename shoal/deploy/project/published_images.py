@@ -11,12 +11,15 @@ from functools import cache
 
 from msgspec.structs import replace
 
+from shoal.client.all_nodes import query_all_nodes
 from shoal.client.connection.client import Json, get_or_none
 from shoal.client.context import ClientContext
+from shoal.client.errors import ApiError, CliError
 from shoal.client.images import registry_auth
 from shoal.client.images.digests import is_nodes_only, resolve_digest, with_default_tag
 from shoal.deploy.deployed import fetch_deployed_project
 from shoal.deploy.project.build import get_image_name
+from shoal.deploy.project.build_tags import get_repository
 from shoal_common.api.images.image_gc import normalize_image_name
 from shoal_common.api.registry_logins import get_registry
 from stack_specs.compose.model import Service
@@ -115,6 +118,32 @@ def _should_pull(
     if deployed is not None and deployed["Spec"]["Labels"].get(STACK_IMAGE_LABEL) == service.image:
         return True
     return is_published(context, service.image)
+
+
+def require_present_images(context: ClientContext, project: Project, names: Collection[str]) -> None:
+    """For `--pull never`, raise CliError if a node would have to pull the image of one of these services."""
+    deployed = fetch_deployed_project(context, project.model.name).services.values()
+    wanted = {
+        service.image
+        for name, service in project.model.services.items()
+        if name in names and not service.build
+    }
+    for image in sorted(wanted - {service["Spec"]["Labels"].get(STACK_IMAGE_LABEL) for service in deployed}):
+        try:
+            context.client.get(f"/shoal/images/{image}/pinned")
+        except ApiError as error:
+            if error.status != 404:  # team members cannot ask, and nodes can have different images
+                continue
+            # Nodes pull by digest, so the image of an earlier deployment has no tag.
+            listings = query_all_nodes(context, "/images/json")
+            digests = (
+                digest for _, items in listings for item in items for digest in item.get("RepoDigests") or ()
+            )
+            if not any(digest.startswith(f"{get_repository(image)}@") for digest in digests):
+                raise CliError(f"no node has image {image}. Omit --pull never to pull it") from error
+            context.warn(
+                f"WARNING: no node has an image named {image}, so it may be pulled despite --pull never"
+            )
 
 
 def is_published(context: ClientContext, image: str) -> bool:

@@ -143,8 +143,22 @@ def _start(session: Session, parsed: ParsedArguments) -> None:
     services = _add_dependencies(session, parsed.flags, project, selected)
     specs = _fetch_start_specs(session, project, services)
     starting = {name: spec for name, spec in specs.items() if spec != services[name]["Spec"]}
+    _reject_paused(session, project, services.keys() - starting.keys())
     if not _deploy_file_edits(session, parsed, project, "Starting", starting, local_project=local_project):
         _update_and_wait(session, project, "Starting", specs)
+
+
+def _reject_paused(session: Session, project: DeployedProject, names: Iterable[str]) -> None:
+    """Raise CliError for a paused container, whose task the managers report as running."""
+    from shoal.cli.commands.projects.project_views import list_from_nodes  # noqa: PLC0415 - only for `start`
+
+    tasks = fetch_project_tasks(session, project, [ProjectTarget(name) for name in names])
+    containers = list_from_nodes(session, project, tasks, "/containers/json")
+    for task in tasks:
+        if containers.get(task.container, {}).get("State") == "paused":
+            raise CliError(
+                f"cannot start {project.container_name(task)}, which is paused. Unpause it instead"
+            )
 
 
 def _add_dependencies(

@@ -24,7 +24,7 @@ from shoal.cli.framework.command import Command, Waits
 from shoal.cli.project import run_overrides
 from shoal.cli.project.identity import confirm_same_project
 from shoal.cli.project.rollout import INCIDENTAL_PROMPTS, deploy_and_wait
-from shoal.cli.project.run_streams import run_attached, wait_until_started
+from shoal.cli.project.run_streams import run_attached, wait_until_exit_is_reported, wait_until_started
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError, SilentExit
@@ -35,7 +35,7 @@ from shoal.client.services.feature_gate import fetch_feature_level
 from shoal.deploy.deployed import RUN_OF, check_manager, fetch_deployed_project
 from shoal.deploy.project import one_off
 from shoal.deploy.project.built_images import ensure_images
-from shoal.deploy.project.published_images import is_pullable, use_published_images
+from shoal.deploy.project.published_images import is_pullable, require_present_images, use_published_images
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions
 from shoal_common.api.features import ATTACHED_START
 from shoal_common.api.network.hostnames import dns_label_length_error
@@ -114,6 +114,8 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
         )
         # A script names a container in order to inspect it or copy its results afterward.
         is_kept = "name" in flags and not flags.is_enabled("rm")
+        if is_kept:
+            wait_until_exit_is_reported(session, str(service["ID"]))
     finally:
         # A completed job persists until it is removed.
         if not is_kept:
@@ -162,6 +164,8 @@ def _start_dependencies(
 ) -> None:
     """Start the service's dependencies and create the project's networks."""
     dependencies = () if flags.is_enabled("no-deps") else project.model.services.keys() - {name}
+    if flags.text("pull") == "never":
+        require_present_images(session, project, (name, *dependencies))
     options = UpOptions(replace(COMPOSE_POLICIES, only=tuple(dependencies)))
     deploy_and_wait(
         session, project, images, options, prompts=() if flags.is_enabled("yes") else INCIDENTAL_PROMPTS

@@ -52,6 +52,7 @@ from shoal.deploy.deployed import (
     ProjectTask,
     fetch_deployed_project,
     fetch_project_tasks,
+    fetch_running_task,
     get_run_service,
     label_overlapping_tasks,
     list_project_services,
@@ -134,7 +135,7 @@ def _ps(session: Session, parsed: ParsedArguments) -> None:
     # Tasks come from the managers, commands and health from the engines.
     names, states = NameCache(session.client, resolve=True), _parse_state_filter(flags)
     tasks = [t for t in current if states or flags.is_enabled("all") or t.state not in TERMINAL_STATES]
-    containers = _list_from_nodes(session, project, tasks, "/containers/json", {"all": True})
+    containers = list_from_nodes(session, project, tasks, "/containers/json", {"all": True})
     if states:
         tasks = [t for t in tasks if _get_compose_state(t, containers.get(t.container, {})) in states]
     labels = label_overlapping_tasks(current)
@@ -201,14 +202,20 @@ def _iter_stopped_rows(
 
 
 def _fetch_running_tasks(
-    session: Session, project: DeployedProject, names: Sequence[str]
+    session: Session, project: DeployedProject, parsed: ParsedArguments, *, with_exited: bool = False
 ) -> list[ProjectTask]:
-    """Fetch the running tasks of the named services, or of all services if `names` is empty."""
-    tasks = fetch_project_tasks(session, project, project.resolve_targets(names), with_predecessors=True)
-    return [task for task in _drop_lost_predecessors(session, tasks) if task.is_running]
+    """Fetch the running tasks of the named services, or of all services."""
+    tasks = fetch_project_tasks(
+        session, project, resolve_defined_targets(session, parsed, project), with_predecessors=True
+    )
+    return [
+        task
+        for task in _drop_lost_predecessors(session, tasks)
+        if task.is_running or (with_exited and task.container)
+    ]
 
 
-def _list_from_nodes(
+def list_from_nodes(
     session: Session,
     project: DeployedProject,
     tasks: Iterable[ProjectTask],
@@ -257,7 +264,7 @@ def _build_ps_row(
     # Only the engine has the image's default command.
     command = container.get("Command") or " ".join([*(spec.get("Command") or ()), *(spec.get("Args") or ())])
     status = task.task.get("Status") or {}
-    publishers = _build_publishers(project.services[task.service])
+    publishers = _build_publishers(project.services[task.service], task)
     created = str(task.task["CreatedAt"])
     status_text = container.get("Status") or _format_task_status(task)
     health = _parse_health(status_text)
@@ -329,7 +336,7 @@ def _parse_health(status: str) -> str:
     return ""
 
 
-def _build_publishers(service: Json) -> list[dict[str, Any]]:
+def _build_publishers(service: Json, task: ProjectTask | None = None) -> list[dict[str, Any]]:
     """Return a service's published ports in Compose's JSON format."""
     networks = (service["Spec"].get("TaskTemplate") or {}).get("Networks") or ()
     if any(network["Target"] in ("host", "none") for network in networks):
@@ -339,6 +346,11 @@ def _build_publishers(service: Json) -> list[dict[str, Any]]:
     fixed = {
         port.get("PublishedPort") for port in (service["Spec"].get("EndpointSpec") or {}).get("Ports") or ()
     }
+    # The engine chooses a dynamic port in host mode.
+    bound = ((task.task["Status"].get("PortStatus") or {}).get("Ports") or ()) if task else ()
+    chosen = {
+        (port["TargetPort"], port.get("Protocol", "tcp")): port.get("PublishedPort", 0) for port in bound
+    }
     publishers = []
     for port in (service.get("Endpoint") or {}).get("Ports") or ():
         published, protocol = port.get("PublishedPort", 0), port.get("Protocol", "tcp")
@@ -347,7 +359,7 @@ def _build_publishers(service: Json) -> list[dict[str, Any]]:
             {
                 "URL": addresses.get(key, "0.0.0.0"),
                 "TargetPort": port["TargetPort"],
-                "PublishedPort": published,
+                "PublishedPort": published or chosen.get((port["TargetPort"], protocol), 0),
                 "Protocol": protocol,
             }
         )
@@ -368,7 +380,11 @@ def _show_port(session: Session, parsed: ParsedArguments) -> None:
     service = project.resolve_target(target).service
     protocol = parsed.flags.text("protocol", "tcp")
     target_port, _, explicit_protocol = port_spec.partition("/")
-    for port in _build_publishers(project.services[service]):
+    publishers = _build_publishers(project.services[service])
+    if not all(port["PublishedPort"] for port in publishers):
+        task = fetch_running_task(session, project, target, parsed.flags.number("index"))
+        publishers = _build_publishers(project.services[service], task)
+    for port in publishers:
         if (str(port["TargetPort"]), port["Protocol"]) == (target_port, explicit_protocol or protocol):
             session.print_line(f"{port['URL']}:{port['PublishedPort']}")
             return
@@ -384,11 +400,14 @@ def _show_port(session: Session, parsed: ParsedArguments) -> None:
 def _list_images(session: Session, parsed: ParsedArguments) -> None:
     flags = parsed.flags
     project = fetch_selected_project(session, flags)
-    tasks = _fetch_running_tasks(session, project, parsed.args)
-    containers = _list_from_nodes(session, project, tasks, "/containers/json", report_skipped=True)
+    tasks = _fetch_running_tasks(session, project, parsed, with_exited=True)
+    containers = list_from_nodes(
+        session, project, tasks, "/containers/json", {"all": True}, report_skipped=True
+    )
+    tasks = [task for task in tasks if task.is_running or task.container in containers]
     # Use the container's image ID, because the tag may have moved since.
     image_ids = {container_id: container["ImageID"] for container_id, container in containers.items()}
-    images = _list_from_nodes(session, project, tasks, "/images/json")
+    images = list_from_nodes(session, project, tasks, "/images/json")
     if flags.is_enabled("quiet"):
         for image_id in dict.fromkeys(image_ids.get(task.container, "") for task in tasks):
             session.print_line(image_id.removeprefix("sha256:"))
@@ -421,7 +440,7 @@ def _list_images(session: Session, parsed: ParsedArguments) -> None:
 def _top(session: Session, parsed: ParsedArguments) -> None:
     """List the processes of all running containers."""
     project = fetch_selected_project(session, parsed.flags)
-    tasks = _fetch_running_tasks(session, project, parsed.args)
+    tasks = _fetch_running_tasks(session, project, parsed)
 
     def fetch_processes(container: str) -> Json:
         with session.open_client() as client:
@@ -442,7 +461,7 @@ def _top(session: Session, parsed: ParsedArguments) -> None:
 def _stats(session: Session, parsed: ParsedArguments) -> None:
     """Show the containers' resource usage."""
     project = fetch_selected_project(session, parsed.flags)
-    tasks = _fetch_running_tasks(session, project, parsed.args)
+    tasks = _fetch_running_tasks(session, project, parsed)
     containers = tuple(task.container for task in tasks)
     if not containers:
         raise CliError(f"project {project.name} is not running. Start it with `{Suggestion('up')}`")

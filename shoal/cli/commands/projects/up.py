@@ -59,7 +59,12 @@ from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project import build, built_images, removal
 from shoal.deploy.project.build_tags import Holds
 from shoal.deploy.project.files.resolve import Selection, prepare_files
-from shoal.deploy.project.published_images import is_pullable, share_builds, use_published_images
+from shoal.deploy.project.published_images import (
+    is_pullable,
+    require_present_images,
+    share_builds,
+    use_published_images,
+)
 from shoal.deploy.project.render import render_project
 from shoal_common.api.features import COMPOSE_COMMANDS, PROJECT_FILES
 from shoal_common.api.images.images import has_build_tag
@@ -195,6 +200,8 @@ def _build_and_commit(
     if obstacle := prepared[0].find_obstacle():
         raise CliError(obstacle)
     deployed = _select_images(session, project, flags)
+    if flags.text("pull") == "never":
+        require_present_images(session, deployed, options.policies.only or deployed.model.services)
     if flags.is_enabled("dry-run"):
         deployed = preview_external_networks(session, deployed)
     if build.get_buildable_services(deployed.model) and not is_dry_run:

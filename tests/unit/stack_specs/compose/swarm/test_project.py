@@ -355,3 +355,20 @@ def test_host_network_service_is_told_about_unreachable_addresses() -> None:
     assert note.path == ("services", "filter", "network_mode")
     assert "172.20.0.2 (redis)" in note.text
     assert not on_swarm(text.replace("{ipv4_address: 172.20.0.2}", "{}")).notes
+
+
+def test_image_mount_uses_the_build_of_another_service():
+    loaded = project("""
+services:
+  assets: {build: ., image: localhost/assets}
+  web: {image: a, volumes: [{type: image, source: "localhost/assets:latest", target: /assets}]}
+""")
+    context = ConversionContext(read_file=str.encode, images={"assets": "localhost/assets:0123456789ab"})
+    web = convert_project(loaded, context).requests.services[-1]
+    assert web.body["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] == "localhost/assets:0123456789ab"
+
+
+def test_links_on_the_bridge_get_a_note():
+    loaded = project("services: {a: &a {image: a, network_mode: bridge}, b: {<<: *a, links: [a]}}")
+    (note,) = convert_project(loaded, ConversionContext(read_file=str.encode)).notes
+    assert note.path == ("services", "b", "links")
