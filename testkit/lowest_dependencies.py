@@ -73,7 +73,7 @@ def main() -> int:
     )
     (venv / "lib/python3.11/site-packages/shoal.pth").write_text(f"{REPOSITORY}\n")
     tests = sys.argv[1:] or [*list_test_paths(), "integration/smoke/test_project_releases.py"]
-    command = (python, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not soak", *tests)
+    command = (str(python), "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not soak", *tests)
     return subprocess.run(command, cwd=REPOSITORY, check=False).returncode
 
 

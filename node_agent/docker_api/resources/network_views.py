@@ -4,7 +4,7 @@ As in Docker, a worker shows the networks that its own containers use. It knows 
 """
 
 from collections.abc import Iterator, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from node_agent.docker_api.http.messages import Json
 from node_agent.docker_api.http.timestamps import format_rfc3339
@@ -60,7 +60,7 @@ def find_worker_network(state: NodeNetworkState, reference: str) -> WorkerNetwor
 
 def overlay_to_json(
     network: Network | WorkerNetwork, version: ApiVersion, containers: Mapping[str, Json] | None
-) -> Json:
+) -> dict[str, Any]:
     """Return the fields that Docker reports for every overlay network."""
     ipam = network.spec.ipam or IPAM()
     return {
@@ -109,7 +109,7 @@ def options_to_json(network: Network | WorkerNetwork) -> dict[str, str]:
     return options
 
 
-def build_peers_field(view: EndpointView, network_id: Id) -> Json:
+def build_peers_field(view: EndpointView, network_id: Id) -> dict[str, Any]:
     """Return `Peers`, the nodes with a container on the network, if this node is one of them."""
     if network_id not in view.networks:
         return {}

@@ -92,7 +92,10 @@ def _iter_uses(manifest: Manifest, plan: Plan, records: Records) -> Iterator[_Us
     for source in manifest.values if changed else ():
         prefix, values = f"{source.kind}:{source.scope}:", dict(source.values)
         if source.kind == "env_file":  # the file may lack a variable that another checkout added
-            values = {key.removeprefix(prefix): None for key in records if key.startswith(prefix)} | values
+            values = {
+                **{key.removeprefix(prefix): None for key in records if key.startswith(prefix)},
+                **values,
+            }
         elif source.kind != "variables":
             values = {"": changed.get(f"{source.kind}/{source.scope}")}
         for name, value in values.items():

@@ -160,7 +160,7 @@ def _may_be_demoted(session: Session) -> bool:
     try:
         return bool(session.client.get(f"/nodes/{swarm.get('NodeID')}")["Spec"]["Role"] == "worker")
     except ApiError:  # it may have left Raft already
-        return swarm.get("LocalNodeState") != "error"
+        return bool(swarm.get("LocalNodeState") != "error")
 
 
 # -- settings ------------------------------------------------------------------------------------------------

@@ -68,7 +68,8 @@ def check_flags(session: Session, flags: Flags) -> Flags:
             return flags.with_value("pull", "missing")
         case "always" | "missing" | "never" | "policy":
             return flags
-    raise CliError(f"invalid value {policy!r} for --pull: expected always, missing, never or build")
+        case _:
+            raise CliError(f"invalid value {policy!r} for --pull: expected always, missing, never or build")
 
 
 def select_attached(project: Project, parsed: ParsedArguments) -> set[str]:
