@@ -69,6 +69,8 @@ class OwnRules(Surrounding):
         assert says(fixes, "dport 80", "dport 443")
         assert "dport 53" not in fixes
         site.server.run(fixes)
+        if "--acme-retry" in site.up_output:
+            site.shoal("swarm", "update", "--acme-retry")
 
     def check(self, site: Site) -> None:
         check_closed(site, 2377, 7946)

@@ -96,6 +96,8 @@ def boot(lab: Lab, root: Path, init: str) -> Iterator[subprocess.Popen[bytes]]:
             str(next(root.glob("boot/vmlinuz-*"))),
         ),
         *("-append", "root=/dev/nvme0n1 rootwait rw init=/init panic=-1 quiet mitigations=off norandmaps"),
+        # The guest's clock follows its work, so that its timeouts hold on a busy machine.
+        *("-icount", "shift=0"),
         # The NVMe driver is built into the kernel, which therefore needs no initrd.
         *(
             "-drive",
@@ -150,6 +152,7 @@ def run_steps(_suite: str, directory: Path) -> None:
         install_shoal(directory / "root")
     with Cluster("arm64", directory) as cluster:
         manager = cluster.bring_up(managers=1, workers=0, archive=busybox_archive(directory), image=IMAGE)
+        manager.set_down_after("10m")  # an emulated node misses heartbeats while it starts a task
         token = manager.get("/swarm")["JoinTokens"]["Worker"]
         init = INIT.format(address=ADDRESS, image=IMAGE, token=token, manager=manager.address)
         with boot(cluster.lab, directory / "root", init) as guest:

@@ -22,9 +22,9 @@ from shoal.cli.commands.context import CONTEXT_NAME_PATTERN, describe_override
 from shoal.cli.commands.volumes.volume_backup import SKIP_DAMAGED
 from shoal.cli.framework.command import ONE, ONE_OR_MORE, Command, Waits
 from shoal.cli.prompts import YES, ask, has_keyboard
+from shoal.cli.services.convergence import format_problem
 from shoal.cli.services.wrapping import print_wrapped, wrap_message
 from shoal.cli.session import Session
-from shoal.cli.views.explanations import format_remediation
 from shoal.client.connection import ssh
 from shoal.client.connection.client import Client, Json, fetch_swarm_info
 from shoal.client.connection.contexts import Context, ContextStore
@@ -510,8 +510,7 @@ def _warn_about_nodes(session: Session, manager: Client, node_id: str = "") -> N
     with suppress(ApiError, DaemonUnavailable):  # the setup has succeeded
         for problem in manager.get("/shoal/status").get("Troubles") or ():
             if problem["Kind"] == "node" and (not node_id or node_id in problem["IDs"]):
-                parts = (f"WARNING: {problem['Title']}: {problem['Reason']}", format_remediation(problem))
-                _warn(session, escape_control_chars(". ".join(filter(None, parts))))
+                _warn(session, escape_control_chars(f"WARNING: {format_problem(problem)}"))
 
 
 def _plan_firewall(
