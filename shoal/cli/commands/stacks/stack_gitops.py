@@ -84,7 +84,6 @@ def enable_gitops(
     """
     # Imported lazily, because `up` imports this module just for its flags.
     from shoal.cli.commands.stacks.sync_request import SyncRequest  # noqa: PLC0415 - slow import
-    from shoal.deploy.apply import load_logins  # noqa: PLC0415 - slow import
     from shoal.deploy.git.build_logins import collect_build_logins  # noqa: PLC0415 - slow import
 
     if "resolve-image" in flags:
@@ -98,10 +97,7 @@ def enable_gitops(
     body = request.build(stack)
     if body["Credential"] and body["URL"].startswith("http://"):
         session.warn("The repository URL uses http://, so the token is sent unencrypted")
-    preview = _fetch_preview(session, stack, body)
-    if logins := load_logins(session, preview.get("Registries") or ()):
-        body["Logins"] = logins
-        preview = _fetch_preview(session, stack, body)
+    body, preview = _preview_with_logins(session, stack, body)
     if flags.is_enabled("dry-run"):
         _show_preview(session, stack, preview)
         return
@@ -123,6 +119,22 @@ def enable_gitops(
 
 def _fetch_preview(session: Session, stack: str, body: Json) -> Json:
     return session.client.post(f"/shoal/stacks/{stack}/repository/preview", {"Repository": body})
+
+
+def _preview_with_logins(session: Session, stack: str, body: Json) -> tuple[Json, Json]:
+    """Return the request with the user's registry logins, and its preview."""
+    from shoal.deploy.apply import load_logins  # noqa: PLC0415 - slow import
+
+    preview = _fetch_preview(session, stack, body)
+    if logins := load_logins(session, preview.get("Registries") or ()):
+        offered = {**body, "Logins": logins}
+        result = _fetch_preview(session, stack, offered)
+        if preview.get("Refusal") or not result.get("Refusal"):
+            return offered, result
+        # An expired login would replace a manager's working one, and block every commit.
+        names = escape_control_chars(", ".join(logins))
+        session.warn(f"WARNING: not using your login for {names}, because the sync only works without it")
+    return body, preview
 
 
 def _show_preview(session: Session, stack: str, preview: Json) -> None:
