@@ -2770,7 +2770,7 @@ components:
               type: object
               description: >-
                 By path in the repository: `Data` in base64, `Mode`, `UID`, `GID`, and as `Base` the object ID of the
-                committed file, if there is one. Null removes a file.
+                committed file, if there is one. `Age` is the time since the last edit, in nanoseconds. Null removes a file.
             Variables: {type: object, additionalProperties: {type: string}, description: Replaces the stored ones.}
             Logins: {type: object, additionalProperties: {type: string}, description: 'For `BaseImages`, by registry.'}
             Clear: {type: boolean, description: Discard the stored files and variables first.}

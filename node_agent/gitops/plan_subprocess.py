@@ -39,7 +39,8 @@ from shoal_common.api.stacks.gitops import (
     derive_project_name,
     normalize_path,
 )
-from shoal_common.api.stacks.local_files import LocalFiles, parse_local_files
+from shoal_common.api.stacks.local_files import LocalFiles, LocalFilesUpdate, parse_local_files
+from shoal_common.api.states import Kind
 from shoal_common.system.background_priority import move_to_background
 from shoal_common.system.python import build_python_command, build_python_environment
 from shoal_common.text.escape import escape_control_chars
@@ -106,14 +107,18 @@ class DeployPlanner:
         commit: Commit,
         checkout: Checkout,
         *,
-        local: LocalFiles,
+        update: LocalFilesUpdate,
         logins: Mapping[str, str] = {},
     ) -> Mapping[str, Any]:
         """Return a dry-run plan or a `Refusal` field, along with the stack file's variables.
 
         Nothing is built or uploaded. Raises RepositoryError on timeout.
         """
-        job = _build_job(snapshot, stack, repository, commit, local)
+        stored = get_local_files(snapshot, repository)
+        job = _build_job(snapshot, stack, repository, commit, update.apply(stored))
+        secret = snapshot.get_by_name(Kind.SECRET, repository.local_files)
+        if secret is not None and update.may_lose_values(stored, self._clock.wall() - secret.created_at):
+            job = replace(job, is_takeover=True)
         rendered, prepared = await self._render_and_prepare(
             job, repository, checkout, logins=_collect_logins(snapshot, stack, logins), is_preview=True
         )
@@ -226,7 +231,6 @@ def _build_job(
     snapshot: Snapshot, stack: str, repository: Repository, commit: Commit, local: LocalFiles
 ) -> RenderJob:
     stored = snapshot.stacks[stack].gitops if stack in snapshot.stacks else None
-    drops_local_files = not local.files and bool(get_local_files(snapshot, repository).files)
     return RenderJob(
         stack=stack,
         commit=commit.id,
@@ -242,7 +246,7 @@ def _build_job(
         prune=repository.prune,
         is_project=repository.is_project,
         is_name_derived=stack == derive_project_name(f"{repository.url}#:{repository.path}"),
-        is_takeover=drops_local_files or not (stored and is_deployed_from_git(snapshot, stack)),
+        is_takeover=not (stored and is_deployed_from_git(snapshot, stack)),
     )
 
 

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.secrets.secret_consumers import get_credential_parser
-from node_agent.docker_api.resources.gitops_setup import PreviewRequest, get_local_files, plan_sync
+from node_agent.docker_api.resources.gitops_setup import PreviewRequest, plan_sync
 from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.gitops.git import RepositoryError, temporary_checkout
 from node_agent.gitops.known_hosts import format_fingerprints, scan_host_keys
@@ -51,9 +51,14 @@ class GitOpsPreviewer:
         with temporary_checkout(self._checkout_dir, self._key_dir, repository, credential) as repo:
             _, ref = await repo.fetch_head()
             commit = await repo.fetch(ref)
-            local = request.repository.local.apply(get_local_files(snapshot, repository))
             plan = await self._planner.preview(
-                snapshot, stack, repository, commit, repo, local=local, logins=request.repository.logins
+                snapshot,
+                stack,
+                repository,
+                commit,
+                repo,
+                update=request.repository.local,
+                logins=request.repository.logins,
             )
         rejection = summarize_rejection(plan.get("Refusal", ""))
         return {**host_key_fields, "Commit": msgspec.to_builtins(commit), **plan, "Refusal": rejection}

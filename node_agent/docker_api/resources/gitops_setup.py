@@ -31,7 +31,7 @@ from shoal_common.api.stacks.gitops import (
     get_git_server,
     normalize_path,
 )
-from shoal_common.api.stacks.local_files import LocalFiles, LocalFilesUpdate, parse_local_files
+from shoal_common.api.stacks.local_files import SECRET_INFIX, LocalFiles, LocalFilesUpdate, parse_local_files
 from shoal_common.api.values import Value
 
 
@@ -107,7 +107,7 @@ class GitOpsSetupResource:
     async def _create_secret(self, stack: str, local: LocalFiles) -> str:
         secret_id = self._swarm.generate_id()
         spec = SecretSpec(
-            name=f"{stack[:43]}_local-files-{secret_id[-8:]}",
+            name=f"{stack[:43]}{SECRET_INFIX}{secret_id[-8:]}",
             labels={STACK_LABEL: stack},
             data=msgspec.msgpack.encode(local),
         )

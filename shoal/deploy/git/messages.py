@@ -42,7 +42,7 @@ class RenderJob(Value, frozen=True, kw_only=True):
     is_name_derived: bool = False
     """True if `stack` is the name that `up --git` chooses without --project-name."""
     is_takeover: bool = False
-    """True if the stack has no sync yet, was last deployed in another way, or loses its local files."""
+    """True if the stack has no sync yet, was last deployed in another way, or may lose stored values."""
 
     @property
     def shell(self) -> dict[str, str]:

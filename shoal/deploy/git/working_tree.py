@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
@@ -14,12 +15,15 @@ from msgspec.structs import replace
 
 from shoal.client.errors import CliError
 from shoal.deploy.manifest import Policies
+from shoal.deploy.project.files.git import read_git_file
 from shoal.deploy.project.files.sources import Checkout
+from shoal.deploy.project.files.work_tree import find_work_tree
 from shoal.deploy.render import StackFiles, render_stack
 from shoal.deploy.stack_source import RecordingEnvironment, find_used_variables
 from shoal_common.api.stacks.deployments import DeploymentOptions
 from shoal_common.api.stacks.gitops import is_same_repository
 from shoal_common.api.stacks.local_files import LocalFile, LocalFilesUpdate
+from shoal_common.api.stacks.project_files import Entry
 from shoal_common.api.storage.sticky_paths import is_subpath
 from stack_specs.compose.files import ProjectOptions, chain_env
 from stack_specs.compose.project import Project
@@ -144,12 +148,14 @@ def find_root() -> str:
 def read_local_file(path: str) -> LocalFile:
     try:
         with open(path, "rb") as file:
-            status = os.fstat(file.fileno())
-            return LocalFile(
-                data=read_limited(file), mode=status.st_mode & 0o777, uid=status.st_uid, gid=status.st_gid
-            )
+            status, data = os.fstat(file.fileno()), read_limited(file)
     except OSError as error:
         raise CliError(f"cannot read {path}: {error.strerror}") from error
+    mode, real = status.st_mode & 0o777, os.path.realpath(path)
+    if (work_tree := find_work_tree(os.path.dirname(real))) and not work_tree.has_modes:
+        mode = read_git_file(real, Entry(b"", "file", mode)).mode
+    age = max(time.time_ns() - status.st_mtime_ns, 0)
+    return LocalFile(data=data, mode=mode, uid=status.st_uid, gid=status.st_gid, age=age)
 
 
 def _find_blob(path: str) -> str:

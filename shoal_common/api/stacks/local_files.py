@@ -6,8 +6,12 @@ They are the data of one secret, which `Repository.local_files` names. Clients c
 from collections.abc import Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from shoal_common.api.values import Value
+
+SECRET_INFIX = "_local-files-"
+"""Separates the stack from a random suffix in the name of the secret."""
 
 
 class LocalFile(Value, frozen=True, kw_only=True):
@@ -17,6 +21,8 @@ class LocalFile(Value, frozen=True, kw_only=True):
     gid: int = 0
     base: str = ""
     """The object ID of the committed file that this is an edit of. Empty for an untracked file."""
+    age: int = 0
+    """In an update, the time in ns since the file was edited."""
 
 
 class LocalFiles(Value, frozen=True, kw_only=True):
@@ -42,10 +48,30 @@ class LocalFilesUpdate(Value, frozen=True, kw_only=True):
     def apply(self, stored: LocalFiles) -> LocalFiles:
         stored = LocalFiles(logins=stored.logins) if self.clear else stored
         return LocalFiles(
-            files={path: file for path, file in {**stored.files, **self.files}.items() if file is not None},
+            files={
+                path: replace(file, age=0) for path, file in {**stored.files, **self.files}.items() if file
+            },
             variables=stored.variables if self.variables is None else self.variables,
             logins={**stored.logins, **self.logins},
         )
+
+    def may_lose_values(self, stored: LocalFiles, stored_age: int) -> bool:
+        """Return True if this drops a file or variable, or replaces a file with one that predates it."""
+        result = self.apply(stored)
+        if stored.files.keys() - result.files.keys() or stored.variables.keys() - result.variables.keys():
+            return True
+        return any(
+            file and file.age > stored_age and file.data != stored.files.get(path, file).data
+            for path, file in self.files.items()
+        )
+
+
+def is_local_files_secret(name: str, data: bytes) -> bool:
+    """Recognize the secret even after its sync was removed or its labels were changed."""
+    try:
+        return SECRET_INFIX in name and parse_local_files(data) != LocalFiles()
+    except ValueError:
+        return False
 
 
 def parse_local_files(data: bytes) -> LocalFiles:
