@@ -68,6 +68,7 @@ from shoal_common.api.specs import (
     replica_count,
     service_mode,
 )
+from shoal_common.api.stacks.local_files import is_local_files_secret
 from shoal_common.api.states import Kind
 
 _ALLOWED_EXTENSIONS = {"run", *options_by_field(option for option in OPTIONS if option.for_teams)}
@@ -441,7 +442,22 @@ def _find_privilege_violations(
         if not _ALLOWED_SECURITY_OPT.fullmatch(option):
             yield Violation("security_opt", f"security-opt {option} is restricted")
     yield from _find_label_controllers(snapshot, spec)
-    names = {file_id: name for _, file_id, name in _iter_secrets_and_configs(task)}
+    yield from _find_foreign_references(snapshot, scope, spec, reveal_names=reveal_names)
+    privileges = container.privileges or Privileges()
+    if privileges.credential_spec is not None:
+        yield Violation("credential_spec", "credential specs are restricted")
+    if privileges.selinux_context not in (None, SELinuxContext()):
+        yield Violation("selinux_context", "custom SELinux contexts are restricted")
+    for mount in container.mounts:
+        if not _is_uploaded_content(scope, spec, mount):
+            yield from _find_mount_violations(snapshot, scope, spec.name, mount)
+    yield from _find_foreign_volumes(snapshot, scope, spec)
+
+
+def _find_foreign_references(
+    snapshot: Snapshot, scope: Scope, spec: ServiceSpec, *, reveal_names: bool
+) -> Iterator[Violation]:
+    names = {file_id: name for _, file_id, name in _iter_secrets_and_configs(spec.task_template)}
     for kind, reference in sorted(get_spec_references(spec)):
         # References are not resolved yet, so they may be names or IDs.
         item = snapshot.get(kind, reference) or snapshot.get_by_name(kind, reference)
@@ -456,15 +472,9 @@ def _find_privilege_violations(
                 display_name = item.spec.name
             name = f"{kind} {display_name or reference}" if reveal_names else f"a referenced {kind}"
             yield Violation("foreign_reference", f"{name} is not in your stacks")
-    privileges = container.privileges or Privileges()
-    if privileges.credential_spec is not None:
-        yield Violation("credential_spec", "credential specs are restricted")
-    if privileges.selinux_context not in (None, SELinuxContext()):
-        yield Violation("selinux_context", "custom SELinux contexts are restricted")
-    for mount in container.mounts:
-        if not _is_uploaded_content(scope, spec, mount):
-            yield from _find_mount_violations(snapshot, scope, spec.name, mount)
-    yield from _find_foreign_volumes(snapshot, scope, spec)
+        elif isinstance(item, Secret) and is_local_files_secret(item.spec.name, item.spec.data):
+            # It holds an administrator's registry logins, and values that no service of the team gets.
+            yield Violation("foreign_reference", f"secret {item.spec.name} belongs to a Git sync")
 
 
 def _is_uploaded_content(scope: Scope, spec: ServiceSpec, mount: Mount) -> bool:

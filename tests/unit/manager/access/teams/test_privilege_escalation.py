@@ -5,6 +5,7 @@ to.
 from collections.abc import Callable
 from contextlib import nullcontext
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -16,12 +17,13 @@ from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ALLOW_HOST_PATHS_LABEL, TRAEFIK_FILES_LABEL, ClusterSpec
 from shoal_common.api.commands import CreateService, Renewal, UpdateConfigObject, UpdateService
 from shoal_common.api.errors import Forbidden, ShoalError
-from shoal_common.api.objects import Cluster, Config, Node, Service, Task
+from shoal_common.api.objects import Cluster, Config, Node, Secret, Service, Task
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.secret_references import FileTarget
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.run_options import RunOptions
 from shoal_common.api.specs import (
+    STACK_LABEL,
     ConfigReference,
     ConfigSpec,
     ContainerSpec,
@@ -31,9 +33,11 @@ from shoal_common.api.specs import (
     NetworkAttachmentConfig,
     ReplicatedMode,
     SecretReference,
+    SecretSpec,
     ServiceMode,
     VolumeOptions,
 )
+from shoal_common.api.stacks.local_files import LocalFiles
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
 from tests.unit.manager.access.teams.test_scope import ask, mounting, scope, service, swarm
@@ -341,3 +345,14 @@ def test_nodes_are_told_whose_volumes_they_must_look_behind() -> None:
     assert paths(updated(by_member, "shop_data")) == ()
     assert paths(updated(by_member, "shop_chosen_by_the_administrator")) is None
     assert isinstance(by_member.services["new"], Service)
+
+
+@pytest.mark.parametrize("is_of_sync", [True, False])
+def test_member_cannot_mount_the_stored_files_and_logins_of_a_sync(is_of_sync):
+    data = msgspec.msgpack.encode(LocalFiles(logins={"registry.test": "token"})) if is_of_sync else b"own"
+    spec = SecretSpec(name="shop_local-files-abcd1234", labels={STACK_LABEL: "shop"}, data=data)
+    snapshot = apply_changes(swarm(), Put(object=Secret(id="x-sync", spec=spec)))
+    reference = replace(FOREIGN, secret_id="x-sync", secret_name=spec.name)
+    reader = service("shop_reader", container=ContainerSpec(image="x", secrets=(reference,)))
+    with pytest.raises(Forbidden, match="belongs to a Git sync") if is_of_sync else nullcontext():
+        ask(snapshot, "ann", CreateService(id="reader", spec=reader))
