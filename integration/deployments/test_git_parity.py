@@ -34,15 +34,20 @@ REPORT = (
 VERSION_1_2 = "a1fab2bb3"
 
 
-def make_idle(tree):
+def make_idle(tree, source):
+    shutil.copytree(source, tree, dirs_exist_ok=True)
     compose, dockerfile = yaml.safe_load((tree / "compose.yaml").read_text()), tree / "Dockerfile"
     for service in compose["services"].values():
         for key in ("image", "healthcheck", "depends_on", "deploy"):
             service.pop(key, None)
+        port = service.get("ports", ["80"])[0].rpartition(":")[2]
         routes = service.pop("x-shoal", {}).get("web")
-        service.update({"entrypoint": ["httpd", "-f"], "command": [], "stop_grace_period": "0s"})
-        service.update({} if "build" in service else {"image": "shoal-lab"})
+        service.update({"entrypoint": ["httpd", "-f", "-p", port], "command": [], "stop_grace_period": "0s"})
+        service.update({} if service.keys() & {"build", "extends"} else {"image": "shoal-lab"})
         service.update({"x-shoal": {"web": {"routes": routes, "plain": True}}} if routes else {})
+        if base := service.get("extends"):
+            make_idle(tree / "base", (source / base["file"]).parent)
+            base["file"] = "base/compose.yaml"
     for name in compose.get("secrets", ()):
         compose["secrets"][name] = {"file": "password"}
     (tree / "compose.yaml").write_text(json.dumps(compose))
@@ -64,7 +69,7 @@ def write_mixed_project(repository, directory):
         "compose.yaml": json.dumps({"services": {"web": web, "admin": {**SERVICE, "profiles": ["admin"]}}}),
         "compose.override.yaml": "services: {web: {env_file: data/web.env, environment: [PW, FROM_SHELL]}}",
         "Dockerfile": "FROM shoal-lab\nCOPY . /src\n",
-        ".dockerignore": "password\n.git",
+        ".dockerignore": "password\n**/.git",
         ".gitattributes": "www/script export-ignore",
         ".env": "PW=swordfish\nCOMPOSE_PROFILES=admin",
         "data/web.env": "URL=db://$PW",
@@ -93,8 +98,7 @@ def test_containers_are_the_same_from_git(remote, tmp_path, source):
     if source is None:
         write_mixed_project(repository, tmp_path)
     else:
-        shutil.copytree(source, repository.tree, dirs_exist_ok=True)
-        make_idle(repository.tree)
+        make_idle(repository.tree, source)
     repository.push("First", __gitignore="*.env\npassword", password="secret")
     with serve_repository(repository, host=remote.client):
         repository.git("remote", "add", "origin", repository.url)
@@ -109,6 +113,10 @@ def test_containers_are_the_same_from_git(remote, tmp_path, source):
                     )
                     routes = service["Spec"].get("EndpointSpec"), service.get("Shoal", {}).get("Web")
                     report[key] = seen.splitlines(), routes
+                if source is None and "--git" not in flags:
+                    tasks = {task["ID"] for task in remote.manager.get("/tasks")}
+                    output = run(remote, repository, "up", "-p", "app", "--git", repository.url)
+                    assert {task["ID"] for task in remote.manager.get("/tasks")} == tasks, output
             finally:
                 run(remote, repository, "down", "-p", "app", "--volumes", "--yes")
     assert reports[0]

@@ -7,6 +7,7 @@ from shoal_common.api.storage.sticky_paths import is_subpath
 
 def is_within(root: str, path: str) -> bool:
     """Return True if the path is under `root` after resolving symlinks."""
-    real = os.path.realpath(path)
+    # Some programs, such as buildx, remove `..` before they resolve symlinks.
+    targets = {os.path.realpath(path), os.path.realpath(os.path.normpath(path))}
     # After a symlink loop, `realpath` leaves the rest of the path unresolved.
-    return is_subpath(real, root) and os.path.realpath(real) == real
+    return all(is_subpath(real, root) and os.path.realpath(real) == real for real in targets)

@@ -330,7 +330,7 @@ def _find_host_access(build: Build, root: str) -> Iterator[tuple[tuple[str, ...]
         for name in (build.dockerfile, *[default_dockerfile(build.context)] * is_default):
             paths.append(dockerfile := os.path.join(build.context, name))
             implied += (f"{path}.dockerignore" for path in (dockerfile, os.path.realpath(dockerfile)))
-    paths += filter(os.path.islink, implied)
+    paths += filter(os.path.islink, (*implied, *map(os.path.normpath, implied)))
     for path in paths:
         if not os.path.isabs(path) or not is_within(root, path):
             yield (), f"{path} is outside the repository", "commit it to the repository"

@@ -97,7 +97,9 @@ def enable_gitops(
     body = request.build(stack)
     if body["Credential"] and body["URL"].startswith("http://"):
         session.warn("The repository URL uses http://, so the token is sent unencrypted")
-    body, preview = _preview_with_logins(session, stack, body)
+    preview: Json = {}
+    if is_project or flags.has_any("dry-run", "with-registry-auth"):
+        body, preview = _preview_with_logins(session, stack, body)
     if flags.is_enabled("dry-run"):
         _show_preview(session, stack, preview)
         return

@@ -68,6 +68,8 @@ def test_paths_count_by_where_they_lead(tmp_path: Path) -> None:
     os.symlink("/etc", tmp_path / "out")
     os.symlink("in", tmp_path / "link")
     assert is_within(str(tmp_path), f"{tmp_path}/link/x")
+    os.symlink("in/deep", tmp_path / "nested")
+    assert not is_within(str(tmp_path), f"{tmp_path}/nested/../out")
     for path in ("/etc/passwd", f"{tmp_path}/out/passwd", f"{tmp_path}/../x", f"{tmp_path}x"):
         assert not is_within(str(tmp_path), path)
 
