@@ -119,13 +119,19 @@ def shared_libraries(binaries: Iterable[Path]) -> set[Path]:
 
 
 def saved_image(
-    directory: Path, name: str, config: Mapping[str, object], *, on_top: Path | None = None, created: str = ""
+    directory: Path,
+    name: str,
+    config: Mapping[str, object],
+    *,
+    on_top: Path | None = None,
+    created: str = "",
+    base: Path | None = None,
 ) -> Path:
     """Write an image in `docker save` format without using an engine.
 
-    It has a busybox layer, plus a second layer with the file `on_top`, if given.
+    It has a busybox layer or `base`, plus a second layer with the file `on_top`, if given.
     """
-    layers = [busybox_archive(directory).read_bytes()]
+    layers = [(base or busybox_archive(directory)).read_bytes()]
     if on_top is not None:
         with io.BytesIO() as packed:
             with tarfile.open(fileobj=packed, mode="w") as tar:

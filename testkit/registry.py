@@ -8,7 +8,7 @@ Like Docker Hub, it consists of three HTTPS servers:
 
 - The registry requires a Bearer token for every request, and returns tags in pages.
 - The token server lets anyone pull from public repositories. Pushing, and pulling from repositories under
-  `private/`, require USER and PASSWORD.
+  `private/`, require USER and PASSWORD, or the name of a file in the registry's directory `tokens`.
 - The blob store is the target of redirects. Like S3, it rejects requests with an Authorization header.
 
 OTHER_REGISTRY serves the same images like a self-hosted registry: it requires Basic authentication with
@@ -372,9 +372,11 @@ class _Handler(BaseHTTPRequestHandler):
             credentials = base64.b64encode(pair.encode()).decode()
         self._record_login(REGISTRY, credentials)
         rotated = self.server.directory / "password"
+        passwords = [token.name for token in self.server.directory.glob("tokens/*")]
+        passwords.append(rotated.read_text() if rotated.exists() else PASSWORD)
         if query.get("service") != [_SERVICE]:
             status, content = 400, {"details": "invalid service"}
-        elif credentials not in ("", _encode_login(rotated.read_text() if rotated.exists() else PASSWORD)):
+        elif credentials not in ("", *map(_encode_login, passwords)):
             status, content = 401, {"details": "incorrect username or password"}
         else:
             token = _issue_token(" ".join(query.get("scope", ())).split(), is_authenticated=bool(credentials))

@@ -68,6 +68,14 @@ class RemoteCluster:
         return Checkout(self.home / path, self.client.command(*shoal, "project"))
 
 
+def issue_tls_flags(authority: Authority, manager: Daemon, role: str) -> list[str]:
+    """Issue a certificate, and return the flags with which a server or a client uses it."""
+    authority.issue(role)
+    files = {"cacert": "ca", "cert": role, "key": f"{role}-key"}
+    tls = (f"--tls{flag}={authority.home}/{file}.pem" for flag, file in files.items())
+    return ["-H", f"tcp://{manager.address}:{_PORT}", "--tlsverify", *tls]
+
+
 @contextmanager
 def start_remote_cluster(
     tag: str, archive: Path, source: Path = REPOSITORY, *, podman: bool = False
@@ -83,14 +91,11 @@ def start_remote_cluster(
         ):
             manager, worker = cluster.add("m1"), cluster.add("w1")
             authority = Authority(root, manager.address)
-
-            def issue(role: str) -> list[str]:
-                authority.issue(role)
-                files = {"cacert": "ca", "cert": role, "key": f"{role}-key"}
-                tls = (f"--tls{flag}={root}/{file}.pem" for flag, file in files.items())
-                return ["-H", f"tcp://{manager.address}:{_PORT}", "--tlsverify", *tls]
-
-            manager.flags = (*issue("server"), "--team-host", f"unix://{manager.folder}/teams.sock")
+            manager.flags = (
+                *issue_tls_flags(authority, manager, "server"),
+                "--team-host",
+                f"unix://{manager.folder}/teams.sock",
+            )
             for daemon in (manager, worker):
                 if podman:
                     engine = engines.enter_context(Podman(daemon.host, root / f"{daemon.name}-podman"))
@@ -99,4 +104,6 @@ def start_remote_cluster(
                 daemon.start().import_image("shoal-lab", archive, "ENV PATH=/bin")
             manager.enter_by_api("init", AdvertiseAddr=manager.address)
             cluster.join(worker, manager, "worker")
-            yield RemoteCluster(cluster, cluster.client(), root / "home", issue("client"))
+            yield RemoteCluster(
+                cluster, cluster.client(), root / "home", issue_tls_flags(authority, manager, "client")
+            )

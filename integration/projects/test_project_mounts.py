@@ -10,8 +10,6 @@ from pathlib import Path
 import pytest
 
 from integration.upgrades.test_cluster_upgrade_from import extract_commit
-from integration.week.player import play_week, prepare_cluster
-from integration.week.steps import SHORT_SEED
 from testkit import commands, forked_cli, node_disk
 from testkit.api_client import send_request
 from testkit.assertions import fails_with, mentions
@@ -296,12 +294,6 @@ def test_up_warns_if_the_user_of_an_image_on_another_node_cannot_write(remote, a
     assert result.returncode == 0, result.stderr
     assert mentions(result.stderr.decode(), "1000", "./uploads", "501", "chown")
     mac("down", "--volumes", "--yes")
-
-
-@pytest.mark.soak
-def test_commands_of_a_short_week_change_only_what_they_name(remote, tmp_path):
-    prepare_cluster(remote, tmp_path)
-    play_week(remote, SHORT_SEED)
 
 
 @pytest.mark.soak

@@ -5,13 +5,16 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from testkit.registry import REGISTRY
+
 IMAGE = "localhost/week"
 SERVICES = ("web", "db", "proxy", "cache")
 RELEASED = ("web", "cache")
-"""The services whose environment has the Compose file's release."""
+"""The services that report the Compose file's release. For `cache`, it is the tag of a private image."""
+DB_PASSWORD, DB_USERS = "DB_PASSWORD", ("web", "db")
+"""The variable in the ignored `.env`, and the services that get it."""
 MAIN = "src/main"
 """The file that `web` has both in its image and in its mount. It exits if the mounted one has an error."""
-PASSWORD, TLS_KEY = "../keys/password", "../keys/tls.key"
 SYNTAX_ERROR = "syntax error"
 
 
@@ -42,13 +45,26 @@ class Application:
     code: Literal[".", "src"]
     """What `web` mounts. With ".", most of the other mounts are parts of the same volume."""
     migrations: int
+    is_synced: bool = False
+    """A sync cannot read files outside the repository, so such a project commits its keys."""
+
+    @property
+    def password_file(self) -> str:
+        return "conf/password" if self.is_synced else "../keys/password"
+
+    @property
+    def key_file(self) -> str:
+        return "conf/tls.key" if self.is_synced else "../keys/tls.key"
+
+    def name_image(self, release: str) -> str:
+        return f"private/{self.name}:{release}"
 
     @property
     def volumes(self) -> tuple[str, ...]:
         return (".",) if self.code == "." else ("src", "data/db")
 
     def list_mounts(self, service: str) -> tuple[Mount, ...]:
-        password = Mount(PASSWORD, "/run/secrets/password", "secret")
+        password = Mount(self.password_file, "/run/secrets/password", "secret")
         return {
             "web": (
                 Mount(self.code, "/srv/app" if self.code == "." else "/srv/app/src", "writable"),
@@ -59,7 +75,7 @@ class Application:
                 Mount("src/static", "/srv/static", "read-only"),
                 Mount("conf/site.conf", "/srv/site.conf", "read-only"),
                 Mount("dist", "/srv/dist", "read-only"),
-                Mount(TLS_KEY, "/srv/tls.key", "read-only"),
+                Mount(self.key_file, "/srv/tls.key", "read-only"),
                 Mount("conf/banner", "/srv/banner", "config"),
             ),
             "cache": (),
@@ -91,10 +107,13 @@ class Application:
         services: dict[str, dict[str, object]] = {}
         for name in SERVICES:
             mounts = self.list_mounts(name)
+            image = f"{REGISTRY}/{self.name_image(release)}" if name == "cache" else IMAGE
+            environment = {DB_PASSWORD: f"${{{DB_PASSWORD}}}"} if name in DB_USERS else {}
             services[name] = {
-                **({"build": ".", "depends_on": ["db"]} if name == "web" else {"image": IMAGE}),
+                **({"build": ".", "depends_on": ["db"]} if name == "web" else {"image": image}),
                 "command": "serve",
-                "environment": {"RELEASE": release if name in RELEASED else ""},
+                "environment": environment | ({"RELEASE": release} if name == "web" else {}),
+                "restart": "unless-stopped",
                 "network_mode": "none",
                 "stop_grace_period": "0s",
                 "deploy": {"update_config": {"monitor": "1s"}, "rollback_config": {"monitor": "1s"}},
@@ -106,7 +125,10 @@ class Application:
                 "secrets": ["password" for mount in mounts if mount.kind == "secret"],
                 "configs": [{"source": "banner", "target": m.target} for m in mounts if m.kind == "config"],
             }
-        files = {"secrets": {"password": {"file": PASSWORD}}, "configs": {"banner": {"file": "conf/banner"}}}
+        files = {
+            "secrets": {"password": {"file": self.password_file}},
+            "configs": {"banner": {"file": "conf/banner"}},
+        }
         return json.dumps({"name": self.name, "x-release": release, "services": services, **files})
 
     def list_first_commit(self) -> dict[str, str]:

@@ -11,6 +11,8 @@ from itertools import combinations
 from typing import Literal, NamedTuple
 
 from integration.week.application import (
+    DB_PASSWORD,
+    DB_USERS,
     MAIN,
     RELEASED,
     SERVICES,
@@ -40,12 +42,25 @@ class Source(NamedTuple):
     release: str
     main_mode: int
     """A build copies the mode, so another umask gives another image."""
+    password: str
+    edited_at: Mapping[str, float]
+    """The times of `.env` and of the secret's file, unless Git tracks them."""
+    read_at: float
+
+
+class Change(NamedTuple):
+    """The last deployment that changed the value in one of those files."""
+
+    value: str
+    checkout: str
+    at: float
 
 
 class Spec(NamedTuple):
     release: str = ""
     built: str = ""
     built_mode: int = 0
+    password: str = ""
 
 
 class Revision(NamedTuple):
@@ -81,6 +96,7 @@ class State:
     undo: Revision | None = None
     """What a rollback must bring back. If None, it may select any revision."""
     backups: Mapping[str, Backup] = field(default_factory=dict)
+    changes: Mapping[str, Change] = field(default_factory=dict)
 
     @property
     def revision(self) -> Revision:
@@ -93,7 +109,9 @@ class State:
     def predict(self, service: str) -> dict[str, str]:
         """Return the files that the service's containers report."""
         spec = self.specs.get(service, Spec())
-        seen = {RELEASE: spec.release} | ({BUILT: spec.built} if spec.built else {})
+        seen = {RELEASE: spec.release, DB_PASSWORD: spec.password} | (
+            {BUILT: spec.built} if spec.built else {}
+        )
         for mount in self.app.list_mounts(service):
             files = self.files if self.app.is_in_volume(mount) else self.copies.get(mount, {})
             seen |= {
@@ -112,6 +130,8 @@ class Outcome(NamedTuple):
     conflicts: Collection[str] = ()
     unconfirmed: Collection[str] = ()
     """The running services that the command would have reached without naming them."""
+    stale: Collection[str] = ()
+    """The files that would have undone another checkout's later change."""
 
 
 def _get_content(files: Mapping[str, File], path: str) -> str | None:
@@ -149,8 +169,9 @@ def _deploy(
     if conflicts:
         return Outcome(state, 1, conflicts)
     changed = _list_changed(state, after)
-    if not is_confirmed and (others := changed.intersection(running) - command.selection):
-        return Outcome(state, 1, unconfirmed=others)
+    after, stale = _record_changes(state, after, source)
+    if not is_confirmed and ((others := changed.intersection(running) - command.selection) or stale):
+        return Outcome(state, 1, unconfirmed=others, stale=stale)
 
     if after.revision.contents != state.revision.contents:
         latest = state.revisions[max(state.revisions)] if state.revisions else None
@@ -170,10 +191,28 @@ def _deploy(
     )
 
 
+def _record_changes(before: State, after: State, source: Source) -> tuple[State, list[str]]:
+    """Note who changes the passwords. Also return the files that are older than another checkout's change."""
+    (secret,) = before.app.list_copied_mounts(["db"])
+    values = {}
+    if after.copies.get(secret) != before.copies.get(secret):
+        values[secret.source] = source.files[secret.source].content
+    if any(spec.password != before.specs.get(name, Spec()).password for name, spec in after.specs.items()):
+        values[".env"] = source.password
+    changes, stale = {**before.changes}, []
+    for path, value in values.items():
+        if (last := changes.get(path)) is None or last.value != value:
+            changes[path] = Change(value, source.checkout, source.read_at)
+            if last and last.checkout != source.checkout and source.edited_at.get(path, last.at) < last.at:
+                stale.append(path)
+    return replace(after, changes=changes), stale
+
+
 def _define(state: State, source: Source, services: Collection[str]) -> State:
     specs = {name: Spec(source.release if name in RELEASED else "") for name in services}
     if "web" in specs:
         specs["web"] = Spec(source.release, source.files[MAIN].content, source.main_mode)
+    specs |= {name: specs[name]._replace(password=source.password) for name in specs.keys() & DB_USERS}
     return replace(state, specs={**state.specs, **specs})
 
 
@@ -283,6 +322,7 @@ def remove(state: State, services: Collection[str]) -> State:
         rolled_back=state.rolled_back - {*services},
         perhaps_rolled_back=state.perhaps_rolled_back - {*services},
         revisions=state.revisions if specs else {},
+        changes=state.changes if specs else {},
         undo=None,
     )
 

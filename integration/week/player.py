@@ -5,7 +5,9 @@
 2. After exit code 0, the selected services run, with exactly the checkout's code.
 3. A rollback brings back the earlier files, and restarts the services whose files change.
 4. Nothing that a container wrote is lost, unless a restore replaces its volume.
-5. A checkout's umask and owner change nothing.
+5. A checkout's umask, owner, file system and registry login change nothing. A Git sync acts as a fresh clone.
+6. An outdated password is deployed only after a confirmation.
+7. A deployment succeeds despite a leader change, a drain or a reboot during the delivery of its files.
 
 The model's prediction covers the files of rules 2 to 4. Shoal is asked only for the names of its revisions
 and volumes.
@@ -15,6 +17,8 @@ import random
 import re
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import replace
 from itertools import count, permutations
 from pathlib import Path, PurePosixPath
@@ -24,28 +28,32 @@ from integration.week import model
 from integration.week.application import MAIN, SERVICES, SYNTAX_ERROR, Application, is_within
 from integration.week.checkouts import Clone, Team
 from integration.week.model import Outcome, Source, State
-from integration.week.probe import Observation, install_image, observe, parse_report
+from integration.week.probe import Observation, observe, parse_report
+from integration.week.site import RECOVERY_TIMEOUT, Site
 from integration.week.steps import (
     VIEWS,
     BadRelease,
     Command,
+    Credentials,
     Edit,
+    Fault,
+    Interruption,
     Race,
     Step,
+    Sync,
     VolumeOperation,
     Write,
     generate_week,
 )
-from testkit.api_client import send_request
-from testkit.engine_choice import skip_without_dockerd
+from testkit.api_client import filtered, send_request
 from testkit.forked_cli import shoal
 from testkit.netlab import run_parallel
-from testkit.remote_checkout import RemoteCluster
-from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
 _PLAN_LINE = re.compile(r"^[-+~] service +(?:week\d+_)?(\w+)", re.MULTILINE)
 _MAX_DIFFERENCES = 12
+_BULK_FILES = 300
+"""Enough to make a delivery last until the test has noticed it."""
 
 
 class Result(NamedTuple):
@@ -58,28 +66,28 @@ class Result(NamedTuple):
         return frozenset(_PLAN_LINE.findall(f"{self.out}\n{self.err}"))
 
 
-def prepare_cluster(remote: RemoteCluster, directory: Path) -> None:
-    """Add the application's image and a backup repository."""
-    skip_without_dockerd()  # for the builds
-    install_image(remote.cluster.daemons.values(), directory)
-    make_repository(directory / "backups", "week")
-    remote.manager.shoal("secret", "create", "week-backups", "-", stdin=b"RESTIC_PASSWORD=week\n")
-    remote.manager.shoal(
-        "swarm", "update", "--backup-repository", str(directory / "backups"), "--backup-keys", "week-backups"
-    )
-
-
-def play_week(remote: RemoteCluster, seed: int) -> None:
+def play_week(site: Site, seed: int) -> list[str]:
+    """Return the edits, and the commands with their output."""
     app, steps = generate_week(seed)
-    player = Player(remote, app, random.Random(seed))
-    try:
-        for step in steps:
-            player.play(step)
-    except Exception as error:
-        error.add_note("\n".join(("", *player.history, f"\nRepeat with: make test-week APP_SEEDS={seed}")))
-        raise
-    finally:
-        player.clean_up()
+    with ExitStack() as resources, ExitStack() as turn:
+        with site.turns.together():
+            player = Player(site, app, random.Random(seed), resources)
+        try:
+            for step in steps:
+                if not (isinstance(step, Command) and step.verb == "unpause"):  # no fault meets a paused task
+                    turn.close()
+                    turn.enter_context(
+                        site.turns.alone() if isinstance(step, Interruption) else site.turns.together()
+                    )
+                player.play(step)
+        except Exception as error:
+            error.add_note(
+                "\n".join(("", *player.history, f"\nRepeat with: make test-week APP_SEEDS={seed}"))
+            )
+            raise
+        finally:
+            player.clean_up()
+    return player.history
 
 
 def _require(condition: object, message: str) -> None:
@@ -105,10 +113,11 @@ def _with_parents(paths: Collection[str]) -> set[str]:
 
 
 class Player:
-    def __init__(self, remote: RemoteCluster, app: Application, rng: random.Random) -> None:
-        self._remote, self._app, self._rng = remote, app, rng
-        remote.home.mkdir(exist_ok=True)
-        self._team = Team(app, Path(tempfile.mkdtemp(prefix=f"{app.name}-", dir=remote.home)), rng)
+    def __init__(self, site: Site, app: Application, rng: random.Random, resources: ExitStack) -> None:
+        self._site, self._app, self._rng = site, app, rng
+        self._team = Team(
+            app, site, Path(tempfile.mkdtemp(prefix=f"{app.name}-", dir=site.home)), rng, resources
+        )
         self.history = [f"web mounts {app.code}, and bob's umask is {self._team.check_out('bob').umask:03o}"]
         self._states = [State(app)]
         """The states of the model that agree with everything seen so far."""
@@ -119,12 +128,25 @@ class Player:
         self._has_built = False
         """Whether a command may have built an image since the last rollback."""
         self._versions = count(1)
+        self._evictions = site.evictions
 
     def play(self, step: Step) -> None:
+        if self._evictions != self._site.evictions:
+            self.history.append("another week has drained or rebooted w1")
+            self._check_recovery(self._states)
         match step:
             case Edit(who, kind):
-                edit = self._team.check_out(who).edit(kind, self._name_version(who), self._rng)
+                edit = self._team.check_out(who).edit(kind, version := self._name_version(who), self._rng)
                 self.history.append(f"{who}: {edit}")
+                if kind == "release":
+                    self._site.publish(self._app.name_image(version))
+            case Credentials(who, action):
+                self._team.change_credentials(step, self._name_version(who))
+                self.history.append(f"{who} {action}")
+            case Sync():
+                self._play_sync(step.command)
+            case Interruption():
+                self._play_interruption(step)
             case Command():
                 self._play_command(step)
             case Write():
@@ -144,7 +166,7 @@ class Player:
     # -- commands --------------------------------------------------------------------------------------------
     def _play_command(self, command: Command) -> None:
         clone = self._team.check_out(command.who)
-        if command.name in (*VIEWS, "project build") or "--dry-run" in command.flags:
+        if command.name in (*VIEWS, "stack unfollow", "project build") or "--dry-run" in command.flags:
             result = self._run_command(clone, command)
             # A preview reports a conflict, and the status reports a failed deployment.
             _require(not result.exit_code or command.verb in ("up", "status"), "the command failed")
@@ -182,7 +204,7 @@ class Player:
             else:
                 for path in outcome.conflicts:
                     self._resolve_conflict(clone, path)
-            if outcome.unconfirmed:
+            if outcome.unconfirmed or outcome.stale:
                 command = command._replace(flags=(*command.flags, "--yes"))
             outcome = attempt(clone, command)
 
@@ -237,9 +259,7 @@ class Player:
     def _match_exit_code(self, outcomes: Sequence[Outcome], result: Result) -> list[Outcome]:
         matching = [outcome for outcome in outcomes if outcome.exit_code == min(result.exit_code, 1)]
         first = outcomes[0]
-        cause = (
-            f"conflicts: {[*first.conflicts]}, other services that it reaches: {sorted(first.unconfirmed)}"
-        )
+        cause = f"conflicts: {[*first.conflicts]}, stale: {first.stale}, also reaches: {sorted(first.unconfirmed)}"
         _require(matching and result.exit_code < 2, f"the exit code should be {first.exit_code} ({cause})")
         return matching
 
@@ -248,9 +268,12 @@ class Player:
         is_explained = any(
             result.shown.issuperset(outcome.unconfirmed)
             and all(path.removeprefix("src/") in result.out + result.err for path in outcome.conflicts)
+            and all(path in result.err for path in outcome.stale)
             for outcome in outcomes
         )
-        _require(is_explained, "the output does not name the conflicts, or the other services")
+        _require(
+            is_explained, "the output does not name the conflicts, the stale files or the other services"
+        )
 
     def _plan_one_off_write(self, command: Command) -> list[tuple[str, str]]:
         directory = (
@@ -286,7 +309,7 @@ class Player:
         self._require_success(self._run_command(clone, command._replace(flags=flags)))
         self._check_rollback(self._states, _find_target(preview), preview.shown, is_default=not flags)
         if len(self._states[0].specs) < len(SERVICES):  # later steps need all of them
-            self._play_command(Command(command.who, "up", insists=True))
+            self._play_command(Command("ann", "up", insists=True))
 
     def _check_rollback(
         self, states: Iterable[State], target: int, shown: Collection[str], *, is_default: bool = True
@@ -369,6 +392,92 @@ class Player:
         shown = selection.union(*(results[index].shown for index in winners))
         self._check(states, shown, running=selection, checks_start=len(winners) < 2)
 
+    # -- surroundings ----------------------------------------------------------------------------------------
+    def _play_sync(self, command: Command) -> None:
+        def attempt(fresh: Clone, _: Command) -> Outcome:
+            source, before, earlier = fresh.read(), self._seen, self._states[0]
+            files = {path: file for path, file in source.files.items() if path != ".env"}
+            # The leader builds the image, and need not have the cache of an earlier build.
+            source = source._replace(files=files, edited_at={}, main_mode=-next(self._versions))
+            outcomes = self._predict(Command("ci", "up", flags=("--yes",)), source, self._states)
+            result = self._run_command(self._team.check_out(command.who), command)
+            outcomes = self._match_exit_code(outcomes, result)
+            if result.exit_code:
+                self._check_rejection(outcomes, result)
+                return outcomes[0]
+            self._has_built = True
+            self._check([outcome.state for outcome in outcomes], SERVICES, running=SERVICES)
+            for name, containers in before.items():
+                is_changed = self._states[0].get_definition(name) != earlier.get_definition(name)
+                _require(
+                    is_changed or containers.keys() & self._seen[name].keys(), f"{name} restarted needlessly"
+                )
+            return Outcome(self._states[0])
+
+        if command.verb == "up":
+            command = command._replace(
+                flags=("--git", self._team.repository.url, "-p", self._app.name, "--every", "0s")
+            )
+        self._insist(self._team.check_out("ci"), Command("ci", "stack sync", insists=True), attempt)
+
+    def _play_interruption(self, step: Interruption) -> None:
+        def attempt(clone: Clone, command: Command) -> Outcome:
+            outcomes = self._predict(command, clone.read(), self._states)
+            with ThreadPoolExecutor(1) as pool:
+                running = pool.submit(self._run_command, clone, command)
+                wait_until(
+                    lambda: running.done() or target.exists(),
+                    what="files arrive",
+                    seconds=RECOVERY_TIMEOUT,
+                    every=0.005,
+                )
+                if target.exists():
+                    self._interrupt(step.fault, target)
+            outcomes = self._match_exit_code(outcomes, result := running.result())
+            states = [outcome.state for outcome in outcomes]
+            if result.exit_code:
+                self._check_rejection(outcomes, result)
+            elif step.fault == "leader change":
+                self._check(states, result.shown, running=SERVICES)
+            else:
+                self._check_recovery(states)
+            return outcomes[0]
+
+        clone, code = self._team.check_out(step.up.who), self._app.code
+        if (volume := self._fetch_volume(code))["Home"]["Node"] != self._site.worker.name:
+            self._play_volume_operation(VolumeOperation(Command("ann", "volume move"), code))
+        target = self._site.locate_on_worker(volume["Name"]) / PurePosixPath("src/bulk").relative_to(code)
+        files = {f"src/bulk/{number}": str(number) for number in range(_BULK_FILES)}
+        clone.write(files)
+        self._insist(clone, step.up, attempt)
+        clone.write(dict.fromkeys(files))
+
+    def _interrupt(self, fault: Fault, target: Path) -> None:
+        self._site.worker.pause()
+        try:
+            self.history.append(f"{fault} after {len([*target.iterdir()])} of {_BULK_FILES} files of:")
+            self._site.inflict(fault)
+        finally:
+            self._site.worker.resume()
+
+    def _check_recovery(self, states: Sequence[State]) -> None:
+        """After a drain or a reboot, the same services run, with all their files."""
+
+        def has_recovered() -> bool:
+            query = filtered("/tasks", label=[f"com.docker.stack.namespace={self._app.name}"])
+            tasks = [
+                task for task in self._site.manager.get(query) if task["DesiredState"] in ("ready", "running")
+            ]
+            if any(task["Status"]["State"] != "running" for task in tasks):
+                return False
+            seen = self._observe()
+            containers = {task["Status"]["ContainerStatus"]["ContainerID"][:12] for task in tasks}
+            return self._seen.keys() <= seen.keys() and containers == set().union(*seen.values())
+
+        self._evictions = self._site.evictions
+        wait_until(has_recovered, what="the services run again", seconds=RECOVERY_TIMEOUT, every=1)
+        self._check(states, self._seen.keys(), running=self._seen.keys())
+
     # -- volumes ---------------------------------------------------------------------------------------------
     def _play_write(self, step: Write) -> None:
         version = self._name_version("container")
@@ -397,12 +506,11 @@ class Player:
         self._check([model.write(state, path, content) for state in self._states])
 
     def _play_volume_operation(self, step: VolumeOperation) -> None:
-        origin = f"{self._app.name}:{step.volume}"
-        (volume,) = (row for row in self._remote.manager.get("/shoal/volumes") if row.get("Beside") == origin)
+        volume = self._fetch_volume(step.volume)
         users, running = [*self._app.list_users(step.volume)], self._seen.keys()
         arguments, states = [volume["Name"]], self._states
         if step.command.verb == "move":
-            arguments += self._remote.cluster.daemons.keys() - {volume["Home"]["Node"]}
+            arguments += {node.name for node in self._site.nodes} - {volume["Home"]["Node"]}
         elif step.command.verb == "restore":
             arguments, states = (
                 ["--force", *arguments],
@@ -483,6 +591,12 @@ class Player:
                 f"{path} ({mode})" for path, mode in modes.items() if not int(mode.split()[0], 8) & 0o4
             )
             _require_none(f"other users of {name} cannot read", sorted(private))
+            public = (
+                path
+                for path, mode in new.modes.items()
+                if mode.startswith("777") and path not in (*written, model.BUILT)
+            )
+            _require_none(f"all users of {name} can write", sorted(public))
 
     def _record_revisions(self, states: Sequence[State]) -> None:
         """Associate new revisions with the model, for later rollbacks."""
@@ -499,10 +613,15 @@ class Player:
 
     # -- access ----------------------------------------------------------------------------------------------
     def _observe(self) -> Observation:
-        return observe(self._remote.cluster.daemons.values(), self._app.name)
+        return observe(self._site.nodes, self._app.name)
+
+    def _fetch_volume(self, path: str) -> Mapping[str, Any]:
+        origin = f"{self._app.name}:{path}"
+        (volume,) = (row for row in self._site.manager.get("/shoal/volumes") if row.get("Beside") == origin)
+        return volume
 
     def _fetch_revisions(self) -> dict[int, Mapping[str, Any]]:
-        response = send_request(self._remote.manager, "GET", f"/shoal/stacks/{self._app.name}/deployments")
+        response = send_request(self._site.manager, "GET", f"/shoal/stacks/{self._app.name}/deployments")
         rows = () if response.status == 404 else response.body
         return {row["Revision"]: row for row in sorted(rows, key=lambda row: row["Revision"])}
 
@@ -518,13 +637,14 @@ class Player:
         return self._run(clone, *command.name.split(), *flags, *stack, *services, *arguments)
 
     def _run(self, clone: Clone, *arguments: str) -> Result:
-        process = shoal(
-            *self._remote.connection,
-            *arguments,
-            env=clone.environment,
-            cwd=clone.directory,
-            namespace=self._remote.client.namespace,
-        )
+        with clone.misspell():
+            process = shoal(
+                *self._site.connection,
+                *arguments,
+                env=clone.environment,
+                cwd=clone.directory,
+                namespace=self._site.client.namespace,
+            )
         result = Result(process.returncode, process.stdout.decode(), process.stderr.decode())
         lines = (result.err + result.out * ("run" not in arguments)).splitlines()
         heading = f"{clone.name}$ shoal {' '.join(arguments)}  # exit code {result.exit_code}"

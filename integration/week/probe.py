@@ -13,13 +13,14 @@ from integration.week.application import IMAGE, MAIN, SERVICES, SYNTAX_ERROR
 from shoal_common.kernel.netns import enter_netns
 from testkit.api_client import filtered, get
 from testkit.cluster_rig import Daemon
-from testkit.images import busybox_archive
+from testkit.images import busybox_archive, saved_image
 from testkit.waits import wait_until
 
 _SERVICE_LABEL = "com.docker.swarm.service.name"
 _PROGRAMS = {
     "report": """
         echo "file RELEASE:$RELEASE"
+        echo "file DB_PASSWORD:$DB_PASSWORD"
         find /srv /run/secrets -name .git -prune -o -type f -exec grep -H '' {} + | sed 's/^/file /'
         find /srv /run/secrets -mindepth 1 -exec stat -c 'mode %n:%a %u' {} +
         test -e /srv/app/.git && echo 'file /srv/app/.git:uploaded'
@@ -52,6 +53,12 @@ def install_image(daemons: Iterable[Daemon], directory: Path) -> None:
     archive = busybox_archive(directory, {name: directory / name for name in _PROGRAMS})
     for daemon in daemons:
         daemon.import_image(IMAGE, archive, "ENV PATH=/bin")
+
+
+def build_release_image(installed: Path, directory: Path, name: str) -> Path:
+    """`installed` is the directory of `install_image`. Only the image knows its release."""
+    config = {"Env": ["PATH=/bin", f"RELEASE={name.partition(':')[2]}"], "Labels": {"name": name}}
+    return saved_image(directory, name, config, base=installed / "image.tar")
 
 
 def parse_report(text: str) -> Report:

@@ -1,13 +1,15 @@
 """Turns a seed into a week's steps. Pure.
 
 A week is a shuffled list of episodes, such as "deploy, then roll back". The short week has all the
-essential ones, and the other weeks have four of each kind. Most of their time goes into starting containers.
+essential ones, and the other weeks have four of each kind. They also have a Git sync, a password rotation or an
+expired token, and some have a fault. Most of their time goes into starting containers.
 
 tests/unit/testkit/test_week.py checks that each command of the CLI is either played or listed in EXCUSED.
 """
 
 import random
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Literal, NamedTuple, get_args
 
 from integration.week.application import SERVICES, Application, with_dependencies
@@ -16,10 +18,12 @@ SEEDS = range(1, 31)
 """The seeds of `make test-apps`."""
 SHORT_SEED = 0
 """The seed of `make soak`. It has only the essential episodes."""
-DEVELOPERS = ("ann", "bob")
+DEVELOPERS = ("ann", "bob", "carol")
 TEAM = (*DEVELOPERS, "ci")
+LOGGED_IN = ("ann", "ci")
+"""Those who can deploy the private image when the project has no saved login."""
 
-_GITOPS = "controls a stack that the cluster deploys from Git, which has no checkout"
+_GITOPS = "only decides when a Git sync runs"
 _STACK_FILE = "reads stack files, not Compose projects"
 _REGISTRY = "only exchanges images with a registry"
 _BLOCKS = "changes nothing, and runs until it is interrupted or a container exits"
@@ -42,8 +46,6 @@ EXCUSED = {
     "stack deploy": _STACK_FILE,
     "stack diff": _STACK_FILE,
     "stack pause": _GITOPS,
-    "stack sync": _GITOPS,
-    "stack unfollow": _GITOPS,
     "stack unpause": _GITOPS,
 }
 VIEWS = {
@@ -61,6 +63,7 @@ EditKind = Literal[
     "secret", "env", "test data", "dist", "commit", "pull",
 ]  # fmt: skip
 WriteKind = Literal["upload", "row", "settings", "install", "code", "env"]
+Fault = Literal["leader change", "drain", "reboot"]
 
 
 class Edit(NamedTuple):
@@ -120,7 +123,25 @@ class Race(NamedTuple):
     second: Command
 
 
-Step = Edit | Command | Write | VolumeOperation | BadRelease | Race
+class Credentials(NamedTuple):
+    who: str
+    action: Literal["changes the password", "learns the password", "replaces the expired token"]
+
+
+class Sync(NamedTuple):
+    """The cluster deploys the latest commit, for `up --git` or `stack sync`."""
+
+    command: Command
+
+
+class Interruption(NamedTuple):
+    """A fault while a node is writing the files of a deployment."""
+
+    up: Command
+    fault: Fault
+
+
+Step = Credentials | Sync | Interruption | Edit | Command | Write | VolumeOperation | BadRelease | Race
 
 
 def list_commands(step: Step) -> list[Command]:
@@ -128,13 +149,21 @@ def list_commands(step: Step) -> list[Command]:
 
 
 def generate_week(seed: int) -> tuple[Application, list[Step]]:
-    app = Application(f"week{seed}", "src" if seed % 2 else ".", migrations=300 if seed % 5 == 1 else 1)
+    app = Application(
+        f"week{seed}",
+        "src" if seed % 2 else ".",
+        migrations=300 if seed % 5 == 1 else 1,
+        is_synced=seed % 3 == 1,
+    )
     episodes = _Episodes(random.Random(seed), app)
     chosen = [*episodes.essential]
     if seed != SHORT_SEED:
         chosen = episodes.rng.sample(chosen, 4)
         # In turn, so that a few seeds cover all of them.
         chosen += [episodes.optional[(seed * 4 + n) % len(episodes.optional)] for n in range(4)]
+        chosen.append(episodes.surroundings[seed % 3])
+        if fault := dict(zip((2, 5, 9), get_args(Fault), strict=True)).get(seed % 10):
+            chosen.append(partial(episodes.interrupt, fault))
     episodes.rng.shuffle(chosen)
     steps = [Command("ann", "up"), Write(Command("ann", "project exec"), "row")]
     for episode in chosen:
@@ -153,6 +182,7 @@ class _Episodes:
             self._deploy_some, self._stop_and_start, self._run, self._conflict, self._take_down, self._look,
             self._deploy_some, self._remove_service, self._roll_back_further, self._operate, self._run,
         )  # fmt: skip
+        self.surroundings = (self._rotate_password, self._sync, self._expire_token)
 
     # -- parts -----------------------------------------------------------------------------------------------
     def _maybe(self, *items: str, chance: float = 0.5) -> tuple[str, ...]:
@@ -235,6 +265,41 @@ class _Episodes:
         other = self._up(second) if self.rng.random() < 0.7 else self._select(second, "up")
         yield Race(self._up(first), other)
 
+    # -- surroundings ----------------------------------------------------------------------------------------
+    def _rotate_password(self) -> Iterator[Step]:
+        who, *others = self.rng.sample(DEVELOPERS, 3)
+        yield Credentials(who, "changes the password")
+        yield self._up(self.rng.choice((who, who, "ci")))
+        yield from self._work(others[0], "code")
+        yield Command(others[0], "up", ("cache",))
+        yield Command(others[0], "up")
+        yield from (Credentials(other, "learns the password") for other in others)
+        yield self._up(others[0])
+
+    def _sync(self) -> Iterator[Step]:
+        yield from self._work("ann", "code", "commit")
+        yield self._up("ann")
+        yield Sync(Command("ann", "up"))
+        yield self._write()
+        yield from self._work("ci", "add", "delete", *self._maybe("main", "release"))
+        yield Sync(Command("bob", "stack sync"))
+        yield Command("ann", "stack unfollow")
+
+    def _expire_token(self) -> Iterator[Step]:
+        yield Credentials("ann", "replaces the expired token")
+        yield Command("bob", "project restart", ("cache",))
+        yield self._up("ann")
+        for who in ("carol", "bob"):
+            yield Edit(who, "release")
+            yield Command(who, "up", ("cache",))
+
+    def interrupt(self, fault: Fault) -> Iterator[Step]:
+        who = self.rng.choice(DEVELOPERS)
+        yield self._write()
+        yield from self._work(who, "main", "delete")
+        yield Interruption(Command(who, "up", flags=("--yes",), insists=True), fault)
+        yield Command(self.rng.choice(TEAM), "stack rollback")
+
     # -- optional episodes -----------------------------------------------------------------------------------
     def _deploy_some(self) -> Iterator[Step]:
         who = self.rng.choice(TEAM)
@@ -265,7 +330,7 @@ class _Episodes:
         yield self._up(who)
 
     def _take_down(self) -> Iterator[Step]:
-        who = self.rng.choice(TEAM)
+        who = self.rng.choice(LOGGED_IN)
         yield self._write()
         yield Command(self.rng.choice(TEAM), self.rng.choice(("down", "project down", "stack rm")))
         yield from self._work(who, "delete")
@@ -274,7 +339,7 @@ class _Episodes:
     def _remove_service(self) -> Iterator[Step]:
         name, flags = self.rng.choice((("down", ()), ("project rm", ("--stop", "--force"))))
         yield Command(self.rng.choice(TEAM), name, (self.rng.choice(("web", "proxy", "cache")),), flags)
-        yield self._up(self.rng.choice(TEAM))
+        yield self._up(self.rng.choice(LOGGED_IN))
 
     def _roll_back_further(self) -> Iterator[Step]:
         who = self.rng.choice(TEAM)
