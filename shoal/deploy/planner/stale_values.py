@@ -27,6 +27,8 @@ from shoal_common.text.escape import escape_control_chars
 
 MAX_RECORDS = 2000
 _MAX_FIELDS = 32
+_MAX_TEXT_LENGTH = 256
+"""Clients choose the names, and each record repeats them."""
 _MAX_NAMES = 20
 _MIN_DISTINCT_LENGTH = 6
 """A shorter value is recognized only as a whole word."""
@@ -51,7 +53,7 @@ def confirm_stale_values(manifest: Manifest, plan: Plan, records: Records, now: 
         if record is None or source.age is None or record.digest == use.digest:
             continue
         is_stale = now - source.age < record.changed_at
-        if record.checkout != manifest.file.directory and (is_stale or use.digest == record.previous_digest):
+        if record.checkout != _name_checkout(manifest) and (is_stale or use.digest == record.previous_digest):
             groups.setdefault((is_stale, source.file, record.author), {})[use.name] = None
     warnings, problems, stale = [], [], dict[str, None]()
     for (is_stale, file, author), names in groups.items():
@@ -80,11 +82,15 @@ def record_values(manifest: Manifest, plan: Plan, records: Records, now: int, au
                 digest=use.digest,
                 previous_digest=None if record is None else record.digest,
                 changed_at=now,
-                author=author,
-                checkout=manifest.file.directory,
+                author=author[:_MAX_TEXT_LENGTH],
+                checkout=_name_checkout(manifest),
             )
         updated[use.key] = replace(record, fields=tuple(fields)[:_MAX_FIELDS])
     return dict(sorted(updated.items(), key=lambda item: item[1].changed_at)[-MAX_RECORDS:])
+
+
+def _name_checkout(manifest: Manifest) -> str:
+    return manifest.file.directory[:_MAX_TEXT_LENGTH]
 
 
 def _iter_uses(manifest: Manifest, plan: Plan, records: Records) -> Iterator[_Use]:
@@ -102,7 +108,7 @@ def _iter_uses(manifest: Manifest, plan: Plan, records: Records) -> Iterator[_Us
             fields = set() if value is None else _find_fields(source, name, value, changed)
             if record := records.get(key := prefix + name):
                 fields |= changed.keys() & record.fields
-            if fields:
+            if fields and len(key) <= _MAX_TEXT_LENGTH:
                 salted = ascii((manifest.stack, key, value)).encode()
                 digest = "" if value is None else hashlib.sha256(salted).hexdigest()[:32]
                 label = name or f"{source.kind} {source.scope.removeprefix(f'{manifest.stack}_')}"
@@ -140,7 +146,7 @@ def _iter_changed_fields(manifest: Manifest, plan: Plan) -> Iterator[tuple[str, 
         )
         for path in before.keys() | after.keys():
             if before.get(path) != after.get(path):
-                yield f"service/{service.name}{path}", after.get(path, "")
+                yield f"service/{service.name}{path}"[:_MAX_TEXT_LENGTH], after.get(path, "")
 
 
 def _flatten(spec: Json, options: Json) -> dict[str, str]:
