@@ -39,6 +39,7 @@ from shoal_common.api.features import (
     STOPPED_ATTACHMENTS,
     SYNC_ADMINISTRATORS,
     TEAM_ALERTS,
+    VALUE_CHANGES,
     WEB_REWRITES,
     WEB_RULES,
     Feature,
@@ -72,6 +73,7 @@ MEMBERS: dict[str, Feature | None] = {
     "command-41 images": REVISION_DETAILS,
     "command-41 is_automatic": None,  # only the leader sets it
     "command-21 trees": FILE_REVISIONS,
+    "command-21 values": VALUE_CHANGES,
     "command-41 files": None,  # it is empty unless a revision has files, which needs the newer leader
     "GitOpsState rejection_code": DEFERRED_COMMITS,
     "GitOpsState administrator": SYNC_ADMINISTRATORS,
