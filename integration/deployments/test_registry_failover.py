@@ -41,6 +41,11 @@ def up(node, directory, **services):
     )
 
 
+def list_at_risk(manager):
+    notes = manager.get("/shoal/status")["Notes"]
+    return {note["Details"]["Service"] for note in notes if note["Code"] == "image_not_pullable"}
+
+
 def wait_on(manager, service, node):
     node_id = node.get("/info")["Swarm"]["NodeID"]
     wait_until(
@@ -86,14 +91,10 @@ def test_drain_loses_no_request_while_the_registry_is_stopped(store, tmp_path_fa
         manager.wait_running("late", 1)
         manager.shoal("service", "rm", "stranger", "late")
 
-        def list_at_risk():
-            notes = manager.get("/shoal/status")["Notes"]
-            return {note["Details"]["Service"] for note in notes if note["Code"] == "image_not_pullable"}
-
         registry.close()
-        wait_until(lambda: list_at_risk() == {"shop_web", "shop_side"}, what="status warns")
+        wait_until(lambda: list_at_risk(manager) == {"shop_web", "shop_side"}, what="status warns")
         manager.shoal("image", "push", "--to-nodes", "--node", "w1", side)
-        wait_until(lambda: list_at_risk() == {"shop_web"}, what="the copy counts")
+        wait_until(lambda: list_at_risk(manager) == {"shop_web"}, what="the copy counts")
 
         options = {"port": 80, "target": "/", "host_name": HOST, "keep_alive_clients": 0, "timeout": 30}
         with Traffic(cluster.client(), [manager.address], pause=0.05, **options) as traffic:
@@ -119,3 +120,31 @@ def test_image_that_shares_a_layer_with_an_import_keeps_its_volume(tmp_path_fact
         node.shoal("exec", "shop_web.1", "sh", "-c", "echo kept > /data/file")
         up(node, tmp_path, web={"image": image, "environment": ["CHANGED=1"]})
         assert node.shoal("exec", "shop_web.1", "cat", "/data/file") == "kept"
+
+
+@pytest.mark.soak
+def test_expired_token_is_reported_and_does_not_block_a_volume_move(tmp_path_factory, tmp_path):
+    with Cluster("regtoken", tmp_path_factory.mktemp("rt")) as cluster:
+        manager = cluster.bring_up(managers=1, workers=1)
+        worker = cluster.daemons["w1"]
+        with serve_registry([manager.host, worker.host], tmp_path / "registry"):
+            manager.shoal("node", "update", "--availability", "pause", "w1")
+            login = ("--config", str(log_in(tmp_path / "client")))
+            mount = ("--mount", "src=data,dst=/data,volume-label=io.shoal.sticky=true")
+            for name, flags in (("private/db", mount), ("private/web", ()), ("public", ())):
+                image, service = publish(manager, tmp_path, f"{name}:1"), name.removeprefix("private/")
+                options = ("-d", "--init", "--with-registry-auth", "--name", service, *flags)
+                manager.shoal(*login, "service", "create", *options, image, "sleep", "1000")
+                manager.wait_running(service, 1)
+            manager.shoal("exec", "db.1", "sh", "-c", "echo kept > /data/file")
+            (tmp_path / "registry" / "password").write_text("second")
+            manager.shoal("node", "update", "--availability", "active", "w1")
+            wait_until(lambda: list_at_risk(manager) == {"web"}, what="status warns")
+            assert "--with-registry-auth web" in manager.shoal("status")
+            log_in(tmp_path / "client", {REGISTRY: "second"})
+            manager.shoal(*login, "service", "update", "-d", "--with-registry-auth", "web")
+            wait_until(lambda: not list_at_risk(manager), what="the new login counts")
+
+            manager.shoal("volume", "move", "data", "w1")
+            wait_on(manager, "db", worker)
+            assert manager.shoal("exec", "db.1", "cat", "/data/file") == "kept"

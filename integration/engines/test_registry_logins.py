@@ -127,6 +127,7 @@ def test_unchanged_up_saves_a_renewed_login_from_a_helper(project: Project) -> N
     wait_until(
         lambda: project.manager.engine("ps", "-q", "--filter", f"name={SERVICE}"), what="it runs on m1"
     )
+    project.manager.engine("image", "inspect", task["Spec"]["ContainerSpec"]["Image"])  # pulled, not copied
 
 
 def test_revoked_login_does_not_block_a_public_image(project: Project) -> None:

@@ -49,7 +49,9 @@ async def prune_images(client: EngineClient, request: ApiRequest, keep: Collecti
         # The classic image store removes all tags but one even from an image that it keeps.
         for name in tags.keys() & {item.get("Untagged") for item in removed}:
             repository, tag = split_tag(name)
-            await client.request("POST", f"/images/{tags[name]}/tag", query={"repo": repository, "tag": tag})
+            await client.request_checked(
+                "POST", f"/images/{tags[name]}/tag", query={"repo": repository, "tag": tag}
+            )
     removed = [item for item in removed if item.get("Untagged") not in tags]
     return json_response({**report, "ImagesDeleted": removed or None})
 

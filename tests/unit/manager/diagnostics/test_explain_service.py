@@ -570,3 +570,9 @@ def test_process_exit_is_reworded_for_display():
     snapshot = task(after(node("n1"), service()), "t1", TaskState.RUNNING, err=PROCESS_EXITED, node_id="n1")
     assert explain_task.summarize_task_state(snapshot, snapshot.tasks["t1"]) == "task: process exited"
     assert PROCESS_EXITED not in str(of_service(snapshot, snapshot.services["s1"]))
+
+
+def test_attestation_is_not_listed_as_a_platform():
+    platforms = (Platform(os="linux", architecture="arm64"), Platform(os="unknown", architecture="unknown"))
+    snapshot = task(after(node("n1"), service(placement=Placement(platforms=platforms))), "t1")
+    assert "supports linux/arm64, but" in str(of_service(snapshot, snapshot.services["s1"]))
