@@ -335,8 +335,8 @@ class _Handler(BaseHTTPRequestHandler):
     def _forward(self) -> None:
         is_pull = self.command == "GET" and "/manifests/" in self.path and "Authorization" in self.headers
         if is_pull and (self.server.directory / "rate-limit").exists():
-            body = b'{"errors": [{"code": "TOOMANYREQUESTS", "message": "You have reached your limit."}]}'
-            self._respond(429, body, {"Content-Type": "application/json"})
+            error = b'{"errors": [{"code": "TOOMANYREQUESTS", "message": "You have reached your limit."}]}'
+            self._respond(429, error, {"Content-Type": "application/json"})
             return
         with closing(HTTPConnection(REGISTRY)) as backend:
             backend.sock = socket.socket(socket.AF_UNIX)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from manager.controlapi.rollback_images import ResolveImage
-from manager.diagnostics.lost_images import CACHE_TTL, LOOKUP_TIMEOUT, MAX_CONCURRENT_LOOKUPS, LocateCopies
+from manager.diagnostics.lost_images import CACHE_TTL, LOOKUP_TIMEOUT, LocateCopies
 from manager.diagnostics.problem import Problem, Remediation
 from manager.diagnostics.pull_failures import suggest_login
 from manager.orchestrator.drift import get_placement_constraints
@@ -30,6 +30,9 @@ from shoal_common.api.specs import Mode, Placement, service_mode
 from shoal_common.api.states import Availability, Kind, TaskState
 from shoal_common.text.registries import is_access_denied
 from shoal_common.text.suggestion import Suggestion
+
+REGISTRY_TIMEOUT, NODES_TIMEOUT = 30.0, 30.0
+MAX_CONCURRENT_LOOKUPS = 4
 
 
 class _Candidate(NamedTuple):
@@ -51,25 +54,39 @@ class UnpullableImageDetector:
         self._locate, self._resolve, self._clock = locate, resolve, clock
         self._results: dict[tuple[str, str], tuple[float, str]] = {}
         """By image and login: when the result expires, and the error or an empty string."""
+        self._lookups: dict[tuple[str, str], asyncio.Future[None]] = {}
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
 
     async def check(self, snapshot: Snapshot) -> Sequence[Problem]:
-        """Return a note for each affected service. Lookups that don't fit are made by the next call."""
-        candidates, now = [*_iter_candidates(snapshot)], self._clock.monotonic()
-        results = self._results = {item.pull: self._results.get(item.pull, (now, "")) for item in candidates}
-        # An error is checked again even before it expires, because a node may have received a copy.
-        due = (pull for pull, (expires_at, error) in results.items() if expires_at <= now or error)
-        queue = iter(sorted(due, key=results.__getitem__))
+        """Return a note for each affected service.
 
-        async def work() -> None:
-            for pull in queue:
-                with suppress(ShoalError):
-                    self._results[pull] = await self._look_up(*pull, *results[pull])
-
-        with suppress(TimeoutError):
-            async with self._clock.timeout(LOOKUP_TIMEOUT + 1):
-                await asyncio.gather(*(work() for _ in range(min(len(results), MAX_CONCURRENT_LOOKUPS))))
+        A slow registry must neither delay the status nor count as failed. Its lookup therefore outlives the
+        request, within its own deadline, and a later call reports the result.
+        """
+        candidates = [] if self._resolve is None else [*_iter_candidates(snapshot)]
+        now = self._clock.monotonic()
+        self._results = {item.pull: self._results.get(item.pull, (now, "")) for item in candidates}
+        started = {
+            pull: asyncio.ensure_future(self._refresh(pull, expires_at, error))
+            for pull, (expires_at, error) in self._results.items()
+            # An error is checked again even before it expires, because a node may have received a copy.
+            if (expires_at <= now or error) and pull not in self._lookups
+        }
+        if started:
+            self._lookups.update(started)
+            with suppress(TimeoutError):
+                async with self._clock.timeout(LOOKUP_TIMEOUT):
+                    await asyncio.wait(started.values())
         errors = ((item, self._results.get(item.pull, (now, ""))[1]) for item in candidates)
         return [_build_note(snapshot, item, error) for item, error in errors if error]
+
+    async def _refresh(self, pull: tuple[str, str], expires_at: float, error: str) -> None:
+        try:
+            with suppress(ShoalError, TimeoutError):
+                async with self._slots, self._clock.timeout(REGISTRY_TIMEOUT + NODES_TIMEOUT):
+                    self._results[pull] = await self._look_up(*pull, expires_at, error)
+        finally:
+            del self._lookups[pull]
 
     async def _look_up(self, image: str, login: str, expires_at: float, error: str) -> tuple[float, str]:
         if expires_at <= self._clock.monotonic():
@@ -83,7 +100,7 @@ class UnpullableImageDetector:
     async def _query_registry(self, image: str, login: str) -> str:
         try:
             if self._resolve is not None:
-                async with self._clock.timeout(LOOKUP_TIMEOUT):
+                async with self._clock.timeout(REGISTRY_TIMEOUT):
                     await self._resolve(image, login)
         except TimeoutError:
             return "the registry did not respond in time"

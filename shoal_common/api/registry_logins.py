@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -80,6 +81,10 @@ def merge_saved_logins(services: Iterable[Service]) -> dict[str, str]:
         for registry, login in get_saved_logins(service).items()
         if service.hook_run is None and registry in _list_registries(service)
     }
+
+
+def is_well_formed(auth: str) -> bool:
+    return re.fullmatch(r"[\w+/=-]*", auth, re.ASCII) is not None and _decode(auth) is not None
 
 
 def _is_login(auth: object) -> bool:

@@ -25,6 +25,7 @@ from shoal_common.api.registry_logins import (
     format_logins,
     get_registry,
     get_saved_login,
+    is_well_formed,
     parse_logins,
 )
 from stack_specs.requests import ServiceRequest
@@ -85,7 +86,7 @@ def use_saved_logins(manifest: Manifest, replaced: Iterable[NewLogin]) -> Manife
     for login in replaced:
         request = requests[login.service]
         logins = parse_logins(auths.get(request.stack_name, ""), request.image)
-        logins[get_registry(login.image)] = login.saved
+        logins[get_registry(login.image)] = login.saved if is_well_formed(login.saved) else ""
         auths[request.stack_name] = format_logins(logins, request.image)
     return replace(manifest, registry_auth=auths)
 

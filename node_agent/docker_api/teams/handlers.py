@@ -1,6 +1,7 @@
 """Builds the API handlers for one user's view of the cluster."""
 
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 from node_agent.docker_api.http.routing import Route
@@ -69,7 +70,7 @@ async def _skip_network_check(_: str) -> None:
 def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Sequence[Route]:
     """Return all candidate routes. `routes.filter_allowed_routes` selects those that the user may call."""
     engine, events, clock, images, system, node_resources, planner_threads, content = dependencies
-    swarm.can_pull = images.exists_in_registry
+    swarm.can_pull = partial(SharedImages.exists_in_registry, images)
 
     # The `resources` handlers see only the filtered view. The others filter the full state themselves.
     live = LiveEvents(events, swarm, clock, redact=swarm.filter_event)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from manager.diagnostics.unpullable_images import REGISTRY_TIMEOUT, UnpullableImageDetector
 from shoal_common.api.changes import Put
 from shoal_common.api.images.images import FROM_REGISTRY_OR_NODES
 from shoal_common.api.objects import Task
@@ -93,3 +94,17 @@ async def test_spare_copy_on_another_platform_leaves_the_note(other):
 )
 def test_registry_errors_are_classified(error, kind):
     assert (is_access_denied(error), is_rate_limited(error)) == (kind == "denied", kind == "limited")
+
+
+@pytest.mark.parametrize(("delay", "codes"), [(10, []), (1000, ["image_not_pullable"])])
+async def test_status_tells_a_slow_registry_from_a_dead_one(delay, codes):
+    rig = Rig("", n1=(WEB,), n2=())
+    await rig.change(rig.store.snapshot.tasks["tn1"], status=RUNNING)
+    detector = UnpullableImageDetector(rig.images.locate_copies, lambda *_: rig.clock.sleep(delay), rig.clock)
+    async with rig.at_work():
+        for expected in ([], codes):
+            check = asyncio.ensure_future(detector.check(rig.store.snapshot))
+            await rig.done(check)
+            assert [note.code for note in check.result()] == expected
+            await rig.clock.advance(REGISTRY_TIMEOUT)
+            await rig.settle()
