@@ -38,6 +38,7 @@ from shoal_common.api.features import (
     STICKY_PATHS,
     STOPPED_ATTACHMENTS,
     SYNC_ADMINISTRATORS,
+    SYNC_LOGINS,
     TEAM_ALERTS,
     VALUE_CHANGES,
     WEB_REWRITES,
@@ -83,6 +84,7 @@ MEMBERS: dict[str, Feature | None] = {
     "command-70 others": PROJECT_RESTORES,
     **{f"command-{tag} missing_backups": None for tag in (32, 70)},  # an older leader has no such record
     "DeploymentOptions default_failure_actions": None,  # a newer leader drops it too, below its level
+    "command-23 logins": SYNC_LOGINS,
     "command-31 trust": BACKUP_MAINTENANCE,
     "WebRoute protocol": HTTP2_BACKENDS,
     "WebRoute to": HTTP_REDIRECTS,
