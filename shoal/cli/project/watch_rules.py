@@ -106,6 +106,8 @@ def plan_watch_actions(rules: Iterable[WatchRule], paths: Iterable[str]) -> dict
     actions_by_service: dict[str, WatchActions] = {}
     for rule in rules:
         matched = [path for path in changed if rule.matches(path)]
+        if rule.watch.action != "sync" or rule.included is not None:  # wait for the directory's files
+            matched = [path for path in matched if os.path.islink(path) or not os.path.isdir(path)]
         if not matched:
             continue
         previous = actions_by_service.get(rule.service, WatchActions({}))
@@ -133,12 +135,19 @@ def find_initial_sync_files(rules: Iterable[WatchRule]) -> Iterator[str]:
             yield from find_matching_files([rule], rule.watch.path)
 
 
-def find_matching_files(rules: Collection[WatchRule], path: str) -> Iterator[str]:
-    """Yield `path` if it is a file, or else the files under it that match any rule."""
+def find_matching_files(
+    rules: Collection[WatchRule], path: str, *, with_empty: bool = False
+) -> Iterator[str]:
+    """Yield `path` if it is a file, or else the files under it that match any rule.
+
+    `with_empty` adds empty directories, which no file would create.
+    """
     if not os.path.isdir(path) or os.path.islink(path):
         yield path
         return
     for directory, subdirectories, names in os.walk(path):
+        if with_empty and not subdirectories and not names:
+            yield directory
         # Prune unmatched directories. Some, such as node_modules, are huge.
         subdirectories[:] = [
             name for name in subdirectories if _matches_any_rule(rules, os.path.join(directory, name))

@@ -153,7 +153,11 @@ class ProjectWatcher:
                     if kind == Change.deleted and path in paths:
                         self._watched.discard(path)  # a build tool may create it again
                     # A directory that is moved in causes no events for its files.
-                    files.update(find_matching_files(self._rules, path) if kind == Change.added else (path,))
+                    files.update(
+                        find_matching_files(self._rules, path, with_empty=True)
+                        if kind == Change.added
+                        else (path,)
+                    )
                 if files:
                     changes.put(files)
         except FileNotFoundError:

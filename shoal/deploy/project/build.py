@@ -302,7 +302,10 @@ def build_image_with_files(
                 continue
             copy = f"{directory}/files{target}"
             os.makedirs(os.path.dirname(copy), exist_ok=True)
-            shutil.copy2(path, copy, follow_symlinks=False)
+            if os.path.isdir(path) and not os.path.islink(path):
+                os.makedirs(copy, exist_ok=True)
+            else:
+                shutil.copy2(path, copy, follow_symlinks=False)
         if len(removed) < len(files):
             lines.append("COPY files/ /")
         if removed:

@@ -13,6 +13,7 @@ from shoal.cli.project.watch_rules import (
     WatchRule,
     build_watch_rules,
     find_initial_sync_files,
+    find_matching_files,
     plan_watch_actions,
 )
 from shoal.client.builder.dockerignore import IgnoreMatcher
@@ -79,3 +80,11 @@ def test_a_service_without_a_build_cannot_be_rebuilt() -> None:
     text = "services: {web: {image: a, develop: {watch: [{path: ./a, action: rebuild}]}}}"
     with pytest.raises(CliError, match=r"rebuild .*`build:`"):
         build_watch_rules(project(text).model, {})
+
+
+@pytest.mark.parametrize("action", ["sync", "rebuild"])
+def test_new_empty_directory_is_synced_but_rebuilds_nothing(tmp_path: Path, action: str) -> None:
+    (tmp_path / "new/empty").mkdir(parents=True)
+    found = rules(f"{{path: {tmp_path}, target: /code, action: {action}}}")
+    actions = plan_watch_actions(found, find_matching_files(found, f"{tmp_path}/new", with_empty=True))
+    assert [[*item.files] for item in actions.values()] == [["/code/new/empty"]] * (action == "sync")
