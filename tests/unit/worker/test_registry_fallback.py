@@ -6,11 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from manager.diagnostics.unpullable_images import REGISTRY_TIMEOUT, UnpullableImageDetector
+from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.changes import Put
 from shoal_common.api.images.images import FROM_REGISTRY_OR_NODES
 from shoal_common.api.objects import Task
 from shoal_common.api.reports import TaskStatus
-from shoal_common.api.specs import STACK_LABEL, Placement, Platform
+from shoal_common.api.specs import STACK_LABEL, ContainerSpec, Mount, Placement, Platform, TaskSpec
 from shoal_common.api.states import TaskState
 from shoal_common.text.registries import is_access_denied, is_rate_limited
 from testkit.memory_proposer import MemoryProposer
@@ -108,3 +109,19 @@ async def test_status_tells_a_slow_registry_from_a_dead_one(delay, codes):
             assert [note.code for note in check.result()] == expected
             await rig.clock.advance(REGISTRY_TIMEOUT)
             await rig.settle()
+
+
+async def test_mounted_image_gets_only_the_login_of_its_own_registry():
+    logins = {}
+
+    async def pull(image, *, registry_auth):
+        logins[image] = registry_auth
+
+    provider = Rig(n1=())["n1"].images
+    provider._engine.pull = pull
+    mounts = tuple(Mount(type="image", source=name) for name in ("a.test/data", "b.test/data"))
+    spec = TaskSpec(container_spec=ContainerSpec(image="a.test/app", mounts=mounts))
+    ids = {"id": "t", "service_id": "s", "service_name": "web", "slot": 1, "node_id": "n1"}
+    task = AssignedTask(**ids, spec=spec, desired_state=TaskState.RUNNING, registry_auth="login")
+    await provider.ensure(task, print)
+    assert logins == {"a.test/app": "login", "a.test/data": "login", "b.test/data": ""}
