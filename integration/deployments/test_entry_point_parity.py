@@ -118,8 +118,8 @@ class EntryPoint:
         done = self.invoke(*arguments, variables=variables)
         if done.returncode:
             return done.stderr.decode(), []
-        lines = done.stderr.decode().splitlines()
-        # Progress and the check of the URL follow the plan, whose warnings are compared.
+        lines = [line for line in done.stderr.decode().splitlines() if "shoal project wait" not in line]
+        # Only the warnings of the plan are compared, without what `up` observes afterwards.
         later = ("Restarting ", "http://shop.example ")
         return "", [line.removeprefix("WARNING: ") for line in lines if not line.startswith(later)]
 
