@@ -121,6 +121,7 @@ class EntryPoint:
         lines = [line for line in done.stderr.decode().splitlines() if "shoal project wait" not in line]
         # Only the warnings of the plan are compared, without what `up` observes afterwards.
         later = ("Restarting ", "http://shop.example ")
+        lines = [line for line in lines if "`shoal project wait " not in line]
         return "", [line.removeprefix("WARNING: ") for line in lines if not line.startswith(later)]
 
     def clear(self):
