@@ -464,6 +464,7 @@ def _plan_join(
 
 # -- steps of both commands ----------------------------------------------------------------------------------
 def _warn(session: Session, text: str) -> None:
+    session.warnings.append(text)
     session.warn(wrap_message(session, text))
 
 
@@ -506,10 +507,12 @@ def _plan_public_address(host: RemoteHost, manager: Client, address: str) -> lis
 
 
 def _warn_about_nodes(session: Session, manager: Client, node_id: str = "") -> None:
-    """Print the problems that `status` reports for one node, or for all."""
+    """Print the problems that `status` reports for one node, or for all, unless `doctor` has."""
+    printed = " ".join(session.warnings)
     with suppress(ApiError, DaemonUnavailable):  # the setup has succeeded
         for problem in manager.get("/shoal/status").get("Troubles") or ():
-            if problem["Kind"] == "node" and (not node_id or node_id in problem["IDs"]):
+            is_repeated = problem["Reason"] and problem["Reason"] in printed
+            if problem["Kind"] == "node" and not is_repeated and (not node_id or node_id in problem["IDs"]):
                 _warn(session, escape_control_chars(f"WARNING: {format_problem(problem)}"))
 
 
@@ -637,7 +640,7 @@ def _report_findings(
     """Print the warnings of `shoald doctor` that need action, and raise Blocked for its failures."""
     failures = []
     for finding in findings:
-        subject, text, fix = finding["About"], finding["Text"], finding.get("Cure", "")
+        subject, text, fix = finding["About"], finding["Text"], finding.get("Cure", "").removeprefix("Fix: ")
         is_optional = finding.get("IsTuning") and subject != "web ports"
         # Without a kernel feature, a node falls back to the userspace proxy. The daemon sets the sysctls when
         # it joins.

@@ -14,7 +14,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from shoal.cli.commands.cluster.provision import _add_init_addresses, _choose_encryption, choose_context
+from shoal.cli.commands.cluster.provision import (
+    _add_init_addresses,
+    _choose_encryption,
+    _warn_about_nodes,
+    choose_context,
+)
 from shoal.cli.session import Session
 from shoal.client.connection.contexts import Context
 from shoal.client.errors import CliError
@@ -121,6 +126,17 @@ def test_wireguard_is_the_default_for_public_traffic(given, server, is_enabled, 
     session = Session(host=None, tls=None, env={}, config_dir="", out=StringIO(), err=warnings)
     flags = _choose_encryption(session, SimpleNamespace(server_address=server), facts, Flags(given))
     assert (flags.is_enabled("wireguard"), bool(warnings.getvalue())) == (is_enabled, warns)
+
+
+def test_each_problem_of_the_new_node_is_printed_once():
+    warnings = StringIO()
+    session = Session(host=None, tls=None, env={}, config_dir="", out=StringIO(), err=warnings)
+    problems = [
+        {"Kind": "node", "IDs": [node], "Title": node, "Reason": f"{node} is full"} for node in ("n1", "n2")
+    ]
+    for _ in range(2):
+        _warn_about_nodes(session, SimpleNamespace(get=lambda _: {"Troubles": problems}), "n2")
+    assert re.findall(r"(\w+) is full", warnings.getvalue()) == ["n2"]
 
 
 def test_a_private_cluster_opens_its_ports_only_on_the_private_network():
