@@ -82,7 +82,7 @@ def plan_step(
     if parsed.flags.is_enabled("no-recreate") and not options.policies.no_start:
         return Resumption(session, project, parsed, options.scale)
     if parsed.flags.is_enabled("renew-anon-volumes"):
-        return VolumeRenewal(session, project.model.name, select_recreated(project, parsed))
+        return VolumeRenewal(session, project, select_recreated(project, parsed))
     return None
 
 
@@ -147,10 +147,14 @@ def _count_replicas(service: Service) -> int:
 class VolumeRenewal:
     """Removes the services' containers, and deletes their anonymous volumes."""
 
-    def __init__(self, session: Session, project: str, names: Collection[str]) -> None:
-        """Raises CliError if another service mounts one of the volumes."""
+    def __init__(self, session: Session, local: Project, names: Collection[str]) -> None:
+        """Raises CliError if another service mounts one of the volumes, or more than they would be lost."""
+        project = local.model.name
         self._session, self._project = session, fetch_deployed_project(session, project, with_runs=True)
-        self._volumes = removal.fetch_anonymous_volumes(session, project, names)
+        # A file can keep the data of an anonymous volume by declaring a volume of that name.
+        declared = {volume.name for volume in local.model.volumes.values()}
+        volumes = removal.fetch_anonymous_volumes(session, project, names)
+        self._volumes = [volume for volume in volumes if volume.name not in declared]
         doomed = {volume.name for volume in self._volumes}
         self._users = [
             name
@@ -164,10 +168,19 @@ class VolumeRenewal:
             )
         if session.is_partial:
             raise CliError("cannot renew anonymous volumes while a node is unreachable. Nothing was changed")
+        services = self._project.services
+        self._removed = [name for name in self._users if "Replicated" not in services[name]["Spec"]["Mode"]]
+        if self._removed and removal.ends_history(session, project, self._removed):
+            raise CliError(
+                f"renewing these volumes would remove {', '.join(self._removed)}, and with that the "
+                f"rollback history. To accept that, first run `{Suggestion('down -v', *self._removed)}`"
+            )
 
     def show(self) -> None:
         for volume in self._volumes:
             self._session.print_line(f"- volume   {describe_volumes([volume])}")
+        for name in self._removed:
+            self._session.warn(f"! {name} is removed first, so a rollback by one revision omits it")
 
     @contextmanager
     def apply(self) -> Iterator[Mapping[str, Target]]:
@@ -183,8 +196,11 @@ class VolumeRenewal:
             for name in replicated:
                 spec = lifecycle.build_started_spec(specs[name])
                 self._update(name, {**spec, "Mode": {"Replicated": {"Replicas": 0}}})
-            removal.remove_services(session, project, specs.keys() - replicated)
+            removal.remove_services(session, project, self._removed)
             removal.remove_service_volumes(session, project.name, specs, self._volumes)
+            # The managers would record zero replicas as a manual change, which a rollback would restore.
+            for name in replicated:
+                self._update(name, lifecycle.build_stopped_spec(specs[name]))
             yield {}
         except (CliError, KeyboardInterrupt):
             for name in replicated:

@@ -113,3 +113,51 @@ def test_contradiction_is_rejected(line):
 )
 def test_down_removes_only_the_names_of_its_images(name, image, expected):
     assert is_same_reference(name, image) == expected
+
+
+@pytest.fixture
+def deleted(monkeypatch):
+    """Give `web` an anonymous volume, and collect the volumes that are deleted."""
+    volumes = []
+    monkeypatch.setattr(
+        removal,
+        "fetch_anonymous_volumes",
+        lambda _, name, __: [removal.NodeVolume(f"{name}_web.1_x", "m1", 1)],
+    )
+    monkeypatch.setattr(removal, "remove_service_volumes", lambda *args: volumes.extend(args[-1]))
+    return volumes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["manual", "automatic"])
+def test_rollback_after_renewing_volumes_restores_the_replicas(shoal, deleted, way):
+    update = {"monitor": "300ms"}
+    deploy = {"replicas": 2, "update_config": update, "rollback_config": update}
+    define(way, {"web": {"image": "web", "deploy": deploy}})
+    shoal("up -d")
+    define(way, {"web": {"image": "web:2" if way == "manual" else "broken", "deploy": deploy}})
+    if way == "manual":
+        shoal("up -d -V")
+        shoal("project rollback -y")
+    else:
+        shoal("up -d -V --rollback-on-failure", 2)
+    assert deleted
+    assert shoal(f"service inspect --format {{{{.Spec.Mode.Replicated.Replicas}}}} {way}_web").strip() == "2"
+
+
+@pytest.mark.slow
+def test_anonymous_volume_that_the_file_names_is_not_renewed(shoal, deleted):
+    define("named", {"web": {"image": "web"}})
+    shoal("up -d")
+    web = {"image": "web", "volumes": ["data:/x"]}
+    define("named", {"web": web}, volumes={"data": {"name": "named_web.1_x"}})
+    shoal("up -d -V -y")
+    assert not deleted
+
+
+@pytest.mark.slow
+def test_renewing_volumes_never_deletes_the_history(shoal, deleted):
+    define("only", {"web": {"image": "web", "deploy": {"mode": "global"}}})
+    shoal("up -d")
+    assert mentions(shoal("up -d -V", 1), "rollback history")
+    assert not deleted
