@@ -28,8 +28,14 @@ from shoal_common.api.specs import PortConfig
 class Claims(NamedTuple):
     routes: Set[RouteKey]
     ports: Set[PortKey]
+    proxy: bool = False
+    """The use of HTTP ingress for any hostname, which keeps services from publishing its ports."""
+
+    def intersect(self, other: "Claims") -> "Claims":
+        return Claims(self.routes & other.routes, self.ports & other.ports, self.proxy and other.proxy)
 
 
+_PROXY_PORTS = frozenset(("tcp", port) for port in INGRESS_PORTS)
 Handovers = Mapping[Id, Claims]
 """By service, the claims that it gives up and that another service of the deployment takes."""
 NO_HANDOVERS: Handovers = {}
@@ -40,11 +46,12 @@ def find_handovers(snapshot: Snapshot, parts: Sequence[Command]) -> Handovers:
     wanted = [_get_needed_claims(request) for request in requests]
     routes = {key for claims in wanted for key in claims.routes}
     ports = {key for claims in wanted for key in claims.ports}
+    needed = Claims(routes, ports, any(claims.proxy for claims in wanted))
     handovers = {}
     for request in requests:
         if isinstance(request, UpdateService) and request.id in snapshot.services:
             released = _find_released_claims(snapshot.services[request.id], request)
-            if any(taken := Claims(released.routes & routes, released.ports & ports)):
+            if any(taken := released.intersect(needed)):
                 handovers[request.id] = taken
     return handovers
 
@@ -63,9 +70,7 @@ def admit_with_handovers(
     givers = [
         (snapshot.services[service_id], claims)
         for service_id, claims in handovers.items()
-        if service_id != part.id
-        and service_id in snapshot.services
-        and (claims.routes & wanted.routes or claims.ports & wanted.ports)
+        if service_id != part.id and service_id in snapshot.services and any(claims.intersect(wanted))
     ]
     puts = tuple(Put(object=_release(service, claims), base=service.version) for service, claims in givers)
     released, _ = apply_change_set(snapshot, snapshot.version + 1, ChangeSet(at=0, changes=puts))
@@ -91,8 +96,8 @@ def _get_requested_claims(request: CreateService | UpdateService) -> Claims:
 
 def _get_needed_claims(request: CreateService | UpdateService) -> Claims:
     """Return what other services must not hold, which for a hostname includes the proxy's ports."""
-    routes, ports = _get_requested_claims(request)
-    return Claims(routes, {*ports, *(("tcp", port) for port in INGRESS_PORTS if routes)})
+    routes, ports, _ = _get_requested_claims(request)
+    return Claims(routes, ports | _PROXY_PORTS if routes else ports, bool(ports & _PROXY_PORTS))
 
 
 def _find_released_claims(service: Service, request: UpdateService) -> Claims:
@@ -111,14 +116,17 @@ def _find_released_claims(service: Service, request: UpdateService) -> Claims:
         for port in filter_ingress_ports(get_published_ports(service.spec))
         if port.published_port and port.target_port not in dynamic
     }
-    return Claims(routes, ports - kept.ports)
+    # These are in the proxy's way in host mode too.
+    in_host_mode = (port for port in get_published_ports(service.spec) if port.publish_mode == "host")
+    ports |= _PROXY_PORTS.intersection(map(get_port_key, in_host_mode))
+    return Claims(routes, ports - kept.ports, bool(routes) and not kept.routes)
 
 
 def _release(service: Service, claims: Claims) -> Service:
     """Return the service without these claims, whether requested or allocated."""
 
     def omit_routes(routes: Sequence[WebRoute]) -> tuple[WebRoute, ...]:
-        return tuple(route for route in routes if route_key(route) not in claims.routes)
+        return tuple(route for route in routes if not claims.proxy and route_key(route) not in claims.routes)
 
     spec, extensions, endpoint = service.spec, service.extensions, service.endpoint
     if spec.endpoint_spec is not None:
@@ -126,7 +134,7 @@ def _release(service: Service, claims: Claims) -> Service:
         spec = replace(spec, endpoint_spec=replace(spec.endpoint_spec, ports=ports))
     if extensions.web is not None:
         web = replace(extensions.web, routes=omit_routes(extensions.web.routes))
-        extensions = replace(extensions, web=web)
+        extensions = replace(extensions, web=None if claims.proxy else web)
     if endpoint is not None:
         site = endpoint.web and replace(endpoint.web, routes=omit_routes(endpoint.web.routes))
         endpoint = replace(endpoint, ports=_omit_ports(endpoint.ports, claims.ports), web=site)

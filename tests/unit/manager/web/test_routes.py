@@ -24,7 +24,7 @@ from manager.web.certificates.plan import find_managed_names
 from manager.web.routes import get_allocated_routes
 from shoal_common.api.access.accounts import Password
 from shoal_common.api.access.teams import PutMember, PutPassword, PutTeam, Team, TeamRole
-from shoal_common.api.changes import Change, ChangeSet, PruneDataVersions, Put
+from shoal_common.api.changes import Change, ChangeSet, PruneDataVersions, Put, Remove
 from shoal_common.api.cluster_spec import TRAEFIK_LABELS, WEB_NODES_LABEL, ClusterSpec
 from shoal_common.api.commands import (
     ChangeTeams,
@@ -678,6 +678,25 @@ def test_deployment_can_add_a_hostname_before_another_service_releases_port_80()
     snapshot = done(SWARM, create("s1", ports=(HTTP_PORT,)))
     parts = create("s2", APP), replace(update(snapshot.services["s1"]), spec=create("s1").spec)
     assert not admit_with_handovers(snapshot, parts[0], find_handovers(snapshot, parts), admit).warnings
+
+
+@pytest.mark.parametrize("mode", ["ingress", "host"])
+@pytest.mark.parametrize("order", [1, -1])
+def test_deployment_can_replace_its_own_proxy_with_a_hostname_and_back(mode: str, order: int) -> None:
+    def deploy(snapshot: Snapshot, *parts: UpdateService) -> Snapshot:
+        handovers = find_handovers(snapshot, parts)
+        for part in parts[::order]:
+            snapshot = put(snapshot, *admit_with_handovers(snapshot, part, handovers, admit).changes)
+        return snapshot
+
+    proxy = create("s1", ports=(replace(HTTP_PORT, publish_mode=mode),))
+    one_node = put(SWARM, *(Remove(kind=Kind.NODE, id=key) for key in sorted(SWARM.nodes)[1:]))
+    old, new = done(one_node, proxy, create("s2")), done(one_node, create("s1"), create("s2", APP))
+    deploy(old, replace(update(old.services["s1"]), spec=create("s1").spec), update(old.services["s2"], APP))
+    publish = replace(update(new.services["s1"]), spec=proxy.spec)
+    deploy(new, publish, update(new.services["s2"]))
+    with raises_code(InvalidArgument, "port_conflict"):
+        deploy(new, publish, update(new.services["s2"], API))
 
 
 def test_hostname_can_be_added_before_traefik_is_removed() -> None:
