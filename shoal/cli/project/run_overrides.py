@@ -93,7 +93,9 @@ def add_mounts(
         if not mount.source:
             direct.append({"Type": "volume", "Target": mount.target})
         elif mount.type == "volume":
-            planned.append(replace(mount, source=_declare_volume(session, volumes, mount.source)))
+            planned.append(
+                replace(mount, source=_declare_volume(session, project.model.name, volumes, mount.source))
+            )
         elif node_id:
             body: Json = convert_mount(
                 project.model, name, replace(mount, source=cwd.absolute(mount.source)), ()
@@ -120,7 +122,7 @@ def add_mounts(
     return replace_service(project, name, replace(service, volumes=planned)), direct
 
 
-def _declare_volume(session: Session, volumes: dict[str, Volume], name: str) -> str:
+def _declare_volume(session: Session, project: str, volumes: dict[str, Volume], name: str) -> str:
     """Return the volume's key. One that the project lacks is added as external, so `down -v` keeps it."""
     if name in volumes:
         return name
@@ -129,7 +131,15 @@ def _declare_volume(session: Session, volumes: dict[str, Volume], name: str) -> 
     listed = (
         volume for _, reply in query_all_nodes(session, "/volumes") for volume in reply.get("Volumes") or ()
     )
-    if name not in {volume["Name"] for volume in listed}:
+    existing = {volume["Name"] for volume in listed}
+    if f"{project}_{name}" in existing:
+        session.warn(
+            f"WARNING: --volume {name} is not the project's volume, because this service does not use that "
+            f"one. To mount the project's data, specify {project}_{name}"
+        )
+    if name not in existing:
+        if session.is_partial:
+            raise CliError(f"volume {name} may be on a node that did not respond, so it was not created")
         session.client.post("/volumes/create", {"Name": name})
     volumes[name] = Volume(name=name, external=True)
     return name
