@@ -27,7 +27,7 @@ from node_agent.listeners.metrics_endpoint import MetricsEndpoint, NotFoundUpstr
 from node_agent.listeners.network_mapper import SwarmNetworkMapper
 from node_agent.listeners.sockets import DaemonSockets
 from node_agent.listeners.swarm_backend import SwarmBackend
-from node_agent.listeners.team_listener import list_wireguard_hosts
+from node_agent.listeners.team_listener import list_client_hosts
 from node_agent.membership.lifecycle import NodeLifecycle
 from node_agent.membership.swarm_node import MemberRole
 from shoal_common.aio.clock import Clock
@@ -138,7 +138,7 @@ class NodeApi:
             lambda: (
                 self.config.hostname,
                 swarm.node_addr,
-                *list_wireguard_hosts(swarm.local_snapshot(), swarm.node_id),
+                *list_client_hosts(swarm.local_snapshot(), swarm.node_id),
             ),
             self.clock,
             lambda snapshot, names: swarm.requests.issue_team_certificate(snapshot, names),  # noqa: PLW0108 - set later

@@ -13,7 +13,11 @@ from node_agent.config import parse_host
 from node_agent.docker_api.http.listeners import ApiListener, bind_tcp, bind_unix
 from node_agent.docker_api.manager_types import Snapshot
 from shoal_common.aio.clock import Clock
-from shoal_common.api.external_addresses import list_lan_addresses, list_public_addresses
+from shoal_common.api.external_addresses import (
+    list_lan_addresses,
+    list_public_addresses,
+    parse_public_address,
+)
 from shoal_common.rpc.identity import Identity
 from shoal_common.rpc.tls import load_identity
 
@@ -29,11 +33,13 @@ and `node_agent.docker_api.teams.identity` rejects the request with a clear erro
 """
 
 
-def list_wireguard_hosts(snapshot: Snapshot | None, node_id: str) -> list[str]:
-    """Return a node's addresses outside the mesh. Clients can't reach the one that it advertises."""
+def list_client_hosts(snapshot: Snapshot | None, node_id: str) -> list[str]:
+    """Return the addresses that clients use for a node. A mesh or 1:1 NAT hides the advertised one."""
     node = None if snapshot is None else snapshot.nodes.get(node_id)
-    if node is None or node.description.wireguard is None:
+    if node is None:
         return []
+    if node.description.wireguard is None:
+        return [*filter(None, [parse_public_address(node.spec.labels)])]
     hosts = (*list_public_addresses(node), *list_lan_addresses(node))
     return [host for host in hosts if host.isascii()]  # a certificate can't contain other names
 

@@ -39,7 +39,7 @@ def parse_remote_managers(swarm: Any) -> tuple[dict[str, str], set[str]]:
     for peer in swarm.get("RemoteManagers") or ():
         host = peer["Addr"].rpartition(":")[0].strip("[]")
         hosts[peer["NodeID"]] = peer.get("ExternalAddr", "" if has_mesh else host)
-        if hosts[peer["NodeID"]] != host:
+        if has_mesh and hosts[peer["NodeID"]] != host:  # they also differ behind 1:1 NAT
             mesh.add(host)
     return hosts, mesh
 

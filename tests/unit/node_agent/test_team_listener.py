@@ -12,7 +12,7 @@ from manager.ca.user_ca import create_user_ca
 from node_agent.docker_api.http.server import ApiServer
 from node_agent.listeners.manager_requests import LocalManagerRequests
 from node_agent.listeners.metrics_endpoint import NotFoundUpstream
-from node_agent.listeners.team_listener import RENEW_AFTER, TeamSockets, list_wireguard_hosts
+from node_agent.listeners.team_listener import RENEW_AFTER, TeamSockets, list_client_hosts
 from node_agent.process import system
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
@@ -54,5 +54,5 @@ def test_only_the_nodes_own_endpoints_are_listed():
     endpoints = ("[2001:db8::7]:51820", "m1.example.org:51820", "bücher.example.org:51820")
     status = WireGuardStatus(key="k", endpoints=endpoints, private_endpoints=("10.0.0.7:51820",))
     snapshot = snapshot_with(Node(id="n1", description=NodeDescription(wireguard=status)), Node(id="n2"))
-    assert list_wireguard_hosts(snapshot, "n1") == ["m1.example.org", "2001:db8::7", "10.0.0.7"]
-    assert list_wireguard_hosts(snapshot, "n2") == list_wireguard_hosts(None, "") == []
+    assert list_client_hosts(snapshot, "n1") == ["m1.example.org", "2001:db8::7", "10.0.0.7"]
+    assert list_client_hosts(snapshot, "n2") == list_client_hosts(None, "") == []

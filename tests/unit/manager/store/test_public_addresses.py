@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from manager.controlapi import nodes
 from manager.store.peers import build_peer
 from manager.web.dns_records.nodes import map_ingress_addresses
+from node_agent.listeners.team_listener import list_client_hosts
 from node_agent.membership.wireguard import external_manager_hosts
 from shoal_common.api.commands import UpdateNode
 from shoal_common.api.errors import InvalidArgument
@@ -54,3 +55,7 @@ def test_an_invalid_address_is_rejected_or_ignored(address):
             snapshot_with(host(1)), UpdateNode(request_id="r", id=node.id, version=99, spec=node.spec)
         )
     assert select_external_address(node) == node.status.addr
+
+
+def test_team_certificate_covers_the_address_without_a_mesh():
+    assert list_client_hosts(snapshot_with(behind_nat()), "node1") == [PUBLIC]
