@@ -389,6 +389,18 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
         ),
         Step("-f absent.yaml pull --no-parallel --ignore-pull-failures"),
     ),
+    "shared": (
+        Step("up -d", files=define(service("web", image=f"{_OWN_IMAGE}:1"))),
+        Step(
+            "-f other.yaml create", files=define(service("other", image=f"{_OWN_IMAGE}:1"), file="other.yaml")
+        ),
+        Step(
+            "down --rmi all",
+            difference="`create` and `up --no-start`",
+            shoal={"services with containers": []},
+        ),
+        Step("-f other.yaml down --rmi all"),
+    ),
     "config": (
         Step(
             "config --quiet",

@@ -38,7 +38,12 @@ def open_sides(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OpenSides]:
     ):
         client, nodes = remote.client, [daemon.engine_socket for daemon in remote.cluster.daemons.values()]
         reference = client.engine(remote.cluster.folder / "reference").socket
-        for name, volumes in (("box:1", {}), ("volume:1", {"/anon": {}}), ("registry:1", {})):
+        for name, volumes in (
+            ("box:1", {}),
+            ("volume:1", {"/anon": {}}),
+            ("registry:1", {}),
+            ("shared:1", {}),
+        ):
             config = {"Env": ["PATH=/bin", f"IMAGE={name}"], "Volumes": volumes}
             push(client, saved_image(directory, f"localhost/{name}", config), name)
         yield lambda name: (

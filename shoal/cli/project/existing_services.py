@@ -6,6 +6,7 @@ Each is a step between the confirmation of the plan and its commit.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -33,6 +34,8 @@ from shoal.deploy.project.render import UpOptions
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.model import Service
 from stack_specs.compose.project import Project
+
+_ONE_TIME_WORDS = re.compile(r"(^|[-_.])(migrat|(seed|init|setup)($|[-_.]))")
 
 
 def select_services(project: Project, parsed: ParsedArguments) -> tuple[str, ...]:
@@ -274,13 +277,12 @@ def report_unfinished(session: Session, project: Project, pending: PendingDeploy
     """Name the services that seem to run once, such as a migration, and whose result is still open."""
     services, planned = project.model.services, {service.key for service in pending.plan.services}
     needed = {name for service in services.values() for name in service.depends_on}
-    has_policies = any(service.restart in ("always", "unless-stopped") for service in services.values())
     names = [
         name
         for name, service in services.items()
         if name in planned - needed
         and not (service.ports or service.expose or service.healthcheck)
-        and (service.restart == "no" or has_policies or "migrat" in name)
+        and (service.restart == "no" or _ONE_TIME_WORDS.search(name))
     ]
     if not names:
         return

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import groupby
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from shoal.client.connection.client import Json
 from shoal.client.context import ClientContext
@@ -35,7 +35,9 @@ from shoal_common.api.stacks.project_data import (
     is_stopped_json,
 )
 from shoal_common.text.suggestion import Suggestion
-from stack_specs.compose.project import Project
+
+if TYPE_CHECKING:
+    from stack_specs.compose.project import Project
 
 # Specs
 
