@@ -424,3 +424,20 @@ def test_later_builds_use_the_login_for_their_base_image(site, tmp_path):
     commit("v2")
     site.expect(0, "--config", str(log_in(tmp_path / "bob", {REGISTRY: "expired"})), *up)
     site.wait_for("v2")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_options_are_combined_with_the_stored_ones(site):
+    repository, up = site.repository, (*COMMANDS["project"], "--every", "0s", "--git")
+    site.commit("${TOKEN:?}-$PASSWORD")
+    repository.push("Add", extra__yaml="services: {extra: {image: shoal-lab, scale: 0}}", __gitignore=".env")
+    site.expect(
+        0, *up, repository.url, "-f", "compose.yaml", "-f", "extra.yaml", "--env=TOKEN=a", "--env=PASSWORD=b"
+    )
+    repository.git("remote", "add", "origin", repository.url)
+    site.cwd = repository.tree
+    (site.cwd / ".env").write_text("PASSWORD=rotated")
+    output = site.expect(0, *up, f"{repository.url}#:compose.yaml", "--local-files", "--dry-run")
+    assert mentions(output, "overrides", "--env PASSWORD")
+    assert mentions(output, "extra.yaml", "does not read")

@@ -39,9 +39,11 @@ from node_agent.gitops.plan_subprocess import (
     CommitRejected,
     DeployPlanner,
     get_git_credential,
+    read_local_files,
     summarize_rejection,
 )
 from shoal.deploy.git.messages import PreparedCommit
+from shoal.deploy.git.sanitize import mask_local_values
 from shoal.deploy.plan import LOST_VARIABLES, ApplyRequest
 from shoal_common.aio.backoff import Backoff
 from shoal_common.aio.clock import Clock
@@ -267,6 +269,8 @@ class GitOpsController:
         except CommitRejected as rejection:
             return _mark_rejected(sync, commit, mask(str(rejection)), rejection.code)
 
+        # The subprocesses have masked their own messages.
+        mask_local = partial(mask_local_values, local=read_local_files(snapshot, sync.repository))
         warnings: list[str] = []
         # With `prune`, the deployment removes the missing services instead.
         if not sync.repository.prune:
@@ -276,7 +280,7 @@ class GitOpsController:
         try:
             implied = list_implied_confirmations(snapshot, stack.id, sync)
             command, apply_warnings = await self._build_command(prepared, commit, digest, implied)
-            warnings += [*prepared.warnings, *(" ".join(text.split()) for text in apply_warnings)]
+            warnings += [*prepared.warnings, *(" ".join(mask_local(text).split()) for text in apply_warnings)]
             escaped = tuple(dict.fromkeys(map(escape_control_chars, map(mask, warnings))))[:MAX_WARNINGS]
             # The deployment and the new sync state are stored in one transaction.
             updated = replace(_clear_rejection(sync), deployed=commit, warnings=escaped)
@@ -286,7 +290,7 @@ class GitOpsController:
         except ShoalError as error:
             if not is_permanent_rejection(error, stack, self._swarm.local_snapshot()):
                 raise  # the next poll plans again
-            return _mark_rejected(sync, commit, mask(_describe_rejection(error)))
+            return _mark_rejected(sync, commit, mask(mask_local(_describe_rejection(error))))
         log.info("stack %s deployed commit %s: %s", stack.id, commit.short_id, commit.subject)
         return None
 

@@ -164,7 +164,7 @@ class DeployPlanner:
             is_preview=is_preview,
             is_retry=is_retry,
         )
-        may_build = job.is_project and not is_preview
+        may_build = rendered.has_builds and not is_preview
         limit = (repository.build_timeout or DEFAULT_BUILD_TIMEOUT) / SECOND if may_build else 0.0
         prepared = await self._run_module(
             "shoal.deploy.git.prepare", prepare_job, PreparedCommit, directory, build_timeout=limit

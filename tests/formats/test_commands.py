@@ -15,6 +15,7 @@ from shoal_common.api.feature_gates import EXTENSION_FEATURES, feature_for_comma
 from shoal_common.api.features import (
     ACCOUNTS,
     BACKUP_MAINTENANCE,
+    CHECKOUT_OPTIONS,
     CONSOLE_FORWARD_AUTH,
     CREDENTIAL_REVOCATION,
     DAMAGED_BACKUPS,
@@ -45,6 +46,7 @@ from shoal_common.api.features import (
     WEB_RULES,
     Feature,
 )
+from shoal_common.api.stacks.gitops import CHECKOUT_FIELDS
 from tests.formats.commands import members
 
 LISTS = sorted((Path(__file__).parent / "commands_of_levels").glob("*.txt"))
@@ -76,6 +78,8 @@ MEMBERS: dict[str, Feature | None] = {
     "command-21 trees": FILE_REVISIONS,
     "command-21 values": VALUE_CHANGES,
     "command-41 files": None,  # it is empty unless a revision has files, which needs the newer leader
+    "GitOpsState found_path": CHECKOUT_OPTIONS,
+    **{f"Repository {name}": CHECKOUT_OPTIONS for name in (*CHECKOUT_FIELDS, "local_files", "is_like_clone")},
     "GitOpsState rejection_code": DEFERRED_COMMITS,
     "GitOpsState administrator": SYNC_ADMINISTRATORS,
     **{f"command-{tag} skips_damaged": DAMAGED_BACKUPS for tag in (32, 61, 70)},

@@ -58,6 +58,7 @@ class RenderedCommit(Value, frozen=True, kw_only=True):
     """Contents of the file, or None if it is missing or unreadable."""
     variables: Mapping[str, bool] = {}
     """Maps each variable that the file uses to whether it is set."""
+    has_builds: bool = False
     project_name: str = ""
     """The name that the files give the project, if the sync's name is derived and differs from it."""
     refusal: str = ""

@@ -57,16 +57,11 @@ def render_commit(job: RenderJob, files: RepositoryFiles) -> RenderedCommit:
             result = RenderedCommit(path=path)
             raise CliError(f"{path}: {error.strerror}") from error
         result = RenderedCommit(path=path, text=text, variables=find_used_variables(text, job.shell))
-        content, warnings, name = _parse(job, files)
+        result = _parse(job, files, result)
     except CliError as error:
         refusal = sanitize_message(error.message, job.local)
         return replace(result, refusal=refusal, is_submodule_missing=files.is_submodule_missing)
-    return replace(
-        result,
-        content=msgspec.Raw(msgspec.json.encode(content)),
-        warnings=tuple(sanitize_message(warning, job.local) for warning in warnings),
-        project_name=name,
-    )
+    return replace(result, warnings=tuple(sanitize_message(text, job.local) for text in result.warnings))
 
 
 def _find_first_file(job: RenderJob, files: RepositoryFiles) -> str:
@@ -81,13 +76,19 @@ def _list_stack_files(job: RenderJob) -> list[str]:
     return [resolve_path(name, f"/{dirname(job.path)}") for name in list_named_files(job.path, job.files)]
 
 
-def _parse(job: RenderJob, files: RepositoryFiles) -> tuple[object, tuple[str, ...], str]:
-    """Return a parsed project or a stack's manifest, the warnings and any other name. Raises CliError."""
+def _parse(job: RenderJob, files: RepositoryFiles, result: RenderedCommit) -> RenderedCommit:
+    """Add a parsed project or a stack's manifest to the result. Raises CliError."""
     if job.is_project:
         from shoal.deploy.git.project import parse_commit_project  # noqa: PLC0415 - needed only for Compose projects
 
         project = parse_commit_project(job, files)
-        return project, project.warnings, project.other_name
+        return replace(
+            result,
+            content=msgspec.Raw(msgspec.json.encode(project)),
+            warnings=project.warnings,
+            project_name=project.other_name,
+            has_builds=any(service.build for service in project.model.services.values()),
+        )
     paths = _list_stack_files(job)
     # Use only the stack's variables. The daemon's environment must not leak into repository files.
     manifest = render_stack(
@@ -97,7 +98,9 @@ def _parse(job: RenderJob, files: RepositoryFiles) -> tuple[object, tuple[str, .
         Policies(prune=job.prune, rotate=True),
         DeploymentOptions(source=DeploymentSource.GIT),
     )
-    return manifest, manifest.objects.warnings, ""
+    return replace(
+        result, content=msgspec.Raw(msgspec.json.encode(manifest)), warnings=manifest.objects.warnings
+    )
 
 
 def format_missing_file(path: str, names: Sequence[str]) -> str:

@@ -7,22 +7,26 @@ from shoal.deploy.git.files import CHECKOUT_DIRECTORY
 from shoal_common.api.stacks.local_files import LocalFiles
 from stack_specs.redact import is_likely_secret, mask_secret_values
 
-_ASSIGNMENT = re.compile(r"""(?m)^\s*(?:export\s+)?([\w.-]+)[ \t]*[=:][ \t]*["']?(.*?)["']?(?: +#.*)?\s*$""")
 _ORDINARY_VALUE = re.compile(r"[a-z]{1,7}|\d{1,5}")
 """Values such as `true` or `8080`, which also occur in messages by chance."""
 
 
 def sanitize_message(text: str, local: LocalFiles) -> str:
-    """Make paths relative to the repository, and replace the values in the local files with their names."""
+    """Make paths relative to the repository, and mask the local files' values."""
+    return mask_local_values(text.replace(f"{os.path.realpath(CHECKOUT_DIRECTORY)}/", ""), local)
+
+
+def mask_local_values(text: str, local: LocalFiles) -> str:
+    """Replace the values in the local files with their names."""
     values = dict(local.variables)
     for path, file in local.files.items():
         content = file.data.decode(errors="replace")
         # A syntax error quotes a line, and a secret's file has no names.
         values[path] = content
-        for name, value in _ASSIGNMENT.findall(content):
+        for name, value in file.list_assignments():
             values[f"{name} in {path}" if name in values else name] = value
     return mask_secret_values(
-        text.replace(f"{os.path.realpath(CHECKOUT_DIRECTORY)}/", ""),
+        text,
         values,
         lambda name, value: is_likely_secret(name, value) or not _ORDINARY_VALUE.fullmatch(value),
     )

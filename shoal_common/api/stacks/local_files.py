@@ -3,12 +3,15 @@
 They are the data of one secret, which `Repository.local_files` names. Clients can change it, but not read it.
 """
 
+import re
 from collections.abc import Mapping
 
 import msgspec
 from msgspec.structs import replace
 
 from shoal_common.api.values import Value
+
+_ASSIGNMENT = re.compile(r"""(?m)^\s*(?:export\s+)?([\w.-]+)[ \t]*[=:][ \t]*["']?(.*?)["']?(?: +#.*)?\s*$""")
 
 SECRET_INFIX = "_local-files-"
 """Separates the stack from a random suffix in the name of the secret."""
@@ -21,6 +24,11 @@ class LocalFile(Value, frozen=True, kw_only=True):
     gid: int = 0
     base: str = ""
     """The object ID of the committed file that this is an edit of. Empty for an untracked file."""
+
+    def list_assignments(self) -> list[tuple[str, str]]:
+        """Return the lines that look like variables, whatever the file's format."""
+        return _ASSIGNMENT.findall(self.data.decode(errors="replace"))
+
     age: int = 0
     """In an update, the time in ns since the file was edited."""
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from shoal.cli.project.external_networks import ensure_external_networks
 from shoal.cli.project.identity import confirm_same_project
 from shoal.cli.session import Session
-from shoal.client.connection.client import Json
+from shoal.client.connection.client import Json, get_or_none
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import Flags
 from shoal.client.services.feature_gate import fetch_feature_level, require_feature_level
@@ -115,17 +115,23 @@ class SyncRequest:
     def build(self, stack: str) -> Json:
         row = self._stacks.get(stack, {})
         stored = row.get("Repository", {})
-        # A sync that has never deployed anything is still being set up.
-        is_new = not stored or not (
-            stored["Runs"].get("ID") or row.get("Deployment", {}).get("Source") == "git"
-        )
+        # A sync that runs nothing is still being set up.
+        is_new = not (stored and row["Services"])
         takes_local = self._flags.value("local-files", default=is_new)
         needs_tree = takes_local or not stored or self._flags.has_any(*_CHECKOUT_FLAGS)
         tree = self._tree if needs_tree else None
         body = self._build_settings(stored, tree)
         local = LocalFilesUpdate(clear=not self._flags.value("local-files", default=True))
         if tree is not None and takes_local:
+            pinned = self._fetch_stored_variables(stack) if stored else {}
+            tree = WorkingTree(tree.root, self._session.env, {**pinned, **self._variables})
             local = self._scan(tree, stack, {**stored, **body})
+            assigned = {name for file in local.files.values() if file for name, _ in file.list_assignments()}
+            for name in sorted(assigned & (pinned.keys() - self._variables.keys())):
+                self._session.warn(
+                    f"WARNING: an earlier --env overrides {name} in your files. To change its value, add "
+                    f"--env {name}=VALUE"
+                )
         elif self._flags.is_enabled("local-files"):
             raise CliError("cannot use --local-files here. Run the command in a checkout of the repository")
         if not local.clear:
@@ -135,6 +141,12 @@ class SyncRequest:
             verb = "Would store" if self._flags.is_enabled("dry-run") else "Storing"
             self._session.warn(escape_control_chars(f"{verb} in a secret for the sync: {', '.join(names)}"))
         return {**body, "Local": msgspec.to_builtins(local)}
+
+    def _fetch_stored_variables(self, stack: str) -> dict[str, str]:
+        """Return the variables of an earlier --env. A secret one gets a stand-in, so that the files load."""
+        file = get_or_none(self._session.client, f"/shoal/stacks/{stack}/file", {"services": True}) or {}
+        shown = (file.get("Following") or {}).get("Repository", {}).get("Variables", {})
+        return {**dict.fromkeys(file.get("WithheldVariables", ()), "1"), **shown}
 
     def _scan(self, tree: WorkingTree, stack: str, settings: Json) -> LocalFilesUpdate:
         flags, directory, options = (
@@ -215,6 +227,8 @@ class SyncRequest:
                 if not flags.has_any(*names) and not (self._is_project and field == "RegistryAuth")
             ],
         }
+        if self._names_file and stored.get("Files") and path != stored["Path"]:
+            body["Files"] = []  # they were meant for another file
         for name, field in _PATH_LISTS.items():
             if name in flags:
                 body[field] = [make_relative(text) for text in flags.get_list(name) if text]
