@@ -511,6 +511,8 @@ def _warn_about_nodes(session: Session, manager: Client, node_id: str = "") -> N
     printed = " ".join(session.warnings)
     with suppress(ApiError, DaemonUnavailable):  # the setup has succeeded
         for problem in manager.get("/shoal/status").get("Troubles") or ():
+            if problem.get("Code") == "two_managers":  # `node add` has its own warning
+                continue
             is_repeated = problem["Reason"] and problem["Reason"] in printed
             if problem["Kind"] == "node" and not is_repeated and (not node_id or node_id in problem["IDs"]):
                 _warn(session, escape_control_chars(f"WARNING: {format_problem(problem)}"))
