@@ -116,7 +116,7 @@ else ifneq ($(AREA),)
 else
 	@packaging/engines.sh $(ENGINE)
 	$(ON_ENGINE) $(INTEGRATION) --junitxml=build/engine.xml; \
-	failed=$$?; $(PY) -m testkit.engine_report docs/reference/engines.md $(ENGINE) build/engine.xml; exit $$failed
+	failed=$$?; $(PY) -m testkit.engine_report docs/design/testing.md $(ENGINE) build/engine.xml; exit $$failed
 endif
 
 test-newest-engine:  ## Run the integration tests on the newest packaged Docker, with the containerd image store (root)

@@ -81,6 +81,7 @@ nav:
   - Reference:
       - reference/cli.md
       - reference/compose.md
+      - reference/builds.md
       - reference/service-options.md
       - reference/stateful-services.md
       - reference/http-ingress.md
@@ -88,6 +89,8 @@ nav:
       - reference/daemon.md
       - reference/node-failures.md
       - reference/metrics.md
+      - reference/alerts.md
+      - reference/teams.md
       - reference/revisions.md
       - reference/volumes.md
       - reference/backups.md

@@ -1,4 +1,4 @@
-"""Records an engine's test results as a table row in docs/reference/engines.md. Used by `make test-integration
+"""Records an engine's test results as a table row in docs/design/testing.md. Used by `make test-integration
 ENGINE=28`.
 
 A suffixed engine name, such as 28-containerd, is the same release with a different configuration and gets a

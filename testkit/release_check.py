@@ -20,7 +20,7 @@ from testkit.suites import run_part
 
 _LOG = Path(".release-check")
 _DIRTY = "-dirty"
-_GENERATED = "docs/reference/engines.md"
+_GENERATED = "docs/design/testing.md"
 """`test-newest-engine` rewrites this file, which doesn't change what the other parts test."""
 
 

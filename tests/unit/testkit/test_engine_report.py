@@ -1,4 +1,4 @@
-"""docs/reference/engines.md has a row for each engine that the integration tests ran on, in the order of versions."""
+"""docs/design/testing.md has a row for each engine that the integration tests ran on, in the order of versions."""
 
 import pytest
 
