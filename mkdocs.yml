@@ -82,6 +82,8 @@ nav:
       - reference/cli.md
       - reference/compose.md
       - reference/builds.md
+      - reference/project-files.md
+      - reference/gitops.md
       - reference/service-options.md
       - reference/stateful-services.md
       - reference/http-ingress.md
