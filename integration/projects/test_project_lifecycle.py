@@ -196,10 +196,8 @@ def test_down_keeps_a_volume_that_has_become_external(project: Project) -> None:
     unmounted = external.replace("'data:/data'", "")
     assert project("up", "-d", "-y", text=unmounted).endswith("[0]")
     assert project("-p", "docker", "down", "-v", "-y", parent="elsewhere").endswith("[0]")
-    # `down` has removed the stored file, so the next one has to ask.
-    output = project("-p", "docker", "down", "-v", parent="elsewhere")
-    assert mentions(output, "docker_data", "--yes")
-    assert output.endswith("[1]")
+    # `down` has removed the stored file, but the managers have recorded that the project doesn't own it.
+    assert project("-p", "docker", "down", "-v", "-y", parent="elsewhere").endswith("[0]")
     assert project("up", "-d", text=external).endswith("[0]")
     assert project("exec", "db", "cat", "/data/file") == "kept\n[0]"
     assert project("down", "-v", "-y", text=own).endswith("[0]")
