@@ -80,7 +80,7 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
         Step("up -d --force-recreate web"),
         Step("up -d --always-recreate-deps --force-recreate web"),
         Step("up -d --always-recreate-deps web"),
-        Step("up -d --renew-anon-volumes web"),
+        Step("up -d --renew-anon-volumes --yes web"),
         Step("up -d --no-deps web", env={"DB": "2", "WEB": "2"}),
         Step("stop"),
         Step("up --wait --wait-timeout 200 --no-recreate"),
@@ -88,7 +88,7 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
         Step("up -d -V --no-recreate", code=1),
         Step("up -d --pull alway", code=1),
         Step("down"),
-        Step("up -d -V"),
+        Step("up -d -V --yes"),
         Step("rm --stop --force --volumes web"),
         Step("up -d"),
     ),
@@ -411,10 +411,11 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
             )
             | {"vars": "V_FILE=1"},
         ),
-        *(
-            Step(f"config --{flag}", LINES)
-            for flag in ("images", "networks", "profiles", "services", "volumes")
-        ),
+        Step("config --images", LINES),
+        Step("config --networks", LINES),
+        Step("config --profiles", LINES),
+        Step("config --services", LINES),
+        Step("config --volumes", LINES),
         Step("config --environment", "(?m)^WEB=.*", env={"WEB": "2"}),
         Step("config --variables", r"\S+"),
         Step("config --format json", r'"V_\w+": "\w*"'),

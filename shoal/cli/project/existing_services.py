@@ -31,9 +31,11 @@ from shoal.deploy.planner.exited_services import needs_restart
 from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project import lifecycle, removal
 from shoal.deploy.project.render import UpOptions
+from shoal_common.api.services import replicas
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.model import Service
 from stack_specs.compose.project import Project
+from stack_specs.names import anonymous_volume_name
 
 _ONE_TIME_WORDS = re.compile(r"(^|[-_.])(migrat|(seed|init|setup)($|[-_.]))")
 
@@ -158,6 +160,7 @@ class VolumeRenewal:
         declared = {volume.name for volume in local.model.volumes.values()}
         volumes = removal.fetch_anonymous_volumes(session, project, names)
         self._volumes = [volume for volume in volumes if volume.name not in declared]
+        self._unlisted = [volume for volume in self._volumes if not is_listed_volume(local, volume.name)]
         doomed = {volume.name for volume in self._volumes}
         self._users = [
             name
@@ -189,8 +192,9 @@ class VolumeRenewal:
     def apply(self) -> Iterator[Mapping[str, Target]]:
         """If the deployment is not committed, the services get their replicas back."""
         session, project = self._session, self._project
-        # Discarding this data is the flag's only purpose, so a script needs no second flag.
-        confirm_data_loss(session, self._volumes, assume_yes=session.assume_yes or not session.is_terminal)
+        # A script means to discard what the file lists, but may not know of a database image's VOLUME.
+        doubtful = self._volumes if session.is_terminal else self._unlisted
+        confirm_data_loss(session, doubtful, assume_yes=session.assume_yes)
         specs = {name: project.services[name]["Spec"] for name in self._users}
         replicated = [name for name, spec in specs.items() if "Replicated" in spec["Mode"]]
         try:
@@ -216,6 +220,19 @@ class VolumeRenewal:
         service = self._session.client.get(f"/services/{self._project.services[name]['ID']}")
         if not service["Spec"]["Mode"]["Replicated"].get("Replicas"):
             lifecycle.update_service_spec(self._session, service, spec)
+
+
+def is_listed_volume(project: Project, volume: str) -> bool:
+    """Return True for an anonymous volume that the files declare, as in `volumes: [/app/node_modules]`."""
+    for name, service in project.model.services.items():
+        owner = f"{project.model.name}_{name}"
+        replica = volume.removeprefix(f"{owner}.").partition("_")[0]
+        for mount in service.volumes:
+            first = anonymous_volume_name(project.model.name, name, mount.target)
+            later = replicas.anonymous_volume_name(owner, replica, mount.target)
+            if mount.type == "volume" and not mount.source and volume in (first, later):
+                return True
+    return False
 
 
 def check_main_services(session: Session, project: Project, names: Collection[str]) -> None:

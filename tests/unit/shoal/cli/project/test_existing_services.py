@@ -71,6 +71,10 @@ def test_volumes_are_renewed_only_for_an_accepted_plan(shoal, swarm, monkeypatch
     shoal("up -d -V", 1)
     assert list_tasks(swarm, "renew") == running
     define("renew", {"web": {"image": "web"}})
+    assert "--yes" in shoal("up -d -V", 1)  # only the image declares the volume
+    assert list_tasks(swarm, "renew") == running
+    assert "busy" in shoal("up -d -V --yes", 1)
+    define("renew", {"web": {"image": "web", "volumes": ["/x"]}})
     assert "busy" in shoal("up -d -V", 1)
     assert shoal("service inspect --format {{.Spec.Mode.Replicated.Replicas}} renew_web").strip() == "1"
 
@@ -80,10 +84,11 @@ def test_what_is_not_applied_or_finished_is_reported(shoal):
     for value, is_changed in (("a", False), ("a", False), ("b", True)):
         labels = {"labels": {"tier": value}}
         web = {"image": "web", "restart": "no", "volumes": ["data:/data"]}
-        define("said", {"web": web}, networks={"default": labels}, volumes={"data": labels})
+        others = {"worker": {"image": "web"}, "db": {"image": "web", "restart": "always"}}
+        define("said", {"web": web, **others}, networks={"default": labels}, volumes={"data": labels})
         output = shoal("up -d")
         assert ("cannot change labels" in output) == ("old labels" in output) == is_changed
-        assert "project wait web" in output
+        assert "project wait web`" in output
     assert "rollback history" in shoal("project rm --stop --force")
 
 
@@ -137,10 +142,10 @@ def test_rollback_after_renewing_volumes_restores_the_replicas(shoal, deleted, w
     shoal("up -d")
     define(way, {"web": {"image": "web:2" if way == "manual" else "broken", "deploy": deploy}})
     if way == "manual":
-        shoal("up -d -V")
+        shoal("up -d -V -y")
         shoal("project rollback -y")
     else:
-        shoal("up -d -V --rollback-on-failure", 2)
+        shoal("up -d -V -y --rollback-on-failure", 2)
     assert deleted
     assert shoal(f"service inspect --format {{{{.Spec.Mode.Replicated.Replicas}}}} {way}_web").strip() == "2"
 
