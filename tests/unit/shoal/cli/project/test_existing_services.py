@@ -40,6 +40,7 @@ def test_create_starts_no_service_job_or_hook(shoal, swarm):
     running = list_tasks(swarm, "made")
     assert mentions(shoal("project create --scale replicated=2"), "adds its replicas")
     assert list_tasks(swarm, "made") == running != set()
+    assert not any(service.hook_run for service in swarm.local_snapshot().services.values())
 
 
 @pytest.mark.slow
