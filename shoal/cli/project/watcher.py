@@ -15,6 +15,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from queue import Empty, SimpleQueue
 from threading import Event, Thread
 from typing import IO
@@ -266,6 +267,15 @@ class ProjectWatcher:
             container_path: path for container_path, path in actions.files.items() if os.path.lexists(path)
         }
         removed = [container_path for container_path in actions.files if container_path not in existing]
+        container_ids = [*containers]
+        for container_path, path in [*existing.items()] if container_ids else ():
+            if os.path.isdir(path) and not os.path.islink(path):
+                # The entry would reset the owner of an existing directory, or replace a link to one.
+                with suppress(ApiError):
+                    self._session.client.head(
+                        f"/containers/{container_ids[0]}/archive", {"path": container_path}
+                    )
+                    del existing[container_path]
         with tempfile.NamedTemporaryFile() as archive:
             write_archive(archive, existing)
             archive.flush()
@@ -292,7 +302,6 @@ class ProjectWatcher:
                         return False
                 return True
 
-            container_ids = [*containers]
             with ThreadPoolExecutor(max(len(container_ids), 1)) as executor:
                 # Consume all results, so that short-circuiting does not hide an exception.
                 return all([*executor.map(sync_container, container_ids)])
