@@ -24,10 +24,11 @@ from testkit.netlab import Lab
 from testkit.waits import wait_until
 
 ADDRESS, HOSTNAME, IMAGE = "10.99.0.50", "arm.example.org", "localhost/busybox"
+PACKAGES = "usr/lib/python3/dist-packages"
 TIMEOUT = 900
 INIT = """\
 #!/bin/sh -ex
-export PATH=/usr/sbin:/usr/bin:/sbin:/bin:/opt/busybox HOME=/root PYTHONPATH=/root/shoal:/opt/packages GOGC=400
+export PATH=/usr/sbin:/usr/bin:/sbin:/bin:/opt/busybox HOME=/root PYTHONPATH=/root/shoal GOGC=400
 /bin/busybox mount -t proc none /proc
 /bin/busybox --install -s /opt/busybox
 mount -t sysfs none /sys; mount -t cgroup2 none /sys/fs/cgroup; mount -t tmpfs none /run
@@ -60,12 +61,12 @@ def install_shoal(root: Path) -> None:
     target = (
         "--python-version=3.11",
         "--python-platform=aarch64-manylinux_2_36",
-        f"--target={root}/opt/packages",
+        f"--target={root}/{PACKAGES}",
     )
     pinned = ("--only-binary=:all:", f"--constraint={REPOSITORY}/constraints.txt", *dependencies)
     run((sys.executable, "-m", "uv", "pip", "install", *target, *pinned))
     if python := shutil.which("python3.11"):  # bytecode is the same on every architecture
-        sources = (str(root / name) for name in ("usr/lib/python3.11", "opt/packages", "root/shoal"))
+        sources = (str(root / name) for name in ("usr/lib/python3.11", PACKAGES, "root/shoal"))
         unused = "/(tests|testkit|integration|bench|lexicon|lib2to3)/"
         run((python, "-m", "compileall", "-q", "-x", unused, *sources), timeout=TIMEOUT)
     with (
