@@ -166,3 +166,16 @@ def test_commands_report_the_state_of_the_container(manager, project, define):
     assert manager.get("/containers/pflags-web-1/json")["State"]["Status"] == "exited"
     with pytest.raises(CommandFailed, match="No such container"):
         manager.docker("start", "pflags-web-1")
+
+
+def test_up_follows_a_local_tag(manager, project, define, archive):
+    skip_without_dockerd()
+    placement = {"placement": {"constraints": ["node.hostname == w1"]}}
+    define(web={"image": "localhost/pflags-local", "network_mode": "none", "deploy": placement})
+    for release in "12":
+        manager.import_image("localhost/pflags-local", archive, "ENV PATH=/bin", f"ENV REL={release}")
+        project("up", "-d")
+        assert project("exec", "web", "sh", "-c", "echo $REL").strip() == release
+    container = project("ps", "-q")
+    project("up", "-d")
+    assert project("ps", "-q") == container

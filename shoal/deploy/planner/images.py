@@ -18,6 +18,7 @@ from shoal.client.util import humanize
 from shoal.deploy.plan import ResolvedImage
 from shoal.deploy.planner.api import Lookup, PlannerApi
 from shoal.deploy.planner.existing import ExistingStack
+from shoal_common.api.images.images import has_build_tag
 from shoal_common.api.registry_logins import select_login
 from shoal_common.text.registries import is_access_denied, is_rate_limited
 from stack_specs import images
@@ -212,23 +213,30 @@ def use_pulled_images(
     """Repin prepared services to the images that the connected node pulled since the last deploy.
 
     Compose recreates a container when its tag resolves to a different local image. Services are pinned to a
-    digest, and a node's tag may be older than the pin, so only a later pull counts.
+    digest, and a node's tag may be older than the pin, so only a later pull counts. For an image that no
+    registry has, so does a later `docker build`, `tag` or `load`.
     """
     if not deployed_at or not any("@" in get_image(request.body) for request in services):
         return services
-    local_digests = dict(_fetch_tag_digests(api))
+    listed = get_or_none(api, "/images/json", not_found_statuses=(403, 404)) or ()  # team members see none
+    tagged = {tag: image for image in listed for tag in image.get("RepoTags") or ()}
     deploy_time = humanize.parse_rfc3339(deployed_at).timestamp()
 
     def repin(request: ServiceRequest) -> ServiceRequest:
         name, _, digest = get_image(request.body).partition("@")
         # Keep the pinned digest if the node does not have the image.
-        pulled_digests = local_digests.get(name) or [digest]
-        digest_differs = request.name in existing.services and digest not in pulled_digests
+        if (local := tagged.get(name)) is None:
+            return request
+        pulled_digests, created_at = _list_registry_digests(local, name), 0
+        if request.extensions.get(_IMAGE_FROM_OPTION) == _FROM_NODES and digest and not has_build_tag(name):
+            # Loading an image doesn't set its tag time.
+            pulled_digests, created_at = [local["Id"], *pulled_digests], local.get("Created", 0)
+        digest_differs = request.name in existing.services and digest not in (pulled_digests or [digest])
         if request.always_pull or not digest_differs:
             return request
         # A deployment of other services, such as the dependencies of `run`, doesn't use up the pull.
         updated_at = humanize.parse_rfc3339(existing.services[request.name].get("UpdatedAt") or deployed_at)
-        if _fetch_last_tag_time(api, name) <= min(deploy_time, updated_at.timestamp()):
+        if max(created_at, _fetch_last_tag_time(api, name)) <= min(deploy_time, updated_at.timestamp()):
             return request
         body = copy_body(request)
         body["TaskTemplate"]["ContainerSpec"]["Image"] = f"{name}@{pulled_digests[0]}"
@@ -237,13 +245,9 @@ def use_pulled_images(
     return [*map(repin, services)]
 
 
-def _fetch_tag_digests(api: ApiReader) -> Iterator[tuple[str, list[str]]]:
-    """Yield (tag, registry digests) for each image tag on the connected node. Team members see none."""
-    for image in get_or_none(api, "/images/json", not_found_statuses=(403, 404)) or ():
-        for tag in image.get("RepoTags") or ():
-            repository = tag.rpartition(":")[0]
-            digests = [repo_digest.partition("@") for repo_digest in image.get("RepoDigests") or ()]
-            yield tag, [digest for name, _, digest in digests if name == repository]
+def _list_registry_digests(image: Json, tag: str) -> list[str]:
+    digests = (repo_digest.partition("@") for repo_digest in image.get("RepoDigests") or ())
+    return [digest for name, _, digest in digests if name == tag.rpartition(":")[0]]
 
 
 def _fetch_last_tag_time(api: ApiReader, name: str) -> float:
