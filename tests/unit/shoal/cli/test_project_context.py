@@ -119,7 +119,7 @@ def test_command_dials_only_its_cluster(shoal, monkeypatch, line, variables, exp
 
 def test_every_command_with_project_flags_follows_the_selected_file(shoal):
     write({"other.yaml": "x-shoal: {context: prod}\nservices: {web: {image: web}}"})
-    offline = {"project config", "project build", "project push", "project watch"}
+    offline = {"project config", "project build", "project push", "project version", "project watch"}
     arguments = {"project cp": "web:a b", "project port": "web 80", "project scale": "web=1"}
     for path, command in iter_commands():
         if any(flag.name == "project-name" for flag in command.flags) and path not in offline:
