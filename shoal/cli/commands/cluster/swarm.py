@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from shoal.cli.cmdutil.notify_test import send_test_notification
-from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
+from shoal.cli.framework.command import Command, CommandGroup, LazyCommand, Waits
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, fetch_swarm_info
 from shoal.client.errors import ApiError, CliError
@@ -318,6 +318,7 @@ leave = Command(
     _leave,
     help="Leave the swarm",
     flags=(Flag("force", SWITCH, "Leave the swarm despite warnings", short="f"),),
+    waits=Waits.OTHER,
     scope="host",
 )
 update = Command(

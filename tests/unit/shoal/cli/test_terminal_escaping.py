@@ -150,6 +150,7 @@ LINES: dict[str, tuple[str, ...]] = {
     "project commit": (),
     "project config": ("-f FILE", "--format json -f FILE"),
     "project cp": (),
+    "project create": ("--dry-run -f FILE",),
     "project down": ("-f FILE",),
     "project events": ("-p a", "-p a --json"),
     "project exec": ("-p a a b",),

@@ -174,7 +174,9 @@ def test_excluded_files_are_not_read_even_if_they_are_a_source(daemon):
 def test_plan_says_how_to_let_the_services_or_images_user_write_to_a_new_mount(daemon, keys, built, user):
     daemon.image_users = {"a": "node", "built": "4321", "plain": ""}
     daemon.up("./web:/a", "./f:/b:ro", **keys)
-    context = SimpleNamespace(client=daemon, env={}, config_dir=daemon.directory)
+    context = SimpleNamespace(
+        client=daemon, env={}, config_dir=daemon.directory, offered_logins={}, saved_logins={}
+    )
     render_project(context, daemon.project, built, UpOptions(), files=daemon.files)
     commands = [note.partition("--entrypoint ")[2] for note in daemon.files.iter_warnings()]
     assert commands == ([f"chown s0 -R {user} /a`"] if user else [])
