@@ -44,6 +44,11 @@ def join_names(names: Sequence[str]) -> str:
     return f"{', '.join(names[:-1])} and {names[-1]}"
 
 
+def format_names(names: Sequence[str], limit: int) -> str:
+    omitted = len(names) - limit
+    return ", ".join(names[:limit]) + (f" and {omitted} more" if omitted > 0 else "")
+
+
 def humanize_future_time(when: datetime, now: datetime, *, absolute: bool = False) -> str:
     """Format a future time informally: `tonight at 4:00`, `on Sunday`, `on 3 January`.
 

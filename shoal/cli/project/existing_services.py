@@ -32,6 +32,7 @@ from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project import lifecycle, removal
 from shoal.deploy.project.render import UpOptions
 from shoal_common.api.services import replicas
+from shoal_common.api.stacks.project_data import build_stopped_spec
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.model import Service
 from stack_specs.compose.project import Project
@@ -207,7 +208,7 @@ class VolumeRenewal:
             removal.remove_service_volumes(session, project.name, specs, self._volumes)
             # The managers would record zero replicas as a manual change, which a rollback would restore.
             for name in replicated:
-                self._update(name, lifecycle.build_stopped_spec(specs[name]))
+                self._update(name, build_stopped_spec(specs[name]))
             yield {}
         except (CliError, KeyboardInterrupt):
             for name in replicated:

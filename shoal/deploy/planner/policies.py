@@ -13,10 +13,9 @@ from shoal.client.services.extensions import LABEL_PREFIX, preserve_autoscaled_r
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.plan import KEEP, PlanStep
 from shoal.deploy.planner.existing import ExistingStack
-from shoal.deploy.project.lifecycle import build_stopped_spec, is_stopped
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import Mount
-from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
+from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL, build_stopped_spec, is_stopped_json
 from shoal_common.api.storage.volume_backups import BACKUP_OPTIONS
 from shoal_common.api.storage.volume_options import is_local_volume
 from shoal_common.text.suggestion import Suggestion
@@ -246,7 +245,7 @@ def withhold_starts(
     def withhold(request: ServiceRequest) -> ServiceRequest:
         deployed, step, body = existing.services.get(request.name), by_name[request.name], copy_body(request)
         mode = body["Mode"] = body.get("Mode") or {"Replicated": {}}
-        if deployed is not None and not is_stopped(deployed) and not step.restart_count:
+        if deployed is not None and not is_stopped_json(deployed["Spec"]) and not step.restart_count:
             if step.action == KEEP:
                 return request
             count = (deployed["Spec"]["Mode"].get("Replicated") or {}).get("Replicas")

@@ -21,9 +21,9 @@ from msgspec.structs import replace
 from shoal.client.connection.client import Json
 from shoal.deploy.manifest import Manifest, ValueSource
 from shoal.deploy.plan import CREATE, STALE_VALUES, UPDATE, Confirmation, Plan
-from shoal.deploy.project.changed_keys import format_names
 from shoal_common.api.stacks.value_changes import ValueChange
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.humanize import format_names
 
 MAX_RECORDS = 2000
 _MAX_FIELDS = 32

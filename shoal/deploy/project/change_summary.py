@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator, Sequence
 
 from shoal.deploy.plan import CREATE, KEEP, UPDATE, Plan, PlanStep
 from shoal.deploy.planner.steps import ACTION_SYMBOLS
-from shoal.deploy.project.changed_keys import format_names, to_compose_keys
-from shoal_common.text.humanize import format_count
+from shoal.deploy.project.changed_keys import to_compose_keys
+from shoal_common.text.humanize import format_count, format_names
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.difference import FieldChange
 from stack_specs.plan_note import PlanNote

@@ -12,6 +12,7 @@ from typing import Any
 from shoal.deploy.project.field_names import split_path
 from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES, CONTAINER_NAME_LABEL
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL, STOPPED_REPLICAS
+from shoal_common.text.humanize import format_names
 from stack_specs.difference import TASK_TEMPLATE_PATHS
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
 from stack_specs.reruns import RUN_FOR_LABEL
@@ -51,11 +52,6 @@ def describe_changed_paths(paths: Sequence[str], project: str) -> str:
     keys = to_compose_keys(sorted({*paths} - {*variables}), project)
     keys += [path.removeprefix(_VARIABLE_PREFIX) for path in variables]
     return f"{format_names(keys, _MAX_LISTED_NAMES)} changed" if keys else ""
-
-
-def format_names(names: Sequence[str], limit: int) -> str:
-    omitted = len(names) - limit
-    return ", ".join(names[:limit]) + (f" and {omitted} more" if omitted > 0 else "")
 
 
 def to_compose_keys(paths: Iterable[str], project: str) -> list[str]:

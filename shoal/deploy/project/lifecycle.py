@@ -32,6 +32,7 @@ from shoal_common.api.stacks.project_data import (
     RESTARTS_AFTER_LABEL,
     STOP_CONSTRAINT,
     STOPPED_REPLICAS,
+    build_stopped_spec,
     is_stopped_json,
 )
 from shoal_common.text.suggestion import Suggestion
@@ -45,24 +46,6 @@ if TYPE_CHECKING:
 def is_stopped(service: Json) -> bool:
     """Return True if the service was stopped with `stop`."""
     return is_stopped_json(service["Spec"])
-
-
-def build_stopped_spec(spec: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of the spec that runs no tasks."""
-    updated = copy.deepcopy(dict(spec))
-    labels = updated["Labels"] = dict(updated.get("Labels") or {})
-    mode = updated.get("Mode") or {}
-    # Already stopped: do not overwrite the saved replica count with 0.
-    if is_stopped_json(spec):
-        return updated
-    if mode.get("Replicated") is not None:
-        labels[STOPPED_REPLICAS] = str(mode["Replicated"].get("Replicas", 1))
-        mode["Replicated"]["Replicas"] = 0
-    elif mode:
-        labels[STOPPED_REPLICAS] = "global"
-        placement = updated["TaskTemplate"].setdefault("Placement", {})
-        placement["Constraints"] = [*(placement.get("Constraints") or ()), STOP_CONSTRAINT]
-    return updated
 
 
 def build_started_spec(spec: Mapping[str, Any]) -> dict[str, Any]:

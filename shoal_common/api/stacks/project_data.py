@@ -1,5 +1,6 @@
 """Compose project types: the label of stopped services, and the responses of the `/shoal/data` routes."""
 
+import copy
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -33,6 +34,24 @@ def is_stopped_json(spec: Mapping[str, Any]) -> bool:
     replicas = None if replicated is None else replicated.get("Replicas", 1)
     placement = (spec.get("TaskTemplate") or {}).get("Placement") or {}
     return means_stopped(spec.get("Labels") or {}, replicas, placement.get("Constraints") or ())
+
+
+def build_stopped_spec(spec: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of the spec that runs no tasks."""
+    updated = copy.deepcopy(dict(spec))
+    labels = updated["Labels"] = dict(updated.get("Labels") or {})
+    mode = updated.get("Mode") or {}
+    # Already stopped: do not overwrite the saved replica count with 0.
+    if is_stopped_json(spec):
+        return updated
+    if mode.get("Replicated") is not None:
+        labels[STOPPED_REPLICAS] = str(mode["Replicated"].get("Replicas", 1))
+        mode["Replicated"]["Replicas"] = 0
+    elif mode:
+        labels[STOPPED_REPLICAS] = "global"
+        placement = updated["TaskTemplate"].setdefault("Placement", {})
+        placement["Constraints"] = [*(placement.get("Constraints") or ()), STOP_CONSTRAINT]
+    return updated
 
 
 def format_tree_claim(project: str, path: str) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Collection
 
 from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
+    TIMEOUT_FLAG,
     confirm_project,
     load_external_volumes,
     load_outline,
@@ -14,9 +15,6 @@ from shoal.cli.commands.projects.project import (
     resolve_removal_targets,
     should_remove_orphans,
     try_load_project,
-)
-from shoal.cli.commands.projects.project_lifecycle import (
-    TIMEOUT_FLAG,
 )
 from shoal.cli.framework.command import Command, Waits
 from shoal.cli.project.data_loss import confirm_data_loss

@@ -15,7 +15,7 @@ from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
-from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
+from shoal.client.flags.parser import LIST, SWITCH, TEXT, TIME_LIMIT, Flag, Flags, ParsedArguments
 from shoal.client.util.cwd import get_working_directory
 from shoal.deploy.deployed import DeployedProject, ProjectTarget, fetch_deployed_project
 from shoal_common.version import VERSION
@@ -31,6 +31,7 @@ from stack_specs.compose.project_loader import (
 from stack_specs.errors import StackError
 from stack_specs.yaml_scalars import as_mapping
 
+TIMEOUT_FLAG = Flag("timeout", TIME_LIMIT, "Grace period before containers are killed", short="t")
 PROJECT_FLAGS = (
     Flag("env-file", LIST, "Environment files to use instead of .env", complete="file"),
     Flag(

@@ -9,6 +9,7 @@ from typing import Any
 
 from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
+    TIMEOUT_FLAG,
     confirm_project,
     fetch_selected_project,
     get_explicit_project_name,
@@ -32,7 +33,7 @@ from shoal.cli.stack_file_sync import sync_change_to_stack_file
 from shoal.client.connection.client import Json, get_or_none
 from shoal.client.errors import CliError, SilentExit
 from shoal.client.flags import values
-from shoal.client.flags.parser import SWITCH, TEXT, TIME_LIMIT, Flag, Flags, ParsedArguments
+from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.waiting import explain_interrupt
 from shoal.deploy.apply import fetch_last_deploy
 from shoal.deploy.deployed import (
@@ -51,8 +52,6 @@ from shoal_common.api.services.progress import RESTART_STABILITY_PERIOD
 from shoal_common.api.stacks.project_data import is_tree_volume
 from shoal_common.text.suggestion import Suggestion, fill_template
 from stack_specs.compose.project import Project
-
-TIMEOUT_FLAG = Flag("timeout", TIME_LIMIT, "Grace period before containers are killed", short="t")
 
 
 def warn_timeout_ignored(session: Session, flags: Flags) -> None:
@@ -413,7 +412,7 @@ def _wait(session: Session, parsed: ParsedArguments) -> None:
         session.print_line(f'container "{name}" exited with status code {code}')
         last_failure = code or last_failure
     if parsed.flags.is_enabled("down-project"):
-        from shoal.cli.commands.projects.down import down  # noqa: PLC0415 - imports this module
+        from shoal.cli.commands.projects.down import down  # noqa: PLC0415 - only needed for this flag
 
         down.handler(session, ParsedArguments(parsed.flags.with_value("remove-orphans", True), ()))
     if last_failure:

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
+    TIMEOUT_FLAG,
     load_project,
 )
 from shoal.cli.commands.projects.project_lifecycle import (
-    TIMEOUT_FLAG,
     warn_timeout_ignored,
 )
 from shoal.cli.commands.projects.project_logs import LOG_FLAGS, parse_log_options

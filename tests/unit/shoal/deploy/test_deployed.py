@@ -23,11 +23,11 @@ from shoal.deploy.deployed import (
 from shoal.deploy.project.lifecycle import (
     build_restarted_spec,
     build_started_spec,
-    build_stopped_spec,
     is_stopped,
     plan_stop_order,
     with_dependencies,
 )
+from shoal_common.api.stacks.project_data import build_stopped_spec
 from testkit.assertions import GoldenTable
 
 GOLDEN = GoldenTable("cli_messages")

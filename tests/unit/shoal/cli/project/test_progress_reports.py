@@ -17,6 +17,7 @@ from shoal.deploy.deployed import DeployedProject
 from shoal.deploy.progress import Progress, Result, Target, Tracker, WaitOptions
 from shoal.deploy.project import lifecycle
 from shoal.deploy.wait import ServicesFailed
+from shoal_common.api.stacks.project_data import build_stopped_spec
 
 SPEC = {"Name": "shop_web", "Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}}
 SHOP = DeployedProject("shop", {"web": {"ID": "s1", "Spec": SPEC, "Version": {"Index": 1}}})
@@ -95,11 +96,11 @@ def test_scale_starts_dependencies_that_are_stopped_or_have_exited(
         return {"ID": name, "Version": {"Index": 1}, "Spec": spec, "Shoal": {"DependsOn": depends_on}}
 
     services = {
-        "db": service("db", lifecycle.build_stopped_spec(SPEC)),
+        "db": service("db", build_stopped_spec(SPEC)),
         "cache": service("cache", SPEC),
         "api": service("api", SPEC, "db", "cache"),
         "web": service("web", SPEC, "api"),
-        "unrelated": service("unrelated", lifecycle.build_stopped_spec(SPEC)),
+        "unrelated": service("unrelated", build_stopped_spec(SPEC)),
     }
     changed = {}
     monkeypatch.setattr(
