@@ -334,6 +334,7 @@ def test_checkout_switches_to_git_with_one_command(site, tmp_path):
     assert "environment" in site.expect(0, *up, "-p", "site", "--local-files")
     site.wait_for("rotated prod blue-key")
     assert len(site.node.get("/secrets")) == 2
+    assert "--local-files" in site.expect(0, "rollback", "-p", "site", "--dry-run")
     site.expect(0, "stack", "unfollow", "site")
     assert [secret["Spec"]["Name"] for secret in site.node.get("/secrets")] == ["site_key"]
 
@@ -441,3 +442,20 @@ def test_options_are_combined_with_the_stored_ones(site):
     output = site.expect(0, *up, f"{repository.url}#:compose.yaml", "--local-files", "--dry-run")
     assert mentions(output, "overrides", "--env PASSWORD")
     assert mentions(output, "extra.yaml", "does not read")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["project"], indirect=True)
+def test_new_password_does_not_undo_a_rollback(site):
+    site.cwd, up = site.repository.tree, (*COMMANDS["project"], "--every", "0s", "--git", site.repository.url)
+    site.repository.push("First", __gitignore=".env", __env="PASSWORD=old")
+    site.commit("good-$PASSWORD")
+    site.expect(0, *up)
+    site.commit("bad-$PASSWORD")
+    site.sync(0)
+    site.expect(0, "rollback", "-p", "site")
+    (site.cwd / ".env").write_text("PASSWORD=new")
+    assert mentions(site.expect(1, *up, "--local-files"), "rollback", "--yes")
+    site.wait_for("good-old")
+    site.expect(0, *up, "--local-files", "--yes")
+    site.wait_for("bad-new")

@@ -120,6 +120,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
             f"stack {request.name} skips commit {following.rejected.short_id} until its branch moves. To "
             f"deploy that commit again, run `{Suggestion('stack sync', request.name)}`"
         )
+    warnings += _warn_about_stored_files(snapshot, gitops, target)
     command = DeployStack(
         request_id=request.request_id,
         # The directory identifies a project's working copy, which a rollback does not move.
@@ -194,6 +195,15 @@ def _get_commit(snapshot: Snapshot, revision: Revision) -> Commit:
         if earlier.number <= revision.number and (earlier.options.commit.id or earlier.options.rollback_to):
             return earlier.options.commit
     return Commit()
+
+
+def _warn_about_stored_files(snapshot: Snapshot, sync: GitOpsState | None, target: Revision) -> Iterator[str]:
+    stored = None if sync is None else snapshot.get_by_name(Kind.SECRET, sync.repository.local_files)
+    if stored is not None and stored.created_at > target.created_at:
+        yield (
+            f"the sync's uncommitted files were stored after revision {target.number}, and the next commit "
+            "deploys them again. To replace them, repeat the sync's command with --local-files"
+        )
 
 
 def _skip_abandoned_commit(state: GitOpsState, commit: Commit, problem: str) -> GitOpsState:

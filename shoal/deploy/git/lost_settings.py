@@ -55,7 +55,8 @@ def describe_lost_settings(
     if lost:
         yield (
             f"the sync would drop the current value of {', '.join(sorted(lost))}. To keep a variable, run "
-            "this command with --local-files in a checkout that has its value, or pass --env NAME=VALUE"
+            "this command with --local-files in a checkout that has its value. Unless it comes from an "
+            "env_file, you can pass --env NAME=VALUE instead"
         )
     read = {posixpath.basename(job.path), *list_source_names(text), *list_merged_files(text)}
     names = (*list_source_names(running.text), *list_merged_files(running.text))
@@ -113,7 +114,8 @@ def _iter_lost_environment(
     for request in manifest.objects.services:
         after = _parse_environment(request.body)
         for name, value in _parse_environment(running.specs.get(request.name, request.body)).items():
-            if not value or after.get(name) == value or (name in explicit and name in after):
+            is_explicit = name in explicit and name in after
+            if not value or after.get(name) == value or (is_explicit and explicit[name] in after[name]):
                 continue
             key = rf"""(?<![\w$])(?<!\$\{{){re.escape(name)}["']?[ \t]*[:=][ \t"']*"""
             literal = re.escape(value.replace("$", "$$"))
@@ -121,7 +123,8 @@ def _iter_lost_environment(
                 continue  # the commit edits the file
             # An entry such as `URL: db://${PASSWORD}@db` is accounted for by its variables.
             inputs = find_used_variables(" ".join(re.findall(rf"{key}([^,\n]*)", running.text)), {})
-            if inputs.keys().isdisjoint({*explicit, *reported}):
+            # --env doesn't reach an entry of an `env_file`, even if another service interpolates that name.
+            if is_explicit or inputs.keys().isdisjoint({*explicit, *reported}):
                 yield name
 
 

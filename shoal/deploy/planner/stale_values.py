@@ -27,6 +27,7 @@ from shoal_common.text.humanize import format_names
 
 MAX_RECORDS = 2000
 _MAX_FIELDS = 32
+_MAX_PREVIOUS = 5
 _MAX_TEXT_LENGTH = 256
 """Clients choose the names, and each record repeats them."""
 _MAX_NAMES = 20
@@ -46,14 +47,16 @@ class _Use(NamedTuple):
 
 
 def confirm_stale_values(manifest: Manifest, plan: Plan, records: Records, now: int) -> Plan:
-    """Add the confirmation. If a file was edited since, but still has the replaced value, only warn."""
+    """Add the confirmation. If a file was edited since, but still has a replaced value, only warn."""
     groups: dict[tuple[bool, str, str], dict[str, None]] = {}
     for use in _iter_uses(manifest, plan, records):
         record, source = records.get(use.key), use.source
         if record is None or source.age is None or record.digest == use.digest:
             continue
         is_stale = now - source.age < record.changed_at
-        if record.checkout != _name_checkout(manifest) and (is_stale or use.digest == record.previous_digest):
+        if record.checkout != _name_checkout(manifest) and (
+            is_stale or use.digest in record.previous_digests
+        ):
             groups.setdefault((is_stale, source.file, record.author), {})[use.name] = None
     warnings, problems, stale = [], [], dict[str, None]()
     for (is_stale, file, author), names in groups.items():
@@ -80,7 +83,7 @@ def record_values(manifest: Manifest, plan: Plan, records: Records, now: int, au
         if record is None or record.digest != use.digest:
             record = ValueChange(
                 digest=use.digest,
-                previous_digest=None if record is None else record.digest,
+                previous_digests=(record.digest, *record.previous_digests)[:_MAX_PREVIOUS] if record else (),
                 changed_at=now,
                 author=author[:_MAX_TEXT_LENGTH],
                 checkout=_name_checkout(manifest),

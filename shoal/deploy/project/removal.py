@@ -320,7 +320,7 @@ def tear_down_project(
     results: list[bool | None] = [had_file or None]
     if project_with_runs.services:
         results.append(
-            remove_services(session, project_with_runs, project_with_runs.services, timeout=timeout)
+            _remove_in_order(session, project_with_runs, project_with_runs.services, timeout=timeout)
         )
     results.append(remove_stack(session, project.name, ("secret", "config", "network")))
     if volumes or has_uploads:
@@ -356,7 +356,17 @@ def remove_services(
     session: ClientContext, project: DeployedProject, names: Collection[str], *, timeout: float | None = None
 ) -> bool:
     """Remove services, dependents first, and wait until their containers are gone. Return True on success."""
-    all_removed, containers, is_last = True, [], ends_history(session, project.name, names)
+    is_last = ends_history(session, project.name, names)
+    all_removed = _remove_in_order(session, project, names, timeout=timeout)
+    if is_last and all_removed:
+        session.report_progress(f"Deleted the rollback history of {project.name} with its last service")
+    return all_removed
+
+
+def _remove_in_order(
+    session: ClientContext, project: DeployedProject, names: Collection[str], *, timeout: float | None
+) -> bool:
+    all_removed, containers = True, []
     for batch in plan_stop_order(project, names):
         tasks = fetch_project_tasks(session, project, [ProjectTarget(name) for name in batch])
         history = session.client.list("/tasks", {"service": [project.services[name]["ID"] for name in batch]})
@@ -368,8 +378,6 @@ def remove_services(
             containers += history
         else:
             all_removed = False
-    if is_last and all_removed:
-        session.report_progress(f"Deleted the rollback history of {project.name} with its last service")
     _wait_for_containers_of(session, project.name, containers)
     return all_removed
 

@@ -10,7 +10,7 @@ from shoal_common.api.values import Value
 class ValueChange(Value, frozen=True, kw_only=True):
     digest: str = ""
     """Empty if the value was removed."""
-    previous_digest: str | None = None
+    previous_digests: tuple[str, ...] = ()
     changed_at: int = 0
     author: str = ""
     checkout: str = ""

@@ -98,11 +98,13 @@ def enable_gitops(
     if body["Credential"] and body["URL"].startswith("http://"):
         session.warn("The repository URL uses http://, so the token is sent unencrypted")
     preview: Json = {}
-    if is_project or flags.has_any("dry-run", "with-registry-auth"):
+    if is_project or flags.has_any("dry-run", "with-registry-auth", "local-files"):
         body, preview = _preview_with_logins(session, stack, body)
     if flags.is_enabled("dry-run"):
         _show_preview(session, stack, preview)
         return
+    if flags.is_enabled("local-files"):
+        _confirm_skipped_commit(session, _fetch_stack(session, stack), preview)
     body["Local"]["Logins"] = collect_build_logins(session, preview.get("BaseImages") or ())
     builds = preview.get("Builds") or ()
     for line in (preview.get("Lines") or ())[len(builds) :] if is_project else ():
@@ -117,6 +119,15 @@ def enable_gitops(
     # As without --git, `up` always waits for the rollout, and `stack deploy` only on request.
     if is_project or not flags.value("detach", default=True):
         _wait_for_rollout(session, stack, revision, show_progress=is_project)
+
+
+def _confirm_skipped_commit(session: Session, stack: Json, preview: Json) -> None:
+    """Someone who only changes a password doesn't expect to undo a manual rollback."""
+    skipped, revision = stack.get("Repository", {}).get("Refused", {}).get("ID"), stack.get("Deployment", {})
+    is_rolled_back = revision.get("RolledBackTo") and not revision.get("RollbackCause")
+    if is_rolled_back and skipped and skipped == (preview.get("Commit") or {}).get("ID"):
+        warning = f"This also deploys commit {skipped[:7]}, which ends the rollback of {stack['Name']}"
+        confirm_destructive_action(session, escape_control_chars(warning), "Deploy that commit?")
 
 
 def _fetch_preview(session: Session, stack: str, body: Json) -> Json:

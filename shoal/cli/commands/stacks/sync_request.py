@@ -129,8 +129,8 @@ class SyncRequest:
             assigned = {name for file in local.files.values() if file for name, _ in file.list_assignments()}
             for name in sorted(assigned & (pinned.keys() - self._variables.keys())):
                 self._session.warn(
-                    f"WARNING: an earlier --env overrides {name} in your files. To change its value, add "
-                    f"--env {name}=VALUE"
+                    f"WARNING: an earlier --env overrides {name} in your files, except through env_file. "
+                    f"To change its value, add --env {name}=VALUE"
                 )
         elif self._flags.is_enabled("local-files"):
             raise CliError("cannot use --local-files here. Run the command in a checkout of the repository")

@@ -34,6 +34,7 @@ def render(keys, variables):
         ("environment: [URL=a/$PASS]", None, {}, {}, "PASS"),
         ("environment: [URL=a/$PASS]", None, {}, {"PASS": "new"}, ""),
         ("environment: {A: one, B: two}", "environment: {A: three}", {}, {}, ""),
+        ("environment: [EXTRA=$PASS]", "env_file: env", {}, {"EXTRA": "swordfish"}, "EXTRA"),
         ("env_file: env", "", {}, {"EXTRA": "db"}, "EXTRA"),
         ("env_file: env", "environment: [EXTRA]", {}, {"EXTRA": "db"}, ""),
     ],
