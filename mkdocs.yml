@@ -87,6 +87,7 @@ nav:
       - reference/service-options.md
       - reference/stateful-services.md
       - reference/http-ingress.md
+      - reference/dns.md
       - reference/api.md
       - reference/daemon.md
       - reference/node-failures.md
