@@ -75,3 +75,18 @@ def test_every_link_leads_to_a_file_and_a_heading() -> None:
             if not target.exists() or (anchor and anchor not in anchors(target)):
                 broken.append((page.name, link))
     assert broken == []
+
+
+def test_every_page_that_the_source_names_exists_with_its_heading() -> None:
+    packages = ("manager", "node_agent", "shoal", "shoal_common", "stack_specs", "worker")
+    sources = [
+        *ROOT.glob("packaging/*.sh"),
+        *(path for name in packages for path in (ROOT / name).rglob("*.py")),
+    ]
+    broken = [
+        (source.name, page, anchor)
+        for source in sources
+        for page, anchor in re.findall(r"\b(docs/\w+/[\w-]+\.md)(?:#([\w-]+))?", source.read_text())
+        if not (ROOT / page).exists() or (anchor and anchor not in anchors(ROOT / page))
+    ]
+    assert broken == []

@@ -147,7 +147,8 @@ def check_new_host(facts: HostFacts, *, listen_port: int | None) -> None:
         raise Blocked(f"the host runs {facts.kernel}", "Use a Linux host")
     if not facts.has_systemd:
         raise Blocked(
-            "the host does not run systemd", "Install and start Shoal manually (docs/guides/install.md)"
+            "the host does not run systemd",
+            "Install and start Shoal manually (docs/guides/install-manually.md)",
         )
     required = list_missing(facts._replace(missing=[p for p in facts.missing if p not in _OPTIONAL_PROGRAMS]))
     if required and not facts.has_apt:
