@@ -69,7 +69,7 @@ def with_default_tag(image: str) -> str:
 
 def without_digest(image: str) -> str:
     """Strip the digest for display, if the reference also has a tag."""
-    reference = _split_reference(image)
+    reference = split_reference(image)
     if reference.tag and reference.digest:
         return reference._replace(digest="").familiar
     return image
@@ -92,7 +92,7 @@ def parse(image: str) -> Reference:
         raise ValueError(f"repository name ({path}) must be lowercase")
     if not re.fullmatch(_DOMAIN, domain) or not re.fullmatch(_REMAINDER, remainder):
         raise ValueError(f"invalid reference format {image!r}: expected registry/name:tag")
-    reference = _split_reference(image)
+    reference = split_reference(image)
     if len(reference.path) > _MAX_REPOSITORY_LENGTH:
         raise ValueError(f"repository name exceeds {_MAX_REPOSITORY_LENGTH} characters")
     if reference.digest and not _is_digest(reference.digest):
@@ -100,7 +100,7 @@ def parse(image: str) -> Reference:
     return reference
 
 
-def _split_reference(image: str) -> Reference:
+def split_reference(image: str) -> Reference:
     """Split a reference without validating it."""
     domain, remainder = split_domain(image)
     name, _, digest = remainder.partition("@")

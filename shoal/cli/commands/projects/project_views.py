@@ -61,7 +61,7 @@ from shoal.deploy.deployed import (
 from shoal.deploy.project.lifecycle import is_stopped
 from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.text.suggestion import Suggestion
-from stack_specs.images import parse, without_digest
+from stack_specs.images import split_reference, without_digest
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
 
 _ENGINE_COLUMNS = [
@@ -417,7 +417,7 @@ def _list_images(session: Session, parsed: ParsedArguments) -> None:
     rows = []
     for task in tasks:
         # Strip the digest that was pinned at deploy time.
-        reference = parse(without_digest(_get_image(task.task["Spec"])))
+        reference = split_reference(without_digest(_get_image(task.task["Spec"])))
         image_id = image_ids.get(task.container, "")
         image = images.get(image_id, {})
         rows.append(

@@ -127,6 +127,7 @@ def _containers(method: str, parts: list[str]) -> Any:
     one = {
         "Id": EVIL,
         "Image": EVIL,
+        "ImageID": EVIL,
         "Command": EVIL,
         "Names": [EVIL],
         "Status": EVIL,
