@@ -274,7 +274,7 @@ class Operator:
     def _with_token(self, command: str, text: str, here: Daemon | None) -> str:
         """Look the token up where the text says."""
         found = re.search(
-            r"TOKEN is the output of `docker swarm join-token -q (\w+)` on (this host|\S+)", text
+            r"TOKEN is the output of `shoal swarm join-token -q (\w+)` on (this host|\S+)", text
         )
         if "TOKEN" not in command or not found:
             return command
@@ -301,8 +301,8 @@ class Operator:
                 Path(before).rename(after)
             case ["shoald", "--data-root", _, *words] | ["shoald", *words]:
                 host.offline(*words)
-            case ["docker", *words]:
-                host.docker(*words)
+            case ["shoal", *words]:
+                host.shoal(*words)
             case _:
                 raise GivesUp(f"he does not understand: {command}")
         return True

@@ -131,7 +131,7 @@ def test_one_command_recovers_a_swarm_that_lost_its_quorum(cluster: Cluster) -> 
     said = m1.offline("recover")
     assert mentions(said, 2, 3, 1)
     assert mentions(said, "m2", "m3", "Raft logs")
-    assert "\n    docker swarm init --force-new-cluster" in said
+    assert "\n    shoal swarm init --force-new-cluster" in said
     begun = time.monotonic()
     said = m1.docker("swarm", "init", "--force-new-cluster", "--advertise-addr", m1.address)
     print(f"recovered in {time.monotonic() - begun:.2f} s")

@@ -117,7 +117,7 @@ def test_a_worker_returns_with_its_containers_by_the_steps_of_recover(cluster: C
     (move,) = (command for command in commands if command[0] == "mv")
     shutil.move(*move[1:])
     worker.start()
-    (join,) = (command for command in commands if command[:3] == ["docker", "swarm", "join"])
+    (join,) = (command for command in commands if command[:3] == ["shoal", "swarm", "join"])
     values = {"TOKEN": manager.get("/swarm")["JoinTokens"]["Manager"], "MANAGER": manager.address}
-    worker.docker(*(values.get(word, word) for word in join[1:]))
+    worker.shoal(*(values.get(word, word) for word in join[1:]))
     assert (worker.get("/info")["Swarm"]["NodeID"], worker.running()) == (node_id, containers)

@@ -136,7 +136,7 @@ def _check_node_limit(snapshot: Snapshot) -> None:
     if len(snapshot.nodes) >= MAX_NODE_NUMBER:
         raise FailedPrecondition(
             f"cannot join: the cluster has reached the limit of {MAX_NODE_NUMBER} nodes, including nodes "
-            "that are down. Remove unused nodes with `docker node rm`, then try again",
+            "that are down. Remove unused nodes with `shoal node rm`, then try again",
             code="limit_exceeded",
             field="Nodes",
             limit=MAX_NODE_NUMBER,
@@ -156,7 +156,7 @@ def _reclaim_identity(snapshot: Snapshot, node: Node, token_role: Role) -> Issua
     prefix = f"cannot join: this host previously joined the swarm as node {name}"
     if is_node_online(node):
         raise Conflict(
-            f"{prefix}, which is still online or has only just disconnected. Try again once `docker node "
+            f"{prefix}, which is still online or has only just disconnected. Try again once `shoal node "
             "ls` shows it as down. If this host is a clone of that node, run `shoald purge` on this host "
             "first",
             code="node_still_active",
@@ -165,8 +165,8 @@ def _reclaim_identity(snapshot: Snapshot, node: Node, token_role: Role) -> Issua
     if token_role is not Role.MANAGER:
         raise FailedPrecondition(
             f"{prefix}, and a worker token cannot reclaim a node identity. To keep the identity and its "
-            "containers, join with the manager token from `docker swarm join-token manager`. To join as a "
-            f"new node, first run `docker node rm {name}`",
+            "containers, join with the manager token from `shoal swarm join-token manager`. To join as a "
+            f"new node, first run `shoal node rm {name}`",
             code="manager_token_required",
             node=name,
         )
@@ -213,7 +213,7 @@ def check_trusted_issuer(snapshot: Snapshot, request: ExpiredRenewalRequest, nod
         return
     message = "the certificate was not issued by this cluster's CA"
     if request.secret:
-        message += " or any other known CA. Use the manager token from `docker swarm join-token -q manager`"
+        message += " or any other known CA. Use the manager token from `shoal swarm join-token -q manager`"
     raise Unauthorized(message, code="untrusted_certificate")
 
 

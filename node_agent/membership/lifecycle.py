@@ -97,7 +97,7 @@ class NodeLifecycle:
         state.keys.validate_lock_file()
         if state.keys.is_locked:
             log.warning(
-                "this manager is locked and cannot participate in the swarm. Run `docker swarm unlock`"
+                "this manager is locked and cannot participate in the swarm. Run `shoal swarm unlock`"
             )
         else:
             self._resume()

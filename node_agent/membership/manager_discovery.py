@@ -145,7 +145,7 @@ def format_unknown_nodes_hint(addresses: Sequence[str], leader_addr: str) -> str
     return (
         f"the recovered swarm has no record of the {noun} at {format_name_list(addresses)}. Containers "
         f"there have been preserved. To rejoin {pronoun} with the containers intact, stop the daemon on "
-        f"each affected host and run `{rejoin}`. Get TOKEN by running `docker swarm join-token -q worker` "
+        f"each affected host and run `{rejoin}`. Get TOKEN by running `shoal swarm join-token -q worker` "
         "on this manager"
     )
 

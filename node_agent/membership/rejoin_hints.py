@@ -2,7 +2,7 @@
 
 UNKNOWN_AFTER_RECOVERY = (
     "this node is not a member of the recovered swarm. Its containers have been preserved. Run `shoald "
-    "recover` on this host for instructions on rejoining with them, or `docker swarm leave --force` to "
+    "recover` on this host for instructions on rejoining with them, or `shoal swarm leave --force` to "
     "delete them"
 )
 
@@ -15,6 +15,6 @@ def format_untrusted_ca_hint(address: str) -> str:
 def format_rejoin_steps(address: str) -> str:
     command = f"`shoald rejoin --token TOKEN {address.removesuffix(':2377')}`"
     return (
-        f"Stop the daemon, run {command}, then start the daemon. Get TOKEN by running `docker swarm "
+        f"Stop the daemon, run {command}, then start the daemon. Get TOKEN by running `shoal swarm "
         "join-token -q worker` on that manager"
     )

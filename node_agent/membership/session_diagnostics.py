@@ -78,7 +78,7 @@ class SessionDiagnostics:
         if unreachable_reason(self.error) == "untrusted_certificate":
             return (
                 "if the swarm was restored or its CA has changed, stop the daemon, run `shoald rejoin "
-                "--token TOKEN ADDRESS`, then start the daemon. Get TOKEN by running `docker swarm "
+                "--token TOKEN ADDRESS`, then start the daemon. Get TOKEN by running `shoal swarm "
                 "join-token -q worker` on the manager at ADDRESS"
             )
         if role is Role.WORKER:

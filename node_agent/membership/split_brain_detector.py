@@ -122,7 +122,7 @@ def format_split_brain_warning(rival: RivalCluster, local_addr: str) -> str:
     losing_side, winning_side = (remote, local) if rival.should_step_down else (local, remote)
     token = ""
     if rival.has_other_ca:
-        token = f". Get TOKEN by running `docker swarm join-token -q worker` in {winning_side}"
+        token = f". Get TOKEN by running `shoal swarm join-token -q worker` in {winning_side}"
     return (
         f"split-brain detected: this swarm is also running at {rival.addr} because one partition was "
         f"recovered without the other, so services may be running twice. On each manager in {losing_side}, "

@@ -39,6 +39,7 @@ from shoal_common.api.storage.snapshot_settings import (
 )
 from shoal_common.api.storage.volume_replicas import REPLICATION_LABELS
 from shoal_common.api.storage.volumes import DRAIN_VOLUMES, STICKY_LABEL
+from shoal_common.text.suggestion import Suggestion
 
 DRAIN_ORDER = "io.shoal.drain-order"
 DRAIN_FORCE = "io.shoal.drain-force"
@@ -100,12 +101,10 @@ def misplaced_label_hint(label: str, value: str) -> str:
             "under `volumes: {NAME: {labels: ...}}`"
         )
     if label == SHARED_NETWORK_LABEL:
-        return (
-            f"is a network label. Set it with `docker network create --driver overlay --label {assignment} "
-            "NAME`"
-        )
+        create = Suggestion("network create --driver overlay --label", assignment, "NAME")
+        return f"is a network label. Set it with `{create}`"
     if label in _NODE_LABELS:
-        return f"is a node label. Set it with `docker node update --label-add {assignment} NODE`"
+        return f"is a node label. Set it with `{Suggestion('node update --label-add', assignment, 'NODE')}`"
     if label in _CLUSTER_LABELS:
         return "is a swarm setting. See `shoal swarm update --help`"
     return ""

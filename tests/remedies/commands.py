@@ -197,3 +197,15 @@ def _parse_daemon(words):
             if command is None:
                 raise UsageError(f"unknown command {word}")
     return Shape(path, tuple(sorted(flags)))
+
+
+def docker_commands_in_source():
+    """Return the location of each string that names one of the Docker CLI's swarm commands."""
+    paths = sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
+    return [
+        f"{path.relative_to(ROOT)}:{line}"
+        for path in paths
+        if "docker " in (source := path.read_text())
+        for line, text in _strings(ast.parse(source))
+        if re.search(r"(^|`)docker (swarm|node|service|stack|secret|config) ", text)
+    ]

@@ -12,7 +12,13 @@ from shoal.cli.framework.command import Command, find_scope, resolve_command
 from shoal.client.errors import DaemonUnavailable
 from shoal.client.flags.parser import Flags
 from shoal_common.text.suggestion import Reader, Suggestion, addressing
-from tests.remedies.commands import commands_in, parse, plain_commands_in_source, suggestions_in_source
+from tests.remedies.commands import (
+    commands_in,
+    docker_commands_in_source,
+    parse,
+    plain_commands_in_source,
+    suggestions_in_source,
+)
 
 STAGING = {"context": "staging"}
 SELECTORS = {
@@ -76,6 +82,19 @@ def test_commands_for_the_cluster_are_values():
         and "--help" not in command
         and find_scope(cli.RootCommand(), command.split()[1:]) == "cluster"
     ] == []
+
+
+@pytest.mark.slow
+def test_advice_does_not_send_swarm_commands_to_the_engine():
+    """On a node, `docker` reaches the engine, where `swarm init` would start Docker's own swarm mode."""
+    for_docker = (
+        "node_agent/host_tools/adoption/",  # the swarm that is being migrated
+        "shoal/client/provision/plan.py",  # an engine in swarm mode
+        "worker/engines/discovery.py",  # the same
+        "node_agent/docker_api/teams/denial_hints.py",  # replies to Docker's CLI
+        "node_agent/membership/lifecycle.py",  # continues one of Docker's messages
+    )
+    assert [found for found in docker_commands_in_source() if not found.startswith(for_docker)] == []
 
 
 @pytest.mark.parametrize(

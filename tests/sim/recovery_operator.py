@@ -132,7 +132,7 @@ class Operator:
             best = self._hosts(there[1])[0] if there else host
             if best is None or not step.commands or not await self._type(best, step.commands):
                 return False
-            if self._rng.random() < 0.5:  # "remove lost managers with `docker node rm --force NAME`"
+            if self._rng.random() < 0.5:  # "remove lost managers with `shoal node rm --force NAME`"
                 names = re.split(", | and ", gone[1])
                 await self._remove(
                     best, [other for other in world.hosts if other is not best and other.name in names]
@@ -201,11 +201,11 @@ class Operator:
                     did |= self._repair(host)
                 case ["recover", *_]:
                     pass
-                case ["docker", "swarm", "init", "--force-new-cluster"] | ["force-new-cluster", *_]:
+                case ["shoal", "swarm", "init", "--force-new-cluster"] | ["force-new-cluster", *_]:
                     if not await self._force(host):
                         return did
                     did = True
-                case ["docker", "swarm", "join", "--token", "TOKEN", address]:
+                case ["shoal", "swarm", "join", "--token", "TOKEN", address]:
                     host.reset_identity(Role.WORKER)
                     world.invited[host.id] = "{}:{}".format(*split_port(address))
                     host.managers, did = (ManagerAddr(node_id="", addr=world.invited[host.id]),), True

@@ -483,7 +483,7 @@ def _suggest_token_rejoin(snapshot: Snapshot, nodes: Sequence[Node]) -> Remediat
     return Remediation(
         code="rejoin_node",
         text=(
-            "The swarm's CA has changed. Get TOKEN by running `docker swarm join-token -q worker` here. "
+            f"The swarm's CA has changed. Get TOKEN by running `{Suggestion('swarm join-token -q worker')}`. "
             "Then, on the affected host, stop the daemon and rejoin"
         ),
         command="shoald rejoin --token TOKEN MANAGER",

@@ -140,7 +140,7 @@ def _advise_ca_mismatch(inventory: RecoveryInventory, name: str) -> RecoveryAdvi
     follow = replace(
         rejoin_with_token_step(inventory, inventory.managers[name]),
         text=(
-            f"If `docker node ls` works on {name}, the cluster was recovered there. Rejoin it, which "
+            f"If `shoal node ls` works on {name}, the cluster was recovered there. Rejoin it, which "
             f"quarantines the local Raft log. {format_token_hint(name)}"
         ),
     )
@@ -149,7 +149,7 @@ def _advise_ca_mismatch(inventory: RecoveryInventory, name: str) -> RecoveryAdvi
     )
     outdated = RecoveryStep(
         text=(
-            f"If `docker node ls` fails on {name}, that manager is out of date. Stop its daemon, then check "
+            f"If `shoal node ls` fails on {name}, that manager is out of date. Stop its daemon, then check "
             "again on this host"
         ),
         commands=recheck,
@@ -201,19 +201,19 @@ def _force_new_cluster_steps(
     if best != LOCAL_NAME:
         yield RecoveryStep(
             text=f"{condition}, force a new cluster on {best}, which has the most complete log",
-            commands=("docker swarm init --force-new-cluster",),
+            commands=("shoal swarm init --force-new-cluster",),
         )
     elif inventory.is_running:
         yield RecoveryStep(
             text=f"{condition}, force a new cluster on this manager",
-            commands=("docker swarm init --force-new-cluster",),
+            commands=("shoal swarm init --force-new-cluster",),
         )
     else:
         yield _offline_force_step(inventory, condition)
     yield RecoveryStep(
         text=(
-            "Then start the remaining managers, which rejoin as workers. Promote them with `docker node "
-            "promote NAME`, and remove lost managers with `docker node rm --force NAME`"
+            "Then start the remaining managers, which rejoin as workers. Promote them with `shoal node "
+            "promote NAME`, and remove lost managers with `shoal node rm --force NAME`"
         )
     )
     yield from missing_changes_steps(inventory, local_report)

@@ -46,7 +46,7 @@ def diagnose_locked_log(inventory: RecoveryInventory) -> RecoveryAdvice | None:
     text = "Check again, and enter the unlock key when prompted"
     if inventory.is_running:
         text = (
-            "If `docker info` reports that the swarm is locked, run `docker swarm unlock`. Then check "
+            "If `shoal info` reports that the swarm is locked, run `shoal swarm unlock`. Then check "
             "again, and enter the unlock key when prompted"
         )
     return RecoveryAdvice(
@@ -133,7 +133,7 @@ def _compare_quarantined_steps(inventory: RecoveryInventory, address: str) -> It
         choose_plural(len(quarantined), "was", "were"),
         choose_plural(len(quarantined), "it", "them"),
     )
-    promote = f"`docker node promote {inventory.node.node_id}`"
+    promote = f"`shoal node promote {inventory.node.node_id}`"
     yield RecoveryStep(
         text=(
             f"{join_names(quarantined)} {verb} quarantined on this host. Only a manager can compare "

@@ -129,7 +129,7 @@ def _advise_split_brain(
         leader, shoald = other_cluster.addr, format_shoald_command(inventory)
     token = ""
     if other_cluster.has_other_ca:
-        token = f". TOKEN is the output of `docker swarm join-token -q worker` on {leader}"
+        token = f". TOKEN is the output of `shoal swarm join-token -q worker` on {leader}"
     resolve_step = RecoveryStep(
         text=f"To resolve the split-brain, run these commands {where}{token}",
         commands=(

@@ -116,7 +116,7 @@ def force_new_cluster(
     first, and fails if they have a leader or newer data. A locked manager prompts for its unlock key.
 
     Stop the daemon first. To recover while the daemon is running, use
-    `docker swarm init --force-new-cluster` instead.
+    `shoal swarm init --force-new-cluster` instead.
     """
     with lock_state_directory(config) as state:
         if state.keys.is_locked:
@@ -153,7 +153,7 @@ def print_rejoin_instructions(node: NodeMetadata) -> None:
         "run this command on it, and restart the daemon:"
     )
     click.echo(f"    shoald rejoin --token TOKEN {node.advertise_addr.removesuffix(':2377')}")
-    click.echo("TOKEN is the output of `docker swarm join-token -q worker` on this host.")
+    click.echo("TOKEN is the output of `shoal swarm join-token -q worker` on this host.")
 
 
 # -- recovery from a snapshot --------------------------------------------------------------------------------
@@ -273,9 +273,7 @@ def rejoin(
     with lock_state_directory(config) as state:
         node = state.load_metadata()
         if node is None:
-            fail(
-                "this node is not part of a swarm. To join one, start the daemon and run `docker swarm join`"
-            )
+            fail("this node is not part of a swarm. To join one, start the daemon and run `shoal swarm join`")
         new_addresses = parse_address_overrides(
             InitRequest(advertise_addr=advertise_addr, data_path_addr=data_path_addr), node
         )
@@ -351,7 +349,7 @@ def _request_certificate(
     except NodeRemoved as error:
         raise FailedPrecondition(
             f"cannot rejoin: node {node.node_id} was removed from the swarm and its tasks were replaced. To "
-            "join as a new node, start the daemon, run `docker swarm leave --force`, then run `docker "
+            "join as a new node, start the daemon, run `shoal swarm leave --force`, then run `shoal "
             "swarm join`. Leaving deletes the task containers on this host, so back up any data you need "
             "first",
             code="node_removed",
@@ -360,7 +358,7 @@ def _request_certificate(
     except Conflict as conflict:
         raise Conflict(
             f"cannot rejoin: node {node.node_id} is still marked as up, so it either needs no new "
-            "certificate or has only just disconnected. Run `docker node ls` on a manager, and retry once "
+            "certificate or has only just disconnected. Run `shoal node ls` on a manager, and retry once "
             "the node is down",
             code="node_not_down",
             node=node.node_id,

@@ -108,7 +108,7 @@ def join_swarm_step(inventory: RecoveryInventory, address: str) -> RecoveryStep:
     start = () if inventory.is_running else (START_COMMAND,)
     return RecoveryStep(
         text=f"{action}. {format_token_hint(host, role)}",
-        commands=(*start, f"docker swarm join --token TOKEN {host}"),
+        commands=(*start, f"shoal swarm join --token TOKEN {host}"),
     )
 
 
@@ -219,7 +219,7 @@ def rejoin_with_token_step(inventory: RecoveryInventory, address: str) -> Recove
 
 
 def format_token_hint(host: str, role: str = "worker") -> str:
-    return f"TOKEN is the output of `docker swarm join-token -q {role}` on {host}"
+    return f"TOKEN is the output of `shoal swarm join-token -q {role}` on {host}"
 
 
 def describe_log_differences(logs: dict[str, ManagerReport]) -> Iterator[str]:

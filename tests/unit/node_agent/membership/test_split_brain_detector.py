@@ -140,7 +140,7 @@ async def test_who_had_a_majority_all_the_time_is_to_be_followed() -> None:
 
 async def test_a_swarm_with_another_ca_is_followed_with_a_token() -> None:
     said = await Told(CAMismatchError("strange")).after_two_rounds()
-    assert mentions(said, "shoald rejoin --token TOKEN 10.0.0.9", "docker swarm join-token -q worker")
+    assert mentions(said, "shoald rejoin --token TOKEN 10.0.0.9", "shoal swarm join-token -q worker")
 
 
 async def test_a_manager_that_finds_no_leader_is_told_where_the_swarm_is() -> None:

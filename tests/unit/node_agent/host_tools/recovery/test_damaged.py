@@ -67,7 +67,7 @@ def test_a_node_without_a_log_names_the_file(tmp_path: Path, name: str, how: str
     report = shoald(tmp_path, "recover")
     assert report.exit_code == 0
     assert f"{path} " in report.output
-    assert "docker swarm join --token TOKEN" in report.output
+    assert "shoal swarm join --token TOKEN" in report.output
 
 
 @pytest.mark.parametrize("how", DAMAGES)

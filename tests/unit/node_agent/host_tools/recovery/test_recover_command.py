@@ -521,7 +521,7 @@ def test_a_log_of_long_ago_does_not_keep_anyone_from_going_on() -> None:
             left(AWAY, AWAY, own=reaching(90, FORCED, has="a"), quarantined_logs=(old,), is_running=True)
         )
         assert len(advice.steps) == steps
-        assert advice.steps[2].commands == ("docker swarm init --force-new-cluster",)
+        assert advice.steps[2].commands == ("shoal swarm init --force-new-cluster",)
         assert ("config b" in advice.steps[-1].text) == (has == "ab")
 
 
@@ -620,7 +620,7 @@ def test_a_host_that_was_removed_is_told_how_to_join_again(answer: ManagerReport
     advice = diagnose_recovery(
         replace(left(answer, AWAY, quarantined_logs=(aside,)), node=None, is_running=True)
     )
-    assert [step.commands for step in advice.steps] == [("docker swarm join --token TOKEN 10.0.0.2",)]
+    assert [step.commands for step in advice.steps] == [("shoal swarm join --token TOKEN 10.0.0.2",)]
     GOLDEN.check(
         "removed node, no manager responds",
         diagnose_recovery(replace(left(AWAY, AWAY, quarantined_logs=(aside,)), node=None)).steps[0].text,

@@ -182,7 +182,7 @@ async def test_a_certificate_of_an_unknown_ca_takes_the_token_of_managers(tmp_pa
     said, then = await rejoin(tmp_path, own, snapshot, for_workers)
     assert (
         said.exit_code,
-        "`docker swarm join-token -q manager`" in said.output,
+        "`shoal swarm join-token -q manager`" in said.output,
     ) == (1, True)
     assert then == own, "nothing changed"
     said, then = await rejoin(tmp_path, own, snapshot, for_managers)
@@ -192,12 +192,12 @@ async def test_a_certificate_of_an_unknown_ca_takes_the_token_of_managers(tmp_pa
 async def test_what_does_not_help_is_said(tmp_path: Path) -> None:
     root = a_root()
     said, _ = await rejoin(tmp_path, identity(root, NODE), swarm(root), for_workers)
-    assert (said.exit_code, "docker swarm leave --force" in said.output) == (1, True), "it was removed"
+    assert (said.exit_code, "shoal swarm leave --force" in said.output) == (1, True), "it was removed"
     said, _ = await rejoin(tmp_path, identity(a_root(9), NODE), swarm(root), for_workers)
-    assert "docker swarm leave --force" in said.output, "it was removed, and the CA rotated since"
+    assert "shoal swarm leave --force" in said.output, "it was removed, and the CA rotated since"
     present = replace(worker(), status=NodeStatus(state=NodeState.READY))
     said, _ = await rejoin(tmp_path, identity(root, NODE), swarm(root, present), for_workers)
-    assert (said.exit_code, "`docker node ls`" in said.output) == (1, True)
+    assert (said.exit_code, "`shoal node ls`" in said.output) == (1, True)
     GOLDEN.check(
         "rejoin: token without an address", shoald(tmp_path, "rejoin", "--token", "SWMTKN-1-x").output
     )
