@@ -172,7 +172,7 @@ def _images(method: str, parts: list[str]) -> Any:
         "prune": {"ImagesDeleted": [{"Deleted": EVIL}]},
         "search": [{"name": EVIL, "description": EVIL}],
     }.get(parts[-1]) or (
-        [{"Id": EVIL, "RepoTags": [EVIL, f"{EVIL}:{EVIL}"]}]
+        [{"Id": EVIL, "Size": 1, "Created": 1, "RepoTags": [EVIL, f"{EVIL}:{EVIL}"]}]
         if parts == ["images", "json"]
         else made("ImageFacts")
     )
