@@ -309,11 +309,7 @@ export function test_a_missing_image_is_said_once_and_its_cure_is_a_button() {
     "No such image: py:latest (on node w1); to copy it from another node, run: shoal service " +
     "update --image-from nodes web";
   equal(
-    [
-      reasonText(reason, "py:latest@sha256:ab"),
-      reasonText("exit 1"),
-      reasonText("no space left"),
-    ],
+    [reasonText(reason, "py:latest@sha256:ab"), reasonText("exit 1"), reasonText("no space left")],
     ["image py:latest not found, or the registry is unreachable", "exit 1", "no space left"],
   );
   const [cure] = troublesOf(
