@@ -314,6 +314,7 @@ DEFAULT_DENY = {
     "reject by protocol": "iptables -A INPUT -p udp -j REJECT; iptables -A INPUT -p tcp -j REJECT",
     "reject in a chain": "iptables -N LAST; iptables -A LAST -j REJECT; iptables -A INPUT -j LAST",
     "nftables policy": format_input_chain("policy drop; ct state invalid drop; tcp dport 22 accept"),
+    "nftables map": format_input_chain("policy drop; tcp dport vmap { 21 : drop, 22 : accept }"),
     "nftables reject": format_input_chain("pkttype host limit rate 5/second reject; counter reject"),
 }
 

@@ -82,6 +82,9 @@ def _iter_nft_changes(table: Firewall, name: str, packets: Sequence[Packet]) -> 
     own = {index: rule for index, rule in enumerate(chain.rules) if rule.text.startswith(prefix)}
     others = tuple(rule for index, rule in enumerate(chain.rules) if index not in own)
     position = find_accept_position(table, replace(chain, rules=others), packets)
+    # A verdict map is parsed as several rules, but nothing can be inserted between them.
+    while position and position < len(others) and others[position].handle == others[position - 1].handle:
+        position += 1
     rules = [] if position is None else [*map(_format_nft_rule, packets)]
     digest = f"{zlib.crc32(''.join(rules).encode()):08x}"
     desired = {index: prefix + digest for index, _ in enumerate(rules, position or 0)}
