@@ -11,7 +11,7 @@ import enum
 import ssl
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from typing import NamedTuple, Protocol
 
 from manager.store.snapshot import Snapshot
@@ -135,6 +135,8 @@ def _describe_records(addresses: Collection[str]) -> str:
 def is_routable(address: str) -> bool:
     """Return False for link-local (e.g. cloud metadata), multicast and unspecified addresses."""
     parsed = ip_address(address)
+    if isinstance(parsed, IPv6Address):  # an AAAA record can contain an IPv4 address
+        parsed = parsed.ipv4_mapped or parsed
     return not (parsed.is_link_local or parsed.is_multicast or parsed.is_unspecified)
 
 

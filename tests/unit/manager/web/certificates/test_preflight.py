@@ -84,6 +84,7 @@ def test_what_is_wrong_is_named_with_its_cure(found: list[ProbeResult], front: l
 def test_a_name_cannot_send_the_leader_to_its_hosts_own_services() -> None:
     assert [is_routable(address) for address in ("192.0.2.1", "127.0.0.1", "2001:db8::1")] == [True] * 3
     assert not any(map(is_routable, ("169.254.0.1", "fe80::1", "0.0.0.0", "::", "224.0.0.1")))
+    assert [is_routable(f"::ffff:{address}") for address in ("169.254.0.1", "192.0.2.1")] == [False, True]
 
 
 def swarm(**labels: str) -> Snapshot:
