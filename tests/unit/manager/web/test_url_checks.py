@@ -1,6 +1,7 @@
 """A URL fails only on evidence, its check stays within the cluster's hostnames, and nobody waits long."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,7 +11,11 @@ from manager.web.url_checks.checker import MAX_RUNNING, UNFINISHED, UrlChecker
 from manager.web.url_checks.targets import Target
 from manager.web.url_checks.verdict import Cause, Ending, UrlState, Verdict, Visit, judge
 from shoal_common.aio.clock import ManualClock
-from shoal_common.api.ingress.web import URL_CHECK_PATH
+from shoal_common.api.ingress.web import URL_CHECK_PATH, Web, WebRoute
+from shoal_common.api.objects import Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ServiceSpec
+from testkit.snapshots import snapshot_with
 
 SECURE = Target("https://a.test", "a.test", has_certificate=True)
 PENDING, PLAIN = SECURE._replace(has_certificate=False), Target("http://a.test", "a.test")
@@ -77,13 +82,15 @@ async def test_redirects_are_followed_only_within_the_cluster(monkeypatch, locat
             302 if host == "a.test" else 200, {"location": location, "server": ""}, body
         )
 
-    async def resolve(host):
+    async def resolve(_, host):
         return ["::" if host == "unroutable.test" else "192.0.2.1"]
 
     monkeypatch.setattr(visitor, "fetch_path", fetch)
-    verdict = await visitor.UrlVisitor(ManualClock(), resolve, lambda host: host != "foreign.test").check(
-        PLAIN
-    )
+    monkeypatch.setattr(visitor.HttpPreflight, "resolve", resolve)
+    routes = tuple(WebRoute(host=f"{name}.test", port=80) for name in ("a", "b", "unroutable"))
+    service = Service(id="s", spec=ServiceSpec(name="web"), extensions=Extensions(web=Web(routes=routes)))
+    store = SimpleNamespace(snapshot=snapshot_with(service))
+    verdict = await visitor.build_url_check("192.0.2.2:2377", store, ManualClock())(PLAIN)
     assert (hosts, verdict.state) == (visited, state)
 
 
