@@ -102,6 +102,9 @@ def follow_advice_about_data_and_replicas(run, prefix):
     def list_files():
         return re.findall("(?m)^(first|second)$", run(f"{prefix} project exec -T web ls /data"))
 
+    def count_containers():
+        return len(re.findall("(?m)^[0-9a-f]{12,}$", run(f"{prefix} project ps -q web")))
+
     follow("migrate", "run", COMMAND="touch /data/first")
     follow("dump", "project")
     follow("migrate", "run", COMMAND="touch /data/second")
@@ -110,10 +113,11 @@ def follow_advice_about_data_and_replicas(run, prefix):
     run(f"{find(restored, '--undo')} --yes")
     assert list_files() == ["first", "second"]
     follow("suspend", "stop")
-    assert not run(f"{prefix} project ps -q web")
+    assert count_containers() == 0
     follow("suspend", "start")
+    assert count_containers() == 1
     follow("resize", "scale", REPLICAS="2")
-    assert len(run(f"{prefix} project ps -q web").split()) == 2
+    assert count_containers() == 2
 
 
 def test_advice_changes_only_the_selection(clusters, run_in, tmp_path, is_long):
