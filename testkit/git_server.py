@@ -56,11 +56,12 @@ def serve_repository(
     *,
     host: Host | None = None,
     on_request: Callable[[str], object] = str,
+    moved_to: str = "/ops.git",
 ) -> Iterator[None]:
     """Serve the repository on loopback, or on a lab host.
 
     `login` is the USER:PASSWORD required for basic auth. `on_request` is called with each request path before
-    responding.
+    responding. The path /ops redirects to `moved_to`.
     """
 
     class Handler(BaseHTTPRequestHandler):
@@ -73,7 +74,7 @@ def serve_repository(
             path, _, query = self.path.partition("?")
             if ".git/" not in path:
                 self.send_response(301)  # like a git host after a repository is renamed
-                self.send_header("Location", f"/ops.git/{self.path.partition('/ops/')[2]}")
+                self.send_header("Location", f"{moved_to}/{self.path.partition('/ops/')[2]}")
                 self.end_headers()
                 return
             on_request(path)

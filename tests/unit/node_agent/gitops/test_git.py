@@ -2,7 +2,7 @@
 
 import pytest
 
-from node_agent.gitops.git import temporary_checkout
+from node_agent.gitops.git import RepositoryError, temporary_checkout
 from shoal_common.api.stacks import gitops
 from testkit.git_server import Repository, serve_repository
 
@@ -23,3 +23,21 @@ async def test_ref_resolves_to_its_commit_and_history(tmp_path, ref):
             commit = await checkout.fetch(name)
             assert (head, commit.id, commit.subject) == (second, second, "Second")
             assert await checkout.descends_from(gitops.Commit(id=first), name)
+
+
+@pytest.mark.slow
+async def test_token_does_not_follow_a_redirect_to_another_server(tmp_path):
+    old, new = Repository(tmp_path, "old"), Repository(tmp_path)
+    commit = new.push("First")
+
+    async def fetch_head(url, token):
+        source = gitops.Repository(url=url.removesuffix(old.bare.name) + "ops")
+        with temporary_checkout(tmp_path / "clones", tmp_path / "keys", source, token) as checkout:
+            return (await checkout.fetch_head())[0]
+
+    with serve_repository(old, "ann:token"):
+        assert await fetch_head(old.url, b"ann:token") == commit
+    with serve_repository(new), serve_repository(old, moved_to=new.url):
+        assert await fetch_head(old.url, b"") == commit
+        with pytest.raises(RepositoryError, match=new.url):
+            await fetch_head(old.url, b"ann:token")
