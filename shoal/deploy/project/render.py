@@ -213,8 +213,9 @@ def _build_stack_file(project: Project, converted: ConvertedProject, source: Dep
     )
     if source not in (DeploymentSource.CLI, DeploymentSource.GIT):
         return file
-    # With a `.env` file, variables are assumed to be unset on purpose.
-    if not os.path.exists(f"{project.directory}/.env"):
+    # With a `.env` file, variables are assumed to be unset on purpose. A sync's stored one isn't on disk.
+    env_file = f"{project.directory}/.env"
+    if not (env_file in project.variable_files or os.path.exists(env_file)):
         file = replace(file, unset_variables=tuple(name for name in used if name not in values))
     if source is DeploymentSource.GIT:
         return file

@@ -126,6 +126,7 @@ def test_unset_variables_are_listed_for_the_planner(tmp_path) -> None:
 
     local = replace(project(text, env={"KEY": ""}), directory=str(tmp_path))
     assert unset(local) == ("PORT", "NEW")
+    assert unset(replace(local, variable_files=(f"{tmp_path}/.env",))) == ()  # stored for a sync
     (tmp_path / ".env").touch()
     assert unset(local) == ()
 
