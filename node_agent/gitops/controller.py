@@ -270,7 +270,8 @@ class GitOpsController:
             return _mark_rejected(sync, commit, mask(str(rejection)), rejection.code)
 
         # The subprocesses have masked their own messages.
-        mask_local = partial(mask_local_values, local=read_local_files(snapshot, sync.repository))
+        local = read_local_files(snapshot, sync.repository)
+        mask_local = partial(mask_local_values, local=local, stack=stack.id)
         warnings: list[str] = []
         # With `prune`, the deployment removes the missing services instead.
         if not sync.repository.prune:

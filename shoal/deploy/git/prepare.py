@@ -248,9 +248,7 @@ def main() -> None:
                 sys.exit(error.message)
             is_missing = isinstance(error, SubmoduleUnavailable)
             result = PreparedCommit(refusal=error.message, is_submodule_missing=is_missing)
-    refusal, *warnings = (
-        sanitize_message(text, job.job.local) for text in (result.refusal, *context.warnings)
-    )
+    refusal, *warnings = (sanitize_message(text, job.job) for text in (result.refusal, *context.warnings))
     sys.stdout.buffer.write(msgspec.json.encode(replace(result, refusal=refusal, warnings=tuple(warnings))))
 
 

@@ -59,9 +59,9 @@ def render_commit(job: RenderJob, files: RepositoryFiles) -> RenderedCommit:
         result = RenderedCommit(path=path, text=text, variables=find_used_variables(text, job.shell))
         result = _parse(job, files, result)
     except CliError as error:
-        refusal = sanitize_message(error.message, job.local)
+        refusal = sanitize_message(error.message, job)
         return replace(result, refusal=refusal, is_submodule_missing=files.is_submodule_missing)
-    return replace(result, warnings=tuple(sanitize_message(text, job.local) for text in result.warnings))
+    return replace(result, warnings=tuple(sanitize_message(text, job) for text in result.warnings))
 
 
 def _find_first_file(job: RenderJob, files: RepositoryFiles) -> str:

@@ -4,6 +4,7 @@ import os
 import re
 
 from shoal.deploy.git.files import CHECKOUT_DIRECTORY
+from shoal.deploy.git.messages import RenderJob
 from shoal_common.api.stacks.local_files import LocalFiles
 from stack_specs.redact import is_likely_secret, mask_secret_values
 
@@ -11,13 +12,14 @@ _ORDINARY_VALUE = re.compile(r"[a-z]{1,7}|\d{1,5}")
 """Values such as `true` or `8080`, which also occur in messages by chance."""
 
 
-def sanitize_message(text: str, local: LocalFiles) -> str:
+def sanitize_message(text: str, job: RenderJob) -> str:
     """Make paths relative to the repository, and mask the local files' values."""
-    return mask_local_values(text.replace(f"{os.path.realpath(CHECKOUT_DIRECTORY)}/", ""), local)
+    text = text.replace(f"{os.path.realpath(CHECKOUT_DIRECTORY)}/", "")
+    return mask_local_values(text, job.local, job.stack)
 
 
-def mask_local_values(text: str, local: LocalFiles) -> str:
-    """Replace the values in the local files with their names."""
+def mask_local_values(text: str, local: LocalFiles, stack: str) -> str:
+    """Replace the values in the local files with their names, except project names, which advice uses."""
     values = dict(local.variables)
     for path, file in local.files.items():
         content = file.data.decode(errors="replace")
@@ -27,6 +29,6 @@ def mask_local_values(text: str, local: LocalFiles) -> str:
             values[f"{name} in {path}" if name in values else name] = value
     return mask_secret_values(
         text,
-        values,
+        {name: value for name, value in values.items() if value != stack and name != "COMPOSE_PROJECT_NAME"},
         lambda name, value: is_likely_secret(name, value) or not _ORDINARY_VALUE.fullmatch(value),
     )
