@@ -20,7 +20,8 @@ def test_submodules_are_fetched_with_the_credential_of_their_server(tmp_path, mo
     other.push("Other", file="other")
     theme.add_submodule("icons", icons)
     theme.push("Theme", css="pinned\n")
-    with serve_repository(shop, "ann:token"), serve_repository(other, "ann:token"):
+    # The other server would accept the token, which has the username `git` if its URL names none.
+    with serve_repository(shop, "ann:token"), serve_repository(other, "git:token"):
         shop.add_submodule("lib/theme", theme)
         shop.add_submodule("elsewhere", other, other.url)
         shop.add_submodule("path", other, str(other.bare))
