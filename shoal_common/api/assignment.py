@@ -264,6 +264,8 @@ class TaskLogOptions(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     """
     requests_of: tuple[Id, ...] = ()
     """Services whose HTTP request log to read. Set only in entries keyed by node ID."""
+    after: Id = ""
+    """The replica's previous task on this node. If that has ended, its log is sent first."""
 
 
 class LogRange(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

@@ -7,6 +7,7 @@ broken connection, which gRPC detects, ends the stream.
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing
 from functools import partial
@@ -107,8 +108,9 @@ class LogPublisher:
                         request,
                         self._read_log,
                         self._read_retained_log,
-                        self._is_removal_pending,
-                        self._clock,
+                        is_removal_pending=self._is_removal_pending,
+                        is_task_terminal=self._is_task_terminal,
+                        clock=self._clock,
                     )
                     group.create_task(self._serve(subscription, request), name=f"logs {request.stream}")
 
@@ -243,10 +245,13 @@ class _Subscription:
         request: LogStreamRequest,
         read_task_log: ReadTaskLog,
         read_retained_log: ReadRetainedLog,
+        *,
         is_removal_pending: Callable[[str], bool],
+        is_task_terminal: Callable[[Id], bool],
         clock: Clock,
     ) -> None:
         self._request = request
+        self._is_task_terminal = is_task_terminal
         self._read_task_log = read_task_log
         self._read_retained_log = read_retained_log
         self._is_removal_pending = is_removal_pending
@@ -254,6 +259,8 @@ class _Subscription:
         self._credits = SendWindow()
         self._task_requests: dict[Id, LogStreamRequest] = {}
         """The request that first named each task. Tasks added later have their own start positions."""
+        self._sent: defaultdict[Id, asyncio.Event] = defaultdict(asyncio.Event)
+        """Set when a task's log has been sent completely."""
         self._changes = WatchedValue(0)
         self._stopped = False
         self._active_readers = 0
@@ -311,6 +318,10 @@ class _Subscription:
         stream_id, error_message = request.stream, ""
         # Acknowledge the request immediately, in case the log is idle.
         await connection.send(LogChunk(stream=stream_id, task_id=task_id))
+        # A restart replaces the container, and the replica's output should still end with its newest line.
+        earlier = request.task_options.get(task_id, TaskLogOptions()).after
+        if earlier in self._task_requests and self._is_task_terminal(earlier):
+            await self._sent[earlier].wait()
         try:
             if task_id in request.task_options and request.task_options[task_id].retained_id:
                 await self._stream_retained(task_id, request, request.task_options[task_id], connection)
@@ -325,6 +336,7 @@ class _Subscription:
         except EngineError as error:  # the container was removed, or its log driver does not support reading
             error_message = str(error)
         await connection.send(LogChunk(stream=stream_id, task_id=task_id, end=True, error=error_message))
+        self._sent[task_id].set()
         self._active_readers -= 1
         self._changes.set(self._changes.value + 1)
 

@@ -8,7 +8,7 @@ resume after the last line received. With `--follow`, the subscription waits for
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -273,6 +273,7 @@ class Subscription:
                 new[task_id] = options
         requests = []
         if new:
+            new = _link_successive_tasks(snapshot, new)
             requests.append(replace(self._base_request, tasks=tuple(new), task_options=new))
         if resumed:
             # Older nodes support only one `since` for all tasks. `receive_chunk` drops the duplicates.
@@ -457,6 +458,19 @@ class Subscription:
     # -- client side -----------------------------------------------------------------------------------------
     def pop_chunk(self) -> tuple[LogChunk, NodeLogStream | None] | None:
         return self._chunks.popleft() if self._chunks else None
+
+
+def _link_successive_tasks(
+    snapshot: Snapshot, options: Mapping[Id, TaskLogOptions]
+) -> dict[Id, TaskLogOptions]:
+    """Set each task's `after` to the previous task of its replica on the same node."""
+    linked, latest = dict(options), dict[tuple[Id, int, Id], Id]()
+    tasks = (snapshot.tasks[task_id] for task_id in options if task_id in snapshot.tasks)
+    for task in sorted(tasks, key=lambda task: task.created_at):
+        replica = task.service_id, task.slot, task.node_id
+        linked[task.id] = replace(options[task.id], after=latest.get(replica, ""))
+        latest[replica] = task.id
+    return linked
 
 
 def _is_node_up(snapshot: Snapshot, node_id: Id) -> bool:

@@ -138,6 +138,27 @@ async def test_an_ended_task_s_log_can_be_read_while_its_container_is_there(tmp_
         assert acted.client.lines == [("t1", b"last words\n")]
 
 
+@pytest.mark.parametrize("follow", [False, True])
+async def test_an_ended_task_s_log_precedes_that_of_its_successor(tmp_path: Path, follow: bool) -> None:
+    async with scene(tmp_path, b"one\n", b"two\n") as acted:
+        await acted.daemon.step(assigned("t1", desired=TaskState.SHUTDOWN))
+        acted.reader.submit(request_in_sequence(follow=follow))
+        await acted.stage.clock.advance(0.5)
+        assert [task_id for task_id, _ in acted.client.lines] == ["t1", "t1", "t2", "t2"]
+
+
+async def test_a_running_task_does_not_delay_the_log_of_its_successor(tmp_path: Path) -> None:
+    async with scene(tmp_path, b"one\n") as acted:
+        acted.reader.submit(request_in_sequence(follow=True))
+        await acted.stage.clock.advance(0.5)
+        assert sorted(acted.client.lines) == [("t1", b"one\n"), ("t2", b"one\n")]
+
+
+def request_in_sequence(*, follow: bool) -> LogStreamRequest:
+    options = {"t2": TaskLogOptions(after="t1")}
+    return LogStreamRequest(stream="s", addr="a", tasks=("t2", "t1"), follow=follow, task_options=options)
+
+
 @asynccontextmanager
 async def slow_removal(directory, *, step):
     """Yield a scene in which the removal of task t1 is paused, and an event that resumes it."""

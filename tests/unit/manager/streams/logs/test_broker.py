@@ -52,6 +52,16 @@ Read = Callable[..., Awaitable[None]]
 
 
 # -- reading -------------------------------------------------------------------------------------------------
+async def test_each_log_follows_that_of_the_replica_s_previous_task_on_the_node(scene: Scene) -> None:
+    tasks = (("b", 7, "n1"), ("c", 7, "n1"), ("d", 7, "n2"), ("e", 8, "n1"), ("a", 7, "n1"))
+    for task_id, slot, node_id in tasks:
+        await scene.put(Put(object=replace(task(task_id, node_id).object, slot=slot)))
+        await scene.clock.advance(1)
+    async with scene.reading(ALL):
+        [request] = scene.attempts
+    assert {key: one.after for key, one in request.task_options.items() if one.after} == {"c": "b", "a": "c"}
+
+
 async def test_a_services_logs_come_from_all_its_nodes_and_end(scene: Scene) -> None:
     request = replace(ALL, tail=5, since=7, until=9, stderr=False)
     async with scene.reading(request, "n1", "n2") as (client, [one, two]):
