@@ -178,6 +178,11 @@ def translate_container_networks(container: Json, mapper: NetworkMapper) -> Json
     mode = mapper.find_network(host_config.get("NetworkMode", ""))
     if mode is not None:
         translated["HostConfig"] = {**host_config, "NetworkMode": mode.name}
+    # A cluster network adds this mount. The engine's order is random, and scripts read `index .Mounts 0`.
+    if mounts := container.get("Mounts"):
+        translated["Mounts"] = sorted(
+            mounts, key=lambda mount: mount.get("Destination") == "/etc/resolv.conf"
+        )
     return translated
 
 

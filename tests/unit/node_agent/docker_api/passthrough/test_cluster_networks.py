@@ -136,6 +136,12 @@ async def test_a_refusal_reaches_the_client() -> None:
         await rewrite_create_networks({"HostConfig": {"NetworkMode": "locked"}}, OneNetwork(), NOW)
 
 
+def test_a_container_s_own_mounts_precede_its_resolv_conf() -> None:
+    resolver, logs, data = ({"Destination": path} for path in ("/etc/resolv.conf", "/logs", "/data"))
+    shown = translate_container_networks({"Mounts": [resolver, logs, data]}, OneNetwork())
+    assert shown["Mounts"] == [logs, data, resolver]
+
+
 def test_a_container_shows_the_clusters_names() -> None:
     shown = translate_container_networks(
         {
