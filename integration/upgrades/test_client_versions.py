@@ -1,4 +1,4 @@
-"""The previous release's client works with this daemon, and this client with the previous release's daemon.
+"""An earlier release's client works with this daemon, and this client with that release's daemon.
 
 The tests run in order on one node, which is upgraded between them. They judge by the application's responses.
 """
@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from integration.upgrades.test_cluster_upgrade import level
-from integration.upgrades.test_cluster_upgrade_from import extract_commit
+from integration.upgrades.test_cluster_upgrade_from import RELEASES, extract_commit
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.command_tree import iter_commands
@@ -22,7 +22,6 @@ from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
-RELEASE = "639618d"
 COMPOSE_FILE = """
 services:
   web:
@@ -84,11 +83,11 @@ class Site:
         self.expect("data/book", text)
 
 
-@pytest.fixture(scope="module")
-def site(archive):
+@pytest.fixture(scope="module", params=RELEASES)
+def site(request, archive):
     with tempfile.TemporaryDirectory(prefix="cv-") as name:
         root = Path(name)
-        source = extract_commit(RELEASE, root / "old")
+        source = extract_commit(RELEASES[request.param], root / "old")
         (root / "shop/site").mkdir(parents=True)
         (root / "shop/compose.yaml").write_text(COMPOSE_FILE)
         (root / "shop/stack.yml").write_text(STACK_FILE)
@@ -97,7 +96,8 @@ def site(archive):
         with Cluster("clients", root, source=source) as cluster:
             cluster.bring_up(managers=1, workers=0, archive=archive).set_heartbeat("20s")
             site = Site(cluster, root / "shop", source)
-            assert site.run("old", "--version") != site.run("new", "--version")
+            assert level(site.node) < FEATURE_LEVEL
+            assert request.param in site.run("old", "--version")
             site.run("old", f"secret create keys {root / 'keys'}")
             site.run("old", f"swarm update --backup-repository {root / 'backups'} --backup-keys keys")
             site.release("old", "first")

@@ -1,4 +1,4 @@
-"""A cluster backup and a recovery file of version 1.1.0 are restored by this version."""
+"""A cluster backup and a recovery file of an earlier release are restored by this version."""
 
 import subprocess
 import sys
@@ -9,17 +9,17 @@ import pytest
 
 from integration.recovery.test_cluster_backups import attempt
 from integration.recovery.test_cluster_restore_obstacles import IMAGE, create_service, execute
-from integration.upgrades.test_cluster_upgrade_from import extract_commit
+from integration.upgrades.test_cluster_upgrade_from import RELEASES, extract_commit
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.images import busybox_archive
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
-RELEASE_1_1_0 = "639618d"
 
 
-def test_cluster_backup_of_the_previous_release_is_restored(tmp_path):
-    source = extract_commit(RELEASE_1_1_0, tmp_path / "old")
+@pytest.mark.parametrize("release", RELEASES)
+def test_cluster_backup_of_the_previous_release_is_restored(tmp_path, release):
+    source = extract_commit(RELEASES[release], tmp_path / "old")
     with (
         tempfile.TemporaryDirectory(prefix="rr-") as name,
         Cluster("relrest", Path(name), source=source) as cluster,

@@ -1,4 +1,4 @@
-"""`shoal cluster upgrade` takes a cluster that the previous release's client set up to this version.
+"""`shoal cluster upgrade` takes a cluster that the client of 1.1.0 set up to this version.
 
 The nodes run Docker or containerd, and one uses the userspace proxy. The tests run in order, each on the
 previous result. They judge by what a visitor of the application sees, and by the processes on the hosts.
@@ -13,7 +13,7 @@ import pytest
 
 from integration.installation import test_provision
 from integration.installation.test_provision import says
-from integration.upgrades.test_cluster_upgrade_from import extract_commit
+from integration.upgrades.test_cluster_upgrade_from import RELEASES, extract_commit
 from testkit.cloud_lab import Cloud
 from testkit.commands import run
 from testkit.containerd_rig import needs_containerd
@@ -23,7 +23,6 @@ from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import wait_until
 
 pytestmark = [*test_provision.pytestmark, needs_containerd]
-RELEASE = "639618d"
 DOCKERFILE = """\
 FROM scratch
 ADD root.tar /
@@ -83,13 +82,19 @@ def cloud(tmp_path_factory):
             cloud.destroy_servers()
 
 
-@pytest.fixture(scope="module")
-def old_client(cloud):
-    source, venv = extract_commit(RELEASE, cloud.directory / "old-source"), cloud.directory / "old-venv"
+def install_release(cloud, version):
+    """Install a release's client on the laptop, and return a function that runs it."""
+    source = extract_commit(RELEASES[version], cloud.directory / "old-source")
+    venv = cloud.directory / "old-venv"
     run(("/usr/bin/python3", "-m", "venv", str(venv)), timeout=600)
     options = ("--no-compile", "-c", str(source / "constraints.txt"), "-f", str(cloud.directory / "wheels"))
     run((str(venv / "bin/pip"), "install", *options, str(source)), timeout=900)
     return partial(cloud.shoal, program=str(venv / "bin/shoal"))
+
+
+@pytest.fixture(scope="module")
+def old_client(cloud):
+    return install_release(cloud, "1.1.0")
 
 
 def release(cloud, client, text):

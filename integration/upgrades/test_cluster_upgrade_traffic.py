@@ -14,7 +14,7 @@ import pytest
 
 from integration.faults.rig import IMAGE, create, reachable, running, states
 from integration.upgrades.test_cluster_upgrade import level
-from integration.upgrades.test_cluster_upgrade_from import extract_commit
+from integration.upgrades.test_cluster_upgrade_from import RELEASES, extract_commit
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.commands import run
@@ -22,7 +22,7 @@ from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.engine]
-OLD_COMMIT = os.environ.get("SHOAL_UPGRADE_FROM", "8244fef")
+OLD_COMMITS = os.environ.get("SHOAL_UPGRADE_FROM", f"8244fef {RELEASES['1.2.0']}").split()
 SERVER = ("sh", "-c", "hostname >/index.html; exec httpd -f -p 8000 -h /")
 CLIENT = (
     "sh",
@@ -51,14 +51,14 @@ def wait_for_requests(daemon: Daemon) -> None:
     wait_until(lambda: len(client_output(daemon)) > count + 30, what=f"more requests on {daemon.name}")
 
 
-@pytest.fixture
-def cluster(archive):
+@pytest.fixture(params=OLD_COMMITS)
+def cluster(request, archive):
     """Three managers and a worker that run the old version."""
     directory = Path(tempfile.mkdtemp(prefix="shoal-upgrade-traffic-"))
     with Cluster("upgrade-traffic", directory, network="10.91.1") as cluster:
         for name in ("m1", "m2", "m3", "w1"):
             daemon = cluster.add(name)
-            daemon.source = extract_commit(OLD_COMMIT, directory / f"{name}-code")
+            daemon.source = extract_commit(request.param, directory / f"{name}-code")
             daemon.start().import_image(IMAGE, archive, "ENV PATH=/bin")
         first, *others = cluster.daemons.values()
         first.enter_by_api("init", AdvertiseAddr=first.address)
