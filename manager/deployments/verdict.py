@@ -24,6 +24,7 @@ from manager.orchestrator.drift import is_task_unreachable
 from manager.orchestrator.late_failures import CONFIRMATION_PERIOD, HeartbeatCheck
 from manager.orchestrator.outages import Outages
 from manager.orchestrator.policies import is_updating
+from manager.orchestrator.release_scope import may_be_upgrading_data
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_allocated_routes
@@ -32,6 +33,7 @@ from shoal_common.api.ingress.traffic import RequestCounts, TrafficSample, sum_c
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND
 from shoal_common.api.stacks.deployments import (
+    DEFAULT_PROGRESS_DEADLINE,
     REQUESTS_FAILING,
     Deployment,
     DeploymentState,
@@ -44,8 +46,8 @@ from shoal_common.text.percentages import RATE_OFF
 NEARLY_ALL = 0.9
 MIN_SUSPICIOUS_ERRORS = 3
 MIN_SUCCESSES = 10
-GATEWAY_CONFIRMATION_PERIOD = 120.0
-"""Applies to 502 and 504, which a web server also sends while the application behind it starts."""
+SLOW_START_PERIOD = DEFAULT_PROGRESS_DEADLINE / SECOND
+"""Seconds that errors must last if the application may still be starting, or upgrading its data."""
 CODE_CACHE_PERIOD = 3.0
 """Seconds for which an application may run old files. PHP checks them every two seconds by default."""
 REPORT_DELAY = 15.0
@@ -67,8 +69,9 @@ class Downtime(NamedTuple):
 
     @property
     def is_confirmed(self) -> bool:
+        # A web server sends these while the application behind it starts.
         may_be_starting = all(path.status in (502, 504) for path in self.counts.known_paths.values())
-        period = GATEWAY_CONFIRMATION_PERIOD if may_be_starting else CONFIRMATION_PERIOD
+        period = SLOW_START_PERIOD if may_be_starting else CONFIRMATION_PERIOD
         return self.counts.known_errors >= MIN_ERRORS and self.seconds >= period
 
     @property
@@ -238,7 +241,11 @@ def plan_verdict(
             continue
         # A lost node is marked as down only after several heartbeats.
         since = now.monotonic - downtime.seconds
-        if downtime.is_confirmed and all(has_heartbeat(node, since) for node in outages.list_nodes(service)):
+        is_confirmed = downtime.is_confirmed and (
+            downtime.seconds >= SLOW_START_PERIOD
+            or not may_be_upgrading_data(snapshot, snapshot.revisions[deployment.id])
+        )
+        if is_confirmed and all(has_heartbeat(node, since) for node in outages.list_nodes(service)):
             message = f"{name}: after the rollout, {downtime.message}"
             failed = mark_failed(deployment, REQUESTS_FAILING, message)
             # `apply` stamps the time again, which identifies the automatic rollback.

@@ -141,7 +141,7 @@ class Outages:
         for member in self._list_members(group):
             outage = _find_outage(self._snapshot, member)
             # This keeps the list short if a release breaks many services.
-            if outage is not None and (not outage.is_own_fault or _has_data(self._snapshot, member)):
+            if outage is not None and (not outage.is_own_fault or has_data(self._snapshot, member)):
                 yield outage
 
 
@@ -158,7 +158,7 @@ def _may_explain(snapshot: Snapshot, outage: _Outage, service: Service) -> bool:
         return False
     if outage.is_own_fault:
         # Otherwise it may have the same faulty code, or be failing because of the release.
-        return other.state_version < service.state_version and _has_data(snapshot, other)
+        return other.state_version < service.state_version and has_data(snapshot, other)
     is_retired = other.state_version == service.state_version and _is_stopped(snapshot, other)
     return not is_retired and _is_related(snapshot, other, service)
 
@@ -170,7 +170,7 @@ def _is_stopped(snapshot: Snapshot, service: Service) -> bool:
 def _is_related(snapshot: Snapshot, other: Service, service: Service) -> bool:
     """Return False for another application's stateless service, which may only share a proxy's network."""
     is_same_stack = other.spec.labels.get(STACK_LABEL) == service.spec.labels.get(STACK_LABEL)
-    return is_same_stack or _has_data(snapshot, other)
+    return is_same_stack or has_data(snapshot, other)
 
 
 def _is_restored_since(volume: Volume, since: int) -> bool:
@@ -182,7 +182,7 @@ def _is_restored_since(volume: Volume, since: int) -> bool:
     return is_replacing or (result is not None and not result.error and result.at >= since)
 
 
-def _has_data(snapshot: Snapshot, service: Service) -> bool:
+def has_data(snapshot: Snapshot, service: Service) -> bool:
     template = snapshot.templates.get((service.id, service.template_version))
     return template is not None and (template.stateful or has_writable_mounts(template))
 

@@ -3,6 +3,7 @@
 import re
 
 from manager.orchestrator.dependencies import find_all_dependencies, get_pre_start_job
+from manager.orchestrator.outages import has_data
 from manager.store.image_versions import is_automatic_update
 from manager.store.references import ROLLBACK
 from manager.store.revisions import is_revisioned
@@ -85,6 +86,21 @@ def list_followers(snapshot: Snapshot, service: Service) -> list[Service]:
         and not _is_one_shot(snapshot, other)
         and not _may_have_upgraded_data(other, service)
     ]
+
+
+def may_be_upgrading_data(snapshot: Snapshot, revision: Revision) -> bool:
+    """Return True if the revision gave a new image to a third-party service with data, such as a database.
+
+    Such a service converts its data when it starts, and its previous image may be unable to read the result.
+    """
+    return any(
+        service.state_version == revision.version
+        and service.job_status is None
+        and _has_new_build(service)
+        and not _BUILD_TAG.fullmatch(_get_build(service.spec))
+        and has_data(snapshot, service)
+        for service in snapshot.services_of_stack(revision.stack).values()
+    )
 
 
 def has_same_build(first: Service, second: Service) -> bool:

@@ -200,13 +200,29 @@ async def test_database_that_goes_down_with_the_release_excuses_it(rig):
     assert rig.states == ["successful"] * 3
 
 
-@pytest.mark.parametrize("case", [(90, "v2"), (150, "v1")])
+@pytest.mark.parametrize("case", [(300, "v2"), (630, "v1")])
 @with_rig
 async def test_gateway_errors_leave_time_for_a_slow_start(rig, case):
     seconds, expected = case
     async with visited(rig) as site:
         await rig.deploy(web("v2"), rollback_on_failure=True)
         site.statuses["/"] = 502
+        await sleep(seconds)
+        del site.statuses["/"]
+        await sleep(100)
+    assert (rig.serving("app"), rig.deployment.code) == ([expected], "")
+
+
+@pytest.mark.parametrize(
+    "case", [("db:2", 300, "v2"), ("db:2", 630, "v1"), ("db:1", 60, "v1"), ("db:0123456789ab", 60, "v1")]
+)
+@with_rig
+async def test_database_with_a_new_image_has_time_to_upgrade_its_data(rig, case):
+    image, seconds, expected = case
+    old, new = (ContainerSpec(image=name, mounts=DB.mounts) for name in ("db:1", image))
+    async with visited(rig, service("db", container=old)) as site:
+        await rig.deploy(web("v2"), service("db", container=new), rollback_on_failure=True)
+        site.statuses["/"] = 500
         await sleep(seconds)
         del site.statuses["/"]
         await sleep(100)
