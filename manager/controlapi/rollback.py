@@ -35,7 +35,7 @@ from manager.store.secret_history import get_version_data
 from manager.store.secret_versions import get_file_references, with_data_versions
 from manager.store.snapshot import Snapshot
 from manager.store.stopped import is_stopped
-from manager.web.kept_access import keep_access_rules
+from manager.web.kept_access import add_needed_services, keep_access_rules
 from manager.web.routes import get_traefik_config_names, get_traefik_routes
 from shoal_common.api.commands import (
     CreateNetwork,
@@ -341,23 +341,16 @@ def _is_shared(snapshot: Snapshot, stack: str, kind: Kind, file: Secret | Config
 
 # -- services ------------------------------------------------------------------------------------------------
 def _keep_access_rules(snapshot: Snapshot, stack: str, services: Services) -> Services:
-    """Return the services with their current access rules, and with the login services that those need."""
-    kept, needed, translations = dict(services), [], get_traefik_routes(snapshot)
+    """Return the services with their current access rules, and with the new services that those need."""
+    kept, logins, translations = dict(services), list[str](), get_traefik_routes(snapshot)
     for live in list_stack_services(snapshot, stack):
         if (target := services.get(live.spec.name)) is not None:
             spec, extensions = keep_access_rules(target.spec, target.extensions, live)
             kept[live.spec.name] = replace(target, spec=spec, extensions=extensions)
-            if extensions.web is not None and extensions.web.login is not None:
-                needed.append(extensions.web.login.service)
-            elif extensions.web is None and live.id in translations and (web := translations[live.id].web):
+            if extensions.web is None and live.id in translations and (web := translations[live.id].web):
                 rules = (route.rules for route in web.routes)
-                needed += (rule.login.service for rule in rules if rule and rule.login)
-    current = capture_stack(snapshot, stack).services
-    while needed:
-        if (name := needed.pop()) in current and name not in kept:
-            kept[name] = current[name]
-            needed += (dependency.service for dependency in current[name].extensions.depends_on)
-    return kept
+                logins += (rule.login.service for rule in rules if rule and rule.login)
+    return add_needed_services(kept, capture_stack(snapshot, stack).services, logins)
 
 
 def _pin_images(services: Services, image_ids: Mapping[str, str]) -> Services:

@@ -2,20 +2,28 @@
 
 Access rules apply at once, so a user may rely on them before their release fails. Nobody has asked for the
 rollback, so it must not remove or replace them. It does restore the rules that the release has removed.
+A rule that refers to something missing denies all requests, so the rollback also keeps what the rules need.
 """
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from urllib.parse import urlsplit
 
 from msgspec.structs import fields, replace
 
+from manager.web.traefik.labels import translate_labels
+from manager.web.traefik.middlewares import split_comma_list
 from shoal_common.api.ingress.web import Web
 from shoal_common.api.network.publish_keys import format_address_key
-from shoal_common.api.objects import Service
+from shoal_common.api.objects import DeployedService, Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.service_options import Effect, iter_effects
-from shoal_common.api.specs import Labels, ServiceSpec
+from shoal_common.api.specs import STACK_LABEL, Labels, ServiceSpec
 
 _ACCESS_OPTIONS = {path for _, path, effect in iter_effects() if effect is Effect.ACCESS}
 _WEB_RULES = tuple(field.name for field in fields(Web) if f"Web.{field.encode_name}" in _ACCESS_OPTIONS)
 _TRAEFIK_RULES = (".basicauth.", ".digestauth.", ".forwardauth.", ".ipallowlist.", ".ipwhitelist.")
+_MIDDLEWARES, _SERVICES = "traefik.http.middlewares.", "traefik.http.services."
 
 
 def keep_access_rules(
@@ -33,7 +41,12 @@ def keep_access_rules(
             key: value for key, value in current.spec.labels.items() if key.lower().startswith("traefik.")
         }
         labels, extensions = {**labels, **traefik}, replace(extensions, web=None)
-    spec = replace(spec, labels=labels)
+    # Another service may keep a router that uses a new middleware.
+    added = _list_names(current.spec.labels, _MIDDLEWARES) - _list_names(labels, _MIDDLEWARES)
+    definitions = {
+        key: value for key, value in current.spec.labels.items() if _list_names([key], _MIDDLEWARES) & added
+    }
+    spec = replace(spec, labels={**labels, **definitions})
     if spec.endpoint_spec is None:
         return spec, extensions
     addresses, ports = dict(extensions.publish_on), []
@@ -69,9 +82,64 @@ def _keep_middlewares(previous: Labels, current: Labels) -> Labels:
         key.endswith(".middlewares") or any(rule in key for rule in _TRAEFIK_RULES) for key in changed
     ):
         return previous
-    kept = {key: value for key, value in current.items() if _is_routing_label(key)}
-    return {key: value for key, value in previous.items() if not _is_routing_label(key)} | kept
+    backends = _list_names(previous, _SERVICES)
+    is_renamed = bool(backends) and backends != _list_names(current, _SERVICES)
+
+    def is_kept(key: str) -> bool:
+        return _is_routing_label(key) or (is_renamed and key.lower().startswith(_SERVICES))
+
+    kept = {key: value for key, value in current.items() if is_kept(key)}
+    return {key: value for key, value in previous.items() if not is_kept(key)} | kept
 
 
 def _is_routing_label(key: str) -> bool:
-    return key.lower().startswith(("traefik.http.routers.", "traefik.http.middlewares."))
+    return key.lower().startswith(("traefik.http.routers.", _MIDDLEWARES))
+
+
+def _list_names(keys: Iterable[str], prefix: str) -> set[str]:
+    """Return the names of the Traefik middlewares or services that the labels define."""
+    return {key[len(prefix) :].partition(".")[0] for key in keys if key.lower().startswith(prefix)}
+
+
+# -- services that the rules need ----------------------------------------------------------------------------
+def add_needed_services(
+    target: Mapping[str, DeployedService], current: Mapping[str, DeployedService], logins: Iterable[str]
+) -> dict[str, DeployedService]:
+    """Return the rollback's target with the release's new services that provide its logins or middlewares.
+
+    `logins` has the addresses in middlewares that the stack doesn't define itself.
+    """
+    kept, needed = dict(target), {*logins}
+    while True:
+        needed.update(name for service in kept.values() for name in _iter_needed_names(service))
+        missing = needed.difference(*map(_iter_provided_names, kept.values()))
+        added = {
+            name: service
+            for name, service in current.items()
+            if name not in kept and not missing.isdisjoint(_iter_provided_names(service))
+        }
+        if not added:
+            return kept
+        kept |= added
+
+
+def _iter_needed_names(service: DeployedService) -> Iterator[str]:
+    """Yield service names, hostnames, and the names of middlewares with `_MIDDLEWARES` as their prefix."""
+    yield from (dependency.service for dependency in service.extensions.depends_on)
+    if (web := service.extensions.web) is not None and web.login is not None:
+        yield web.login.service
+    for key, value in service.spec.labels.items():
+        if _is_routing_label(key) and key.lower().endswith(".middlewares"):
+            yield from (_MIDDLEWARES + name.partition("@")[0] for name in split_comma_list(value))
+        elif _is_routing_label(key) and key.lower().endswith(".forwardauth.address"):
+            with suppress(ValueError):
+                yield from filter(None, [urlsplit(value.strip()).hostname])
+
+
+def _iter_provided_names(service: DeployedService) -> Iterator[str]:
+    spec = service.spec
+    yield from (spec.name, spec.name.removeprefix(f"{spec.labels.get(STACK_LABEL, '')}_"))
+    yield from (alias for network in spec.task_template.networks for alias in network.aliases)
+    yield from (_MIDDLEWARES + name for name in _list_names(spec.labels, _MIDDLEWARES))
+    if (web := service.extensions.web or translate_labels(spec.labels).web) is not None:
+        yield from (route.host for route in web.routes)

@@ -138,6 +138,46 @@ async def test_automatic_stack_rollback_keeps_a_new_login_service(rig, case):
     assert rig.get("unrelated") is None
 
 
+def route_labels(name, host="a.test", middleware=""):
+    return {
+        "traefik.enable": "true",
+        f"traefik.http.routers.{name}.rule": f"Host(`{host}`)",
+        f"traefik.http.routers.{name}.service": name,
+        f"traefik.http.services.{name}.loadbalancer.server.port": "80",
+    } | ({f"traefik.http.routers.{name}.middlewares": middleware} if middleware else {})
+
+
+ZIP = {"traefik.http.middlewares.new.compress": "true"}
+SSO = {"traefik.http.middlewares.new.forwardauth.address": "https://login.test/"}
+USER = route_labels("a", middleware="new@docker")
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"web": USER, "old": ZIP},
+        {"web": USER, "added": ZIP},
+        {"web": USER | SSO, "added": route_labels("login", "login.test")},
+        {"web": USER, "added": SSO, "login": route_labels("login", "login.test")},
+        {"web": route_labels("renamed", middleware="new") | ZIP},
+    ],
+)
+@with_rig
+async def test_automatic_rollback_keeps_what_a_kept_router_needs(rig, case):
+    await rig.put(rig.snapshot.cluster, spec=ClusterSpec(labels={TRAEFIK_LABELS: "true"}))
+    await prepare_ingress(rig)
+    await rig.deploy(service("web", labels=route_labels("a")), service("old"))
+    await sleep(20)
+    release = [service(name, "crash" if name == "web" else "v2", labels=case[name]) for name in case]
+    await rig.deploy(*release, service("unrelated"), rollback_on_failure=True)
+    await sleep(60)
+    assert rig.states == ["successful", "failed", "successful"]
+    (route,) = get_requested_web(rig.snapshot, rig.get("web")).routes
+    assert (route.port, rig.serving("web"), rig.serving("old")) == (80, ["v1"], ["v1"])
+    assert all(map(rig.serving, case))
+    assert rig.get("unrelated") is None
+
+
 @pytest.mark.parametrize("case", ["automatic", "manual"])
 @with_rig
 async def test_only_a_manual_rollback_restores_a_password(rig, case):
