@@ -196,7 +196,8 @@ def test_task_finds_itself_among_its_peers_before_it_listens(manager):
 @pytest.mark.parametrize("action", ["pause", pytest.param("rollback", marks=pytest.mark.soak)])
 @pytest.mark.usefixtures("tidy")
 def test_stop_first_release_serves_despite_a_mistyped_check(manager, action):
-    create(manager, "blog", "httpd -f -h /tmp", "-p8081:80", f"--update-failure-action={action}")
+    flags = (f"--update-failure-action={action}", "--update-progress-deadline=60s")
+    create(manager, "blog", "httpd -f -h /tmp", "-p8081:80", *flags)
     manager.shoal("service", "update", "--detach", "--env-add=V=v2", "--readiness-http=80/typo", "blog")
     wait_until(lambda: fetch(manager, 8081) == "v2", what="the release responds")
     assert [task["Shoal"]["Ready"] for task in list_running(manager, "blog")] == [False]

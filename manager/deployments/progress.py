@@ -44,7 +44,7 @@ from manager.orchestrator.working_version import describe_exit, has_quit, is_rou
 from manager.store.disruption import describe_decision
 from manager.store.file_deliveries import is_awaiting_files, iter_tree_mounts
 from manager.store.indexes import Slot, slot_of
-from manager.store.readiness_checks import find_rejection, find_trial_failure, get_trial_result, has_trial
+from manager.store.readiness_checks import find_trial_failure, get_trial_result, has_trial
 from manager.store.rollback_decisions import get_undone_decision
 from manager.store.secret_versions import with_latest_versions
 from manager.store.sidecars import find_main_service, is_orphaned_sidecar
@@ -552,9 +552,6 @@ def _describe_pending(
     snapshot: Snapshot, service: Service, progress: ServiceProgress, replicas: Sequence[_Replica]
 ) -> ServiceProgress:
     """Explain what the service is waiting for. Prefers an error to a task state, and that to a count."""
-    if (rejection := find_rejection(snapshot, service)) and not prepare_rollback(snapshot, service):
-        message = f"still serving, but no task passes the new check: {rejection[1]}"
-        return _fail(progress, ProgressCode.CHECK_FAILED, message, rejection[0].id)
     if reason := get_wait_reason(snapshot, service) or explain_missing_sidecar_tasks(snapshot, service):
         return replace(progress, state=ProgressState.WAITING, message=reason)
     if (wait := find_update_wait(snapshot, service)) and wait.is_external:

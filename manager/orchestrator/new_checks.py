@@ -25,7 +25,7 @@ def plan(service: Service, context: ReconcileContext) -> bool:
     if passed := checks.finish_trial(snapshot, service) or checks.confirm_check(snapshot, service):
         context.put_service(passed)
         return True
-    failure = checks.find_trial_failure(snapshot, service) or checks.find_rejection(snapshot, service)
+    failure = checks.find_trial_failure(snapshot, service)
     if failure is None or (prepared := prepare_rollback(snapshot, service)) is None:
         return False
     task, error = failure
@@ -37,16 +37,13 @@ def plan(service: Service, context: ReconcileContext) -> bool:
 
 
 def prepare_rollback(snapshot: Snapshot, service: Service) -> Service | None:
-    """Return the service with the previous spec that a failed check restores, or None if it restores none."""
+    """Return the service with the previous spec that a failed trial restores, or None if it restores none."""
     if get_failure_action(service) != ROLLBACK or is_rolling_back(service) or is_paused(service):
         return None
-    if checks.has_trial(service):
-        # The stored target can predate a good release, which must stay and finish first.
-        past = checks.find_state_before_trial(service)
-        if past is None or is_updating(service) or service.canaries is not None:
-            return None
-        spec = replace(past.spec, mode=service.spec.mode)
-        service = replace(service, previous_spec=spec, previous_extensions=past.extensions)
-    return (
-        None if service.previous_spec is None or any(iter_rollback_blockers(snapshot, service)) else service
-    )
+    # The stored target can predate a good release, which must stay and finish first.
+    past = checks.find_state_before_trial(service)
+    if past is None or is_updating(service) or service.canaries is not None:
+        return None
+    spec = replace(past.spec, mode=service.spec.mode)
+    service = replace(service, previous_spec=spec, previous_extensions=past.extensions)
+    return None if any(iter_rollback_blockers(snapshot, service)) else service

@@ -6,6 +6,7 @@ the previous check and only report the result. It takes effect once it has passe
 
 A check that comes with new tasks decides at once whether they are ready. Until one of them has passed it, the
 previous check decides whether they are on standby, so that a wrong check cannot take the service down.
+Only the progress deadline fails such a release: a server that is still loading also responds with 404.
 
 `Service.kept_checks` stores the checks that apply in place of the service's own, so they also hold for
 restarted tasks, restarted daemons and new leaders.
@@ -131,19 +132,6 @@ def confirm_check(snapshot: Snapshot, service: Service) -> Service | None:
         return None
     kept = {version: check for version, check in service.kept_checks.items() if version != _PREVIOUS}
     return replace(service, kept_checks=kept)
-
-
-def find_rejection(snapshot: Snapshot, service: Service) -> tuple[Task, str] | None:
-    """Return a task and its error if it keeps rejecting a check that no task has passed.
-
-    An explicit progress deadline says how long the application may take, so it applies instead.
-    """
-    if service.extensions.update_progress_deadline:
-        return None
-    for task in _list_unconfirmed_tasks(snapshot, service):
-        if task.status.standby and task.status.standby.rejected_check == service.extensions.readiness:
-            return task, task.status.err
-    return None
 
 
 def _list_unconfirmed_tasks(snapshot: Snapshot, service: Service) -> list[Task]:

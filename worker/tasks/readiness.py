@@ -39,7 +39,7 @@ DEFAULT_PROBE_TIMEOUT = 3 * SECOND
 DEFAULT_FAILURE_THRESHOLD = 3
 """Consecutive failures after which a task becomes unready."""
 REJECTION_PERIOD = 60.0
-"""Seconds for which a task must reject a new check. Some servers return 404 while they load."""
+"""Seconds after which a task that rejects a new check is taken to be serving. It fails no release."""
 MAX_OUTPUT_LENGTH = 200
 """Maximum number of probe output characters quoted in an error."""
 ERROR_PREFIX = "readiness: "

@@ -165,14 +165,15 @@ def get_previous_check(rig):
 
 @pytest.mark.parametrize("case", [ROLLS_BACK, PAUSES])
 @with_rig
-async def test_rejected_check_fails_its_release_before_the_deadline(rig, case):
+async def test_rejected_check_fails_its_release_only_at_the_deadline(rig, case):
     await deploy(rig, "v1", OLD, config=case)
     assert get_previous_check(rig) is None
     await deploy(rig, "unready", TYPO, config=case)
-    await report_standby(rig)
-    assert (rig.states[-1], get_previous_check(rig)) == ("running", OLD)
     await report_standby(rig, rejected_check=TYPO)
-    assert rig.deployment.code == ProgressCode.CHECK_FAILED
+    await sleep(500)  # an application server responds with 404 until it has loaded the application
+    assert (rig.states[-1], rig.image("web"), get_previous_check(rig)) == ("running", "unready", OLD)
+    await sleep(200)
+    assert rig.states[-1] == "failed"
     (task,) = list_tasks(rig)
     is_fallback = task_to_backend(rig.snapshot, task, "web").fallback
     assert (rig.image("web"), is_fallback) == (("unready", True) if case is PAUSES else ("v1", False))
