@@ -513,7 +513,9 @@ def _refine_remedy(remedy: str, node: Node | None, variables_hint: str) -> str:
         return ""
     has_variable = "$" in node.source_text.replace("$$", "")
     if has_variable and "variable" not in remedy and "$" not in remedy:
-        return f"the value comes from {node.source_text}: set its variables {variables_hint}"
+        # The variables may already have the intended values, so the remedy can still apply.
+        source = f"the value comes from {node.source_text}: set its variables {variables_hint}"
+        return f"{remedy}; {source}" if remedy and variables_hint not in remedy else source
     return remedy
 
 

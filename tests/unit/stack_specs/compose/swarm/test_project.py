@@ -205,6 +205,7 @@ def test_a_program_runs_beside_its_vpn(keys: str, companion_of: str) -> None:
     "keys",
     [
         "network_mode: 'container:other'",
+        "ipc: 'container:${OTHER:-other}'",
         "network_mode: 'service:vpn', pid: 'service:db'",
         "uts: 'container:gluetun'",
     ],
