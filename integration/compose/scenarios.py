@@ -297,6 +297,7 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
                 service("saved", image="localhost/${COMPOSE_PROJECT_NAME}:saved"), file="saved.yaml"
             ),
         ),
+        Step("pause db"),  # at least a tick before `events`, whose --until omits the current second
         Step(
             "-f tick.yaml up -d",
             files=define(
@@ -309,7 +310,6 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
             interruption=Interruption("<tick>", signal=signal.SIGKILL),
             code=-9,
         ),
-        Step("pause db"),
         Step(
             "events --json --since 1m --until 0s db",
             '(?i:"action"):"(pause)"',
