@@ -48,7 +48,7 @@ def _check_blocked_drain(snapshot: Snapshot, node: Node) -> Iterator[Problem]:
             reason=reason,
             remediation=Remediation(
                 code="activate_node",
-                text="Free up capacity on another node, or reactivate this node",
+                text="Fix the cause, after which the move is retried, or reactivate this node",
                 command=Suggestion("node update --availability active", node_name),
                 details={"node": node_name},
             ),

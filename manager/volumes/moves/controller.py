@@ -114,8 +114,8 @@ class MoveController:
         """When each move's final pass started, by the source node's clock."""
         self._pulled_images: dict[Id, set[str]] = {}
         """The images that each move's target has pulled."""
-        self._failed_targets: dict[str, set[Id]] = {}
-        """Nodes to which a move has failed, by volume. A drain tries other nodes first."""
+        self._failed_targets: dict[str, dict[Id, str]] = {}
+        """The errors of failed moves, by volume and target. A drain tries other nodes first."""
 
     @property
     def stall_detector(self) -> StallDetector:
@@ -184,7 +184,7 @@ class MoveController:
                 _log.info("volume %s moved to node %s", volumes[0].id, require_move(volumes[0]).target)
             case Abort(reason=reason):
                 for volume in volumes:
-                    self._failed_targets.setdefault(volume.id, set()).add(require_move(volume).target)
+                    self._failed_targets.setdefault(volume.id, {})[require_move(volume).target] = reason
                 await self._jobs.propose(plan.abort_move(volumes, reason, at=self._clock.wall()))
                 _log.warning("move of volume %s aborted: %s", volumes[0].id, reason)
             case _:
@@ -303,7 +303,7 @@ class MoveController:
     # -- node drain ------------------------------------------------------------------------------------------
     async def _evacuate(self, name: str) -> None:
         """Start moving a volume off its drained node. Backs off if no node can receive it."""
-        avoid, nodes = self._failed_targets.setdefault(name, set()), self._store.snapshot.nodes
+        avoid, nodes = self._failed_targets.setdefault(name, {}), self._store.snapshot.nodes
         changes = plan.plan_evacuation(
             self._store.snapshot, name, self._generate_id(), avoid=avoid, at=self._clock.wall()
         )

@@ -625,9 +625,12 @@ def list_volumes_to_evacuate(snapshot: Snapshot, node: Node) -> Sequence[str]:
 
 
 def plan_evacuation(
-    snapshot: Snapshot, name: str, move_id: Id, *, avoid: Collection[Id], at: int
+    snapshot: Snapshot, name: str, move_id: Id, *, avoid: Mapping[Id, str], at: int
 ) -> Sequence[Change]:
-    """Start moving a volume to the eligible node with the fewest tasks, or record why none is eligible."""
+    """Start moving a volume to the eligible node with the fewest tasks, or record why none is eligible.
+
+    `avoid` has the error of each node to which a move has just failed.
+    """
     if _explain_unmovable(snapshot, name):
         return ()
     # A move or restore ends by itself, and the recorded reason would outlive it.
@@ -641,7 +644,10 @@ def plan_evacuation(
         key=lambda node: (node.id in siblings, len(snapshot.tasks_on(node.id)), node.id),
     ):
         is_eligible = node.status.state is NodeState.READY and node.spec.availability is Availability.ACTIVE
-        if node.id in avoid or not is_eligible:
+        if not is_eligible:
+            continue
+        if node.id in avoid:
+            reasons.append(avoid[node.id])
             continue
         changes, reason = plan_move_start(snapshot, name, node, move_id)
         if changes:

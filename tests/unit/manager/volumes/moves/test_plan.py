@@ -407,13 +407,13 @@ def test_a_drained_node_gives_its_volumes_to_those_that_can_run_the_tasks() -> N
     assert not list(plan.find_pending_evacuations(world.now))
 
     world.do(*plan.abort_move(world.volumes, "no", at=2))
-    world.do(*plan.plan_evacuation(world.now, "data", "m2", avoid=(other,), at=world.at.wall))
+    world.do(*plan.plan_evacuation(world.now, "data", "m2", avoid={other: "disk full"}, at=world.at.wall))
     assert not world.volumes
     (trouble,) = status(world.now, at=world.at.wall).problems
     assert trouble.code == "volume_drain_blocked"
     assert mentions(trouble.title, "data", world.home)
-    assert mentions(trouble.reason, "memory", "6 GiB")
-    assert not plan.plan_evacuation(world.now, "data", "m3", avoid=(other,), at=4), (
+    assert mentions(trouble.reason, "memory", "6 GiB", "disk full")
+    assert not plan.plan_evacuation(world.now, "data", "m3", avoid={other: "disk full"}, at=4), (
         "the reason is stored once"
     )
 
@@ -422,7 +422,7 @@ def test_a_drained_node_gives_its_volumes_to_those_that_can_run_the_tasks() -> N
     world.wait(240)
     world.change_node(world.home, availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
     assert plan.explain_blocked_evacuation(world.now, "data") == ""
-    world.do(*plan.plan_evacuation(world.now, "data", "m4", avoid=(other,), at=world.at.wall))
+    world.do(*plan.plan_evacuation(world.now, "data", "m4", avoid={other: "disk full"}, at=world.at.wall))
     assert mentions(plan.explain_blocked_evacuation(world.now, "data"), "memory", "6 GiB")
 
 
