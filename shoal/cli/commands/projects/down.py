@@ -8,6 +8,7 @@ from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
     TIMEOUT_FLAG,
     confirm_project,
+    get_explicit_project_name,
     load_external_volumes,
     load_outline,
     load_project,
@@ -34,6 +35,7 @@ from shoal.deploy.project import removal
 from shoal.deploy.project.lifecycle import get_dependencies
 from shoal_common.api.features import COMPOSE_COMMANDS
 from shoal_common.text.escape import escape_control_chars
+from stack_specs.compose.files import NoProjectFiles
 from stack_specs.compose.project import Project, ProjectOutline
 
 
@@ -44,9 +46,7 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
     """
     flags = parsed.flags
     # Volume copies on other nodes have no project label, so get their names from the Compose files.
-    needs_volumes = flags.is_enabled("volumes") and not flags.text("project-name")
-    # With --project-name, the working directory may have no Compose files.
-    local_project = load_project(session, flags, is_deployed=True) if needs_volumes else None
+    local_project = _load_local_project(session, flags) if flags.is_enabled("volumes") else None
     name = resolve_project_name(session, flags) if local_project is None else local_project.model.name
     check_manager(session)
     confirm_project(session, flags)
@@ -95,6 +95,18 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
         session.warn(f"Project {name} is not running")
     if False in results:
         raise CliError(f"failed to remove some resources of project {name}")
+
+
+def _load_local_project(session: Session, flags: Flags) -> Project | None:
+    """Return None with --project-name, or if COMPOSE_PROJECT_NAME is set and there are no Compose files."""
+    if flags.text("project-name"):
+        return None
+    try:
+        return load_project(session, flags, is_deployed=True)
+    except CliError as error:
+        if isinstance(error.__cause__, NoProjectFiles) and get_explicit_project_name(session, flags):
+            return None
+        raise
 
 
 def _remove_images(session: Session, parsed: ParsedArguments, before: DeployedProject) -> None:

@@ -94,6 +94,16 @@ def test_flags_and_variables_select_the_services(name, affected, monkeypatch):
     assert affected("down --remove-orphans") == ALL
 
 
+def test_variable_names_the_project_for_down_with_volumes(name, affected, monkeypatch):
+    Path("compose.yaml").unlink()
+    assert not affected("down --volumes --yes", 1)
+    monkeypatch.setenv("COMPOSE_PROJECT_NAME", name)
+    Path("compose.yaml").write_text("[")
+    assert not affected("down --volumes --yes", 1)
+    Path("compose.yaml").unlink()
+    assert affected("down --volumes --yes") == ALL
+
+
 def test_invalid_files_never_widen_the_selection(name, affected):
     for mistake in ("image: '${UNSET:?}'", "imgae: db", "image: db, env_file: missing"):
         Path("compose.yaml").write_text(f"name: {name}{COMPOSE.replace('image: db', mistake)}")
