@@ -153,14 +153,17 @@ def test_pull_never_rejects_a_missing_image(project, define):
 
 def test_commands_report_the_state_of_the_container(manager, project, define):
     skip_without_dockerd()
-    define(web={"command": "httpd -f -h /etc", "ports": [{"target": 80, "mode": "host"}], **ON_MANAGER})
+    web = {"command": "httpd -f -h /etc", "ports": [{"target": 80, "mode": "host"}], **ON_MANAGER}
+    define(web=web, other={"command": "sleep 1000"})
     project("up", "-d")
     port = project("port", "web", "80").strip().partition(":")[2]
     wait_until(lambda: fetch(manager.host, f"127.0.0.1:{port}"), what="the port answers")
-    project("pause")
+    project("pause", "web")
+    project("stop", "other")
     with pytest.raises(CommandFailed, match="paused"):
         project("start")
-    project("unpause")
+    assert manager.tasks("pflags_other")
+    project("unpause", "web")
     project("stop")
     assert "shoal-lab" in project("images")
     assert manager.get("/containers/pflags-web-1/json")["State"]["Status"] == "exited"

@@ -142,9 +142,10 @@ def _start(session: Session, parsed: ParsedArguments) -> None:
     services = _add_dependencies(session, parsed.flags, project, selected)
     specs = _fetch_start_specs(session, project, services)
     starting = {name: spec for name, spec in specs.items() if spec != services[name]["Spec"]}
-    _reject_paused(session, project, services.keys() - starting.keys())
     if not _deploy_file_edits(session, parsed, project, "Starting", starting, local_project=local_project):
         _update_and_wait(session, project, "Starting", specs)
+    # As in Compose, the other services start first.
+    _reject_paused(session, project, services.keys() - starting.keys())
 
 
 def _reject_paused(session: Session, project: DeployedProject, names: Iterable[str]) -> None:
