@@ -230,12 +230,20 @@ class _Merge:
                 self._plan_entry(entry)
         self._hold_contested()
         self._plan_archive()
+        self._forget_replaced_uploaders()
         if not self._has_record:
             self._new.disputed.update(self._changes.conflicts)
         self._new.disputed -= self._new.entries.keys()
         selected = {path: entry for path, entry in self._local.items() if self._is_selected(path)}
         _record_checkout(self._new, {} if self._target else selected, self._listing.checkout)
         return self._changes
+
+    def _forget_replaced_uploaders(self) -> None:
+        """An ignored file can get new content without a write, if an interrupted delivery has written it."""
+        for path in self._new.uploaders.keys() & self._old.entries.keys() & self._new.entries.keys():
+            entry = self._new.entries[path]
+            if entry.flags & IGNORED and not entry.has_same_content(self._old.entries[path]):
+                del self._new.uploaders[path]
 
     def _list_overwritten(self) -> list[bytes]:
         """Return the named paths, the checkout's files in them, and the deleted directories above them."""

@@ -70,6 +70,17 @@ def test_rollback_restores_code_but_neither_ignored_files_nor_container_writes(s
     assert [read(site.data).get(name) for name in ("main.py", "new/x", "lib/a")] == ["2", "2", None]
 
 
+def test_rollback_makes_a_newly_committed_file_untracked_again(site):
+    site.up({"new": "1"})
+    git(site.local, COMMIT)
+    site.up({"main.py": "2"})
+    site.roll_back()
+    site.clone("bob")
+    git(site.local, "git reset -q --hard HEAD~")
+    site.up(checkout="bob")
+    assert read(site.data) == CODE | {"new": "1"}
+
+
 def test_edit_to_a_tracked_file_that_a_container_changed_delivers_nothing(site):
     site.up()
     staged = site.stage({"main.py": "2", "lib/a": "2"})
@@ -269,6 +280,22 @@ def test_single_file_mount_survives_a_full_disk_and_an_interruption(site, monkey
         assert (read(site.data)["main.py"] == "1") is (failure is fail)
     site.up(mounted=(b"main.py",))
     assert read(site.data) == {"main.py": "222"}
+
+
+def test_ignored_file_belongs_to_the_checkout_whose_delivery_was_interrupted(site, monkeypatch):
+    def lose_power(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    site.up({".env": "ann"})
+    staged = site.stage({".env": "bob"}, checkout="bob", is_confirmed=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(volume_module, "_mark_changes", lose_power)
+        with pytest.raises(OSError, match="Input/output"):
+            site.deliver(upload=staged.upload)
+    site.deliver(upload=staged.upload)
+    assert site.up({".env": "ann again"}).protected == (b".env",)
+    site.up({".env": "bob again"}, checkout="bob")
+    assert read(site.data)[".env"] == "bob again"
 
 
 def test_one_off_container_gets_copies_of_edits_and_shares_the_data(site):
