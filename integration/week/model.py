@@ -97,6 +97,8 @@ class State:
     """What a rollback must bring back. If None, it may select any revision."""
     backups: Mapping[str, Backup] = field(default_factory=dict)
     changes: Mapping[str, Change] = field(default_factory=dict)
+    lost: frozenset[tuple[str, str]] = frozenset()
+    """The paths and contents of replaced uploads that a container had overwritten, so no copy was made."""
 
     @property
     def revision(self) -> Revision:
@@ -173,6 +175,12 @@ def _deploy(
     if not is_confirmed and ((others := changed.intersection(running) - command.selection) or stale):
         return Outcome(state, 1, unconfirmed=others, stale=stale)
 
+    lost = {
+        (path, file.content)
+        for path, file in state.uploads.items()
+        if state.is_changed_by_container(path) and _get_content(after.uploads, path) != file.content
+    }
+    after = replace(after, lost=state.lost | lost)
     if after.revision.contents != state.revision.contents:
         latest = state.revisions[max(state.revisions)] if state.revisions else None
         is_recorded = latest is not None and latest.contents == state.revision.contents
@@ -272,11 +280,16 @@ def predict_one_off(state: State, source: Source, service: str) -> tuple[Files, 
 
 
 # -- rollbacks -----------------------------------------------------------------------------------------------
-def roll_back(state: State, target: Revision) -> Iterator[State]:
-    """Yield the permitted results. They differ in which upload a container's version is compared with."""
+def roll_back(state: State, target: Revision, missing: Collection[str] = ()) -> Iterator[State]:
+    """Yield the permitted results. They differ in which upload a container's version is compared with.
+
+    `missing` are the paths of which the rollback has said that their earlier content is gone.
+    """
     files, uploads, contested = {**state.files}, {**state.uploads}, {}
     for path in state.revision.code.keys() | target.code.keys():
         if _get_content(target.code, path) == _get_content(state.uploads, path):
+            continue
+        if path in missing and (path, _get_content(target.code, path)) in state.lost:
             continue
         if state.is_changed_by_container(path) and files.get(path) != _get_content(target.code, path):
             contested[path] = target.code.get(path)
@@ -295,9 +308,17 @@ def roll_back(state: State, target: Revision) -> Iterator[State]:
         rolled_back=state.rolled_back | changed,
         perhaps_rolled_back=(state.perhaps_rolled_back | touched) - changed,
     )
-    yield after
-    if contested:
-        yield replace(after, uploads={path: file for path, file in (uploads | contested).items() if file})
+    # A file that has since been committed may count as untracked again, so other checkouts don't delete it.
+    uncommitted = {
+        path: file
+        for path, file in target.code.items()
+        if file.status == "untracked" and uploads.get(path, file).status == "tracked"
+        if uploads[path].content == file.content
+    }
+    for records in (uploads, *[uploads | uncommitted] * bool(uncommitted)):
+        yield replace(after, uploads=records)
+        if contested:
+            yield replace(after, uploads={path: file for path, file in (records | contested).items() if file})
 
 
 def record(state: State, revisions: Mapping[int, Revision]) -> State:

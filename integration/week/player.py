@@ -51,6 +51,7 @@ from testkit.netlab import run_parallel
 from testkit.waits import wait_until
 
 _PLAN_LINE = re.compile(r"^[-+~] service +(?:week\d+_)?(\w+)", re.MULTILINE)
+_MISSING_CONTENT = re.compile(r"no longer has the earlier content of (.+)")
 _MAX_DIFFERENCES = 12
 _BULK_FILES = 300
 """Enough to make a delivery last until the test has noticed it."""
@@ -64,6 +65,11 @@ class Result(NamedTuple):
     @property
     def shown(self) -> frozenset[str]:
         return frozenset(_PLAN_LINE.findall(f"{self.out}\n{self.err}"))
+
+    def list_missing(self, app: Application) -> list[str]:
+        """Return the paths in the checkout that a rollback says it cannot restore."""
+        names = (name for line in _MISSING_CONTENT.findall(self.err) for name in line.split(", "))
+        return [str(PurePosixPath(volume, name)) for name in names for volume in (app.code, *app.volumes)]
 
 
 def play_week(site: Site, seed: int) -> list[str]:
@@ -307,18 +313,25 @@ class Player:
             _require(not is_required and "revision" in preview.err, "the rollback was rejected")
             return
         self._require_success(self._run_command(clone, command._replace(flags=flags)))
-        self._check_rollback(self._states, _find_target(preview), preview.shown, is_default=not flags)
+        target, missing = _find_target(preview), preview.list_missing(self._app)
+        self._check_rollback(self._states, target, preview.shown, missing, is_default=not flags)
         if len(self._states[0].specs) < len(SERVICES):  # later steps need all of them
             self._play_command(Command("ann", "up", insists=True))
 
     def _check_rollback(
-        self, states: Iterable[State], target: int, shown: Collection[str], *, is_default: bool = True
+        self,
+        states: Iterable[State],
+        target: int,
+        shown: Collection[str],
+        missing: Collection[str] = (),
+        *,
+        is_default: bool = True,
     ) -> None:
         before, results = self._seen, []
         for state in states:
             # A revision that records drift gets its number only when it is left.
             revision = (state.undo if is_default else None) or state.revisions.get(target, state.revision)
-            results += model.roll_back(state, revision)
+            results += model.roll_back(state, revision, missing)
         self._check(results, shown, running=before.keys() & results[0].specs.keys())
         self._has_built = False
         for name in before.keys() & self._seen.keys():
