@@ -238,7 +238,7 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
             ),
         ),
         Step(
-            "ps --no-trunc --format '{{.Names}} {{.Project}} {{.Label \"tier\"}} {{.Image}} {{.Mounts}}'",
+            "ps --no-trunc --format '{{.Names}} {{.Project}} {{.Label \"tier\"}} {{.Image}} {{.Mounts}} {{.Networks}}'",
             LINES,
         ),
         Step("ps", LINES, files={".docker/config.json": '{"psFormat": "{{.Name}}"}'}),

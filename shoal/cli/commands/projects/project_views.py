@@ -276,9 +276,14 @@ def _build_ps_row(
     mounts = [
         mount for mount in container.get("Mounts") or () if mount.get("Destination") != "/etc/resolv.conf"
     ]
+    container = {**container, "Mounts": mounts}
+    # The engine knows an overlay network only by the name of its bridge.
+    attachments = task.task.get("NetworksAttachments") or ()
+    if names := [item["Network"]["Spec"]["Name"] for item in attachments if "Network" in item]:
+        container["NetworkSettings"] = {"Networks": dict.fromkeys(names)}
     context = CellContext(humanize.utc_now(), no_trunc)
     return {
-        **{column.field: column.cell({**container, "Mounts": mounts}, context) for column in _ENGINE_COLUMNS},
+        **{column.field: column.cell(container, context) for column in _ENGINE_COLUMNS},
         **dict.fromkeys(("Name", "Names"), project.container_name(task)),
         "Image": _get_task_image(project.services[task.service], task),
         "Command": f'"{command if no_trunc else truncate(command, 20)}"',
