@@ -503,11 +503,14 @@ async def test_forwarded_port_is_the_one_that_the_visitor_used(host, proxy):
 
 async def test_visitors_get_neutral_error_pages_and_the_applications_own(host, proxy):
     closed = replace(site(API), routes=(restricted("closed", allow=("192.0.2.1/32",)),))
-    await serve(proxy, app=site(APP, "app"), down=site(CHAT, "down"), closed=closed)
-    for address, code in {"closed": 403, "other": 404, "app/crash": 502, "down": 503}.items():
+    down = site(CHAT, "down")
+    down = replace(down, routes=(*down.routes, restricted("cached", response=("Cache-Control: max-age=60",))))
+    await serve(proxy, app=site(APP, "app"), down=down, closed=closed)
+    for address, code in {"closed": 403, "other": 404, "app/crash": 502, "down": 503, "cached": 503}.items():
         page = curl(host, f"http://{address}", "-i")
         assert page.startswith(f"HTTP/1.1 {code} ")
         assert "content-type: text/html" in page
+        assert re.findall(r"cache-control: (\S+)", page) == ["no-store"], address
         assert f"<h1>{code} " in page
         assert not re.search("task|shoal|haproxy", page, re.IGNORECASE)
     assert curl(host, "http://app/503") == ""

@@ -424,12 +424,14 @@ def _render_sampling() -> str:
 def _render_response_rules() -> str:
     """Render the rules for responses. Only `http-after-response` sees the errors that HAProxy generates.
 
-    Its own 400 is not counted, because it addresses that to clients that have left.
+    Its own 400 is not counted, because it addresses that to clients that have left. An error page that comes
+    through the loop gets the route's headers, which must not make it cacheable.
     """
     is_uncounted = "!{ sc_tracked(2) }"
     is_generated = f"{{ res.hdr({_GENERATED_HEADER}) -m found }}"
     return f"""{_IF_LUA}  http-response lua.answer if {{ var(txn.edits_response) -m found }}
 .endif
+  http-response set-header Cache-Control no-store if {is_generated}
 {_render_accounting("http-response", "status")}{_render_sampling()}  http-response allow if {{ status lt 400 }}
   http-response set-var(txn.cause) str(proxy) if {is_generated}
   http-response del-header {_GENERATED_HEADER}
