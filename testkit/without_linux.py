@@ -31,8 +31,8 @@ if __name__ == "sitecustomize":
             vars(module).pop(name, None)
             if name in getattr(module, "__all__", ()):
                 module.__all__.remove(name)
-    # `socket` has imported it, and it has chosen epoll.
-    del sys.modules["selectors"]
+    # Before Python 3.15, `socket` has imported it, and it has chosen epoll.
+    sys.modules.pop("selectors", None)
     # On macOS, these two load parts of the standard library that a Linux build lacks.
     import sysconfig
     import urllib.request  # noqa: F401

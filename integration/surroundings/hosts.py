@@ -148,3 +148,4 @@ class NewLaptop(Surrounding):
         )
         site.shoal = copy(site.shoal)
         site.shoal.venv = venv
+        assert site.shoal("-c", "import sys; print(sys.platform)", program="python") == "darwin\n"
