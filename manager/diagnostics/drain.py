@@ -225,7 +225,7 @@ def _predict_volume_moves(snapshot: Snapshot, node_id: Id, tasks: Sequence[Task]
     if snapshot.nodes[node_id].status.state is not NodeState.READY:
         return {}
     for name in list_volumes_to_evacuate(snapshot, snapshot.nodes[node_id]):
-        snapshot = _apply_changes(snapshot, plan_evacuation(snapshot, name, name, avoid=(), at=FAR_FUTURE))
+        snapshot = _apply_changes(snapshot, plan_evacuation(snapshot, name, name, avoid={}, at=FAR_FUTURE))
     effects = {}
     for task in tasks:
         if not is_awaiting_volume_move(snapshot, task):

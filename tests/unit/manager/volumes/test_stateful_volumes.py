@@ -86,7 +86,7 @@ def test_drain_moves_a_volume_to_a_node_without_a_replica():
         placement = {"placement": Placement(constraints=("node.id==n4",))}
         world.deploy(with_mounts(db(name=f"web{number}", template=placement)), STATELESS, f"s{number}")
     world.change_node(world.home("data.2"), availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
-    world.do(*plan_evacuation(world.now, "data.2", "move", avoid=(), at=1))
+    world.do(*plan_evacuation(world.now, "data.2", "move", avoid={}, at=1))
     assert world.volume("data.2").move.target == "n4"
 
 

@@ -213,7 +213,7 @@ def test_a_drained_node_gives_away_the_folders_of_companions() -> None:
     for task in world.running("s2"):
         world.report(task.id, TaskState.RUNNING, container=ContainerStatus(container_id="c"))
     world.change_node(world.home, availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
-    world.do(*plan.plan_evacuation(world.now, DATA, "m1", avoid=(), at=1))
+    world.do(*plan.plan_evacuation(world.now, DATA, "m1", avoid={}, at=1))
     assert {volume.id: require_move(volume).id for volume in world.volumes} == {DATA: "m1", "/srv/vpn": "m1"}
 
 

@@ -402,7 +402,7 @@ def test_a_drained_node_gives_its_volumes_to_those_that_can_run_the_tasks() -> N
     world.settle()
     assert [task.node_id for task in world.running()] == [world.home], "it stays until its volume moves"
     assert list(plan.find_pending_evacuations(world.now)) == ["data"]
-    world.do(*plan.plan_evacuation(world.now, "data", "m1", avoid=(), at=1))
+    world.do(*plan.plan_evacuation(world.now, "data", "m1", avoid={}, at=1))
     assert plan.require_move(world.volumes[0]).target == other
     assert not list(plan.find_pending_evacuations(world.now))
 
@@ -436,7 +436,7 @@ def test_a_volume_without_a_home_says_too_why_it_stays_on_a_drained_node(replica
     world.change_node(world.home, availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
     world.settle()
     assert list(plan.find_pending_evacuations(world.now)) == ["data"]
-    world.do(*plan.plan_evacuation(world.now, "data", "m1", avoid=(), at=world.at.wall))
+    world.do(*plan.plan_evacuation(world.now, "data", "m1", avoid={}, at=world.at.wall))
     GOLDEN.check(case, plan.explain_blocked_evacuation(world.now, "data"))
     (trouble,) = status(world.now, at=world.at.wall).problems
     assert trouble.code == "volume_drain_blocked"
@@ -483,7 +483,7 @@ def test_a_restore_is_not_recorded_as_the_reason_for_a_blocked_drain():
     volume = world.now.volumes["data"]
     restore = VolumeRestore(id="r", backup=VolumeBackup(id="b"), target=volume.primary_node)
     world.do(Put(object=replace(volume, restore=restore), base=volume.version))
-    assert not plan.plan_evacuation(world.now, "data", "m", avoid=(), at=world.at.wall)
+    assert not plan.plan_evacuation(world.now, "data", "m", avoid={}, at=world.at.wall)
 
 
 def test_a_stale_copy_counts_as_modified_only_after_the_time_on_its_own_node():
