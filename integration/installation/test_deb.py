@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from integration.upgrades.test_cluster_restore_from_release import RELEASE_1_1_0
+from integration.upgrades.test_cluster_upgrade_from import RELEASES
 from shoal_common.version import VERSION
 from testkit.assertions import assert_lines
 from testkit.cluster_rig import REPOSITORY
@@ -138,9 +138,9 @@ def build_previous_package(directory: Path) -> Path:
     source = directory / "source"
     try:
         run(("git", "clone", "--shared", "--no-checkout", str(REPOSITORY), str(source)))
-        run(("git", "-C", str(source), "checkout", RELEASE_1_1_0))
+        run(("git", "-C", str(source), "checkout", RELEASES["1.1.0"]))
     except CommandFailed:
-        pytest.skip(f"the git history does not include {RELEASE_1_1_0}")
+        pytest.skip("the git history does not include release 1.1.0")
     build = (sys.executable, str(source / "packaging/deb/build.py"), "--compression", "none", _release())
     run(build, timeout=900, env={**os.environ, "PYTHONPATH": str(source)})
     return next(source.glob("dist/*.deb"))
