@@ -282,6 +282,7 @@ def test_single_file_mount_survives_a_full_disk_and_an_interruption(site, monkey
     assert read(site.data) == {"main.py": "222"}
 
 
+@needs_marks
 def test_ignored_file_belongs_to_the_checkout_whose_delivery_was_interrupted(site, monkeypatch):
     def lose_power(*_):
         raise OSError(errno.EIO, "Input/output error")
