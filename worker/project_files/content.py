@@ -1,10 +1,11 @@
 """Converts between listings and the archives of content images, which have one layer. All functions block."""
 
+from __future__ import annotations
+
 import json
 import os
-import tarfile
 from collections.abc import Collection, Iterator
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -23,14 +24,18 @@ from shoal_common.api.stacks.project_files import (
 )
 from worker.project_files.spool import Spool
 
+if TYPE_CHECKING:
+    import tarfile
+
 _CHECKOUT_USER, _OTHER_USER = "shoal-checkout", "shoal-other"
 """User names that store the OWNED flag. Engines use only the numeric IDs."""
-_TYPES = {"file": tarfile.REGTYPE, "directory": tarfile.DIRTYPE, "link": tarfile.SYMTYPE}
 _CHUNK_SIZE = 1 << 20
 
 
 def iter_members(saved: IO[bytes]) -> Iterator[tuple[tarfile.TarInfo, Iterator[bytes]]]:
     """Yield the entries of the image in a `docker save` archive, each with its blocks."""
+    import tarfile  # noqa: PLC0415 - an idle worker saves its memory
+
     saved.seek(0)
     with tarfile.open(fileobj=saved, mode="r:") as archive:
         manifest = archive.extractfile("manifest.json")
@@ -117,11 +122,14 @@ def is_equivalent(local: Entries, base: Entries, listing: Listing) -> bool:
 
 def build_layer(entries: Entries, spool: Spool) -> Iterator[bytes]:
     """Yield a tar archive for `docker import`."""
+    import tarfile  # noqa: PLC0415 - an idle worker saves its memory
+
+    types = {"file": tarfile.REGTYPE, "directory": tarfile.DIRTYPE, "link": tarfile.SYMTYPE}
     buffer = bytearray()
     for path in sorted(entries):
         entry = entries[path]
         member = tarfile.TarInfo(f"{DIRECTORY_IMAGE_SUBPATH}/{os.fsdecode(path)}")
-        member.type, member.mode, member.size = _TYPES[entry.kind], entry.mode, entry.size
+        member.type, member.mode, member.size = types[entry.kind], entry.mode, entry.size
         member.uid, member.gid, member.mtime = entry.uid, entry.gid, entry.mtime
         member.uname = _CHECKOUT_USER if entry.flags & OWNED else _OTHER_USER
         member.linkname = os.fsdecode(entry.content) if entry.kind == "link" else ""

@@ -9,7 +9,6 @@ import asyncio
 import io
 import json
 import re
-import tarfile
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -114,6 +113,8 @@ class DockerImageStore:
 
     async def _read_entry_names(self, image: LocalImage) -> tuple[str, ...]:
         """Read the entry names from the manifest, which requires exporting the whole archive."""
+        import tarfile  # noqa: PLC0415 - an idle worker saves its memory
+
         tar_filter, manifest_tar = TarFilter(lambda name: name == _MANIFEST), bytearray()
         async with self._client.stream("GET", f"/images/{image.id}/get") as response:
             while data := await response.read_chunk():
