@@ -2,9 +2,12 @@
 
     make bench-laptop ENGINE=28
 
-Both tools use the same engine, sshd and buildx, and a default SSH configuration. The project has four
-services, three of which are built from 100 source files each. `shoal up` always builds, so Compose gets
-`--build`. Every command starts without a login. After an edit, the new line must be in the running container.
+Both tools use the same engine, sshd and buildx. The project has four services, three of which are built from
+100 source files each. `shoal up` always builds, so Compose gets `--build`. After an edit, the new line must be in
+the running container.
+
+The first series has a default SSH configuration, and every command starts without a login. The second has the
+`ControlMaster` settings that Docker recommends, and every command finds a login that is already open.
 """
 
 import argparse
@@ -79,25 +82,42 @@ def main() -> None:
                 ]
             )
 
-        def measure(step: str, tool: ComposeTool) -> None:
+        def measure(step: str, tool: ComposeTool, *, is_shared: bool) -> None:
             logins, sent = server.count_logins(), count_sent()
-            laptop.configure(f"SetEnv RUN={logins}")  # Shoal reuses no login after a change of settings
+            if is_shared:
+                step += ", shared login"
+            else:
+                laptop.configure(f"SetEnv RUN={logins}")  # Shoal reuses no login after a change of settings
             wait_for_idle_cpu(timeout=3.0, window=0.2)
             samples[step, "s"][tool.name].append(tool.run(files[tool.name], "up", "-d", "--build")[0])
             samples[f"{step}, logins", ""][tool.name].append(server.count_logins() - logins)
             samples[f"{step}, sent", "kB"][tool.name].append((count_sent() - sent) / 1000)
 
-        for number in range(args.rounds):
-            for tool in tools if number % 2 else tools[::-1]:
-                measure("unchanged `up -d`", tool)
-                (directory / tool.name / f"{tool.name}-web/0.txt").write_text(f"edit {number}")
-                measure("`up -d` after an edit", tool)
-                container = node.engine("ps", "-q", "--filter", f"name={tool.name}.web").strip()
-                assert node.engine("exec", container, "cat", "/app/0.txt") == f"edit {number}"
+        def run_series(*, is_shared: bool) -> None:
+            for number in range(args.rounds):
+                for tool in tools if number % 2 else tools[::-1]:
+                    measure("unchanged `up -d`", tool, is_shared=is_shared)
+                    line = f"edit {number} {is_shared}"
+                    (directory / tool.name / f"{tool.name}-web/0.txt").write_text(line)
+                    measure("`up -d` after an edit", tool, is_shared=is_shared)
+                    container = node.engine("ps", "-q", "--filter", f"name={tool.name}.web").strip()
+                    assert node.engine("exec", container, "cat", "/app/0.txt") == line
+
+        run_series(is_shared=False)
+        laptop.configure("ControlMaster auto", f"ControlPath {directory}/control", "ControlPersist 60")
+        for tool in tools:
+            tool.run(files[tool.name], "up", "-d")
+        run_series(is_shared=True)
         version = run((str(BUNDLED_COMPOSE), "version", "--short")).strip()
         versions = ComparedVersions(fetch_version_label(node), f"Compose {version}")
     measurements = [
-        Measurement(metric, unit, values["shoal"], values["compose"], "ratio <= 0.5" if unit == "s" else "")
+        Measurement(
+            metric,
+            unit,
+            values["shoal"],
+            values["compose"],
+            "ratio <= 0.5" if unit == "s" and "shared" not in metric else "",
+        )
         for (metric, unit), values in samples.items()
     ]
     publish_results("laptop", measurements, versions)
