@@ -35,6 +35,7 @@ from shoal.deploy.plan import (
     ResolvedImage,
 )
 from shoal.deploy.planner import confirmations, images, policies, prepare, reach
+from shoal.deploy.planner.anonymous_volumes import share_existing_volumes
 from shoal.deploy.planner.api import PlanError, PlannerApi, is_transient
 from shoal.deploy.planner.existing import ExistingStack, fetch_repository, fetch_stack, fetch_stored_file
 from shoal.deploy.planner.exited_services import find_crash_loops, find_exited_services, find_failed_updates
@@ -90,6 +91,7 @@ def plan_deployment(
         existing = policies.exclude_untouched(manifest, whole_stack)
         manifest = policies.keep_earlier_forms(manifest, stored_file, existing)
         manifest = publish_host_ports(api, manifest, existing.services)
+        manifest = share_existing_volumes(api, manifest, whole_stack.services)
         requests = manifest.objects.services
         with _rejecting(manifest, code="invalid_manifest"):
             groups = fetch_host_groups(api, requests, existing.services) if manifest.file.is_project else []

@@ -69,6 +69,10 @@ def service_notes(name: str, service: Service) -> Iterator[PlanNote]:
             "ignored: names don't resolve on a node's bridge. Remove `network_mode` from the linked services"
         )
         yield PlanNote(path=(*path, "links"), text=text)
+    for reference in service.volumes_from:
+        other = reference.partition(":")[0]
+        text = f"a VOLUME in the image of {other} is shared only if {other} lists that path under `volumes`"
+        yield PlanNote(path=(*path, "volumes_from"), text=text)
     if is_always_pulled(service) and service.pull_policy != "always":
         yield PlanNote(
             path=(*path, "pull_policy"), text="the interval is ignored: every `up` checks the registry"

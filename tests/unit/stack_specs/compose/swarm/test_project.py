@@ -373,3 +373,8 @@ def test_links_on_the_bridge_get_a_note():
     loaded = project("services: {a: &a {image: a, network_mode: bridge}, b: {<<: *a, links: [a]}}")
     (note,) = convert_project(loaded, ConversionContext(read_file=str.encode)).notes
     assert note.path == ("services", "b", "links")
+
+
+def test_volumes_from_gets_a_note_about_the_volumes_of_the_image():
+    (note,) = on_swarm(one_service(volumes_from=["other:ro"])).notes
+    assert note.path == ("services", "web", "volumes_from")
