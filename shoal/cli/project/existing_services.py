@@ -123,6 +123,12 @@ class Resumption:
                 spec["Mode"]["Replicated"]["Replicas"] = scale.get(
                     name, _count_replicas(project.model.services[name])
                 )
+            # In Compose, added replicas run the new version, which scripts use for rolling releases.
+            if _get_replicas(spec) > _get_replicas(lifecycle.build_started_spec(service["Spec"])):
+                session.warn(
+                    f"! {name}: with --no-recreate, new replicas get the deployed image and settings. To "
+                    "deploy a new version, omit that flag"
+                )
             if spec != service["Spec"]:
                 self._specs[name] = spec
 

@@ -167,3 +167,12 @@ def test_renewing_volumes_never_deletes_the_history(shoal, deleted):
     shoal("up -d")
     assert mentions(shoal("up -d -V", 1), "rollback history")
     assert not deleted
+
+
+@pytest.mark.slow
+def test_no_recreate_says_that_new_replicas_are_not_a_release(shoal):
+    define("grown", {"web": {"image": "web"}})
+    shoal("up -d")
+    define("grown", {"web": {"image": "web:2"}})
+    assert "--no-recreate" in shoal("up -d --no-recreate --scale web=2")
+    assert "--no-recreate" not in shoal("up -d --no-recreate --scale web=1")
