@@ -324,10 +324,7 @@ def _is_serving(replica: _Replica) -> bool:
 def _may_be_serving(replica: _Replica) -> bool:
     """Like `_is_serving`, but include tasks on standby that are known to respond."""
     tasks = (task for task in (*replica.current, *replica.others) if task.is_desired)
-    return any(
-        task.is_ready or task.is_partly_ready or (task.status.standby and task.status.standby.rejected_check)
-        for task in tasks
-    )
+    return any(task.is_ready or task.is_partly_ready for task in tasks)
 
 
 def _get_min_uptime(snapshot: Snapshot, replica: _Replica) -> float:

@@ -137,8 +137,6 @@ class Standby(Value, frozen=True, kw_only=True):
 
     closed_ports: tuple[int, ...] = ()
     """The served ports that the task has closed, provided that it still serves another."""
-    rejected_check: Readiness | None = None
-    """The new check, if the task keeps responding that there is no such path, port or command."""
 
 
 class TaskStatus(Value, frozen=True, kw_only=True):

@@ -38,8 +38,6 @@ DEFAULT_PROBE_TIMEOUT = 3 * SECOND
 """In nanoseconds."""
 DEFAULT_FAILURE_THRESHOLD = 3
 """Consecutive failures after which a task becomes unready."""
-REJECTION_PERIOD = 60.0
-"""Seconds after which a task that rejects a new check is taken to be serving. It fails no release."""
 MAX_OUTPUT_LENGTH = 200
 """Maximum number of probe output characters quoted in an error."""
 ERROR_PREFIX = "readiness: "
@@ -280,7 +278,6 @@ class ReadinessProber:
         self._host = ""
         """The accepted hostname, which is reused because applications log each rejected one as an error."""
         self._has_passed = state.ready
-        self._rejected_since: float | None = None
 
     def mark_unready(self, err: str, standby: Standby) -> None:
         """Make the task unready for another reason than its probe, and resume the frequent probes."""
@@ -295,7 +292,7 @@ class ReadinessProber:
         self.state = ReadinessState(
             ready=status.ready and status.state is TaskState.RUNNING, failures=failures
         )
-        self._has_passed, self._rejected_since = self.state.ready, None
+        self._has_passed = self.state.ready
         self._next_probe_at = 0.0
 
     async def probe(
@@ -323,22 +320,17 @@ class ReadinessProber:
         if result is None:
             return None
         self._has_passed |= not result.error
-        standby = None
-        if not self._has_passed and await self._passes_previous_check(
+        is_on_standby = not self._has_passed and await self._passes_previous_check(
             task, container, ports, wait_stop_requested
-        ):
-            is_wrong = self._track_rejections(is_rejected=await _is_rejection(result, task, ports))
-            standby = Standby(rejected_check=readiness if is_wrong else None)
-        else:
-            self._rejected_since = None
+        )
         if result.error and self._freeze_tracker.may_have_been_frozen(container.id, started_at):
             # The result is inconclusive, so retry soon.
             self._next_probe_at = self._clock.monotonic() + UNREADY_PROBE_INTERVAL / SECOND
             return None
         if not result.error and not self.state.ready and (error := await ports.explain_closed_ports()):
             self.state = ReadinessState(err=error, standby=ports.standby)
-        elif standby is not None:
-            self.state = ReadinessState(err=result.error, standby=standby)
+        elif is_on_standby:
+            self.state = ReadinessState(err=result.error, standby=Standby())
         else:
             self.state = apply_probe_result(self.state, readiness, result.error)
         self._next_probe_at = self._clock.monotonic() + next_probe_delay(readiness, self.state)
@@ -360,13 +352,6 @@ class ReadinessProber:
         )
         # The release may have removed the previous check's endpoint.
         return result is not None and (not result.error or await _is_rejection(result, task, ports))
-
-    def _track_rejections(self, *, is_rejected: bool) -> bool:
-        """Record a result, and return True if the task has rejected its check for `REJECTION_PERIOD`."""
-        now = self._clock.monotonic()
-        since = now if self._rejected_since is None else self._rejected_since
-        self._rejected_since = since if is_rejected else None
-        return is_rejected and now - since >= REJECTION_PERIOD
 
     async def _probe_with_timeout(
         self,

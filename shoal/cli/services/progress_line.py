@@ -23,7 +23,7 @@ def describe_wait(result: Result) -> str:
     row, (minutes, seconds) = result.progress, divmod(ceil(result.time_left), 60)
     serving = "the old version is still serving; " if row.is_old_version_serving else ""
     if row.is_down and row.update_state in ("updating", "rollback_started"):
-        serving = "the service is down; "
+        serving = "no task is ready; "  # one on standby may be serving
     left = f"{minutes}m{seconds}s" if minutes else f"{seconds}s"
     if minutes >= 60:
         left = f"{minutes // 60}h{minutes % 60}m"

@@ -169,7 +169,7 @@ async def test_rejected_check_fails_its_release_only_at_the_deadline(rig, case):
     await deploy(rig, "v1", OLD, config=case)
     assert get_previous_check(rig) is None
     await deploy(rig, "unready", TYPO, config=case)
-    await report_standby(rig, rejected_check=TYPO)
+    await report_standby(rig)
     await sleep(500)  # an application server responds with 404 until it has loaded the application
     assert (rig.states[-1], rig.image("web"), get_previous_check(rig)) == ("running", "unready", OLD)
     await sleep(200)

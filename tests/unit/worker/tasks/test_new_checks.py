@@ -2,6 +2,7 @@
 
 import errno
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -9,25 +10,23 @@ from shoal_common.api.reports import Standby
 from shoal_common.api.services.extensions import Readiness
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
-from worker.tasks.readiness import REJECTION_PERIOD
 
 NEW, OLD = (Readiness(test=("HTTP", f"{port}/up")) for port in (81, 80))
 TASK = replace(assigned(connected=True, listens=(80,)), readiness=NEW, previous_check=Readiness())
 REFUSED = ConnectionRefusedError(errno.ECONNREFUSED, "Connect call failed ('10.0.0.2', 81)")
 OK, MISSING, BUSY = (f"HTTP/1.1 {code} X".encode() for code in (200, 404, 503))
-WRONG = Standby(rejected_check=NEW)
 
 
 @pytest.mark.parametrize(
     ("previous", "old", "new", "standby"),
     [
         (None, OK, MISSING, None),
-        (Readiness(), OK, MISSING, WRONG),
-        (Readiness(), OK, REFUSED, WRONG),
+        (Readiness(), OK, MISSING, Standby()),
+        (Readiness(), OK, REFUSED, Standby()),
         (Readiness(), REFUSED, REFUSED, Standby()),
         (Readiness(), OK, BUSY, Standby()),
-        (OLD, OK, MISSING, WRONG),
-        (OLD, MISSING, MISSING, WRONG),
+        (OLD, OK, MISSING, Standby()),
+        (OLD, MISSING, MISSING, Standby()),
         (OLD, BUSY, MISSING, None),
     ],
 )
@@ -36,9 +35,7 @@ async def test_standby_follows_both_checks(tmp_path, previous, old, new, standby
     stage.ports["t1"] = frozenset(() if old is REFUSED else {80})
     async with stage.daemon() as daemon:
         daemon.sandbox.answers |= {80: old, 81: new}
-        await daemon.complete(replace(TASK, previous_check=previous), settle=REJECTION_PERIOD - 5)
-        assert stage.last("t1").standby == (standby and Standby())
-        await stage.clock.advance(10)
+        await daemon.complete(replace(TASK, previous_check=previous), settle=10)
         assert (stage.last("t1").ready, stage.last("t1").standby) == (False, standby)
         assert ("connection refused" in stage.last("t1").err) == (new is REFUSED)
 
@@ -68,3 +65,8 @@ async def test_hostname_replaces_a_rejected_default_host(tmp_path, host, is_read
         task = replace(TASK, readiness=replace(NEW, host=host), route_hosts=("shop.test",))
         await daemon.complete(task, settle=20)
         assert (stage.last("t1").ready, len(rejected) == 1) == (is_ready, is_ready)
+
+
+def test_stored_standby_with_a_rejected_check_still_opens():
+    stored = msgspec.msgpack.encode({"RejectedCheck": NEW})
+    assert msgspec.msgpack.decode(stored, type=Standby) == Standby()
