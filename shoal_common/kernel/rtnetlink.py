@@ -247,6 +247,13 @@ def list_links(netlink: Netlink) -> dict[str, Link]:
     return {link.name: link for link in map(_parse_link, dump)}
 
 
+def get_link(netlink: Netlink, name: str) -> Link:
+    """Return a link. Raises NetlinkError, because another process can delete even a new one."""
+    if (link := list_links(netlink).get(name)) is None:
+        raise NetlinkError(errno.ENODEV, f"find link {name}")
+    return link
+
+
 def _parse_link(body: bytes) -> Link:
     _, _, index, flags, _ = _IFINFO.unpack_from(body)
     fields = parse_attributes(body, 16)

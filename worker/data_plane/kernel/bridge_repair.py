@@ -17,6 +17,7 @@ from shoal_common.kernel.rtnetlink import (
     Link,
     add_address,
     add_bridge,
+    get_link,
     keep_hardware_address,
     list_ipv4_addresses,
     list_links,
@@ -45,7 +46,7 @@ def create_bridge(netlink: Netlink, network: BridgeNetwork) -> None:
     if network.bridge in list_links(netlink):
         return
     netlink.execute(add_bridge(network.bridge))
-    link = list_links(netlink)[network.bridge]
+    link = get_link(netlink, network.bridge)
     netlink.execute(
         keep_hardware_address(link),
         add_address(link.index, network.gateway, IPv4Network(network.subnet).prefixlen),

@@ -24,6 +24,7 @@ from shoal_common.kernel.rtnetlink import (
     add_vxlan,
     delete_link,
     find_autoconfigured_links,
+    get_link,
     list_ipv4_addresses,
     list_links,
     list_routes,
@@ -172,14 +173,14 @@ class TunnelDevices:
     def _create_device(self, tunnel: Tunnel) -> Link:
         if tunnel.encrypted:
             tap.create_persistent(tunnel.device)
-            return list_links(self._netlink)[tunnel.device]
+            return get_link(self._netlink, tunnel.device)
         mac = derive_mac(tunnel.address) if tunnel.address else ""
         self._netlink.execute(
             add_vxlan(
                 tunnel.device, vni=tunnel.vni, local=tunnel.local, port=tunnel.port, mtu=tunnel.mtu, mac=mac
             )
         )
-        return list_links(self._netlink)[tunnel.device]
+        return get_link(self._netlink, tunnel.device)
 
 
 def _strip_entries(tunnels: Mapping[str, Tunnel]) -> dict[str, Tunnel]:

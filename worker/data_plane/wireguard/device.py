@@ -25,6 +25,7 @@ from shoal_common.kernel.rtnetlink import (
     delete_address,
     delete_link,
     delete_unreachable_route,
+    get_link,
     list_ipv4_addresses,
     list_links,
     list_unreachable_routes,
@@ -127,7 +128,7 @@ class WireGuardInterface:
 
     def _remove_stale_subnets(self, netlink: Netlink, subnet: str) -> None:
         """Remove the addresses and routes of previous mesh subnets."""
-        index = list_links(netlink)[self._name].index
+        index = get_link(netlink, self._name).index
         for stale_subnet in list_unreachable_routes(netlink, metric=UNREACHABLE_ROUTE_METRIC):
             if stale_subnet == subnet:
                 continue
@@ -137,7 +138,7 @@ class WireGuardInterface:
             netlink.execute(delete_unreachable_route(stale_subnet, metric=UNREACHABLE_ROUTE_METRIC))
 
     def _configure_link(self, netlink: Netlink, address: str) -> None:
-        link = list_links(netlink)[self._name]
+        link = get_link(netlink, self._name)
         if (address, WIREGUARD_PREFIX_LENGTH) not in {
             (assigned, prefix_length)
             for index, assigned, prefix_length in list_ipv4_addresses(netlink)
@@ -197,7 +198,7 @@ def check_wireguard_support() -> None:
             if shutil.which(WIREGUARD_GO) is None:
                 raise OSError(errno.EOPNOTSUPP, WIREGUARD_MISSING_MESSAGE) from error
             return
-        netlink.execute(delete_link(list_links(netlink)[name].index))
+        netlink.execute(delete_link(get_link(netlink, name).index))
 
 
 # -- host addresses ------------------------------------------------------------------------------------------

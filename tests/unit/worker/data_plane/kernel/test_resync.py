@@ -360,3 +360,19 @@ def test_underlay_follows_links_routes_rules_and_peers(stack):
         run(change)
         assert kernel.find_underlay("192.0.2.1", ["192.0.2.2"]) == mtu, change
     assert kernel.find_underlay("192.0.2.1", ["192.0.2.2", "192.0.2.3"]) == 1200
+
+
+def test_device_that_is_deleted_right_after_its_creation_is_retried(stack):
+    class RacingNetlink(Netlink):
+        is_racing = True
+
+        def execute(self, *requests):
+            super().execute(*requests)
+            if requests and self.is_racing:
+                self.is_racing = False
+                run(f"ip link delete {MESH}")
+
+    netlink, watch = (stack.enter_context(closing(item)) for item in (RacingNetlink(), NeighborWatch(None)))
+    devices = TunnelDevices(netlink, watch)
+    assert devices.apply(build_mesh(2), recheck=True)
+    assert devices.apply(build_mesh(2), recheck=True) == {}
