@@ -903,7 +903,16 @@ class TaskRunner:
         async def wait_timeout() -> None:
             await self._context.clock.sleep(action.timeout / SECOND)
 
-        error = await run_hooks(self._context, self.record.container_id, self.task.pre_stop, wait_timeout)
+        async def has_shut_down() -> bool:
+            await self._exit_watcher.wait_for_early_exit(container_id)
+            container = await self._context.engine.inspect(container_id)
+            # A JVM, for example, exits with 143 after it has handled SIGTERM.
+            return container is not None and not container.running and container.exit_code in (0, 143)
+
+        container_id = self.record.container_id
+        error = await run_hooks(
+            self._context, container_id, self.task.pre_stop, wait_timeout, has_shut_down=has_shut_down
+        )
         status = replace(self.record.status, message=PRE_STOP_ENDED)
         if error:
             _log.warning("task %s: pre-stop hook failed: %s", self.task.name, error)

@@ -1,7 +1,9 @@
 """Commands inside a task: after its start, before it is RUNNING, and before its stop signal."""
 
+from asyncio import Event
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from shoal_common.api.services.hooks import Hook
@@ -9,6 +11,7 @@ from shoal_common.api.states import TaskState
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
+from worker.interfaces import ExecResult
 from worker.tasks.hooks import build_hook_command
 
 WARM_UP, LEAVE = Hook(args=("warm-up",)), Hook(args=("leave",))
@@ -40,6 +43,41 @@ async def test_a_command_that_hangs_delays_the_stop_by_the_grace_period_at_most(
         await daemon.complete(task)
         await daemon.complete(replace(task, desired_state=TaskState.SHUTDOWN), settle=4.0)
     assert stage.last("t1").state is TaskState.SHUTDOWN
+
+
+@pytest.mark.parametrize(
+    ("hook_code", "container_code", "is_failure"),
+    [(137, 0, False), (137, 143, False), (137, 1, True), (137, 137, True), (137, None, True), (1, 0, True)],
+)
+async def test_hook_may_shut_its_container_down(tmp_path, hook_code, container_code, is_failure):
+    stage, task = Stage(tmp_path), replace(TASK, post_start=())
+
+    async def shut_down(container_id, _command, **_):
+        if container_code is not None:
+            stage.engine.exit(container_id, container_code)
+        return ExecResult(exit_code=hook_code, output="")
+
+    stage.engine.exec = shut_down
+    async with stage.daemon() as daemon:
+        await daemon.complete(task)
+        await daemon.complete(replace(task, desired_state=TaskState.SHUTDOWN), settle=10)
+    assert stage.last("t1").state is TaskState.SHUTDOWN
+    assert ("hook failed" in stage.last("t1").warning) == is_failure
+
+
+async def test_timeout_of_a_later_hook_is_reported(tmp_path):
+    stage, task = Stage(tmp_path), replace(TASK, post_start=(), pre_stop=(WARM_UP, LEAVE))
+
+    async def hang_on_leaving(_container_id, command, **_):
+        if command == LEAVE.args:
+            await Event().wait()
+        return ExecResult(exit_code=0, output="")
+
+    stage.engine.exec = hang_on_leaving
+    async with stage.daemon() as daemon:
+        await daemon.complete(task)
+        await daemon.complete(replace(task, desired_state=TaskState.SHUTDOWN), settle=10)
+    assert "timed out" in stage.last("t1").warning
 
 
 def test_variables_and_a_folder_need_a_shell_in_the_container() -> None:
