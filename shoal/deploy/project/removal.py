@@ -48,6 +48,8 @@ from shoal_common.api.stacks.project_data import format_tree_claim, is_tree_volu
 from shoal_common.api.states import NODE_LEFT_MESSAGE
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.storage.system_paths import is_system_path
+from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.external_volumes import find_external_volumes
 from stack_specs.compose.project import Project, ProjectOutline
@@ -484,7 +486,7 @@ def wait_for_container_removal(
 
 
 def remove_volumes(session: ClientContext, volumes: Sequence[NodeVolume]) -> bool:
-    """Remove the volumes, and return True if all were removed. Retries those that are still in use."""
+    """Remove the volumes, and return True if all were removed. Waits for containers that are leaving."""
     # Volumes are listed by node name, but the API requires the node ID.
     node_ids: dict[str, list[str]] = {}
     for node in session.client.list("/nodes"):
@@ -503,19 +505,48 @@ def remove_volumes(session: ClientContext, volumes: Sequence[NodeVolume]) -> boo
             session.warn(f"Skipped volume {volume.name}: multiple nodes are named {volume.node}")
             continue
         session.report_progress(f"Removing volume {volume.name} on {volume.node}")
-        path = f"/shoal/nodes/{node_ids[volume.node][0]}/volumes/{escape_path_segment(volume.name)}"
         try:
-            retry_while_in_use(
-                partial(session.client.delete, path),
-                is_in_use=lambda error: error.status == 409 and not error.has_code("volume_is_replica"),
-                timeout=_CONTAINER_REMOVAL_TIMEOUT,
-            )
+            _remove_volume(session, node_ids[volume.node][0], volume.name)
         except CliError as error:
             if isinstance(error, ApiError) and error.status == 404:
                 continue  # the volume existed only as a cluster record
             all_removed = False
             session.warn(f"Failed to remove volume {volume.name}: {error.message}")
     return all_removed
+
+
+def _remove_volume(session: ClientContext, node_id: str, name: str) -> None:
+    def is_worth_retrying(error: ApiError) -> bool:
+        if error.status != 409 or error.has_code("volume_is_replica"):
+            return False
+        if users := _fetch_lasting_users(session, node_id, name):
+            raise CliError(
+                f"it is in use by {escape_control_chars(join_names(users))}. Remove "
+                f"{'that' if len(users) == 1 else 'those'} first, and run this command again"
+            ) from error
+        return True
+
+    path = f"/shoal/nodes/{node_id}/volumes/{escape_path_segment(name)}"
+    retry_while_in_use(
+        partial(session.client.delete, path), is_in_use=is_worth_retrying, timeout=_CONTAINER_REMOVAL_TIMEOUT
+    )
+
+
+def _fetch_lasting_users(session: ClientContext, node_id: str, volume: str) -> list[str]:
+    """Name the standalone containers and running services that mount a volume, as far as they are known."""
+    users = set()
+    with suppress(CliError):  # team members cannot list containers
+        containers = session.client.get(f"/shoal/nodes/{node_id}/containers/json", {"all": True})
+        services = {service["ID"]: service["Spec"]["Name"] for service in session.client.list("/services")}
+        for container in containers or ():
+            if all(mount.get("Name") != volume for mount in container.get("Mounts") or ()):
+                continue
+            service_id = (container.get("Labels") or {}).get("com.docker.swarm.service.id")
+            if not service_id:
+                users.add(f"container {(container['Names'] or [container['Id']])[0].removeprefix('/')}")
+            elif service_id in services and container["State"] == "running":
+                users.add(f"service {services[service_id]}")
+    return sorted(users)
 
 
 # -- images --------------------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import MagicMock
 
 import pytest
 from msgspec.structs import replace
@@ -71,6 +72,26 @@ def test_a_volume_goes_before_its_second_copy_which_cannot_go_alone() -> None:
         cast("Session", swarm), [NodeVolume("cache", node, 1) for node in ("backup", "nas")]
     )
     assert swarm.removed == ["/shoal/nodes/n3/volumes/cache", "/shoal/nodes/n4/volumes/cache"]
+
+
+@pytest.mark.parametrize(
+    ("service_id", "user"), [("", "container backup"), ("s1", "service tools_dump"), ("removed", "")]
+)
+def test_only_a_container_that_is_leaving_is_waited_for(service_id: str, user: str) -> None:
+    session = MagicMock()
+    session.client.list.side_effect = {
+        "/nodes": [{"ID": "n1"}],
+        "/shoal/volumes": [],
+        "/services": [{"ID": "s1", "Spec": {"Name": "tools_dump"}}],
+    }.get
+    labels = {"com.docker.swarm.service.id": service_id} if service_id else {}
+    session.client.get.return_value = [
+        {"Names": ["/backup"], "State": "running", "Labels": labels, "Mounts": [{"Name": "data"}]},
+        {"Names": ["/unrelated"], "State": "running", "Mounts": [{"Name": "logs"}]},
+    ]
+    session.client.delete.side_effect = [ApiError(409, "volume is in use"), None]
+    assert remove_volumes(session, [NodeVolume("data", "n1", 1)]) == (not user)
+    assert user in str(session.warn.call_args)
 
 
 def answering(responses: dict[str, Any], stored_file: Any = None) -> Session:
