@@ -3053,7 +3053,7 @@ components:
             properties:
               Code:
                 enum: [drift, lost_variables, ambiguous_data, unreachable_data, shared_volume, unused_data, replica_outage,
-                  prune_all, other_services, override_git, stale_values]
+                  prune_all, other_services, override_git, stale_values, replaced_values]
                 description: '`ambiguous_data` requires an entry in the request''s `Choices`.'
               Message: {type: string}
               Names: {type: array, items: {type: string}}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from shoal.cli.prompts import confirm_destructive_action
+from shoal.cli.prompts import confirm_destructive_action, has_keyboard
 from shoal.cli.services.shared_volumes import confirm_volume_sharing
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
@@ -15,6 +15,7 @@ from shoal.deploy.plan import (
     DRIFT,
     LOST_VARIABLES,
     OTHER_SERVICES,
+    REPLACED_VALUES,
     REPLICA_OUTAGE,
     SHARED_VOLUME,
     STALE_VALUES,
@@ -109,12 +110,16 @@ def confirm_plan(session: Session, plan: Plan, prompts: Collection[str]) -> list
     Prompts for the codes in `prompts`. Running the command implies the others.
     """
     for confirmation in plan.confirmations:
-        if confirmation.code not in prompts:
+        code = confirmation.code
+        # Some CI services give their jobs a terminal.
+        if code == REPLACED_VALUES and has_keyboard(session) and not session.env.get("CI"):
+            code = STALE_VALUES
+        if code not in prompts:
             continue
-        if confirmation.code == SHARED_VOLUME:
+        if code == SHARED_VOLUME:
             confirm_volume_sharing(session)
         else:
-            question, hint = _PROMPTS[confirmation.code]
+            question, hint = _PROMPTS[code]
             message = escape_control_chars(confirmation.message)
             # `check_plan` has printed the warning. An error repeats it, because logs may keep only errors.
             if session.is_terminal and confirmation.message in plan.warnings:

@@ -4,6 +4,9 @@ A value needs a confirmation if it comes from an untracked file, replaces what a
 the file has not been edited since. A value counts only if the plan changes a field that gets it or had it, so
 a deployment of other services neither prompts nor alters the record.
 
+An edit may have been for another variable. If the file still has a replaced value, that gets a confirmation
+of its own, for which clients ask only a person, because CI writes its files anew for each deployment.
+
 Clients report a file's age instead of its time, so their clocks need not agree with the managers'.
 """
 
@@ -20,7 +23,7 @@ from msgspec.structs import replace
 
 from shoal.client.connection.client import Json
 from shoal.deploy.manifest import Manifest, ValueSource
-from shoal.deploy.plan import CREATE, STALE_VALUES, UPDATE, Confirmation, Plan
+from shoal.deploy.plan import CREATE, REPLACED_VALUES, STALE_VALUES, UPDATE, Confirmation, Plan
 from shoal_common.api.stacks.value_changes import ValueChange
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_names
@@ -47,8 +50,8 @@ class _Use(NamedTuple):
 
 
 def confirm_stale_values(manifest: Manifest, plan: Plan, records: Records, now: int) -> Plan:
-    """Add the confirmation. If a file was edited since, but still has a replaced value, only warn."""
-    groups: dict[tuple[bool, str, str], dict[str, None]] = {}
+    """Add a warning and a confirmation for the values that would undo another checkout's change."""
+    groups: dict[tuple[str, str, str], dict[str, None]] = {}
     for use in _iter_uses(manifest, plan, records):
         record, source = records.get(use.key), use.source
         if record is None or source.age is None or record.digest == use.digest:
@@ -57,20 +60,18 @@ def confirm_stale_values(manifest: Manifest, plan: Plan, records: Records, now: 
         if record.checkout != _name_checkout(manifest) and (
             is_stale or use.digest in record.previous_digests
         ):
-            groups.setdefault((is_stale, source.file, record.author), {})[use.name] = None
-    warnings, problems, stale = [], [], dict[str, None]()
-    for (is_stale, file, author), names in groups.items():
-        listed = format_names(sorted(names), _MAX_NAMES)
-        text = escape_control_chars(f"{file} would undo the change that {author} made to {listed}")
-        if is_stale:
-            problems.append(f"{text} after this file was last edited")
-            stale |= names
-        else:
-            warnings.append(text)
+            code = STALE_VALUES if is_stale else REPLACED_VALUES
+            groups.setdefault((code, source.file, record.author), {})[use.name] = None
     required = []
-    if problems:
-        warnings.append("; ".join(problems))
-        required.append(Confirmation(code=STALE_VALUES, message=warnings[-1], names=tuple(sorted(stale))))
+    for code, suffix in ((STALE_VALUES, " after this file was last edited"), (REPLACED_VALUES, "")):
+        if found := {key[1:]: sorted(names) for key, names in groups.items() if key[0] == code}:
+            message = "; ".join(
+                f"{file} would undo the change that {author} made to {format_names(own, _MAX_NAMES)}{suffix}"
+                for (file, author), own in found.items()
+            )
+            listed = tuple(sorted({name for own in found.values() for name in own}))
+            required.append(Confirmation(code=code, message=escape_control_chars(message), names=listed))
+    warnings = [confirmation.message for confirmation in required]
     return replace(plan, warnings=(*plan.warnings, *warnings), confirmations=(*plan.confirmations, *required))
 
 
@@ -81,9 +82,11 @@ def record_values(manifest: Manifest, plan: Plan, records: Records, now: int, au
         record = records.get(use.key)
         fields = dict.fromkeys((*sorted(use.fields), *(record.fields if record else ())))
         if record is None or record.digest != use.digest:
+            # A value that is added to a deployed project replaces its absence.
+            previous = (record.digest, *record.previous_digests) if record else ("",) if records else ()
             record = ValueChange(
                 digest=use.digest,
-                previous_digests=(record.digest, *record.previous_digests)[:_MAX_PREVIOUS] if record else (),
+                previous_digests=previous[:_MAX_PREVIOUS],
                 changed_at=now,
                 author=author[:_MAX_TEXT_LENGTH],
                 checkout=_name_checkout(manifest),

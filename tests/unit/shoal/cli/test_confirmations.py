@@ -4,10 +4,10 @@ from io import BytesIO, StringIO
 
 import pytest
 
-from shoal.cli.confirmations import check_plan, confirm_plan
+from shoal.cli.confirmations import ALL_PROMPTS, check_plan, confirm_plan
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
-from shoal.deploy.plan import UNUSED_DATA, Confirmation, Plan
+from shoal.deploy.plan import REPLACED_VALUES, UNUSED_DATA, Confirmation, Plan
 
 MESSAGE = "service db stops using the data in volume data"
 
@@ -40,3 +40,26 @@ def test_prompt_does_not_repeat_the_warning(tmp_path, plan):
 def test_refusal_names_the_cause_and_the_fix(tmp_path, plan):
     with pytest.raises(CliError, match=f"{MESSAGE}; use --yes"):
         confirm(plan, StringIO(), tmp_path)
+
+
+class Keyboard(BytesIO):
+    def isatty(self):
+        return True
+
+
+@pytest.mark.parametrize(
+    ("out", "stdin", "env", "asks"),
+    [
+        (Terminal, Keyboard, {}, True),
+        (Terminal, Keyboard, {"CI": "true"}, False),
+        (Terminal, BytesIO, {}, False),
+        (StringIO, BytesIO, {}, False),
+    ],
+)
+def test_only_a_person_is_asked_about_an_edited_file(tmp_path, out, stdin, env, asks):
+    plan, output = Plan(stack="shop", confirmations=(Confirmation(code=REPLACED_VALUES, message=""),)), out()
+    session = Session(
+        host=None, tls=None, env=env, config_dir=tmp_path, out=output, err=output, stdin=stdin(b"y\n")
+    )
+    assert confirm_plan(session, plan, ALL_PROMPTS) == [REPLACED_VALUES]
+    assert ("[y/N]" in output.getvalue()) == asks

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.revisions import MAX_REVISIONS
 from shoal.deploy.manifest import Manifest, Policies, StackFile
-from shoal.deploy.plan import STALE_VALUES
+from shoal.deploy.plan import REPLACED_VALUES, STALE_VALUES
 from shoal.deploy.project.render import convert_with_images, read_file
 from shoal.deploy.project.value_sources import list_value_sources
 from stack_specs.compose.files import ProjectOptions
@@ -89,6 +89,26 @@ async def test_outdated_file_needs_a_confirmation(tmp_path, service, file, old, 
         assert mentions(response.body["message"], "ann", file)
         await rig.apply(bob.render(), confirmations=(STALE_VALUES,))
         assert await list_stale(rig, bob.render(release=1)) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "edited", "codes"),
+    [
+        ("PW=first", "PW=first", [REPLACED_VALUES]),
+        ("", "", [REPLACED_VALUES]),
+        ("PW=first", "PW=second", []),
+        ("PW=first", "PW=third", []),
+    ],
+)
+async def test_edit_of_another_variable_does_not_hide_an_outdated_one(tmp_path, old, edited, codes):
+    def render(user, text):
+        return Checkout(tmp_path / user, text, {"env_file": ".env"}).render(is_fresh=True)
+
+    async with plan_rig(tmp_path) as rig:
+        await rig.apply(render("bob", f"DEBUG=0\n{old}"))
+        await rig.apply(render("ann", "DEBUG=0\nPW=second"))
+        plan = await rig.plan(render("bob", f"DEBUG=1\n{edited}"))
+        assert [item.code for item in plan.confirmations] == codes
 
 
 async def test_other_sources_never_need_a_confirmation(tmp_path):
