@@ -282,6 +282,17 @@ def test_checkout_on_exfat_deploys_the_same_commit_and_asks_before_it_undoes_a_p
     ann("down", "--volumes", "--yes")
 
 
+def test_run_pins_the_paths_of_the_file_but_not_that_of_its_flag(remote):
+    ann, dumps, data = check_out(remote, "ann/borrow"), remote.home / "dumps", remote.home / "state"
+    ann.define(ON_WORKER, db=[f"{data}:/data"])
+    ann("run", "--volume", f"{dumps}:/out", "db", "touch", "/out/dump.sql")
+    ann.define(tool=[])
+    ann("run", "--volume", f"{dumps}:/in:ro", "tool", "test", "-e", "/in/dump.sql")
+    pinned = {volume["Name"] for volume in remote.manager.get("/shoal/volumes")}
+    assert pinned & {str(dumps), str(data)} == {str(data)}
+    remote.manager.shoal("volume", "forget", str(data))
+
+
 def test_up_warns_if_the_user_of_an_image_on_another_node_cannot_write(remote, archive):
     remote.cluster.daemons["w1"].import_image("localhost/unprivileged", archive, "ENV PATH=/bin", "USER 1000")
     mac = check_out(remote, "mac/owner")

@@ -7,7 +7,7 @@ pulled. It changes nothing that they use: where a local secret, config or file d
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import NamedTuple
@@ -20,13 +20,17 @@ from shoal.client.errors import ApiError, CliError
 from shoal.client.services.extensions import build_deploy_headers
 from shoal.client.util.humanize import utc_now
 from shoal.deploy import fallback
+from shoal.deploy.data import PlacementPlan
 from shoal.deploy.deployed import TERMINAL_STATES, get_run_service
 from shoal.deploy.pending import PendingDeployment
+from shoal.deploy.planner.data_locations import PIN_NODE_PREFIX
+from shoal.deploy.planner.placement import apply_placement
 from shoal.deploy.planner.prepare import bind_plan_ids
 from shoal.deploy.project.files.layout import add_path_digest
 from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
 from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL, RUN_OF
+from shoal_common.api.storage.sticky_paths import is_subpath
 from stack_specs.compose.project import Project
 from stack_specs.names import NAMESPACE_LABEL
 from stack_specs.requests import ServiceRequest
@@ -62,13 +66,31 @@ def plan_one_off(
 
 
 def prepare_one_off(
-    context: ClientContext, pending: PendingDeployment, transform: Callable[[ServiceRequest], ServiceRequest]
+    context: ClientContext,
+    pending: PendingDeployment,
+    transform: Callable[[ServiceRequest], ServiceRequest],
+    flag_targets: Collection[str],
 ) -> OneOff:
-    """Prepare the nodes, and return the request for the copy that `transform` makes."""
+    """Prepare the nodes, and return the request for the copy that `transform` makes.
+
+    `flag_targets` has the targets of --volume. A host path that only those mounts use is not pinned, because
+    the pin would outlive the container.
+    """
     assert pending.fallback is not None
-    fallback.prepare_nodes(context, pending)
-    prepared = pending.fallback.prepared
-    (request,) = map(transform, bind_plan_ids(prepared).services)
+    placement, prepared = pending.plan.placement, pending.fallback.prepared
+    (service,) = prepared.plan.services
+    template: Json = service.body["TaskTemplate"]
+    mounts = [mount for mount in template["ContainerSpec"].get("Mounts") or () if mount["Type"] == "bind"]
+    borrowed = {
+        path: node_id
+        for path, node_id in placement.volumes.items()
+        if (targets := {mount["Target"] for mount in mounts if is_subpath(mount["Source"], path)})
+        and targets.issubset(flag_targets)
+    }
+    pinned = {name: node_id for name, node_id in placement.volumes.items() if name not in borrowed}
+    plan = replace(pending.plan, placement=replace(placement, volumes=pinned))
+    fallback.prepare_nodes(context, pending._replace(plan=plan))
+    (request,) = (transform(_replace_pins(item, borrowed)) for item in bind_plan_ids(prepared).services)
     container, copies = request.body["TaskTemplate"]["ContainerSpec"], []
     for kind, files in (("secret", prepared.plan.secrets), ("config", prepared.plan.configs)):
         own = [
@@ -89,6 +111,18 @@ def prepare_one_off(
     headers = build_deploy_headers(request.extensions, request.stack_name, request.body["Labels"], None)
     auth = pending.manifest.registry_auth[request.stack_name]
     return OneOff(request.body, {**headers, "X-Registry-Auth": auth}, copies)
+
+
+def _replace_pins(request: ServiceRequest, nodes: Mapping[str, str]) -> ServiceRequest:
+    """Constrain the request to the node of each given path, in place of making that path sticky."""
+    if not nodes:
+        return request
+    extensions: Json = dict(request.extensions)
+    sticky = tuple(path for path in extensions.pop("sticky_paths", ()) if path not in nodes)
+    constraints = tuple(f"{PIN_NODE_PREFIX}{node_id}" for node_id in nodes.values())
+    name = request.stack_name
+    placement = PlacementPlan(sticky_paths={name: sticky}, constraints={name: constraints})
+    return apply_placement(replace(request, extensions=extensions), placement)
 
 
 def release_name(context: ClientContext, project: str, name: str) -> None:

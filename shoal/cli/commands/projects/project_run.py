@@ -84,7 +84,9 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
         transform = make_one_off_transform(
             flags, command, variables, tty=tty, start_on_attach=start_on_attach, mounts=direct_mounts
         )
-        spec, headers, copies = _prepare_run(status_session, project, images, name, transform)
+        spec, headers, copies = _prepare_run(
+            status_session, project, images, name, transform, flag_targets=[mount.target for mount in mounts]
+        )
         try:
             service = session.client.post("/services/create", spec, headers=headers)
         except ApiError:
@@ -178,6 +180,8 @@ def _prepare_run(
     images: dict[str, str],
     name: str,
     transform: Callable[[ServiceRequest], ServiceRequest],
+    *,
+    flag_targets: Sequence[str],
 ) -> one_off.OneOff:
     """Prepare the nodes for a one-off copy of a service, and return its request."""
     pending = one_off.plan_one_off(session, project, images, name)
@@ -188,7 +192,7 @@ def _prepare_run(
         if name in note.services and pending.manifest.data.local_node_id not in note.nodes:
             session.warn(f"! {note}")
     confirm_one_off(session, pending.plan)
-    return one_off.prepare_one_off(session, pending, transform)
+    return one_off.prepare_one_off(session, pending, transform, flag_targets)
 
 
 def make_one_off_transform(
