@@ -27,6 +27,7 @@ from shoal_common.rpc.expired_renewal import ExpiredRenewalRequest, is_issued_by
 from shoal_common.rpc.identity import MANAGER_NAME, parse_certificate
 from shoal_common.rpc.tokens import JoinToken, find_token_root
 from shoal_common.rpc.wireguard_rejoin import WireGuardRejoinRequest
+from shoal_common.text.firewall_advice import format_firewall_commands
 
 ResponseT = TypeVar("ResponseT", bound=Struct)
 
@@ -34,7 +35,6 @@ MAX_RESPONSE_BYTES = 256 * 1024
 _VALIDITY_ERROR_CODES = (9, 10)
 """X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED."""
 _NO_MANAGER_MESSAGE = "the remote server is not a Shoal manager"
-_CONNECTIVITY_HINT = "check that the address is correct and the port is not blocked by a firewall"
 
 
 class ClockSkewError(Unavailable):
@@ -195,7 +195,7 @@ async def _call(
     except OSError as os_error:  # includes TimeoutError
         raise Unavailable(
             f"join request to manager {address} ({host} port {port}/tcp) timed out after {timeout:g} s; "
-            f"{_CONNECTIVITY_HINT}",
+            f"{_format_connectivity_hint(address)}",
             code="manager_unreachable",
             address=address,
             reason="timeout",
@@ -232,7 +232,7 @@ async def _connect_to_manager(address: str, context: ssl.SSLContext) -> AsyncCon
                 "both hosts"
             ) from error
         reason = "wrong_protocol" if isinstance(error, ssl.SSLError) else "connection_failed"
-        raise _make_unreachable_error(address, _describe_error(error), reason) from error
+        raise _make_unreachable_error(address, _describe_error(error, address), reason) from error
 
 
 def _make_unreachable_error(address: str, detail: str, reason: str) -> Unavailable:
@@ -245,7 +245,7 @@ def _make_unreachable_error(address: str, detail: str, reason: str) -> Unavailab
     )
 
 
-def _describe_error(error: OSError) -> str:
+def _describe_error(error: OSError, address: str) -> str:
     """Return the error text with a troubleshooting hint."""
     if isinstance(error, ssl.SSLError):
         return _NO_MANAGER_MESSAGE
@@ -253,4 +253,12 @@ def _describe_error(error: OSError) -> str:
         detail = os.strerror(error.errno)
     else:
         detail = error.strerror or str(error)
-    return f"{detail}; {_CONNECTIVITY_HINT}"
+    return f"{detail}; {_format_connectivity_hint(address)}"
+
+
+def _format_connectivity_hint(address: str) -> str:
+    _, port = get_bootstrap_address(address)
+    return (
+        "check that the address is correct and the port is not blocked by a firewall (to open it, run "
+        f"{format_firewall_commands([port])} on the manager)"
+    )

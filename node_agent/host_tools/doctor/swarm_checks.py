@@ -8,6 +8,7 @@ from node_agent.host_tools.doctor.findings import Finding, fail, ok, warn
 from node_agent.host_tools.doctor.firewall_checks import BOOTSTRAP_PORT_OFFSET
 from node_agent.host_tools.doctor.host_checks import format_rounded_duration
 from shoal_common.api.reports import MANAGER_FAILURE_PREFIX
+from shoal_common.text.firewall_advice import format_firewall_commands
 from worker.data_plane.plan.object_names import WIREGUARD_DEVICE
 
 _RPC_ERROR_PREFIX = "rpc error: code = Unknown desc = "
@@ -122,8 +123,11 @@ def check_managers(facts: HostFacts) -> Iterator[Finding]:
             f"manager {manager} is not responding on {join_port}/tcp (used for joins and clock checks): "
             f"{problem}"
         )
-        source = f"from interface {WIREGUARD_DEVICE} " if facts.uses_wireguard else ""
-        yield warn("managers", text, f"allow {join_port}/tcp {source}to {host}")
+        remediation = f"allow {join_port}/tcp from interface {WIREGUARD_DEVICE} to {host}"
+        if not facts.uses_wireguard:
+            commands = format_firewall_commands([join_port])
+            remediation = f"allow {join_port}/tcp to {host}, for example with {commands} on that manager"
+        yield warn("managers", text, remediation)
 
 
 # -- snapshots -----------------------------------------------------------------------------------------------

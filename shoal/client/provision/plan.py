@@ -23,6 +23,7 @@ from shoal_common.api.network.wireguard import (
     parse_endpoint_host,
 )
 from shoal_common.api.operations.upgrades import parse_release
+from shoal_common.text.firewall_advice import format_firewall_commands
 from shoal_common.text.suggestion import Suggestion
 
 JOIN_PORT_OFFSET = 5569
@@ -298,7 +299,8 @@ def select_managers(
     usable = [manager for manager, ports in required.items() if not set(ports) & set(unreachable)]
     if not usable or (needs_all and len(usable) < len(required)):
         blocked = ", ".join(f"{host} port {port}/tcp" for host, port in sorted(unreachable))
-        fix = "Allow those ports in the managers' host and cloud firewalls"
+        commands = format_firewall_commands(port for _, port in unreachable)
+        fix = f"Allow those ports in the managers' host and cloud firewalls, for example with {commands}"
         if not uses_wireguard:
             fix += (
                 ". If the host has no route to those addresses, run "

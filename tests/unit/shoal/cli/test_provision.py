@@ -160,8 +160,9 @@ def test_a_worker_needs_one_manager_and_a_manager_needs_all():
     required = plan.list_required_ports(["10.0.0.1:2377", "10.0.0.2:2377"], uses_wireguard=False)
     blocked = {("10.0.0.1", 2377 + BOOTSTRAP_PORT_OFFSET)}
     assert plan.select_managers(required, blocked, needs_all=False) == ["10.0.0.2:2377"]
-    with pytest.raises(Blocked, match="7946"):
+    with pytest.raises(Blocked, match="7946") as error:
         plan.select_managers(required, blocked, needs_all=True)
+    assert "`ufw prepend allow 7946/tcp`" in error.value.fix
 
 
 def test_a_manager_behind_nat_is_tried_at_both_addresses():
