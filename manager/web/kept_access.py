@@ -1,12 +1,14 @@
 """The access rules that an automatic rollback keeps. Pure.
 
 Access rules apply at once, so a user may rely on them before their release fails. Nobody has asked for the
-rollback, so it must not remove or replace them. It does restore the rules that the release has removed.
-A rule that refers to something missing denies all requests, so the rollback also keeps what the rules need.
+rollback, so it must not remove or replace them. It does restore the rules that the release has removed or
+loosened. A rule that refers to something missing denies all requests, so the rollback also keeps what the
+rules need.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from ipaddress import ip_address, ip_network
 from urllib.parse import urlsplit
 
 from msgspec.structs import fields, replace
@@ -23,6 +25,8 @@ from shoal_common.api.specs import STACK_LABEL, Labels, ServiceSpec
 _ACCESS_OPTIONS = {path for _, path, effect in iter_effects() if effect is Effect.ACCESS}
 _WEB_RULES = tuple(field.name for field in fields(Web) if f"Web.{field.encode_name}" in _ACCESS_OPTIONS)
 _TRAEFIK_RULES = (".basicauth.", ".digestauth.", ".forwardauth.", ".ipallowlist.", ".ipwhitelist.")
+_UNRESTRICTED_TYPES = ("addprefix", "stripprefix", "replacepath", "redirect", "compress", "headers", "retry")
+"""Prefixes of the middleware types that admit every visitor. They belong to the application's version."""
 _MIDDLEWARES, _SERVICES = "traefik.http.middlewares.", "traefik.http.services."
 
 
@@ -52,7 +56,10 @@ def keep_access_rules(
     addresses, ports = dict(extensions.publish_on), []
     for port in spec.endpoint_spec.ports:
         key = format_address_key(port.protocol, port.published_port, port.target_port)
-        if address := current.extensions.publish_on.get(key):
+        address = current.extensions.publish_on.get(key, "")
+        if _rank_exposure(address) > _rank_exposure(addresses.get(key, "")):
+            address = ""
+        if address:
             addresses[key] = address
         ports.append(replace(port, host_ip=address or port.host_ip))
     return (
@@ -61,10 +68,24 @@ def keep_access_rules(
     )
 
 
+def _rank_exposure(address: str) -> int:
+    """Return 0 for a port on loopback, 1 for a port on another address, and 2 for one on all addresses."""
+    if not address:
+        return 2
+    return 0 if ip_address(address).is_loopback else 1
+
+
+def _is_allowed(network: str, allowlist: Iterable[str]) -> bool:
+    inner = ip_network(network)
+    return any(inner[0] in outer and inner[-1] in outer for outer in map(ip_network, allowlist))
+
+
 def _keep_web_rules(previous: Web | None, current: Web | None) -> Web | None:
     if previous is None or current is None:
         return previous
     rules = {name: value for name in _WEB_RULES if (value := getattr(current, name)) and value != "off"}
+    if previous.allow and all(_is_allowed(network, current.allow) for network in previous.allow):
+        rules["allow"] = previous.allow
     if current.auth or current.login:  # they are mutually exclusive
         rules.update(auth=current.auth, login=current.login)
     if current.has_access_control:
@@ -74,22 +95,41 @@ def _keep_web_rules(previous: Web | None, current: Web | None) -> Web | None:
 
 def _keep_middlewares(previous: Labels, current: Labels) -> Labels:
     """Keep the Traefik routers and middlewares if the release may have added a restriction with them."""
-    changed = {
-        key.lower() for key, value in current.items() if _is_routing_label(key) and previous.get(key) != value
-    }
-    # A router's middlewares can be defined by any other service.
     if not any(
-        key.endswith(".middlewares") or any(rule in key for rule in _TRAEFIK_RULES) for key in changed
+        _list_guards(current, key) - _list_guards(previous, key)
+        or any(rule in key.lower() for rule in _TRAEFIK_RULES)
+        for key, value in current.items()
+        if _is_routing_label(key) and previous.get(key) != value
     ):
         return previous
-    backends = _list_names(previous, _SERVICES)
-    is_renamed = bool(backends) and backends != _list_names(current, _SERVICES)
+    labels = {key: value for key, value in previous.items() if not _is_routing_label(key)}
+    labels |= {key: value for key, value in current.items() if _is_routing_label(key)}
+    return _match_backends(labels, current)
 
-    def is_kept(key: str) -> bool:
-        return _is_routing_label(key) or (is_renamed and key.lower().startswith(_SERVICES))
 
-    kept = {key: value for key, value in current.items() if is_kept(key)}
-    return {key: value for key, value in previous.items() if not is_kept(key)} | kept
+def _list_guards(labels: Labels, key: str) -> set[str]:
+    """Return the middlewares in a label that may deny a request, as may any that another service defines."""
+    names = split_comma_list(labels.get(key, "")) if key.lower().endswith(".middlewares") else ()
+
+    def is_unrestricted(name: str) -> bool:
+        own = name.removesuffix("@docker").removesuffix("@swarm")
+        prefixes = tuple(f"{_MIDDLEWARES}{own}.{kind}".lower() for kind in _UNRESTRICTED_TYPES)
+        return any(label.lower().startswith(prefixes) for label in labels)
+
+    return {name for name in names if not is_unrestricted(name)}
+
+
+def _match_backends(restored: Labels, current: Labels) -> Labels:
+    """Define the backends that the current routers name, with the ports of the restored version."""
+    old, new = _list_names(restored, _SERVICES), _list_names(current, _SERVICES)
+    if not old:
+        return restored
+    removed, added = old - new, new - old
+    labels = {key: value for key, value in restored.items() if not _list_names([key], _SERVICES) & removed}
+    if len(removed) == len(added) == 1:  # it was renamed
+        start, prefix = len(_SERVICES + removed.pop()), _SERVICES + added.pop()
+        return labels | {prefix + key[start:]: value for key, value in restored.items() if key not in labels}
+    return labels | {key: value for key, value in current.items() if _list_names([key], _SERVICES) & added}
 
 
 def _is_routing_label(key: str) -> bool:

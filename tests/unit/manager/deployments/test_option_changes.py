@@ -5,6 +5,7 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
+from manager.web.kept_access import keep_access_rules
 from manager.web.routes import get_requested_web
 from shoal_common.api.cluster_spec import TRAEFIK_LABELS, ClusterSpec
 from shoal_common.api.commands import CreateNetwork, CreateSecret, Renewal, RollbackStack, UpdateSecret
@@ -220,3 +221,53 @@ async def test_automatic_rollback_keeps_only_the_new_way_to_sign_in(rig, case):
     await rig.deploy(service("web", "crash", web=new, update_config=config), rollback_on_failure=is_stack)
     await sleep(60)
     assert (rig.image("web"), rig.get("web").extensions.web) == ("v1", new)
+
+
+OFFICE = {"traefik.http.middlewares.office.ipallowlist.sourcerange": "10.0.0.0/8"}
+PREFIX = {"traefik.http.middlewares.new.addPrefix.prefix": "/app"}
+
+
+async def compute_rollback(rig, old, new):
+    await prepare_ingress(rig)
+    await rig.deploy(service("web", **old))
+    before = rig.get("web")
+    await rig.deploy(service("web", "v2", **new))
+    return keep_access_rules(before.spec, before.extensions, rig.get("web"))
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        (route_labels("a"), USER | PREFIX),
+        (route_labels("a", middleware="office") | OFFICE, USER | ZIP),
+        (route_labels("a", middleware="auth@file,zip@file"), route_labels("a", middleware="zip@file")),
+    ],
+)
+@with_rig
+async def test_automatic_rollback_restores_routers_that_gained_no_restriction(rig, case):
+    old, new = case
+    spec, _ = await compute_rollback(rig, {"labels": old}, {"labels": new})
+    key = "traefik.http.routers.a.middlewares"
+    assert old.items() <= spec.labels.items()
+    assert spec.labels.get(key) == old.get(key)
+
+
+@pytest.mark.parametrize("case", [("a", route_labels("admin", "admin.test")), ("renamed", {})])
+@with_rig
+async def test_kept_router_leads_to_the_port_of_the_restored_version(rig, case):
+    name, others = case
+    new = route_labels(name, middleware="office") | OFFICE | others
+    moved = new | {f"traefik.http.services.{name}.loadbalancer.server.port": "8080"}
+    spec, _ = await compute_rollback(rig, {"labels": route_labels("a")}, {"labels": moved})
+    assert {key: value for key, value in spec.labels.items() if key.startswith("traefik.")} == new
+
+
+@pytest.mark.parametrize("case", ["widened", "narrowed"])
+@with_rig
+async def test_automatic_rollback_keeps_the_narrower_allowlist_and_address(rig, case):
+    narrow, wide = (
+        {"web": replace(SITE, allow=allow), "publish_on": {"8080/tcp": address}, "endpoint_spec": PORT}
+        for allow, address in ((("10.0.0.0/8",), "127.0.0.1"), (("::/0", "0.0.0.0/0"), "192.0.2.1"))
+    )
+    _, kept = await compute_rollback(rig, *((narrow, wide) if case == "widened" else (wide, narrow)))
+    assert (kept.web, kept.publish_on) == (narrow["web"], narrow["publish_on"])
