@@ -8,6 +8,7 @@ from manager.store.image_versions import is_automatic_update
 from manager.store.references import ROLLBACK
 from manager.store.revisions import is_revisioned
 from manager.store.snapshot import Snapshot
+from shoal_common.api.images.images import has_build_tag
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, ServiceSpec
 from shoal_common.api.stacks.deployments import Revision
@@ -89,7 +90,7 @@ def list_followers(snapshot: Snapshot, service: Service) -> list[Service]:
 
 
 def may_be_upgrading_data(snapshot: Snapshot, revision: Revision) -> bool:
-    """Return True if the revision gave a new image to a third-party service with data, such as a database.
+    """Return True if the revision gave a new image to a service with data, such as a database.
 
     Such a service converts its data when it starts, and its previous image may be unable to read the result.
     """
@@ -97,7 +98,6 @@ def may_be_upgrading_data(snapshot: Snapshot, revision: Revision) -> bool:
         service.state_version == revision.version
         and service.job_status is None
         and _has_new_build(service)
-        and not _BUILD_TAG.fullmatch(_get_build(service.spec))
         and has_data(snapshot, service)
         for service in snapshot.services_of_stack(revision.stack).values()
     )
@@ -134,7 +134,7 @@ def _is_one_shot(snapshot: Snapshot, service: Service) -> bool:
 
 
 def _may_have_upgraded_data(service: Service, failed: Service) -> bool:
-    """Return True for a second instance of a third-party database, which must not be downgraded."""
+    """Return True for a service with data of its own, such as a database, which must not be downgraded."""
     own, shared = (
         {
             mount.source
@@ -143,6 +143,6 @@ def _may_have_upgraded_data(service: Service, failed: Service) -> bool:
         }
         for each in (service, failed)
     )
-    return (
-        bool(own and shared) and own.isdisjoint(shared) and not _BUILD_TAG.fullmatch(_get_build(service.spec))
-    )
+    # A project's own worker may have a volume that its stateless web service lacks.
+    is_worker = not shared and has_build_tag(service.spec.task_template.container.image.partition("@")[0])
+    return bool(own) and own.isdisjoint(shared) and not is_worker

@@ -266,3 +266,18 @@ async def test_second_database_is_not_downgraded(rig):
     await rig.report("a")
     await sleep(10)
     assert [rig.image(name) for name in ("a", "b", "client")] == ["db15", "db16", "db15"]
+
+
+@pytest.mark.parametrize("case", [("redis:7", False), (f"app:0123456789ab@sha256:{'0' * 64}", True)])
+@with_rig
+async def test_service_with_data_follows_a_stateless_one_only_if_it_was_built(rig, case):
+    release, follows = case
+    mounts = (Mount(type="volume", source="data", target="/data"),)
+    for image in ("v1", release):
+        await sleep(70)
+        store = service("store", container=ContainerSpec(image=image, mounts=mounts))
+        await rig.deploy(service("cache", image, update_config=ROLLS_BACK), store)
+    await sleep(2)
+    await rig.report("cache")
+    await sleep(10)
+    assert (rig.image("cache"), rig.image("store")) == ("v1", "v1" if follows else release)

@@ -214,7 +214,7 @@ async def test_gateway_errors_leave_time_for_a_slow_start(rig, case):
 
 
 @pytest.mark.parametrize(
-    "case", [("db:2", 300, "v2"), ("db:2", 630, "v1"), ("db:1", 60, "v1"), ("db:0123456789ab", 60, "v1")]
+    "case", [("db:2", 300, "v2"), ("db:2", 630, "v1"), ("db:1", 60, "v1"), ("db:0123456789ab", 300, "v2")]
 )
 @with_rig
 async def test_database_with_a_new_image_has_time_to_upgrade_its_data(rig, case):
