@@ -25,7 +25,7 @@ from shoal_common.api.stacks.gitops import is_same_repository
 from shoal_common.api.stacks.local_files import LocalFile, LocalFilesUpdate
 from shoal_common.api.stacks.project_files import Entry
 from shoal_common.api.storage.sticky_paths import is_subpath
-from stack_specs.compose.files import ProjectOptions, chain_env
+from stack_specs.compose.files import ProjectOptions, chain_env, find_project_files
 from stack_specs.compose.project import Project
 from stack_specs.compose.project_loader import read_project, read_project_name
 from stack_specs.encrypted_files import AGE_HEADERS
@@ -109,7 +109,22 @@ class WorkingTree:
         found = {
             path: None if file and file.base else file for path, file in self.read_files(others).items()
         } | self.read_files((files.paths - sources) | {item.file for item in secrets})
-        return project, LocalFilesUpdate(files=found, variables=dict(shell.accessed))
+        variables = self._omit_exported(shell.accessed, options, cwd)
+        return project, LocalFilesUpdate(files=found, variables=variables)
+
+    def _omit_exported(self, shell: Mapping[str, str], options: ProjectOptions, cwd: str) -> dict[str, str]:
+        """Return the variables that don't merely repeat `.env`, as direnv and Makefiles make them do.
+
+        A stored copy would override every later change to that file.
+        """
+        kept = dict(shell)
+        for name, value in shell.items():
+            others = {key: text for key, text in kept.items() if key != name}
+            with suppress(StackError):
+                env = chain_env(self._variables, {"PWD": cwd}, others)
+                if find_project_files(options, _RecordingFiles(cwd), env, cwd).env.get(name) == value:
+                    kept = others
+        return kept
 
     def scan_stack(self, directory: str, stack: str, names: Iterable[str]) -> LocalFilesUpdate:
         """Raises CliError if the stack files are invalid."""

@@ -5,10 +5,12 @@ import subprocess
 
 import pytest
 
-from shoal.deploy.git.working_tree import read_local_file
+from shoal.deploy.git.working_tree import WorkingTree, read_local_file
 from shoal.deploy.project.files import work_tree
 from shoal_common.api.specs import SECOND
 from shoal_common.api.stacks.local_files import LocalFile, LocalFiles, LocalFilesUpdate
+from stack_specs.compose.files import ProjectOptions
+from testkit.git_server import Repository
 
 HOUR = 3600 * SECOND
 STORED = LocalFiles(files={".env": LocalFile(data=b"PW=new"), "key": LocalFile()}, variables={"TOKEN": "a"})
@@ -39,3 +41,12 @@ def test_mode_is_stored_only_if_the_file_system_has_modes(tmp_path, monkeypatch,
     (path := tmp_path / "my.cnf").write_text("[client]")
     path.chmod(0o777)
     assert read_local_file(str(path)).mode == expected
+
+
+def test_variable_that_repeats_the_env_file_is_not_stored(tmp_path):
+    repository = Repository(tmp_path)
+    compose = "services: {web: {image: 'app:$TAG', environment: [MODE, TOKEN]}}"
+    repository.push("first", compose__yaml=compose, __env="TAG=1\nMODE=test\n")
+    tree = WorkingTree(str(repository.tree), {"TAG": "1", "MODE": "live", "TOKEN": "secret"}, {})
+    _, local = tree.scan_project(".", ProjectOptions(), include_mounts=True)
+    assert local.variables == {"MODE": "live", "TOKEN": "secret"}
