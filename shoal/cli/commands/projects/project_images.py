@@ -16,6 +16,7 @@ from shoal.client.images.pull_push import pull_for_next_up
 from shoal.deploy.project import build as building
 from shoal.deploy.project.built_images import find_latest_builds, push_build
 from shoal.deploy.project.published_images import is_published, is_pullable, share_builds
+from shoal_common.api.images.image_gc import normalize_image_name
 from stack_specs.compose.model import Service
 from stack_specs.compose.normalizing import resolve_assignments
 from stack_specs.compose.project import Project
@@ -33,7 +34,7 @@ def _pull(session: Session, parsed: ParsedArguments) -> None:
         image: service.platform
         for name, service in project.model.services.items()
         if not parsed.args or name in parsed.args or flags.is_enabled("include-deps")
-        for image in _select_pulled_images(session, service, flags)
+        for image in _select_pulled_images(session, project, service, flags)
     }
     out = None if flags.is_enabled("quiet") else session.err
     _transfer_images(
@@ -46,20 +47,26 @@ def _pull(session: Session, parsed: ParsedArguments) -> None:
     )
 
 
-def _select_pulled_images(session: Session, service: Service, flags: Flags) -> Iterator[str]:
+def _select_pulled_images(
+    session: Session, project: Project, service: Service, flags: Flags
+) -> Iterator[str]:
     """Yield the images of a service and its hooks that `pull` fetches."""
-    images = [
-        hook.image
+    built = {
+        normalize_image_name(building.get_image_name(project.model.name, name, other))
+        for name, other in {**project.disabled, **project.model.services}.items()
+        if other.build is not None
+    }
+    images = {
+        hook.image: normalize_image_name(hook.image) in built
         for hook in service.pre_start
         if hook.image != service.image and service.pull_policy != "never"
-    ]
-    # An image that can be built may not exist in any registry.
-    if is_pullable(service) and (
-        service.build is None
-        or (not flags.is_enabled("ignore-buildable") and is_published(session, service.image))
-    ):
-        images.append(service.image)
-    for image in images:
+    }
+    if is_pullable(service):
+        images[service.image] = service.build is not None
+    for image, is_buildable in images.items():
+        # An image that can be built may not exist in any registry.
+        if is_buildable and (flags.is_enabled("ignore-buildable") or not is_published(session, image)):
+            continue
         # As in Compose, `pull_policy: missing` doesn't apply to the `latest` tag.
         default = "" if with_default_tag(image).endswith(":latest") else service.pull_policy
         if flags.text("policy", default) != "missing" or not get_or_none(
