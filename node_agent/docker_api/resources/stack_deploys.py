@@ -90,20 +90,20 @@ def build_deploy_commands(
 ) -> tuple[DeployCommand, ...]:
     """Convert deploy requests to commands, replacing placeholder IDs with generated ones."""
     creations = [request for request in requests if request.version is None and request.kind != "gone"]
-    ids = {request.id: generate_id() for request in creations}
+    # Placeholders come from names, which objects of different kinds can share.
+    ids = {(request.kind, request.id): generate_id() for request in creations}
     commands = []
     for request in requests:
         _resolve_placeholders(request, ids)
-        commands.append(
-            build_deploy_command(replace(request, id=ids.get(request.id, request.id)), generate_id())
-        )
+        object_id = ids.get((request.kind, request.id), request.id)
+        commands.append(build_deploy_command(replace(request, id=object_id), generate_id()))
     return tuple(commands)
 
 
-def _resolve_placeholders(request: DeployRequest, ids: Mapping[Id, Id]) -> None:
+def _resolve_placeholders(request: DeployRequest, ids: Mapping[tuple[str, Id], Id]) -> None:
     """Replace placeholder secret and config IDs in a service spec, in place."""
     container = (request.spec.get("TaskTemplate") or {}).get("ContainerSpec") or {}
     for kind in ("Secret", "Config"):
         for reference in container.get(f"{kind}s") or ():
             placeholder = reference[f"{kind}ID"]
-            reference[f"{kind}ID"] = ids.get(placeholder, placeholder)
+            reference[f"{kind}ID"] = ids.get((kind.lower(), placeholder), placeholder)
