@@ -30,7 +30,7 @@ def explain_denied_writes(client: Client, task_id: str) -> list[str]:
     """Return a sentence for each directory that the failed task's user can't write to."""
     with suppress(CliError, OSError):  # the container or its node may be gone, and this is only a hint
         task = client.get(f"/tasks/{task_id}")
-        if task["Status"].get("State") == "failed":
+        if task["Status"].get("State") in ("failed", "complete"):  # some servers give up with 0
             return [*map(escape_control_chars, _iter_explanations(client, task))]
     return []
 

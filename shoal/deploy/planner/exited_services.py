@@ -80,9 +80,18 @@ def find_crash_loops(api: PlannerApi, services: Mapping[str, Json]) -> set[str]:
     tasks = api.list("/tasks", {"service": [*keys], "_up-to-date": ["true"]}) if keys else []
     waiting = {task["ServiceID"] for task in tasks if task["DesiredState"] == "ready"}
     failures = Counter(
-        task["ServiceID"] for task in tasks if task["Status"]["State"] in ("failed", "rejected")
+        task["ServiceID"] for task in tasks if _is_crash(services[keys[task["ServiceID"]]], task)
     )
     return {keys[service_id] for service_id in waiting if failures[service_id] > 1}
+
+
+def _is_crash(service: Json, task: Json) -> bool:
+    """A server that cannot start may exit with 0. For a worker that polls, that is normal."""
+    if task["Status"]["State"] == "complete":
+        return bool(
+            (service.get("Endpoint") or {}).get("Ports") or (service.get("Shoal") or {}).get("HostNames")
+        )
+    return task["Status"]["State"] in _EXITED_STATES
 
 
 def find_failed_updates(services: Mapping[str, Json], *, hooks_only: bool) -> set[str]:

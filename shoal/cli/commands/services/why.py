@@ -63,7 +63,7 @@ def _print_explanations(
 
 def _add_mount_owners(session: Session, explanation: Json) -> None:
     tasks = explanation.get("Tasks", [explanation]) or ()
-    if failed := next((task for task in tasks if task.get("State") == "failed"), None):
+    if failed := next((task for task in tasks if task.get("State") in ("failed", "complete")), None):
         from shoal.cli.services.mount_owners import explain_denied_writes  # noqa: PLC0415 - only needed after a failure
 
         owners = explain_denied_writes(session.client, failed["ID"])

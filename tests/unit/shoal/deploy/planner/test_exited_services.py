@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shoal.deploy.planner.exited_services import find_exited_services, find_failed_updates
+from shoal.deploy.planner.exited_services import find_crash_loops, find_exited_services, find_failed_updates
 
 
 @pytest.mark.parametrize(
@@ -36,3 +36,22 @@ def test_update_that_a_user_paused_is_not_retried():
     services = {code: {"UpdateStatus": {"State": "paused", "Code": code}} for code in codes}
     assert find_failed_updates(services, hooks_only=False) == {"task_failed", "pre_start_failed"}
     assert find_failed_updates(services, hooks_only=True) == {"pre_start_failed"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "state", "is_crashing"),
+    [
+        ({}, "failed", True),
+        ({}, "complete", False),
+        ({"Endpoint": {"Ports": [{"TargetPort": 80}]}}, "complete", True),
+        ({"Shoal": {"HostNames": {"example.org": 80}}}, "complete", True),
+    ],
+)
+def test_clean_exits_are_a_crash_loop_only_for_a_server(fields, state, is_crashing):
+    status = {"RunningTasks": 0, "DesiredTasks": 1}
+    service = {"ID": "s", "Spec": {"Mode": {"Replicated": {}}}, "ServiceStatus": status, **fields}
+    tasks = [
+        {"ServiceID": "s", "DesiredState": desired, "Status": {"State": actual}}
+        for desired, actual in (("shutdown", state), ("shutdown", state), ("ready", "ready"))
+    ]
+    assert bool(find_crash_loops(SimpleNamespace(list=lambda *_: tasks), {"app": service})) == is_crashing
