@@ -92,7 +92,7 @@ def describe_conflicts(conflicts: Mapping[Transfer, Sequence[bytes]]) -> str:
     return (
         f"conflict in {format_paths(names)}: a container changed the cluster's version. To discard that, run "
         f"`{Suggestion('up -d --overwrite', names[0], *others)}`. To keep it, copy it here with "
-        f"`{Suggestion('project cp')}`"
+        f"`{Suggestion('project cp')}`. To keep both, merge it into your file before you overwrite it"
     )
 
 
