@@ -51,7 +51,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.images.images import strip_digest
 from shoal_common.api.objects import Network, Service, Task, UpdateStatus
 from shoal_common.api.services.exit_reasons import OUT_OF_MEMORY, PROCESS_EXITED, format_task_error
-from shoal_common.api.specs import SECOND, STACK_LABEL, Mode, ServiceSpec
+from shoal_common.api.specs import SECOND, STACK_LABEL, Mode, ServiceSpec, replica_count
 from shoal_common.api.stacks.deployments import DeploymentSource, format_rollback_command
 from shoal_common.api.states import Kind, NodeState, TaskState, UpdateState
 from shoal_common.api.update_codes import UpdateCode, get_update_code, get_update_failure
@@ -398,26 +398,36 @@ def _check_empty_volumes(snapshot: Snapshot, service: Service, task: Task) -> It
     current_node = format_node_name(snapshot, task.node_id)
     data_node = stranded.node.called
     volumes = f"{'volume' if len(stranded.volumes) == 1 else 'volumes'} {format_name_list(stranded.volumes)}"
-    name = service.spec.name
     yield _make_problem(
         service,
         f"empty-volume {task.slot or task.node_id}",
         f"{_format_task_name(snapshot, task)} started on {current_node} with empty {volumes}; the data is "
         f"on {data_node}",
         f"volumes are local to the node where they were created, and this task previously ran on {data_node}",
-        remediation=Remediation(
-            code="pin_to_node",
-            text=(
-                "To keep the new volume and clear this problem, run "
-                f"`{Suggestion('service update --force', name)}`. Otherwise, move the task back to "
-                f"{data_node}"
-            ),
-            command=Suggestion("service update --constraint-add", f"node.hostname=={data_node}", name),
-            details={"service": name, "node": data_node},
-        ),
+        remediation=_suggest_choosing_volume(service, data_node),
         volumes=list(stranded.volumes),
         node=current_node,
         data_node=data_node,
+    )
+
+
+def _suggest_choosing_volume(service: Service, data_node: str) -> Remediation:
+    name = service.spec.name
+    keep = (
+        f"To keep the new volume and clear this problem, run `{Suggestion('service update --force', name)}`"
+    )
+    # A constraint would take the other replicas away from their data, and make them share one volume.
+    if replica_count(service.spec) > 1:
+        text = (
+            f"{keep}. Otherwise, constrain the service to the nodes that have its data, with at most one "
+            "replica on each. View where its tasks run"
+        )
+        return _suggest_service_why(text, name)
+    return Remediation(
+        code="pin_to_node",
+        text=f"{keep}. Otherwise, move the task back to {data_node}",
+        command=Suggestion("service update --constraint-add", f"node.hostname=={data_node}", name),
+        details={"service": name, "node": data_node},
     )
 
 

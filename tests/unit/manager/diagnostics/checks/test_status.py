@@ -312,6 +312,10 @@ def test_a_task_that_left_its_data_on_another_node_is_told() -> None:
     )
     [why] = of_service(world.now, world.now.services["s1"]).tasks
     assert_wording("problems", "empty volume, task reasons", why.reasons)
+    world.scale(2)
+    world.settle()
+    [trouble] = troubles(world)
+    assert trouble.remediation.code == "explain_service", "a constraint would move the other replica too"
 
 
 # -- updates -------------------------------------------------------------------------------------------------
