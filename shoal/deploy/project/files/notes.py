@@ -48,14 +48,20 @@ def describe_changes(transfers: Sequence[Transfer], ignored_files: Iterable[str]
         yield f"a rollback cannot restore {large}, because a volume keeps only {limit} of earlier files"
 
 
-def describe_omissions(transfers: Sequence[Transfer]) -> Iterator[str]:
+def describe_kept(paths: str, *, is_commit: bool) -> str:
+    if is_commit:
+        return f"keeps the deployed {paths}, which the commit lacks. To upload your own copy, deploy without --git"
+    return f"keeps the deployed {paths}, which this checkout lacks"
+
+
+def describe_omissions(transfers: Sequence[Transfer], *, is_commit: bool) -> Iterator[str]:
     conflicts = {t: sorted({*t.comparison.conflicts}.difference(t.comparison.protected)) for t in transfers}
     if any(conflicts.values()):
         yield describe_conflicts(conflicts)
     if protected := describe_protected(transfers):
         yield f"{protected}. The deployed files stay. To change them, use --yes"
     if kept := _name(transfers, _iter_kept):
-        yield f"keeps the deployed {kept}, which this checkout lacks"
+        yield describe_kept(kept, is_commit=is_commit)
     if held := _name(transfers, lambda transfer: transfer.comparison.held):
         yield f"local databases and unreadable files are not copied: {held}"
     if recovery := _name(

@@ -114,6 +114,7 @@ class ProjectFiles:
         self, checkout: Checkout, cluster: ClusterFiles, layout: Layout, selection: Selection
     ) -> None:
         self._checkout, self._cluster, self._layout, self._selection = checkout, cluster, layout, selection
+        self._is_commit = checkout.root not in ("", "/")
         self._mounts = {bind: place for bind, place in layout.mounts.items() if bind.is_enabled}
         self._binds_by_service: dict[str, list[Bind]] = {}
         for bind in self._mounts:
@@ -313,7 +314,7 @@ class ProjectFiles:
     def iter_warnings(self) -> Iterator[str]:
         """Describe where containers will not see the local files, or cannot use them."""
         if self._selection.purpose != "run":
-            yield from notes.describe_omissions(self.transfers)
+            yield from notes.describe_omissions(self.transfers, is_commit=self._is_commit)
         yield from self._layout.notes
         sources = [t.source for t in self.transfers if t.is_pending and not t.listing.volume]
         if missing := [source.label for source in sources if source.kind == "missing"]:
@@ -322,7 +323,7 @@ class ProjectFiles:
             bind for bind, place in self._mounts.items() if place is Copy.DEPLOYED and self._is_selected(bind)
         )
         if missing := [bind.source.label for bind in reused if bind.source.kind == "missing"]:
-            yield f"keeps the deployed {format_paths(missing)}, which this checkout lacks"
+            yield notes.describe_kept(format_paths(missing), is_commit=self._is_commit)
         stale = [s.label for name, s in self.volumes.items() if self._has_data(name) and not s.is_empty]
         if stale and not self._cluster.can_upload:
             yield f"local changes to {format_paths(stale)} are not copied until all nodes are upgraded"
