@@ -2,11 +2,12 @@
 
 Two database servers that share a data directory lose committed data, and their lock files do not work across
 containers. Other applications share volumes by design, so this is only a warning. Admission adds it to every
-response, and `/shoal/stacks/check` reports it before the change is applied.
+response, and `/shoal/stacks/check` reports it before the change is applied. That route also rejects a
+renamed database whose old service would keep running.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from manager.store.replicas import has_replica_volumes
@@ -14,6 +15,8 @@ from manager.store.snapshot import Snapshot
 from manager.store.stopped import as_started
 from manager.store.templates import build_task_template
 from manager.store.volumes import get_slot_pinned_volumes, resolve_volume_name
+from shoal_common.api.errors import Conflict
+from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, Mode, Mount, replica_count, service_mode
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path, sticky_path_error
@@ -50,6 +53,37 @@ def find_shared_volumes(
             yield SharedVolumeWarning(
                 _format_warning(service, name, own_writers, other_writers), ends_exclusive_use=is_exclusive
             )
+
+
+def check_renamed_database(snapshot: Snapshot, service: Service, deployed: Collection[Id]) -> None:
+    """Raise Conflict if a new service repeats a database server that its deployment leaves behind.
+
+    `deployed` has the services that the deployment creates, updates or removes.
+    """
+
+    def describe(server: Service) -> object:
+        spec, container = server.spec, server.spec.task_template.container
+        placement = spec.task_template.placement
+        process = (container.command, container.args, sorted(container.env))
+        return spec.labels.get(STACK_LABEL), process, placement.constraints if placement else ()
+
+    if service_mode(service.spec) in _JOB_MODES or STACK_LABEL not in service.spec.labels:
+        return
+    for name in (name for name, writers in _count_writers(snapshot, service).items() if writers):
+        for other in (snapshot.services[key] for key in snapshot.indexes.mount_users.get(name, ())):
+            if (
+                other.id not in deployed
+                and replica_count(other.spec)
+                and describe(other) == describe(service)
+                and not _is_shared_by_design(service, other, name)
+            ):
+                raise Conflict(
+                    f"{other.spec.name} runs the same database on {describe_volume(name)}, and a second "
+                    "server would corrupt it. If you renamed the service, remove the old one by adding "
+                    "--remove-orphans, or --prune for a stack",
+                    code="volume_in_use",
+                    volume=name,
+                )
 
 
 def _count_writers(snapshot: Snapshot, service: Service) -> dict[str, int]:

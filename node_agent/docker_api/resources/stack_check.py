@@ -19,7 +19,7 @@ from manager.controlapi.control import dry_run_command
 from manager.controlapi.data_risks import find_unused_data, predict_outage
 from manager.controlapi.handovers import Handovers, find_handovers
 from manager.controlapi.service_warnings import is_warning_resolved
-from manager.controlapi.shared_volumes import find_shared_volumes
+from manager.controlapi.shared_volumes import check_renamed_database, find_shared_volumes
 from manager.diagnostics.explain_service import explain_unschedulable_update
 from manager.loops.features import check_command
 from manager.store.snapshot import Snapshot
@@ -113,11 +113,14 @@ class StackCheckHandlers:
         wants_warnings = "warnings" in request.query
         snapshot = initial = await self._swarm.read()
         handovers = await _find_handovers(snapshot, requests)
+        deployed = {deploy_request.id for deploy_request in requests}
         findings: list[dict[str, Any]] = []
         for index, deploy_request in enumerate(requests):
             # A rejected request is skipped, and the rest are validated without its effects.
             try:
                 after, warnings = await self._dry_run(snapshot, deploy_request, f"check-{index}", handovers)
+                if deploy_request.kind == "service" and deploy_request.version is None:
+                    check_renamed_database(after, after.services[deploy_request.id], deployed)
             except ShoalError as error:
                 findings.append(
                     {

@@ -225,6 +225,26 @@ async def test_volume_warnings(tmp_path):
         assert plan.shared_volumes == plan.warnings
 
 
+async def test_renamed_database_is_rejected_while_the_old_server_would_stay(tmp_path):
+    def define(name, extra=""):
+        service = f"{name}: {{image: postgres, volumes: ['data:/var/lib/postgresql/data'], {extra}}}"
+        return stack_manifest(f"services: {{{service}}}\nvolumes: {{data: {{}}}}")
+
+    async with plan_rig(tmp_path) as rig:
+        await rig.apply(define("db"))
+        renamed = define("postgres")
+        assert (await rig.plan(renamed)).rejection.code == "volume_in_use"
+        for manifest in (
+            replace(renamed, policies=replace(renamed.policies, prune=True)),
+            define("backup", "command: pg_dumpall"),
+            define("other", "environment: [PGDATA=/var/lib/postgresql/data/other]"),
+            define("other", "deploy: {placement: {constraints: [node.hostname==w1]}}"),
+        ):
+            assert (await rig.plan(manifest)).rejection is None
+        await rig.apply(define("db", "deploy: {replicas: 0}"))
+        assert (await rig.plan(renamed)).rejection is None
+
+
 async def test_ambiguous_data_requires_a_choice(tmp_path):
     source = MountSource(name="shop_data", is_path=False, services=("db",))
     manifest = replace(
