@@ -6,7 +6,9 @@ proxies the request to each node. A node that does not respond causes a warning 
 
 from __future__ import annotations
 
-from shoal.client.connection.client import Json, Query
+from collections.abc import Callable
+
+from shoal.client.connection.client import Client, Json, Query
 from shoal.client.context import ClientContext
 from shoal.client.errors import CliError
 from shoal.client.util.names import natural_sort_key
@@ -18,6 +20,24 @@ def query_all_nodes(
     session: ClientContext, path: str, query: Query | None = None, *, method: str = "GET"
 ) -> list[tuple[str, Json]]:
     """Return (node name, response) pairs. Raises CliError if the daemon is not a manager."""
+    return _ask_all_nodes(session, lambda client, node: client.request(method, node + path, query))
+
+
+def query_local_volumes(session: ClientContext) -> list[tuple[str, Json]]:
+    """Return each node's list of the `local` driver's volumes, with the sizes that its engine knows."""
+
+    def fetch(client: Client, node: str) -> Json:
+        # Only /system/df has sizes, but it omits the volumes with driver options, such as NFS mounts.
+        measured = client.get(f"{node}/system/df", {"type": "volume"}).get("Volumes") or ()
+        listed = client.get(f"{node}/volumes").get("Volumes") or ()
+        local = (volume for volume in listed if volume.get("Driver") == "local")
+        return {"Volumes": [*{volume["Name"]: volume for volume in (*local, *measured)}.values()]}
+
+    return _ask_all_nodes(session, fetch)
+
+
+def _ask_all_nodes(session: ClientContext, fetch: Callable[[Client, str], Json]) -> list[tuple[str, Json]]:
+    """`fetch` gets the path below which the manager proxies to one node."""
     names = {}
     for node in session.client.list("/nodes"):
         if (node.get("Status") or {}).get("Message") == NODE_LEFT_MESSAGE:
@@ -28,7 +48,7 @@ def query_all_nodes(
     def ask(node_id: str) -> Json:
         # A connection handles one request at a time, so each thread needs its own.
         with session.open_client() as client:
-            return client.request(method, f"/shoal/nodes/{node_id}{path}", query)
+            return fetch(client, f"/shoal/nodes/{node_id}")
 
     responses = []
     with start_parallel(list(names), ask) as result_of:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 from urllib.parse import quote
 
-from shoal.client.all_nodes import query_all_nodes
+from shoal.client.all_nodes import query_all_nodes, query_local_volumes
 from shoal.client.connection.client import Json, Query, encode_filters, escape_path_segment
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError
@@ -137,7 +137,7 @@ def fetch_project_volumes(
         names, records
     )
     node_volumes = []
-    for node, usage in query_all_nodes(session, "/system/df", {"type": "volume"}):
+    for node, usage in query_local_volumes(session):
         # The cluster may have a record of a volume that the engine never created or has lost.
         missing = names - {volume["Name"] for volume in usage.get("Volumes") or ()}
         for record in records:

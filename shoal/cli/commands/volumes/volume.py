@@ -29,7 +29,7 @@ from shoal.cli.framework.command import (
 )
 from shoal.cli.prompts import YES
 from shoal.cli.session import Session
-from shoal.client.all_nodes import query_all_nodes
+from shoal.client.all_nodes import query_all_nodes, query_local_volumes
 from shoal.client.connection.client import Json, encode_filters, escape_path_segment
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags import values
@@ -146,8 +146,7 @@ def _ls_long(session: Session, parsed: ParsedArguments) -> None:
     if parsed.flags.has_any("filter"):
         raise CliError("--long and --filter cannot be used together")
     records = {volume["Name"]: volume for volume in session.client.list("/shoal/volumes")}
-    # Engines compute volume sizes only for this endpoint.
-    responses = query_all_nodes(session, "/system/df", {"type": "volume"})
+    responses = query_local_volumes(session)
     copies = _merge_node_volumes(responses)
     copies += _find_unlisted_copies(records, copies, responding_nodes={node for node, _ in responses})
     rows = [{**copy, **_build_cluster_fields(copy, records.get(copy["Name"]))} for copy in copies]
