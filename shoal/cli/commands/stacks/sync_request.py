@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import posixpath
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 
 import msgspec
@@ -23,6 +23,8 @@ from shoal.client.flags.parser import Flags
 from shoal.client.services.feature_gate import fetch_feature_level, require_feature_level
 from shoal.client.util.known_hosts import read_host_keys
 from shoal.deploy.git.working_tree import WorkingTree, find_root, read_local_file
+from shoal.deploy.project.files.git import list_ignored
+from shoal.deploy.project.files.sources import Checkout
 from shoal_common.api.features import CHECKOUT_OPTIONS
 from shoal_common.api.stacks.gitops import (
     DEFAULT_POLL_INTERVAL,
@@ -33,9 +35,12 @@ from shoal_common.api.stacks.gitops import (
     parse_git_location,
 )
 from shoal_common.api.stacks.local_files import LocalFile, LocalFilesUpdate
+from shoal_common.api.stacks.project_files import UNWANTED_NAMES
+from shoal_common.api.storage.file_deliveries import format_paths
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.compose.files import ProjectOptions
+from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.resources import external_networks
 
 _KEPT_OPTIONS = {
@@ -176,6 +181,11 @@ class SyncRequest:
             # The checkout may be on another branch, or need a variable from an encrypted file.
             self._session.warn(f"WARNING: storing no uncommitted files of this checkout: {error.message}")
             return LocalFilesUpdate()
+        if ignored := format_paths([*_iter_unstored_files(project, tree.root, local)]):
+            self._session.warn(
+                f"WARNING: the sync doesn't upload {escape_control_chars(ignored)}, which Git ignores. "
+                "To store such a file, mount it by itself. To upload it once, deploy without --git"
+            )
         if not flags.is_enabled("dry-run"):
             confirm_same_project(self._session, project)
             networks = external_networks(project.model)
@@ -265,3 +275,13 @@ def _parse_variables(env: Mapping[str, str], entries: list[str]) -> dict[str, st
             raise CliError(f'invalid argument "{text}" for --env: expected KEY=VALUE')
         variables[name] = value if equals else env[name]
     return variables
+
+
+def _iter_unstored_files(project: Project, root: str, local: LocalFilesUpdate) -> Iterator[str]:
+    """Yield the ignored paths in read-only directories, which only a deployment from a checkout uploads."""
+    binds = (bind for bind in Checkout(project, root).iter_binds() if bind.is_enabled and bind.read_only)
+    for source in dict.fromkeys(bind.source for bind in binds if bind.source.kind == "directory"):
+        for name in list_ignored(source.real):
+            path = os.path.relpath(os.path.join(source.real, name), root)
+            if path not in local.files and os.fsencode(os.path.basename(path)) not in UNWANTED_NAMES:
+                yield path

@@ -146,6 +146,14 @@ def read_statuses(paths: Iterable[str]) -> dict[str, Status]:
     return statuses
 
 
+def list_ignored(directory: str) -> list[str]:
+    """Return the directory's ignored files. A directory that has no others is listed as a whole."""
+    output = (
+        _run(directory, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory") or b""
+    )
+    return [path.decode(errors="replace") for path in output.split(b"\0") if path]
+
+
 def list_converted(source: str) -> list[str]:
     """Return the files in `source` that are committed with LF but have CRLF, unless an attribute asks for it.
 
