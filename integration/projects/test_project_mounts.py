@@ -293,6 +293,64 @@ def test_run_pins_the_paths_of_the_file_but_not_that_of_its_flag(remote):
     remote.manager.shoal("volume", "forget", str(data))
 
 
+def test_outdated_password_file_in_a_read_only_directory_needs_a_confirmation(remote):
+    ann = check_out(remote, "amy/calendar")
+    ann.write(
+        {".gitignore": "users\ncache\n", "conf/main": "1", "conf/users": "ann eve", "conf/cache/a": "1"}
+    )
+    ann.define(web=["./conf:/conf:ro"])
+    git(ann.directory, "git init -q; git add -A; git commit -qm first")
+    ann("up", "-d")
+    bob = check_out(remote, "ben/calendar")
+    shutil.copytree(ann.directory, bob.directory)
+    ann.write({"conf/users": "ann", "conf/cache/a": "2"})
+    ann("up", "-d")
+    for command in (("up", "-d"), ("restart",)):
+        with fails_with("conf/users", "--yes"):
+            bob(*command)
+    assert ann.shell("web", "cat /conf/users") == "ann"
+    # Like the output of a build that waited for another deployment, this is old but was never replaced.
+    bob.write({"conf/users": "ann bob"})
+    os.utime(bob.directory / "conf/users", (10**9, 10**9))
+    bob("up", "-d")
+    assert ann.shell("web", "cat /conf/users") == "ann bob"
+    ann("down")
+
+
+def test_renamed_database_never_runs_beside_its_old_service(remote):
+    ann = check_out(remote, "amy/renamed")
+    script = "trap 'sleep 3; echo stop >>log; exit' TERM; echo start >>log; sleep 100000 & wait"
+    server = {"command": ["sh", "-c", script], "working_dir": "/var/lib/mysql", "stop_grace_period": "1m"}
+    ann.define({**SERVICE, **server}, db=["./data:/var/lib/mysql"])
+    ann("up", "-d")
+    ann.define({**SERVICE, **server}, mysql=["./data:/var/lib/mysql"])
+    with fails_with("renamed_db", "--remove-orphans"):
+        ann("up", "-d", "--yes")
+    ann("up", "-d", "--remove-orphans", "--yes")
+    assert ann.shell("mysql", "cat log").split() == ["start", "stop", "start"]
+    ann("down", "--volumes", "--yes")
+
+
+def test_down_removes_a_volume_with_driver_options_but_not_the_files_of_its_device(remote):
+    ann, device = check_out(remote, "amy/device"), remote.cluster.folder / "device"
+    device.mkdir()
+
+    def define(path):
+        volumes = {"data": {"driver_opts": {"type": "none", "o": "bind", "device": path}}}
+        services = {"app": {**SERVICE, "volumes": ["data:/data"]}}
+        ann.write({"compose.yaml": json.dumps({"services": services, "volumes": volumes})})
+
+    define("./data")
+    assert mentions(ann("up", "--dry-run"), "device", "not uploaded")
+    define(str(device))
+    assert "not uploaded" not in ann("up", "-d")
+    ann.shell("app", "printf kept >/data/row")
+    assert "device_data" in remote.manager.shoal("volume", "ls", "--long")
+    ann("down", "--volumes", "--yes")
+    assert not any("device_data" in node.docker("volume", "ls") for node in remote.cluster.daemons.values())
+    assert (device / "row").read_text() == "kept"
+
+
 def test_up_warns_if_the_user_of_an_image_on_another_node_cannot_write(remote, archive):
     remote.cluster.daemons["w1"].import_image("localhost/unprivileged", archive, "ENV PATH=/bin", "USER 1000")
     mac = check_out(remote, "mac/owner")

@@ -46,7 +46,10 @@ class ValueSource(Value, frozen=True, kw_only=True):
     scope: str = ""
     """The path of an `env_file` in the project, or the name of a secret or config."""
     values: Mapping[str, str | None] = {}
-    """None for an unset variable. Secrets and configs have their data in the manifest's objects."""
+    """None for an unset variable. Secrets and configs have their data in the manifest's objects.
+
+    The ignored files of read-only mounts are configs without a scope, with a digest for each path.
+    """
     builds: Mapping[str, tuple[str, ...]] = {}
     """By variable, the full names of the services that have it as a build argument."""
     file: str = ""

@@ -7,6 +7,9 @@ a deployment of other services neither prompts nor alters the record.
 An edit may have been for another variable. If the file still has a replaced value, that gets a confirmation
 of its own, for which clients ask only a person, because CI writes its files anew for each deployment.
 
+An ignored file in a read-only mount may be build output, which often predates another checkout's deployment.
+It needs a confirmation only if it has content that was deployed and then replaced.
+
 Clients report a file's age instead of its time, so their clocks need not agree with the managers'.
 """
 
@@ -29,6 +32,9 @@ from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_names
 
 MAX_RECORDS = 2000
+_MAX_FILE_RECORDS = 300
+"""Build output has new names in each release, which must not displace the other records."""
+_FILE_PREFIX = "file:"
 _MAX_FIELDS = 32
 _MAX_PREVIOUS = 5
 _MAX_TEXT_LENGTH = 256
@@ -58,7 +64,7 @@ def confirm_stale_values(manifest: Manifest, plan: Plan, records: Records, now: 
             continue
         is_stale = now - source.age < record.changed_at
         if record.checkout != _name_checkout(manifest) and (
-            is_stale or use.digest in record.previous_digests
+            (is_stale and not use.key.startswith(_FILE_PREFIX)) or use.digest in record.previous_digests
         ):
             code = STALE_VALUES if is_stale else REPLACED_VALUES
             groups.setdefault((code, source.file, record.author), {})[use.name] = None
@@ -92,6 +98,10 @@ def record_values(manifest: Manifest, plan: Plan, records: Records, now: int, au
                 checkout=_name_checkout(manifest),
             )
         updated[use.key] = replace(record, fields=tuple(fields)[:_MAX_FIELDS])
+    files = [key for key in updated if key.startswith(_FILE_PREFIX)]
+    files.sort(key=lambda key: (any(updated[key].previous_digests), updated[key].changed_at))
+    for key in files[:-_MAX_FILE_RECORDS]:
+        del updated[key]
     return dict(sorted(updated.items(), key=lambda item: item[1].changed_at)[-MAX_RECORDS:])
 
 
@@ -101,6 +111,10 @@ def _name_checkout(manifest: Manifest) -> str:
 
 def _iter_uses(manifest: Manifest, plan: Plan, records: Records) -> Iterator[_Use]:
     changed = dict(_iter_changed_fields(manifest, plan)) if manifest.values else {}
+    for source in (source for source in manifest.values if source.kind == "config"):
+        for path, content in source.values.items():
+            if len(key := _FILE_PREFIX + path) <= _MAX_TEXT_LENGTH:
+                yield _Use(key, f"file {path}", source, _hash(manifest, key, content), set())
     for source in manifest.values if changed else ():
         prefix, values = f"{source.kind}:{source.scope}:", dict(source.values)
         if source.kind == "env_file":  # the file may lack a variable that another checkout added
@@ -115,10 +129,13 @@ def _iter_uses(manifest: Manifest, plan: Plan, records: Records) -> Iterator[_Us
             if record := records.get(key := prefix + name):
                 fields |= changed.keys() & record.fields
             if fields and len(key) <= _MAX_TEXT_LENGTH:
-                salted = ascii((manifest.stack, key, value)).encode()
-                digest = "" if value is None else hashlib.sha256(salted).hexdigest()[:32]
                 label = name or f"{source.kind} {source.scope.removeprefix(f'{manifest.stack}_')}"
-                yield _Use(key, label, source, digest, fields)
+                yield _Use(key, label, source, _hash(manifest, key, value), fields)
+
+
+def _hash(manifest: Manifest, key: str, value: str | None) -> str:
+    salted = ascii((manifest.stack, key, value)).encode()
+    return "" if value is None else hashlib.sha256(salted).hexdigest()[:32]
 
 
 def _find_fields(source: ValueSource, name: str, value: str, changed: Mapping[str, str]) -> set[str]:

@@ -32,6 +32,11 @@ def _iter_errors(project: Project) -> Iterator[FieldError]:
             if (leads_to_node and _is_relative(project, mount.source)) or _lacks_base(project, mount.source):
                 problem = f"the relative source of {mount.target} is outside the project"
                 yield FieldError(("services", name, "volumes"), problem, _REMEDY)
+    yield from iter_relative_devices(project)
+
+
+def iter_relative_devices(project: Project) -> Iterator[FieldError]:
+    """Yield an error for each volume whose `device` is a path in the checkout."""
     for name, volume in project.model.volumes.items():
         device = get_bound_device(volume.driver, volume.driver_opts)
         if device and (_is_relative(project, device) or _lacks_base(project, device)):

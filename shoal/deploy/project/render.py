@@ -22,6 +22,7 @@ from shoal.deploy.manifest import LOCATED_KEYS, Location, Manifest, Policies, St
 from shoal.deploy.pending import RenderedStack
 from shoal.deploy.project import mount_sources
 from shoal.deploy.project.files.resolve import ProjectFiles, Selection, prepare_files
+from shoal.deploy.project.relative_binds import iter_relative_devices
 from shoal.deploy.project.value_sources import list_value_sources
 from shoal.deploy.stack_source import InvalidStackError, find_used_variables, redact_variables
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
@@ -105,6 +106,9 @@ def render_project(
     if options.rollback_on_failure and (paths := format_paths(files.mounted_in_place)):
         text = f"a rollback cannot restore the files in {paths}, which are mounted in place on a node"
         notes += (PlanNote(path=("volumes",), text=text),)
+    if not local_node_id:  # not an error, because a node may have a checkout at the same path
+        text = "a relative device is not uploaded. To upload it, mount the path in the service's `volumes`"
+        notes += tuple(PlanNote(path=error.path, text=text) for error in iter_relative_devices(project))
     manifest = Manifest(
         stack=name,
         objects=objects,
@@ -127,7 +131,10 @@ def render_project(
     if is_local or options.source is DeploymentSource.GIT:
         shell = context.env if is_local else None
         manifest = replace(
-            manifest, values=list_value_sources(project, objects, files.embedded_paths, read, shell)
+            manifest,
+            values=list_value_sources(
+                project, objects, files.embedded_paths, read, shell, transfers=files.transfers
+            ),
         )
     # The nodes do the pulling, so they need the user's registry credentials.
     return RenderedStack(with_registry_auth(context, manifest), files, project.directory if is_local else "")

@@ -50,7 +50,9 @@ def render_restart(
         stack=stack,
         objects=StackRequests(secrets=used.secrets, configs=used.configs),
         file=with_checkout(StackFile(is_project=True), project),
-        values=list_value_sources(project, used, files.embedded_paths, read_file, shell),
+        values=list_value_sources(
+            project, used, files.embedded_paths, read_file, shell, transfers=files.transfers
+        ),
         policies=Policies(only=(), resolve_image="never"),
         options=DeploymentOptions(source=DeploymentSource.CLI, remove_old_images=True),
         trees=files.list_updates(),

@@ -5,16 +5,19 @@ The managers decide what follows from that. See `shoal.deploy.planner.stale_valu
 
 from __future__ import annotations
 
+import hashlib
 import os
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 
 from msgspec.structs import replace
 
 from shoal.deploy.manifest import ValueSource
 from shoal.deploy.project.files import git
+from shoal.deploy.project.files.sync import Transfer
 from shoal.deploy.stack_source import find_used_variables
+from shoal_common.api.stacks.project_files import IGNORED, get_parent
 from stack_specs import envfile
 from stack_specs.compose import dotenv
 from stack_specs.compose.model import EnvFile
@@ -23,6 +26,8 @@ from stack_specs.limits import SizeBudget
 from stack_specs.requests import StackRequests
 
 Read = Callable[[str], bytes]
+_MAX_IGNORED_FILES = 100
+"""For each read-only mount."""
 
 
 def list_value_sources(
@@ -31,6 +36,8 @@ def list_value_sources(
     embedded: Mapping[str, str],
     read: Read,
     shell: Collection[str] | None,
+    *,
+    transfers: Iterable[Transfer] = (),
 ) -> tuple[ValueSource, ...]:
     """`embedded` has the paths of the mounted files that become secrets or configs, by the object's name.
 
@@ -68,7 +75,23 @@ def list_value_sources(
                 return replace(source, file=_name_file(project, source.file), age=max(age, 0))
         return replace(source, file="")
 
-    return tuple(map(add_age, sources))
+    copies = (transfer for transfer in transfers if not transfer.tree.is_writable)
+    mounted = (source for copy in copies for source in _iter_ignored_files(copy, has_ages=shell is not None))
+    return (*map(add_age, sources), *mounted)
+
+
+def _iter_ignored_files(copy: Transfer, *, has_ages: bool) -> Iterator[ValueSource]:
+    """Yield the ignored files of a read-only mount. Its ignored subdirectories hold generated files."""
+    ignored = {path: entry for path, entry in copy.entries.items() if path and entry.flags & IGNORED}
+    paths = (
+        path for path, entry in ignored.items() if entry.kind == "file" and get_parent(path) not in ignored
+    )
+    is_changed = copy.comparison.image != copy.listing.base_image
+    for path in sorted(paths)[:_MAX_IGNORED_FILES]:
+        name = os.fsencode(copy.tree.get_project_path(path)).decode(errors="replace")
+        age = max(time.time_ns() - ignored[path].mtime * 10**9, 0) if has_ages and is_changed else None
+        digest = hashlib.sha256(ignored[path].content).hexdigest()
+        yield ValueSource(kind="config", values={name: digest}, file=name, age=age)
 
 
 def _iter_env_files(project: Project, read: Read, referenced: set[str]) -> Iterator[ValueSource]:

@@ -10,8 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.revisions import MAX_REVISIONS
-from shoal.deploy.manifest import Manifest, Policies, StackFile
+from shoal.deploy.manifest import Manifest, Policies, StackFile, ValueSource
 from shoal.deploy.plan import REPLACED_VALUES, STALE_VALUES
+from shoal.deploy.planner.stale_values import MAX_RECORDS
 from shoal.deploy.project.render import convert_with_images, read_file
 from shoal.deploy.project.value_sources import list_value_sources
 from stack_specs.compose.files import ProjectOptions
@@ -148,3 +149,12 @@ async def test_nothing_is_recorded_until_all_managers_are_upgraded(tmp_path):
     async with plan_rig(tmp_path, feature_level=15) as rig:
         await rig.apply(Checkout(tmp_path / "ann", "PW=second").render())
         assert not rig.snapshot.stacks["shop"].values
+
+
+async def test_build_output_does_not_displace_the_record_of_a_password(tmp_path):
+    ann, bob = Checkout(tmp_path / "ann", "PW=second"), Checkout(tmp_path / "bob", "PW=first")
+    assets = ValueSource(kind="config", values={f"dist/{number}.js": "a" for number in range(MAX_RECORDS)})
+    async with plan_rig(tmp_path) as rig:
+        await rig.apply(ann.render())
+        await rig.apply(replace(ann.render(release=1), values=(assets,)))
+        assert await list_stale(rig, bob.render()) == ["PW"]
