@@ -50,7 +50,7 @@ def describe_changes(transfers: Sequence[Transfer], ignored_files: Iterable[str]
 
 def describe_kept(paths: str, *, is_commit: bool) -> str:
     if is_commit:
-        return f"keeps the deployed {paths}, which the commit lacks. To upload your own copy, deploy without --git"
+        return f"keeps the deployed {paths}, which the commit lacks. To change it, deploy without --git"
     return f"keeps the deployed {paths}, which this checkout lacks"
 
 
