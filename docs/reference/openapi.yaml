@@ -564,6 +564,8 @@ paths:
       operationId: listEvictions
       summary: List the tasks with a disruption budget that a drain has yet to stop
       tags: [nodes]
+      parameters:
+        - {name: stopping, in: query, description: List all tasks that are shutting down instead., schema: {type: boolean}}
       responses:
         '200':
           description: Success.

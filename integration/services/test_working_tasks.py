@@ -101,6 +101,44 @@ def test_drained_task_serves_until_the_new_node_has_the_image(
         manager.shoal("node", "update", "--availability", "active", "w1")
 
 
+def test_drain_waits_for_the_shutdown_of_a_start_first_task(cluster: Cluster, manager: Daemon) -> None:
+    flags = (
+        "--name",
+        "slow",
+        "--update-order",
+        "start-first",
+        "--stop-grace-period",
+        "1h",
+        "--constraint",
+        ON_WORKER,
+    )
+    script = "until [ -e /done ]; do sleep 0.5; done"
+    manager.shoal("service", "create", "--detach", "--no-resolve-image", *flags, IMAGE, "sh", "-c", script)
+    manager.wait_running("slow", 1)
+    unpin(manager, "slow")
+    drain = ("node", "update", "--availability", "drain", "--detach=false", "w1")
+
+    def release(daemon: Daemon) -> None:
+        for container in daemon.docker("ps", "-q", "--filter", "name=slow").split():
+            daemon.docker("exec", "--detach", container, "touch", "/done")
+
+    try:
+        manager.shoal("node", "update", "--availability", "drain", "w1")
+        wait_until(
+            lambda: "Shutdown" in manager.docker("service", "ps", "slow"), what="the old task must stop"
+        )
+        with fails_with("timed out"):
+            manager.shoal(*drain, "--wait-timeout", "2s")
+        release(cluster.daemons["w1"])
+        manager.shoal(*drain)
+        assert "slow" not in cluster.daemons["w1"].docker("ps")
+    finally:
+        manager.shoal("service", "rm", "slow")
+        for daemon in cluster.daemons.values():
+            release(daemon)
+        manager.shoal("node", "update", "--availability", "active", "w1")
+
+
 def test_crashed_task_keeps_its_reservation(cluster: Cluster, manager: Daemon) -> None:
     cpus = manager.get("/nodes/w1")["Description"]["Resources"]["NanoCPUs"] / 1e9
     flags = ("--reserve-cpu", str(0.75 * cpus), "--restart-delay", "1s")

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from manager.orchestrator.budget_waits import find_eviction_waits, find_update_wait
 from manager.orchestrator.dependencies import get_wait_reason
-from manager.orchestrator.drift import is_node_down, should_drain_start_first
+from manager.orchestrator.drift import is_node_down, may_be_running, should_drain_start_first
 from manager.store.disruption import Decision, describe_decision, find_budget
 from manager.store.snapshot import Snapshot
 from manager.store.volume_stops import StopRequest, find_refusal
@@ -91,6 +91,20 @@ class PendingEviction(Struct, frozen=True, kw_only=True, gc=False):
     reason: str
     is_held: bool
     """True if the budget forbids stopping the task."""
+
+
+def list_stopping_tasks(snapshot: Snapshot, node: Node) -> list[PendingEviction]:
+    """Return the tasks that are shutting down on a node, unless its engine is unable to stop them."""
+    return [
+        PendingEviction(
+            task=task, name=f"{service.spec.name}.{task.slot or node.id}", reason="stopping", is_held=False
+        )
+        for _, task in sorted(snapshot.tasks_on(node.id).items())
+        if (service := snapshot.services.get(task.service_id))
+        and not task.is_desired
+        and may_be_running(snapshot, task)
+        and not node.description.engine_unavailable
+    ]
 
 
 def list_pending_evictions(snapshot: Snapshot, node: Node) -> list[PendingEviction]:

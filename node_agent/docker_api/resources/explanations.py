@@ -7,7 +7,7 @@ name other teams' services, so team members get the first two from `teams.why` i
 from collections.abc import Awaitable, Callable, Sequence
 
 from manager.diagnostics.drain import DrainPreview, preview_drain
-from manager.diagnostics.explain_budget import list_pending_evictions
+from manager.diagnostics.explain_budget import list_pending_evictions, list_stopping_tasks
 from manager.diagnostics.explain_service import (
     ServiceExplanation,
     TaskExplanation,
@@ -90,6 +90,7 @@ class ExplanationsResource:
 
     async def list_evictions(self, request: ApiRequest) -> ApiResponse:
         """List the tasks with a disruption budget that the node's drain has yet to stop."""
+        list_tasks = list_stopping_tasks if request.query.get_bool("stopping") else list_pending_evictions
         snapshot = await self._swarm.read()
         node: Node = resolve_object(snapshot, Kind.NODE, request.params["id"])
         return json_response(
@@ -102,7 +103,7 @@ class ExplanationsResource:
                     "Held": eviction.is_held,
                     "Reason": eviction.reason,
                 }
-                for eviction in list_pending_evictions(snapshot, node)
+                for eviction in list_tasks(snapshot, node)
             ]
         )
 

@@ -12,7 +12,7 @@ from shoal.cli.commands.volumes.volume_move import wait_for_drain_moves
 from shoal.cli.services import restarts
 from shoal.cli.services.progress_line import ProgressDisplay
 from shoal.cli.session import Session
-from shoal.client.connection.client import Json
+from shoal.client.connection.client import Json, Query
 from shoal.client.errors import ApiError, CliError
 from shoal.client.waiting import Waiter
 from shoal_common.text.escape import escape_control_chars
@@ -85,6 +85,9 @@ def follow_drain(
     undo = f"To use the node again, run `{Suggestion('node update --availability active', name)}`"
     restarts.wait_for_restart(session, affected, done, undo=undo, is_maintenance=True)
     if detach is False:
+        # A start-first task begins its shutdown only once its replacement is ready.
+        with Waiter(session, ongoing) as waiter:
+            wait_for_evictions(session, waiter, node_id, {"stopping": True})
         restarts.print_result(session, name, f"Drained node {name}.")
     elif moves_volumes and not detach:
         restarts.print_result(session, name, f"Node {name} is set to drain, and has no volumes left to move.")
@@ -92,10 +95,10 @@ def follow_drain(
         session.print_line(name)
 
 
-def wait_for_evictions(session: Session, waiter: Waiter, node_id: str) -> None:
+def wait_for_evictions(session: Session, waiter: Waiter, node_id: str, query: Query | None = None) -> None:
     """Show progress until the tasks have stopped. Raises CliError if the drain is canceled first."""
     display, has_waited = ProgressDisplay(session), False
-    while evictions := _fetch_evictions(waiter, node_id):
+    while evictions := _fetch_evictions(waiter, node_id, query):
         more = f" (and {len(evictions) - 1} more)" if len(evictions) > 1 else ""
         display.show(f"{evictions[0]['Name']}{more}: {evictions[0]['Reason']}")
         has_waited = True
@@ -118,9 +121,9 @@ def _warn_pending_evictions(session: Session, waiter: Waiter, node_id: str, name
         )
 
 
-def _fetch_evictions(waiter: Waiter, node_id: str) -> list[Json]:
+def _fetch_evictions(waiter: Waiter, node_id: str, query: Query | None = None) -> list[Json]:
     try:
-        return list(waiter.get(f"/shoal/nodes/{node_id}/evictions"))
+        return list(waiter.get(f"/shoal/nodes/{node_id}/evictions", query))
     except ApiError as error:
         if error.status == 404:
             return []  # Docker, or a version without disruption budgets
