@@ -12,6 +12,7 @@ import shutil
 import sys
 import tarfile
 import tempfile
+from contextlib import chdir
 from pathlib import Path
 
 import msgspec
@@ -70,6 +71,7 @@ def main() -> None:
         newest(cluster, first, folder)
         add_level_14_objects(first, folder)
         add_level_15_objects(first, folder)
+        add_level_16_objects(first, folder)
         first.shoal("cluster", "snapshot", "save", str(target / "snapshot"))
         for daemon in cluster.daemons.values():
             daemon.stop()
@@ -302,6 +304,28 @@ def add_level_15_objects(first: Daemon, directory: Path) -> None:
             first.shoal("up", "--detach", "-p", "notes", "--git", f"{checkout.url}#main:compose.yaml")
     first.shoal("up", "--detach", "-p", "draft", "-f", str(checkout.tree / "compose.yaml"))
     first.shoal("node", "update", "--wireguard-port", "51821", "w1")
+
+
+def add_level_16_objects(first: Daemon, directory: Path) -> None:
+    """Add a node timeout, HTTP rewrites, an edited hook, a changed password and a sync with stored files."""
+    first.shoal("swarm", "update", "--node-down-after", "30s")
+    rewrites = ("--web-strip-prefix", "--web-header", "X-Frame-Options=DENY")
+    first.shoal("service", "update", "--detach", "--web", "wiki.example/docs=80", *rewrites, "wiki")
+    first.shoal("service", "update", "--pre-start", "echo edited", "careful")
+    (directory / "ledger").mkdir()
+    checkout = Repository(directory / "ledger")
+    files = {
+        ".gitignore": ".env\n",
+        "compose.yaml": f"services: {{db: {{image: {IMAGE}, init: true, command: sleep 100000}}}}",
+        "prod.yaml": "services: {db: {env_file: .env, volumes: [data:/data]}}\nvolumes: {data: {}}",
+    }
+    checkout.push("First release", **files)
+    selection = ("-f", str(checkout.tree / "compose.yaml"), "-f", str(checkout.tree / "prod.yaml"))
+    for password in ("first", "second"):
+        (checkout.tree / ".env").write_text(f"PASSWORD={password}\n")
+        first.shoal("up", "--detach", "-p", "ledger", *selection)
+    with serve_repository(checkout, host=first.host), chdir(checkout.tree):
+        first.shoal("up", "-p", "ledger", *selection, "--local-files", "--git", f"{checkout.url}#main")
 
 
 def unpack(sample: Path, node: str, into: Path) -> Path:
