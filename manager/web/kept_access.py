@@ -27,6 +27,7 @@ _WEB_RULES = tuple(field.name for field in fields(Web) if f"Web.{field.encode_na
 _TRAEFIK_RULES = (".basicauth.", ".digestauth.", ".forwardauth.", ".ipallowlist.", ".ipwhitelist.")
 _UNRESTRICTED_TYPES = ("addprefix", "stripprefix", "replacepath", "redirect", "compress", "headers", "retry")
 """Prefixes of the middleware types that admit every visitor. They belong to the application's version."""
+_ROUTERS = "traefik.http.routers."
 _MIDDLEWARES, _SERVICES = "traefik.http.middlewares.", "traefik.http.services."
 
 
@@ -95,7 +96,7 @@ def _keep_web_rules(previous: Web | None, current: Web | None) -> Web | None:
 
 def _keep_middlewares(previous: Labels, current: Labels) -> Labels:
     """Keep the Traefik routers and middlewares if the release may have added a restriction with them."""
-    if not any(
+    if _has_dropped_guard(previous, current) or not any(
         _list_guards(current, key) - _list_guards(previous, key)
         or any(rule in key.lower() for rule in _TRAEFIK_RULES)
         for key, value in current.items()
@@ -105,6 +106,27 @@ def _keep_middlewares(previous: Labels, current: Labels) -> Labels:
     labels = {key: value for key, value in previous.items() if not _is_routing_label(key)}
     labels |= {key: value for key, value in current.items() if _is_routing_label(key)}
     return _match_backends(labels, current)
+
+
+def _has_dropped_guard(previous: Labels, current: Labels) -> bool:
+    """Return True if a router lost a guard, and gained none that is known to restrict access.
+
+    The release may check access itself, so its routers would expose the restored version.
+    """
+    known = _list_names(
+        (key for key in current if any(rule in key.lower() for rule in _TRAEFIK_RULES)), _MIDDLEWARES
+    )
+    routers = _list_names(current, _ROUTERS)
+    added = routers - _list_names(previous, _ROUTERS)
+    renamed = {
+        name for key in current if _list_names([key], _ROUTERS) & added for name in _list_guards(current, key)
+    }
+    for key in previous:
+        before = _list_guards(previous, key)
+        after = _list_guards(current, key) if _list_names([key], _ROUTERS) <= routers else renamed
+        if before - after and known.isdisjoint(name.partition("@")[0] for name in after - before):
+            return True
+    return False
 
 
 def _list_guards(labels: Labels, key: str) -> set[str]:
@@ -133,7 +155,7 @@ def _match_backends(restored: Labels, current: Labels) -> Labels:
 
 
 def _is_routing_label(key: str) -> bool:
-    return key.lower().startswith(("traefik.http.routers.", _MIDDLEWARES))
+    return key.lower().startswith((_ROUTERS, _MIDDLEWARES))
 
 
 def _list_names(keys: Iterable[str], prefix: str) -> set[str]:

@@ -241,6 +241,8 @@ async def compute_rollback(rig, old, new):
         (route_labels("a"), USER | PREFIX),
         (route_labels("a", middleware="office") | OFFICE, USER | ZIP),
         (route_labels("a", middleware="auth@file,zip@file"), route_labels("a", middleware="zip@file")),
+        (route_labels("a", middleware="office") | OFFICE, route_labels("a", middleware="zip@file")),
+        (route_labels("a", middleware="auth@file"), route_labels("b", middleware="zip@file")),
     ],
 )
 @with_rig
@@ -271,3 +273,13 @@ async def test_automatic_rollback_keeps_the_narrower_allowlist_and_address(rig, 
     )
     _, kept = await compute_rollback(rig, *((narrow, wide) if case == "widened" else (wide, narrow)))
     assert (kept.web, kept.publish_on) == (narrow["web"], narrow["publish_on"])
+
+
+@pytest.mark.parametrize("case", ["a", "renamed"])
+@with_rig
+async def test_automatic_rollback_keeps_a_guard_that_replaced_another(rig, case):
+    new = route_labels(case, middleware="office") | OFFICE
+    spec, _ = await compute_rollback(
+        rig, {"labels": route_labels("a", middleware="auth@file")}, {"labels": new}
+    )
+    assert new.items() <= spec.labels.items()
