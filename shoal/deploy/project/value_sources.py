@@ -17,6 +17,7 @@ from shoal.deploy.manifest import ValueSource
 from shoal.deploy.project.files import git
 from shoal.deploy.project.files.sync import Transfer
 from shoal.deploy.stack_source import find_used_variables
+from shoal_common.api.specs import SECOND
 from shoal_common.api.stacks.project_files import IGNORED, get_parent
 from stack_specs import envfile
 from stack_specs.compose import dotenv
@@ -26,6 +27,8 @@ from stack_specs.limits import SizeBudget
 from stack_specs.requests import StackRequests
 
 Read = Callable[[str], bytes]
+_MAX_JOB_AGE = 3600 * SECOND
+"""A CI job may write its files, and then wait while an earlier job deploys."""
 _MAX_IGNORED_FILES = 100
 """For each read-only mount."""
 
@@ -72,6 +75,8 @@ def list_value_sources(
         if status == "ignored" or (status == "untracked" and is_private):
             with suppress(OSError):
                 age = time.time_ns() - os.stat(source.file).st_mtime_ns
+                if "CI" in (shell or ()) and age < _MAX_JOB_AGE:
+                    age = 0
                 return replace(source, file=_name_file(project, source.file), age=max(age, 0))
         return replace(source, file="")
 
@@ -89,7 +94,7 @@ def _iter_ignored_files(copy: Transfer, *, has_ages: bool) -> Iterator[ValueSour
     is_changed = copy.comparison.image != copy.listing.base_image
     for path in sorted(paths)[:_MAX_IGNORED_FILES]:
         name = os.fsencode(copy.tree.get_project_path(path)).decode(errors="replace")
-        age = max(time.time_ns() - ignored[path].mtime * 10**9, 0) if has_ages and is_changed else None
+        age = max(time.time_ns() - ignored[path].mtime * SECOND, 0) if has_ages and is_changed else None
         digest = hashlib.sha256(ignored[path].content).hexdigest()
         yield ValueSource(kind="config", values={name: digest}, file=name, age=age)
 

@@ -158,3 +158,14 @@ async def test_build_output_does_not_displace_the_record_of_a_password(tmp_path)
         await rig.apply(ann.render())
         await rig.apply(replace(ann.render(release=1), values=(assets,)))
         assert await list_stale(rig, bob.render()) == ["PW"]
+
+
+@pytest.mark.parametrize(
+    ("shell", "minutes", "is_fresh"),
+    [({"CI": "true"}, 10, True), ({"CI": "true"}, 90, False), ({}, 10, False)],
+)
+def test_file_that_a_queued_ci_job_wrote_is_not_outdated(tmp_path, shell, minutes, is_fresh):
+    job, file = Checkout(tmp_path, "PW=next"), tmp_path / ".env"
+    file.touch()
+    os.utime(file, (0, file.stat().st_mtime - 60 * minutes))
+    assert [source.age == 0 for source in job.render(shell).values if source.file == ".env"] == [is_fresh]
