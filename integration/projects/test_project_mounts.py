@@ -323,7 +323,7 @@ def test_renamed_database_never_runs_beside_its_old_service(remote):
     server = {"command": ["sh", "-c", script], "working_dir": "/var/lib/mysql", "stop_grace_period": "1m"}
     ann.define({**SERVICE, **server}, db=["./data:/var/lib/mysql"])
     ann("up", "-d")
-    ann.define({**SERVICE, **server}, mysql=["./data:/var/lib/mysql"])
+    ann.define({**SERVICE, **server, "environment": ["DB_HOST=mysql"]}, mysql=["./data:/var/lib/mysql"])
     with fails_with("renamed_db", "--remove-orphans"):
         ann("up", "-d", "--yes")
     ann("up", "-d", "--remove-orphans", "--yes")

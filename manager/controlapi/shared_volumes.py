@@ -64,7 +64,10 @@ def check_renamed_database(snapshot: Snapshot, service: Service, deployed: Colle
     def describe(server: Service) -> object:
         spec, container = server.spec, server.spec.task_template.container
         placement = spec.task_template.placement
-        process = (container.command, container.args, sorted(container.env))
+        # A variable such as PGDATA selects a directory. Others can change with the name, as DB_HOST does.
+        targets = tuple(mount.target for mount in container.mounts)
+        paths = {entry for entry in container.env if entry.partition("=")[2].startswith(targets)}
+        process = (container.short_image.partition(":")[0], container.command, container.args, paths)
         return spec.labels.get(STACK_LABEL), process, placement.constraints if placement else ()
 
     if service_mode(service.spec) in _JOB_MODES or STACK_LABEL not in service.spec.labels:
@@ -80,7 +83,7 @@ def check_renamed_database(snapshot: Snapshot, service: Service, deployed: Colle
                 raise Conflict(
                     f"{other.spec.name} runs the same database on {describe_volume(name)}, and a second "
                     "server would corrupt it. If you renamed the service, remove the old one by adding "
-                    "--remove-orphans, or --prune for a stack",
+                    "--remove-orphans, or --prune for a stack. If someone else did, update your files",
                     code="volume_in_use",
                     volume=name,
                 )

@@ -232,7 +232,7 @@ async def test_renamed_database_is_rejected_while_the_old_server_would_stay(tmp_
 
     async with plan_rig(tmp_path) as rig:
         await rig.apply(define("db"))
-        renamed = define("postgres")
+        renamed = define("postgres", "environment: [DB_HOST=postgres]")
         assert (await rig.plan(renamed)).rejection.code == "volume_in_use"
         for manifest in (
             replace(renamed, policies=replace(renamed.policies, prune=True)),
