@@ -124,7 +124,7 @@ def test_a_volume_that_has_become_external_is_kept_despite_its_label(
     }
     session = answering(responses)
     usage = {"Volumes": [{"Name": name, **own} for name in ("data", "data.2", "logs-1")]}
-    monkeypatch.setattr(removal, "query_all_nodes", lambda *_: [("w1", usage)])
+    monkeypatch.setattr(removal, "query_local_volumes", lambda *_: [("w1", usage)])
     volumes = removal.fetch_project_volumes(session, "shop", declared, external=external)
     assert {volume.name for volume in volumes} == deleted
 
@@ -156,7 +156,7 @@ def test_a_volume_that_is_external_in_the_stored_file_is_kept(monkeypatch, tmp_p
     stored = {"Text": text, "Variables": {"KEEP": "true", "END": "ta", "PASSWORD": None}}
     session = answering({"/services": [], "/shoal/volumes": []}, stored)
     usage = {"Volumes": [{"Name": "data", "Labels": {NAMESPACE_LABEL: "shop"}}]}
-    monkeypatch.setattr(removal, "query_all_nodes", lambda *_: [("w1", usage)])
+    monkeypatch.setattr(removal, "query_local_volumes", lambda *_: [("w1", usage)])
     deleted = [] if is_kept else [NodeVolume("data", "w1", 0)]
     assert removal.fetch_project_volumes(session, "shop", (), external=()) == deleted
     # The console's list does not override the stored file, but local files that own the volume do.
@@ -175,7 +175,7 @@ def test_a_confirmed_list_does_not_reach_the_volumes_of_earlier_releases(monkeyp
     service = {"Spec": {"Name": "shop_db", "TaskTemplate": {"ContainerSpec": {}}}}
     responses = {"/services": [service], "/shoal/volumes": records}
     session = answering(responses)
-    monkeypatch.setattr(removal, "query_all_nodes", lambda *_: [("w1", usage)])
+    monkeypatch.setattr(removal, "query_local_volumes", lambda *_: [("w1", usage)])
     volumes = removal.fetch_listed_volumes(session, removal.fetch_deployed_project(session, "shop"), ["data"])
     assert {volume.name for volume in volumes} == {"data", "data.2", "anonymous"}
 
