@@ -134,9 +134,12 @@ class TestDefaults:
             )
             wait_until(partial(shoal.fetch, *https), what="the certificate is issued", every=1)
 
-    def test_node_add_names_the_blocked_udp_port_and_resumes(self, cloud):
+    def test_node_add_names_the_blocked_ports_and_resumes(self, cloud):
         two = cloud.rent("two", firewall="ufw")
         add = ("node", "add", f"root@{two.address}", "--open-firewall")
+        cloud.servers["one"].run("ufw delete allow 7946/tcp")
+        (remedy,) = re.findall(r"`(ufw [^`]*)`", " ".join(cloud.shoal(*add, status=1).split()))
+        cloud.servers["one"].run(remedy)
         cloud.close_ports(2377, 4789, 51820)
         assert says(cloud.shoal(*add, status=1).partition("failed:")[2], "51820/udp", "cloud firewalls")
         cloud.close_ports(2377, 4789)
