@@ -332,7 +332,9 @@ def test_checkout_switches_to_git_with_one_command(site, tmp_path):
     assert [item["ID"] for item in site.node.tasks("site_web")] == [task["ID"]]
     site.wait_for("swordfish prod blue-key")
     (tree / "www" / "users.env").write_text("ann")
-    assert mentions(site.expect(0, *up, "-p", "site", "--local-files"), "environment", "www/users.env")
+    output = site.expect(0, *up, "-p", "site", "--local-files")
+    assert "environment" in output
+    assert mentions(output, "WARNING", "www/users.env")
     site.wait_for("rotated prod blue-key")
     assert len(site.node.get("/secrets")) == 2
     assert "--local-files" in site.expect(0, "rollback", "-p", "site", "--dry-run")
