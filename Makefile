@@ -124,10 +124,15 @@ test-newest-engine:  ## Run the integration tests on the newest packaged Docker,
 
 test-apps test-week chaos: ENGINE := $(or $(ENGINE),$(NEWEST_ENGINE))
 
+APPS_AT_ONCE ?= 4
+# The time limits of these tests need an idle machine.
+TIMED_APPS := integration/apps/test_stateful.py
+
 test-apps: setup-apps  ## Test real applications, and compare with Docker Compose (root) [APP_SEEDS=1-20]
 	@packaging/engines.sh 28 $(ENGINE) compose buildx rclone
 	@$(PY) -m integration.apps.image_builder >/dev/null
-	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PY) -m pytest -q integration/apps
+	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PYTEST) -n $(APPS_AT_ONCE) --dist loadgroup integration/apps --ignore $(TIMED_APPS); \
+	failed=$$?; $(PYTEST) $(TIMED_APPS) && exit $$failed
 
 test-compose: setup-test  ## Compare every project command and flag with Docker Compose (root) [CELLS=creation]
 	@packaging/engines.sh 28 compose buildx
@@ -147,7 +152,7 @@ test-surroundings: setup-test setup-apps  ## Follow the README behind firewalls,
 
 test-rollouts: setup-test  ## Check every kind of rollout against an outside observer (root) [CELLS="git and good"]
 	@packaging/engines.sh 28 || echo "The installed Docker will be used."
-	ROLLOUTS=all SHOAL_TEST_TMPFS=1 $(PY) -m pytest -v integration/rollouts -k "$(CELLS)"
+	ROLLOUTS=all SHOAL_TEST_TMPFS=1 $(PYTEST) -vv integration/rollouts -k "$(CELLS)"
 
 RESTIC ?= installed newest
 FAULTS_AT_ONCE ?= 4
@@ -155,7 +160,7 @@ FAULTS_AT_ONCE ?= 4
 test-backup-faults: setup-test  ## Cross backups and restores with faults of an S3 repository (root) [CELLS="verify and pack"] [RESTIC=installed|newest]
 	@packaging/engines.sh 28 rclone $(if $(filter newest,$(RESTIC)),restic)
 	failed=0; for restic in $(RESTIC); do \
-		BACKUP_RESTIC=$$restic SHOAL_TEST_TMPFS=1 $(PY) -m pytest -v -n $(FAULTS_AT_ONCE) --dist loadgroup integration/backup_faults -k "$(CELLS)" || failed=1; \
+		BACKUP_RESTIC=$$restic SHOAL_TEST_TMPFS=1 $(PYTEST) -vv -n $(FAULTS_AT_ONCE) --dist loadgroup integration/backup_faults -k "$(CELLS)" || failed=1; \
 	done; exit $$failed
 
 test-security-profiles: setup-demo  ## Compare Shoal's containerd security profiles with the newest Docker and containerd (root)
@@ -191,7 +196,7 @@ release-status: setup  ## Show on which commit each part of release-check last p
 soak: setup-test setup-apps setup-postgres  ## Run the long test scenarios and extended property tests (root)
 	@packaging/engines.sh 26 28-containerd buildx compose || echo "Some tests of builds will be skipped."
 	@packaging/engines.sh traefik || echo "The test of Traefik will be skipped."
-	$(PY) -m pytest -q -n 3 --dist loadgroup --no-loadscope-reorder tests integration -m "soak or hypothesis" \
+	$(PYTEST) -n $(SIDE_BY_SIDE) --dist loadgroup --no-loadscope-reorder tests integration -m "soak or hypothesis" \
 		--hypothesis-profile=seeded
 
 demo: setup-demo  ## Start a local five-node cluster, then kill a worker and the leader [ENGINE=containerd]
