@@ -19,9 +19,10 @@ SERVER = r"""
 read -r method path rest
 while read -r line && [ ${#line} -gt 1 ]; do :; done
 [ $path = / ] && [ ! -e /outage ] || STATUS=500
+for name in $BACKENDS; do nc -w 1 $name 80 </dev/null >/dev/null 2>&1 || STATUS=500; done
 printf 'HTTP/1.1 %s X\r\nConnection: close\r\nContent-Length: %s\r\n\r\n%s' $STATUS ${#VERSION} $VERSION
 """
-"""Responds to `/` with `STATUS`. Every other path fails, and so does `/` while the file /outage exists."""
+"""Responds to `/` with `STATUS`. Every other path fails, and so does `/` if /outage exists or a backend is down."""
 
 
 @pytest.fixture(scope="module")
@@ -38,18 +39,20 @@ class Project:
     def run(self, *arguments):
         return self.manager.shoal("project", "--file", str(self.directory / "compose.yaml"), *arguments)
 
-    def up(self, web, *flags):
-        web = {"image": IMAGE, "stop_grace_period": "0s", **web}
-        (self.directory / "compose.yaml").write_text(json.dumps({"services": {"web": web}}))
+    def up(self, web, *flags, **others):
+        common = {"image": IMAGE, "stop_grace_period": "0s"}
+        services = {name: common | fields for name, fields in {"web": web, **others}.items()}
+        (self.directory / "compose.yaml").write_text(json.dumps({"services": services}))
         return self.run("up", "-d", *flags)
 
-    def release(self, version, status, *flags):
+    def release(self, version, status, *flags, **backends):
         web = {
             "command": ["nc", "-ll", "-p", "80", "-e", "sh", "-c", SERVER.replace("$", "$$")],
-            "environment": {"VERSION": version, "STATUS": status},
+            "environment": {"VERSION": version, "STATUS": status, "BACKENDS": " ".join(backends)},
+            "depends_on": [*backends],
             "x-shoal": {"web": {"routes": f"{self.name}.test=80", "plain": True}},
         }
-        return self.up(web, *flags)
+        return self.up(web, *flags, **backends)
 
     def visit(self, path="/"):
         host, address = self.manager.host, self.manager.address
@@ -132,6 +135,17 @@ def keep_during_an_outage(project):
             project.release("two", 200)
 
 
+def keep_while_a_backend_starts(project):
+    api = {"command": ["sh", "-c", "sleep 65; nc -ll -p 80 -e true"]}
+    with project.visit() as traffic:
+        wait_for_body(traffic, "one")
+        project.release("two", 200, "--rollback-on-failure", api=api)
+        wait_until(lambda: project.status["Code"], what="the release is suspected", every=1)
+        wait_for_body(traffic, "two")
+        wait_until(lambda: not project.status["Code"], what="the suspicion ends", every=1)
+        assert_stays(project)
+
+
 def run_side_by_side(manager, directory, *scenarios):
     def run(scenario):
         project = Project(manager, directory, scenario.__name__.replace("_", "-"))
@@ -147,7 +161,12 @@ def test_release_that_fails_every_request_is_undone(manager, tmp_path):
 
 @pytest.mark.soak
 def test_failing_requests_are_reported_and_blamed_only_on_evidence(manager, tmp_path):
-    good = (keep_despite_a_scanner, keep_in_maintenance_mode, keep_during_an_outage)
+    good = (
+        keep_despite_a_scanner,
+        keep_in_maintenance_mode,
+        keep_during_an_outage,
+        keep_while_a_backend_starts,
+    )
     run_side_by_side(manager, tmp_path, report_dead_release, *good)
 
 

@@ -24,7 +24,7 @@ from manager.orchestrator.drift import is_task_unreachable
 from manager.orchestrator.late_failures import CONFIRMATION_PERIOD, HeartbeatCheck
 from manager.orchestrator.outages import Outages
 from manager.orchestrator.policies import is_updating
-from manager.orchestrator.release_scope import may_be_upgrading_data
+from manager.orchestrator.release_scope import may_await_backend, may_be_upgrading_data
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_allocated_routes
@@ -241,9 +241,12 @@ def plan_verdict(
             continue
         # A lost node is marked as down only after several heartbeats.
         since = now.monotonic - downtime.seconds
+        revision = snapshot.revisions[deployment.id]
         is_confirmed = downtime.is_confirmed and (
             downtime.seconds >= SLOW_START_PERIOD
-            or not may_be_upgrading_data(snapshot, snapshot.revisions[deployment.id])
+            or not (
+                may_be_upgrading_data(snapshot, revision) or may_await_backend(snapshot, revision, service)
+            )
         )
         if is_confirmed and all(has_heartbeat(node, since) for node in outages.list_nodes(service)):
             message = f"{name}: after the rollout, {downtime.message}"

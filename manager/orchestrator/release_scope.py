@@ -2,7 +2,7 @@
 
 import re
 
-from manager.orchestrator.dependencies import find_all_dependencies, get_pre_start_job
+from manager.orchestrator.dependencies import HEALTHY, find_all_dependencies, get_pre_start_job
 from manager.orchestrator.outages import has_data
 from manager.store.image_versions import is_automatic_update
 from manager.store.references import ROLLBACK
@@ -101,6 +101,30 @@ def may_be_upgrading_data(snapshot: Snapshot, revision: Revision) -> bool:
         and has_data(snapshot, service)
         for service in snapshot.services_of_stack(revision.stack).values()
     )
+
+
+def may_await_backend(snapshot: Snapshot, revision: Revision, service: Service) -> bool:
+    """Return True if the revision replaced a stateless dependency, and nothing shows that it has started."""
+    dependencies = find_all_dependencies(snapshot, service).values()
+    # The managers know of an image's own health check only through this condition.
+    checked = {
+        item.service
+        for other in (service, *dependencies)
+        for item in other.extensions.depends_on
+        if item.condition == HEALTHY
+    }
+    return any(
+        task.is_desired and not task.status.open_ports
+        for other in dependencies
+        if other.state_version == revision.version and other.job_status is None
+        if not (other.spec.name in checked or _has_check(other) or has_data(snapshot, other))
+        for task, _ in snapshot.sample_tasks(other.id)
+    )
+
+
+def _has_check(service: Service) -> bool:
+    health = service.spec.task_template.container.healthcheck
+    return service.extensions.readiness is not None or (health is not None and health.test[:1] != ("NONE",))
 
 
 def has_same_build(first: Service, second: Service) -> bool:

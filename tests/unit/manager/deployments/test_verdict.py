@@ -12,7 +12,8 @@ from node_agent.docker_api.resources.revision_outcomes import get_outcome
 from node_agent.host.traffic_meter import TrafficMeter
 from shoal_common.aio.supervise import background
 from shoal_common.api.objects import Volume
-from shoal_common.api.specs import SECOND, ContainerSpec, Mount, ReplicatedJobMode, ServiceMode
+from shoal_common.api.services.extensions import Dependency
+from shoal_common.api.specs import SECOND, ContainerSpec, HealthConfig, Mount, ReplicatedJobMode, ServiceMode
 from shoal_common.api.storage.volumes import MoveResult
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
@@ -222,6 +223,34 @@ async def test_database_with_a_new_image_has_time_to_upgrade_its_data(rig, case)
     old, new = (ContainerSpec(image=name, mounts=DB.mounts) for name in ("db:1", image))
     async with visited(rig, service("db", container=old)) as site:
         await rig.deploy(web("v2"), service("db", container=new), rollback_on_failure=True)
+        site.statuses["/"] = 500
+        await sleep(seconds)
+        del site.statuses["/"]
+        await sleep(100)
+    assert (rig.serving("app"), rig.deployment.code) == ([expected], "")
+
+
+BACKENDS = {
+    "starts slowly": (ContainerSpec(image="api:2"), "", 300, "v2"),
+    "never starts": (ContainerSpec(image="api:2"), "", 630, "v1"),
+    "is unchanged": (ContainerSpec(image="api:1"), "", 60, "v1"),
+    "has a check": (
+        ContainerSpec(image="api:2", healthcheck=HealthConfig(test=("CMD", "true"))),
+        "",
+        60,
+        "v1",
+    ),
+    "has a check in its image": (ContainerSpec(image="api:2"), "service_healthy", 60, "v1"),
+}
+
+
+@pytest.mark.parametrize("case", BACKENDS)
+@with_rig
+async def test_new_backend_without_a_check_has_time_to_start(rig, case):
+    container, condition, seconds, expected = BACKENDS[case]
+    front = web("v2", depends_on=(Dependency(service="shop_api", condition=condition),))
+    async with visited(rig, service("api", "api:1")) as site:
+        await rig.deploy(front, service("api", container=container), rollback_on_failure=True)
         site.statuses["/"] = 500
         await sleep(seconds)
         del site.statuses["/"]
