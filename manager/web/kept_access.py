@@ -96,7 +96,9 @@ def _keep_web_rules(previous: Web | None, current: Web | None) -> Web | None:
 
 def _keep_middlewares(previous: Labels, current: Labels) -> Labels:
     """Keep the Traefik routers and middlewares if the release may have added a restriction with them."""
-    if _has_dropped_guard(previous, current) or not any(
+    if _has_dropped_guard(previous, current):
+        return _add_new_guards(previous, current)
+    if not any(
         _list_guards(current, key) - _list_guards(previous, key)
         or any(rule in key.lower() for rule in _TRAEFIK_RULES)
         for key, value in current.items()
@@ -113,10 +115,7 @@ def _has_dropped_guard(previous: Labels, current: Labels) -> bool:
 
     The release may check access itself, so its routers would expose the restored version.
     """
-    known = _list_names(
-        (key for key in current if any(rule in key.lower() for rule in _TRAEFIK_RULES)), _MIDDLEWARES
-    )
-    routers = _list_names(current, _ROUTERS)
+    known, routers = _list_known_guards(current), _list_names(current, _ROUTERS)
     added = routers - _list_names(previous, _ROUTERS)
     renamed = {
         name for key in current if _list_names([key], _ROUTERS) & added for name in _list_guards(current, key)
@@ -127,6 +126,43 @@ def _has_dropped_guard(previous: Labels, current: Labels) -> bool:
         if before - after and known.isdisjoint(name.partition("@")[0] for name in after - before):
             return True
     return False
+
+
+def _add_new_guards(previous: Labels, current: Labels) -> Labels:
+    """Return the previous routers with the restrictions that the release has added or changed."""
+    known, routers = _list_known_guards(current), _list_names(previous, _ROUTERS)
+    labels = {key: value for key, value in previous.items() if not _list_names([key], _MIDDLEWARES) & known}
+    labels |= {key: value for key, value in current.items() if _list_names([key], _MIDDLEWARES) & known}
+    for key in current:
+        before, after = _list_guards(previous, key), _list_guards(current, key)
+        router = _list_names([key], _ROUTERS)
+        is_known = not known.isdisjoint(name.partition("@")[0] for name in after - before)
+        if not router or not (is_known or (before < after and router <= routers)):
+            continue
+        if not router <= routers:
+            labels |= _copy_router(router, previous, current)
+        kept = [name for name in split_comma_list(previous.get(key, "")) if name not in before - after]
+        added = [name for name in split_comma_list(current[key]) if name in after - before]
+        labels[key] = ",".join((*added, *kept))
+    return labels
+
+
+def _copy_router(router: set[str], previous: Labels, current: Labels) -> Labels:
+    """Return the labels of a new router. If its backend is new too, it uses the restored version's."""
+    backends = _list_names(previous, _SERVICES)
+    return {
+        key: value
+        for key, value in current.items()
+        if _list_names([key], _ROUTERS) == router
+        and (value in backends or not key.lower().endswith(".service"))
+    }
+
+
+def _list_known_guards(labels: Labels) -> set[str]:
+    """Return the middlewares that the labels define with a type that restricts access."""
+    return _list_names(
+        (key for key in labels if any(rule in key.lower() for rule in _TRAEFIK_RULES)), _MIDDLEWARES
+    )
 
 
 def _list_guards(labels: Labels, key: str) -> set[str]:

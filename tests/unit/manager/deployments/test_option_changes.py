@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from manager.web.kept_access import keep_access_rules
 from manager.web.routes import get_requested_web
+from manager.web.traefik.labels import translate_labels
 from shoal_common.api.cluster_spec import TRAEFIK_LABELS, ClusterSpec
 from shoal_common.api.commands import CreateNetwork, CreateSecret, Renewal, RollbackStack, UpdateSecret
 from shoal_common.api.ingress.web import Web, WebLogin, WebRoute
@@ -252,6 +253,18 @@ async def test_automatic_rollback_restores_routers_that_gained_no_restriction(ri
     key = "traefik.http.routers.a.middlewares"
     assert old.items() <= spec.labels.items()
     assert spec.labels.get(key) == old.get(key)
+
+
+@pytest.mark.parametrize("case", [{}, route_labels("b", "b.test")])
+@with_rig
+async def test_automatic_rollback_restores_one_guard_and_keeps_another(rig, case):
+    vpn = {"traefik.http.middlewares.vpn.ipallowlist.sourcerange": "10.8.0.0/16"}
+    old = route_labels("a", middleware="office") | OFFICE | case
+    new = route_labels("a") | route_labels("b", "b.test", middleware="vpn") | vpn
+    spec, _ = await compute_rollback(rig, {"labels": old}, {"labels": new})
+    result = translate_labels(spec.labels)
+    assert {route.host for route in result.web.routes} == {"a.test", "b.test"}
+    assert sorted(spec.labels[key] for key in result.access_control_labels) == ["office", "vpn"]
 
 
 @pytest.mark.parametrize("case", [("a", route_labels("admin", "admin.test")), ("renamed", {})])
