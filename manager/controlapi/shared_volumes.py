@@ -73,7 +73,10 @@ def check_renamed_database(snapshot: Snapshot, service: Service, deployed: Colle
     if service_mode(service.spec) in _JOB_MODES or STACK_LABEL not in service.spec.labels:
         return
     for name in (name for name, writers in _count_writers(snapshot, service).items() if writers):
-        for other in (snapshot.services[key] for key in snapshot.indexes.mount_users.get(name, ())):
+        users = [snapshot.services[key] for key in snapshot.indexes.mount_users.get(name, ())]
+        if any(_is_client_of(service, other) for other in users):
+            continue
+        for other in users:
             if (
                 other.id not in deployed
                 and replica_count(other.spec)
@@ -87,6 +90,20 @@ def check_renamed_database(snapshot: Snapshot, service: Service, deployed: Colle
                     code="volume_in_use",
                     volume=name,
                 )
+
+
+def _is_client_of(service: Service, server: Service) -> bool:
+    """Return True if the service runs another program from the server's image, such as `pg_dump`."""
+    own, other = (item.spec.task_template.container for item in (service, server))
+    is_client, is_other_client = (
+        bool(item.command or (item.args and not item.args[0].startswith("-"))) for item in (own, other)
+    )
+    return (
+        own.short_image == other.short_image
+        and is_client
+        and not is_other_client
+        and replica_count(server.spec) > 0
+    )
 
 
 def _count_writers(snapshot: Snapshot, service: Service) -> dict[str, int]:

@@ -241,6 +241,9 @@ async def test_renamed_database_is_rejected_while_the_old_server_would_stay(tmp_
             define("other", "deploy: {placement: {constraints: [node.hostname==w1]}}"),
         ):
             assert (await rig.plan(manifest)).rejection is None
+        await rig.apply(define("backup", "command: pg_dumpall"))
+        assert (await rig.plan(define("dump", "command: pg_dumpall"))).rejection is None
+        assert (await rig.plan(renamed)).rejection.code == "volume_in_use"
         await rig.apply(define("db", "deploy: {replicas: 0}"))
         assert (await rig.plan(renamed)).rejection is None
 
