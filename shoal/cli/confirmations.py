@@ -8,6 +8,7 @@ from shoal.cli.prompts import confirm_destructive_action, has_keyboard
 from shoal.cli.services.shared_volumes import confirm_volume_sharing
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
+from shoal.client.util.ci import is_ci_job
 from shoal.deploy.apply import describe_ambiguous_data, plan_deployment, report_plan_warnings
 from shoal.deploy.data import ANY_SOURCE
 from shoal.deploy.pending import PendingDeployment, RenderedStack
@@ -112,7 +113,7 @@ def confirm_plan(session: Session, plan: Plan, prompts: Collection[str]) -> list
     for confirmation in plan.confirmations:
         code = confirmation.code
         # Some CI services give their jobs a terminal.
-        if code == REPLACED_VALUES and has_keyboard(session) and not session.env.get("CI"):
+        if code == REPLACED_VALUES and has_keyboard(session) and not is_ci_job(session.env):
             code = STALE_VALUES
         if code not in prompts:
             continue

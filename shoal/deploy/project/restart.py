@@ -29,7 +29,7 @@ def render_restart(
     files: ProjectFiles,
     deployed: Mapping[str, Json],
     specs: Mapping[str, Spec],
-    shell: Collection[str] = (),
+    shell: Mapping[str, str],
 ) -> RenderedStack:
     """`specs` are the new specs by service key, and `files` has those services selected. Raises CliError."""
     stack = project.model.name

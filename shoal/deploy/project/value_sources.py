@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from shoal.client.util.ci import is_ci_job
 from shoal.deploy.manifest import ValueSource
 from shoal.deploy.project.files import git
 from shoal.deploy.project.files.sync import Transfer
@@ -38,13 +39,13 @@ def list_value_sources(
     objects: StackRequests,
     embedded: Mapping[str, str],
     read: Read,
-    shell: Collection[str] | None,
+    shell: Mapping[str, str] | None,
     *,
     transfers: Iterable[Transfer] = (),
 ) -> tuple[ValueSource, ...]:
     """`embedded` has the paths of the mounted files that become secrets or configs, by the object's name.
 
-    `shell` has the names of the client's own variables. It is None for a Git sync, whose files have no age.
+    `shell` has the client's own variables. It is None for a Git sync, whose files have no age.
     """
 
     def read_again(path: str) -> bytes:
@@ -75,7 +76,7 @@ def list_value_sources(
         if status == "ignored" or (status == "untracked" and is_private):
             with suppress(OSError):
                 age = time.time_ns() - os.stat(source.file).st_mtime_ns
-                if "CI" in (shell or ()) and age < _MAX_JOB_AGE:
+                if is_ci_job(shell or {}) and age < _MAX_JOB_AGE:
                     age = 0
                 return replace(source, file=_name_file(project, source.file), age=max(age, 0))
         return replace(source, file="")

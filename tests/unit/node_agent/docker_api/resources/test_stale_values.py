@@ -162,7 +162,11 @@ async def test_build_output_does_not_displace_the_record_of_a_password(tmp_path)
 
 @pytest.mark.parametrize(
     ("shell", "minutes", "is_fresh"),
-    [({"CI": "true"}, 10, True), ({"CI": "true"}, 90, False), ({}, 10, False)],
+    [
+        ({"CI": "true"}, 10, True),
+        ({"CI": "true"}, 90, False),
+        *((shell, 10, False) for shell in ({}, {"CI": ""}, {"CI": "false"})),
+    ],
 )
 def test_file_that_a_queued_ci_job_wrote_is_not_outdated(tmp_path, shell, minutes, is_fresh):
     job, file = Checkout(tmp_path, "PW=next"), tmp_path / ".env"
