@@ -124,7 +124,7 @@ test-newest-engine:  ## Run the integration tests on the newest packaged Docker,
 
 test-apps test-week chaos: ENGINE := $(or $(ENGINE),$(NEWEST_ENGINE))
 
-APPS_AT_ONCE ?= 4
+APPS_AT_ONCE ?= 3
 # The time limits of these tests need an idle machine.
 TIMED_APPS := integration/apps/test_stateful.py
 
@@ -196,7 +196,7 @@ release-status: setup  ## Show on which commit each part of release-check last p
 soak: setup-test setup-apps setup-postgres  ## Run the long test scenarios and extended property tests (root)
 	@packaging/engines.sh 26 28-containerd buildx compose || echo "Some tests of builds will be skipped."
 	@packaging/engines.sh traefik || echo "The test of Traefik will be skipped."
-	$(PYTEST) -n $(SIDE_BY_SIDE) --dist loadgroup --no-loadscope-reorder tests integration -m "soak or hypothesis" \
+	$(PYTEST) -n 3 --dist loadgroup --no-loadscope-reorder tests integration -m "soak or hypothesis" \
 		--hypothesis-profile=seeded
 
 demo: setup-demo  ## Start a local five-node cluster, then kill a worker and the leader [ENGINE=containerd]
