@@ -2371,6 +2371,7 @@ components:
           properties: {VolumesLeft: {type: integer}, WaitsFor: {type: string}}
         Verification: {type: [object, 'null'], properties: {WaitsFor: {type: string}}}
         Volumes: {type: array, items: {type: string}}
+        NotBackedUp: {type: array, items: {type: string}, description: The `Volumes` that have no backup in this repository yet.}
         CanCoverMore: {type: boolean, description: Whether `CoversAll` would add data.}
         CoversAll: {type: boolean, description: Whether volumes that are not sticky and project paths are covered.}
         NotCovered: {type: object, additionalProperties: {type: string}, description: Reasons by name.}

@@ -274,15 +274,16 @@ def backups_to_json(snapshot: Snapshot) -> Json:
     assert snapshot.cluster is not None
     assert snapshot.cluster.backups is not None
     backups, run, uncovered = snapshot.cluster.backups, None, find_uncovered_data(snapshot)
+    covered, repository = list_covered_volumes(snapshot), "" if settings is None else settings.repository
     if backups.run is not None:
         has_begun = backups.run.pending_volumes is not None
-        awaited = list_awaited_volumes(snapshot, backups.run) if has_begun else list_covered_volumes(snapshot)
+        awaited = list_awaited_volumes(snapshot, backups.run) if has_begun else covered
         reasons = (volume.backup_run.wait_reason for volume in awaited if volume.backup_run is not None)
         run = {"VolumesLeft": len(awaited), "WaitsFor": next(filter(None, reasons), backups.run.wait_reason)}
     return {
         "Enabled": True,
         **summary,
-        "Repository": "" if settings is None else settings.repository,
+        "Repository": repository,
         "Schedule": backups.schedule,
         "VerifySchedule": backups.verify_schedule,
         "Keep": backups.keep or DEFAULT_RETENTION,
@@ -291,7 +292,12 @@ def backups_to_json(snapshot: Snapshot) -> Json:
         "Verification": None
         if backups.verification is None
         else {"WaitsFor": backups.verification.wait_reason},
-        "Volumes": [volume.id for volume in list_covered_volumes(snapshot)],
+        "Volumes": [volume.id for volume in covered],
+        "NotBackedUp": [
+            volume.id
+            for volume in covered
+            if volume.backup is None or volume.backup.repository not in ("", repository)
+        ],
         "CoversAll": backups.covers_all,
         "NotCovered": {name: reason.value for name, reason in uncovered.items()},
         "CanCoverMore": can_cover_more(snapshot, uncovered),

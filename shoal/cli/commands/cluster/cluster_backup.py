@@ -219,6 +219,8 @@ def _show_status(session: Session, parsed: ParsedArguments) -> None:
     else:
         _print_settings(session, status)
         session.print_line(format_backup_times(status, utc_now()))
+        for name in status.get("NotBackedUp", ()):
+            print_wrapped(session, f"Not backed up yet: {name}")
         for operation in ("Backup", "Verification"):
             if status[operation]:
                 session.print_line(f"{operation} in progress")

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from manager.controlapi.validate_service import _MOUNT_TYPES
 from manager.volumes.cluster_backups.coverage import Omission, find_uncovered_data, list_covered_volumes
 from manager.volumes.cluster_backups.survey import record_survey, survey_nodes
-from node_agent.docker_api.resources.cluster_backups import restore_to_json
+from node_agent.docker_api.resources.cluster_backups import backups_to_json, restore_to_json
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import ControlClusterBackups, SetBackupPolicy, SetVolumePrimary
@@ -31,7 +31,7 @@ from shoal_common.api.storage.volumes import STICKY_LABEL
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import runs
 from tests.unit.manager.volumes.stateful_world import STATELESS, db, with_mounts
-from tests.unit.manager.volumes.test_cluster_backups import JOB, World
+from tests.unit.manager.volumes.test_cluster_backups import ACCESS, JOB, World
 
 MODES = {
     Mode.REPLICATED: ServiceMode(replicated=ReplicatedMode(replicas=1)),
@@ -130,6 +130,19 @@ def test_volume_that_an_image_declares_is_listed(mode):
     assert restore_to_json(world.lose_all_hosts(1).now)["NotCovered"] == {
         "db:/var/lib/pg": Omission.ANONYMOUS
     }
+
+
+def test_covered_volume_is_listed_until_the_repository_has_a_backup_of_it():
+    world = World(2)
+    world.enable()
+    world.finish_run()
+    world.deploy(with_mounts(db(), volume_mount("new", "true")), STATELESS)
+    assert backups_to_json(world.now)["NotBackedUp"] == covered(world) == ["new"]
+    world.enable()
+    world.finish_run(repository=ACCESS.repository)
+    assert backups_to_json(world.now)["NotBackedUp"] == []
+    world.enable(access=replace(ACCESS, repository=f"{ACCESS.repository}-2"))
+    assert backups_to_json(world.now)["NotBackedUp"] == ["new"]
 
 
 def test_settings_of_the_node_are_not_listed():

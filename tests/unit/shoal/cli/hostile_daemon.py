@@ -89,6 +89,7 @@ CLUSTER_BACKUP = {
     "Enabled": True,
     "Active": True,
     "Volumes": [EVIL],
+    "NotBackedUp": [EVIL],
     "NotCovered": {EVIL: EVIL},
 }
 BACKUP = {
