@@ -578,6 +578,7 @@ paths:
                   allOf: [{$ref: '#/components/schemas/TaskRef'}]
                   properties:
                     Held: {type: boolean, description: True if the budget forbids stopping the task.}
+                    Stuck: {type: boolean, description: True if the engine that must stop the task is not responding.}
                     Reason: {type: string}
         default: {$ref: '#/components/responses/Error'}
   /shoal/reboot:

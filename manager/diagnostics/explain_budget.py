@@ -94,7 +94,7 @@ class PendingEviction(Struct, frozen=True, kw_only=True, gc=False):
 
 
 def list_stopping_tasks(snapshot: Snapshot, node: Node) -> list[PendingEviction]:
-    """Return the tasks that are shutting down on a node, unless its engine is unable to stop them."""
+    """Return the tasks that are shutting down on a node."""
     return [
         PendingEviction(
             task=task, name=f"{service.spec.name}.{task.slot or node.id}", reason="stopping", is_held=False
@@ -103,7 +103,6 @@ def list_stopping_tasks(snapshot: Snapshot, node: Node) -> list[PendingEviction]
         if (service := snapshot.services.get(task.service_id))
         and not task.is_desired
         and may_be_running(snapshot, task)
-        and not node.description.engine_unavailable
     ]
 
 

@@ -102,6 +102,7 @@ class ExplanationsResource:
                     "State": eviction.task.state.api_name,
                     "Held": eviction.is_held,
                     "Reason": eviction.reason,
+                    "Stuck": node.description.engine_unavailable and not eviction.task.is_desired,
                 }
                 for eviction in list_tasks(snapshot, node)
             ]

@@ -6,7 +6,8 @@ then warns that the node must not be shut down yet. It also warns about tasks th
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 
 from shoal.cli.commands.volumes.volume_move import wait_for_drain_moves
 from shoal.cli.services import restarts
@@ -20,6 +21,8 @@ from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion
 
 _MAX_NAMED_TASKS = 5
+_ENGINE_TIMEOUT = 30.0
+"""Seconds to wait for an unresponsive engine, which may only be restarting."""
 
 
 def check_services(
@@ -95,11 +98,27 @@ def follow_drain(
         session.print_line(name)
 
 
-def wait_for_evictions(session: Session, waiter: Waiter, node_id: str, query: Query | None = None) -> None:
-    """Show progress until the tasks have stopped. Raises CliError if the drain is canceled first."""
-    display, has_waited = ProgressDisplay(session), False
+def wait_for_evictions(
+    session: Session,
+    waiter: Waiter,
+    node_id: str,
+    query: Query | None = None,
+    *,
+    clock: Callable[[], float] = time.monotonic,
+) -> None:
+    """Show progress until the tasks have stopped. Raises CliError if the drain is canceled or stuck."""
+    display, has_waited, responsive_at = ProgressDisplay(session), False, clock()
     while evictions := _fetch_evictions(waiter, node_id, query):
         more = f" (and {len(evictions) - 1} more)" if len(evictions) > 1 else ""
+        if not all(eviction.get("Stuck") for eviction in evictions):
+            responsive_at = clock()
+        elif clock() - responsive_at >= _ENGINE_TIMEOUT:
+            display.clear()
+            raise CliError(
+                f"{escape_control_chars(evictions[0]['Name'])}{more} may still be running, because the "
+                "node's container engine is not responding. To finish the drain, restart the engine or "
+                "the host"
+            )
         display.show(f"{evictions[0]['Name']}{more}: {evictions[0]['Reason']}")
         has_waited = True
         waiter.pause()

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.deployments.restart_progress import get_restart_progress
+from manager.diagnostics.explain_budget import list_stopping_tasks
 from manager.orchestrator.volatile_state import VolatileState
 from shoal_common.api.changes import Put
 from shoal_common.api.labels import DRAIN_FORCE
@@ -170,3 +171,11 @@ def test_task_that_completes_during_a_drain_follows_its_restart_policy(
     world.script = runs
     world.wait(10)
     assert len(world.running()) == running
+
+
+def test_task_on_a_hung_engine_is_still_listed_as_stopping(world: World) -> None:
+    old = start(world)
+    world.script = lambda task: TaskState.RUNNING if task.id == old.id else runs(task)
+    drain(world, old)
+    set_engine(world, old, is_hung=True)
+    assert [one.task.id for one in list_stopping_tasks(world.now, world.now.nodes[old.node_id])] == [old.id]

@@ -1,5 +1,7 @@
 """A drain does not look finished while a disruption budget keeps a task running on the node."""
 
+from itertools import count
+
 import pytest
 
 from shoal.cli.commands.nodes import node
@@ -13,11 +15,12 @@ from tests.unit.shoal.cli.commands.volumes.test_volume_move import Here
 
 HELD = [{"Name": "db.1", "Held": True, "Reason": "waiting for db.2"}]
 STOPPING = [{"Name": "db.1", "Held": False, "Reason": "stopping"}]
+STUCK = [{**STOPPING[0], "Stuck": True}]
 
 
 def follow(*answers):
     session = Here(*answers)
-    wait_for_evictions(session, Waiter(session, sleep=lambda _: None), "n1")
+    wait_for_evictions(session, Waiter(session, sleep=lambda _: None), "n1", clock=count(step=10).__next__)
     return session.said
 
 
@@ -29,6 +32,14 @@ def test_each_reason_is_printed_once_until_the_task_has_stopped():
 def test_drain_that_is_canceled_while_it_waits_is_an_error():
     with pytest.raises(CliError):
         follow(HELD, [], {"Spec": {"Availability": "active"}})
+
+
+def test_drain_fails_only_if_the_engine_stays_unresponsive():
+    done = ([], {"Spec": {"Availability": "drain"}})
+    follow(STUCK, STUCK, STOPPING, STUCK, STUCK, *done)
+    with pytest.raises(CliError) as caught:
+        follow(STUCK, STUCK, STUCK, *done)
+    assert mentions(caught.value.message, "db.1")
 
 
 def test_daemon_without_budgets_is_not_waited_for():
