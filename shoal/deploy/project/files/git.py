@@ -108,18 +108,20 @@ def read_git_file(source: str, entry: Entry) -> Entry:
 
 
 def _restore_mode(entry: Entry, indexed_mode: int, location: str, *, can_link: bool) -> Entry:
-    """Return the entry as on a file system with modes. An untracked file is executable if it is a program."""
+    """Return the entry as on a file system with modes.
+
+    A program is executable whatever the index says, because such a checkout commits new files as 0644.
+    """
     if entry.kind != "file":
         return replace(entry, mode=0o755) if entry.kind == "directory" else entry
     head = b""
-    if not stat.S_ISREG(indexed_mode):
+    if not indexed_mode & 0o100:
         with suppress(OSError), open(location, "rb") as file:
             head = file.read(4096)
     if stat.S_ISLNK(indexed_mode) and can_link and head and b"\0" not in head and b"\n" not in head:
         return replace(entry, kind="link", mode=0o777, size=0, mtime=0, content=head)
-    return replace(
-        entry, mode=0o755 if indexed_mode & 0o100 or head.startswith((b"#!", b"\x7fELF")) else 0o644
-    )
+    is_program = head.startswith((b"#!/", b"#! /", b"\x7fELF"))
+    return replace(entry, mode=0o755 if indexed_mode & 0o100 or is_program else 0o644)
 
 
 def undo_umask(entry: Entry, umask: int) -> Entry:

@@ -97,3 +97,12 @@ def test_file_that_became_ignored_survives_a_fresh_clone(site, is_sync):
     assert trees.keep_excluded(transfer, str(site.local) if is_sync else "/")
     result = site.volume.compare(transfer.listing)
     assert (result.deleted, result.conflicts) == ((b"app/run",), ())
+
+
+@pytest.mark.root
+def test_script_that_was_committed_on_exfat_is_executable(site, disk):
+    site.clone("disk/clone")
+    write(site.local, {"app/start": "#!/bin/sh"})
+    git(site.local, COMMIT)
+    site.up()
+    assert site.list().entries[b"app/start"].mode == 0o755
