@@ -70,13 +70,19 @@ class PreflightCheck(Protocol):
 
 # -- evaluation ----------------------------------------------------------------------------------------------
 def check_probe_results(
-    name: str, results: Sequence[ProbeResult], *, nodes: Mapping[str, str], public_addresses: Collection[str]
+    name: str,
+    results: Sequence[ProbeResult],
+    *,
+    nodes: Mapping[str, str],
+    public_addresses: Collection[str],
+    configured: Collection[str] = (),
 ) -> None:
     """Raise ValidationBlocked if the CA would not reach the cluster at the probed addresses.
 
-    `nodes` maps node addresses to names. `public_addresses` are those configured with `--web-address`.
+    `nodes` maps node addresses to names. `configured` has those of the `public_addresses` that a user set for
+    web traffic. Advice prefers them, because a node's recorded address may be outdated.
     """
-    expected_records = _describe_records(public_addresses or nodes)
+    expected_records = _describe_records(configured or public_addresses or nodes)
     if not results:
         raise ValidationBlocked(
             f"no DNS record found for {name}",
@@ -171,17 +177,17 @@ class HttpPreflight:
 
     async def __call__(self, snapshot: Snapshot, name: str, thumbprint: str) -> None:
         settings = snapshot.settings
-        public_addresses = set[str]()
+        configured, recorded = set[str](), set[str]()
         for host in parse_web_addresses(settings):
             with suppress(ValidationBlocked):  # the name itself may still resolve
-                public_addresses.update(await self.resolve(host))
+                configured.update(await self.resolve(host))
         constraints = parse_constraint_list(settings.get(WEB_NODES_LABEL, ""))
         nodes = dict[str, str]()
         for node in snapshot.nodes.values():
             if matches_constraints(constraints, node):
                 with suppress(ValueError):
-                    public_addresses.update(parse_node_addresses(node.spec.labels))
-                public_addresses.update(filter(None, [parse_public_address(node.spec.labels)]))
+                    configured.update(parse_node_addresses(node.spec.labels))
+                recorded.update(filter(None, [parse_public_address(node.spec.labels)]))
                 nodes |= dict.fromkeys(
                     list_public_addresses(node), node.spec.name or node.description.hostname
                 )
@@ -190,7 +196,11 @@ class HttpPreflight:
             *(self._probe(address, name, f"{SELF_CHECK_TOKEN}.{thumbprint}") for address in addresses)
         )
         check_probe_results(
-            name, results, nodes=dict(sorted(nodes.items())), public_addresses=sorted(public_addresses)
+            name,
+            results,
+            nodes=dict(sorted(nodes.items())),
+            public_addresses=sorted(configured | recorded),
+            configured=sorted(configured),
         )
 
     async def resolve(self, name: str) -> list[str]:

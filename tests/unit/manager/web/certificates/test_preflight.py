@@ -128,3 +128,10 @@ def test_dns_records_name_the_addresses_outside_of_the_swarms_tunnel() -> None:
         == []
     )
     assert list_public_addresses(Node(id="n3", status=status)) == ["10.9.0.1"]
+
+
+def test_advice_prefers_the_configured_address_to_a_recorded_one():
+    old, new = "203.0.113.1", "203.0.113.2"
+    with pytest.raises(ValidationBlocked) as blocked:
+        check_probe_results("a.test", [], nodes=NODES, public_addresses=[old, new], configured=[new])
+    assert [address in blocked.value.remediation for address in (old, new)] == [False, True]
