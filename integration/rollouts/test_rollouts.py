@@ -61,6 +61,6 @@ def results(request):
 @pytest.mark.parametrize(("entry", "release"), TABLE if os.environ.get("ROLLOUTS") == "all" else SAMPLE)
 def test_reports_agree_with_observer(results, entry, release):
     disagreements, timeline = results[entry, release].result()
-    print(timeline)
     if disagreements:
-        pytest.fail("\n".join(disagreements), pytrace=False)
+        pytest.fail("\n".join((*disagreements, timeline)), pytrace=False)
+    print(timeline)

@@ -243,8 +243,11 @@ def _add_remediation(
         if rollback := suggest_stack_rollback(snapshot, revision.stack):
             return replace(problem, remediation=rollback)
     elif volume := _find_move(snapshot, service, history):
-        context = f"the requests failed while volume {volume} was being moved"
-        return replace(problem, context=context, details={**problem.details, "volume": volume})
+        problem = replace(problem, details={**problem.details, "volume": volume})
+        if problem.type_key != "http-hangs":
+            return replace(problem, context=f"the requests failed while volume {volume} was being moved")
+        # A hang is reported only while it lasts, so the user may have to act.
+        problem = replace(problem, context=f"the move of volume {volume} may be the cause")
     elif _began_with_update(snapshot, service, history, at) and (
         rollback := suggest_rollback(snapshot, service)
     ):
