@@ -73,6 +73,9 @@ class ManualRestart(Disturbance):
 
     jitter = 4
 
+    def adapt(self, file: File, site: Site, version: int) -> None:
+        _prepend(file, "sleep 4")  # a quicker restart can fall between two requests
+
     def disturb(self) -> None:
         def restart(site: Site) -> None:
             assert site.manager.host_engine is not None
