@@ -401,7 +401,9 @@ def test_project_of_the_first_release_keeps_its_data_and_containers(archive, tmp
         assert new.shell("app", "cat /outer/x/*") == "o1t2"
 
         new.define(ON_WORKER, app=["./posts:/m/1"])
-        with fails_with(f"source to {remote.home}/ann/posts", f"{new.directory}/compose.yaml down app`"):
+        with fails_with(
+            f"source to {remote.home}/ann/posts", f"down --file {new.directory}/compose.yaml app`"
+        ):
             new("up", "-d", "--yes")
         new.define(ON_WORKER, app=[f"{remote.home}/ann/posts:/m/1"])
         new("up", "-d", "--yes")
