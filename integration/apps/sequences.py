@@ -73,9 +73,6 @@ def generate_steps(seed: int) -> Iterator[Step]:
                 flags = ("--rm", *random.choice(((), ("--no-deps",)))) if kind == "run" else ()
                 script = f"{ECHO}; exit {random.choice((0, 1, 42))}"
                 stdin = random.randbytes(random.choice((0, 100, 300_000)))
-                # A busy engine can miss the end of an exec's empty input, and then the process never exits.
-                if kind == "exec":
-                    stdin = stdin or b"\n"
                 yield step(kind, "-T", *flags, random.choice(SERVICES), "sh", "-c", script, stdin=stdin)
             case "scale":
                 yield step("scale", f"worker={random.randint(0, MAX_WORKERS)}")
