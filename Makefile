@@ -124,15 +124,10 @@ test-newest-engine:  ## Run the integration tests on the newest packaged Docker,
 
 test-apps test-week chaos: ENGINE := $(or $(ENGINE),$(NEWEST_ENGINE))
 
-APPS_AT_ONCE ?= 3
-# The time limits of these tests need an idle machine.
-TIMED_APPS := integration/apps/test_stateful.py
-
 test-apps: setup-apps  ## Test real applications, and compare with Docker Compose (root) [APP_SEEDS=1-20]
 	@packaging/engines.sh 28 $(ENGINE) compose buildx rclone
 	@$(PY) -m integration.apps.image_builder >/dev/null
-	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PYTEST) -n $(APPS_AT_ONCE) --dist loadgroup integration/apps --ignore $(TIMED_APPS); \
-	failed=$$?; $(PYTEST) $(TIMED_APPS) && exit $$failed
+	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PYTEST) integration/apps
 
 test-compose: setup-test  ## Compare every project command and flag with Docker Compose (root) [CELLS=creation]
 	@packaging/engines.sh 28 compose buildx
