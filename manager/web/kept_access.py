@@ -51,7 +51,7 @@ def keep_access_rules(
     definitions = {
         key: value for key, value in current.spec.labels.items() if _list_names([key], _MIDDLEWARES) & added
     }
-    spec = replace(spec, labels={**labels, **definitions})
+    spec = replace(spec, labels=_restore_widened_allowlists(spec.labels, {**labels, **definitions}))
     if spec.endpoint_spec is None:
         return spec, extensions
     addresses, ports = dict(extensions.publish_on), []
@@ -77,8 +77,9 @@ def _rank_exposure(address: str) -> int:
 
 
 def _is_allowed(network: str, allowlist: Iterable[str]) -> bool:
-    inner = ip_network(network)
-    return any(inner[0] in outer and inner[-1] in outer for outer in map(ip_network, allowlist))
+    inner = ip_network(network, strict=False)
+    allowed = (ip_network(item, strict=False) for item in allowlist)
+    return any(inner[0] in outer and inner[-1] in outer for outer in allowed)
 
 
 def _keep_web_rules(previous: Web | None, current: Web | None) -> Web | None:
@@ -108,6 +109,17 @@ def _keep_middlewares(previous: Labels, current: Labels) -> Labels:
     labels = {key: value for key, value in previous.items() if not _is_routing_label(key)}
     labels |= {key: value for key, value in current.items() if _is_routing_label(key)}
     return _match_backends(labels, current)
+
+
+def _restore_widened_allowlists(previous: Labels, kept: Labels) -> Labels:
+    labels = dict(kept)
+    for key in previous.keys() & kept.keys():
+        if _is_routing_label(key) and key.lower().endswith(".sourcerange"):
+            before, after = split_comma_list(previous[key]), split_comma_list(kept[key])
+            with suppress(ValueError):  # an invalid range can't be compared
+                if before and all(_is_allowed(network, after) for network in before):
+                    labels[key] = previous[key]
+    return labels
 
 
 def _has_dropped_guard(previous: Labels, current: Labels) -> bool:

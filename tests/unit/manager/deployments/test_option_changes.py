@@ -296,3 +296,18 @@ async def test_automatic_rollback_keeps_a_guard_that_replaced_another(rig, case)
         rig, {"labels": route_labels("a", middleware="auth@file")}, {"labels": new}
     )
     assert new.items() <= spec.labels.items()
+
+
+@pytest.mark.parametrize("case", ["", "auth@file"])
+@with_rig
+async def test_automatic_rollback_keeps_the_narrower_traefik_allowlist(rig, case):
+    (key,) = OFFICE
+    old = route_labels("a", middleware="office") | route_labels("b", "b.test", case) | OFFICE
+    await prepare_ingress(rig)
+    await rig.deploy(service("web", labels=old))
+    before = rig.get("web")
+    for ranges, expected in (("0.0.0.0/0", OFFICE[key]), ("10.8.0.0/16", "10.8.0.0/16")):
+        new = route_labels("a", middleware="office") | route_labels("b", "b.test") | {key: ranges}
+        await rig.deploy(service("web", "v2", labels=new))
+        spec, _ = keep_access_rules(before.spec, before.extensions, rig.get("web"))
+        assert spec.labels[key] == expected
