@@ -128,3 +128,39 @@ def test_labels_for_traefik_are_served_until_it_runs(manager: Daemon, visitor: V
     manager.shoal("swarm", "update", "--traefik-labels=false")
     visitor.wait_for("old.example", "000")
     manager.remove_services()
+
+
+def test_automatic_rollback_restores_the_sites_and_exposes_none(manager: Daemon, visitor: Visitor) -> None:
+    def build_flags(flag: str, labels: dict[str, str]) -> list[str]:
+        return [f"{flag}=traefik.http.{name}={value}" for name, value in labels.items()]
+
+    old = {
+        "routers.shop.rule": "Host(`shop.example`)",
+        "routers.blog.rule": "Host(`blog.example`)",
+        "routers.staff.rule": "Host(`staff.example`)",
+        "routers.staff.middlewares": "office",
+        "middlewares.office.ipallowlist.sourcerange": "192.0.2.1/32",
+        "services.app.loadbalancer.server.port": "3000",
+    }
+    new = {
+        "routers.all.rule": "Host(`shop.example`,`staff.example`)",
+        "routers.api.rule": "Host(`shop.example`) && PathPrefix(`/api`)",
+        "routers.api.middlewares": "office",
+        "services.app.loadbalancer.server.port": "4000",
+    }
+    manager.shoal("swarm", "update", "--traefik-labels")
+    manager.shoal(
+        *("service", "create", "-d", "--no-resolve-image", "--stop-grace-period=100ms", "--name=site"),
+        *("--update-failure-action=rollback", *build_flags("--label", old), *serving("old")),
+    )
+    visitor.wait_for("shop.example/api/", "old")
+    removed = [f"--label-rm=traefik.http.{name}" for name in old if name.startswith("routers.")]
+    with fails_with("rolled back"):
+        manager.shoal("service", "update", "--args=false", *removed, *build_flags("--label-add", new), "site")
+    visitor.wait_for("shop.example", "old")
+    answers = [
+        visitor.can_view(address) for address in ("blog.example", "staff.example", "shop.example/api/")
+    ]
+    assert answers == [{"old"}, {"403"}, {"403"}]
+    manager.shoal("swarm", "update", "--traefik-labels=false")
+    manager.remove_services()

@@ -13,7 +13,8 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import fields, replace
 
-from manager.web.traefik.labels import translate_labels
+from manager.web.traefik.kept_guards import keep_guards
+from manager.web.traefik.labels import MIDDLEWARE_PREFIX, ROUTER_PREFIX, translate_labels
 from manager.web.traefik.middlewares import split_comma_list
 from shoal_common.api.ingress.web import Web
 from shoal_common.api.network.publish_keys import format_address_key
@@ -24,11 +25,6 @@ from shoal_common.api.specs import STACK_LABEL, Labels, ServiceSpec
 
 _ACCESS_OPTIONS = {path for _, path, effect in iter_effects() if effect is Effect.ACCESS}
 _WEB_RULES = tuple(field.name for field in fields(Web) if f"Web.{field.encode_name}" in _ACCESS_OPTIONS)
-_TRAEFIK_RULES = (".basicauth.", ".digestauth.", ".forwardauth.", ".ipallowlist.", ".ipwhitelist.")
-_UNRESTRICTED_TYPES = ("addprefix", "stripprefix", "replacepath", "redirect", "compress", "headers", "retry")
-"""Prefixes of the middleware types that admit every visitor. They belong to the application's version."""
-_ROUTERS = "traefik.http.routers."
-_MIDDLEWARES, _SERVICES = "traefik.http.middlewares.", "traefik.http.services."
 
 
 def keep_access_rules(
@@ -39,7 +35,7 @@ def keep_access_rules(
     if extensions.web is None and web and web.has_access_control and any(map(_is_routing_label, spec.labels)):
         extensions = replace(extensions, web=web)  # the Traefik labels would serve it without these rules
     extensions = replace(extensions, web=_keep_web_rules(extensions.web, web))
-    labels = _keep_middlewares(spec.labels, current.spec.labels)
+    labels = keep_guards(spec.labels, current.spec.labels)
     if labels != spec.labels and web is None and extensions.web is not None:
         # The previous route would take precedence over the labels, and so bypass their rules.
         traefik = {
@@ -47,10 +43,8 @@ def keep_access_rules(
         }
         labels, extensions = {**labels, **traefik}, replace(extensions, web=None)
     # Another service may keep a router that uses a new middleware.
-    added = _list_names(current.spec.labels, _MIDDLEWARES) - _list_names(labels, _MIDDLEWARES)
-    definitions = {
-        key: value for key, value in current.spec.labels.items() if _list_names([key], _MIDDLEWARES) & added
-    }
+    added = _list_names(current.spec.labels) - _list_names(labels)
+    definitions = {key: value for key, value in current.spec.labels.items() if _list_names([key]) & added}
     spec = replace(spec, labels=_restore_widened_allowlists(spec.labels, {**labels, **definitions}))
     if spec.endpoint_spec is None:
         return spec, extensions
@@ -95,22 +89,6 @@ def _keep_web_rules(previous: Web | None, current: Web | None) -> Web | None:
     return replace(previous, **rules)
 
 
-def _keep_middlewares(previous: Labels, current: Labels) -> Labels:
-    """Keep the Traefik routers and middlewares if the release may have added a restriction with them."""
-    if _has_dropped_guard(previous, current):
-        return _add_new_guards(previous, current)
-    if not any(
-        _list_guards(current, key) - _list_guards(previous, key)
-        or any(rule in key.lower() for rule in _TRAEFIK_RULES)
-        for key, value in current.items()
-        if _is_routing_label(key) and previous.get(key) != value
-    ):
-        return previous
-    labels = {key: value for key, value in previous.items() if not _is_routing_label(key)}
-    labels |= {key: value for key, value in current.items() if _is_routing_label(key)}
-    return _match_backends(labels, current)
-
-
 def _restore_widened_allowlists(previous: Labels, kept: Labels) -> Labels:
     labels = dict(kept)
     for key in previous.keys() & kept.keys():
@@ -122,92 +100,13 @@ def _restore_widened_allowlists(previous: Labels, kept: Labels) -> Labels:
     return labels
 
 
-def _has_dropped_guard(previous: Labels, current: Labels) -> bool:
-    """Return True if a router lost a guard, and gained none that is known to restrict access.
-
-    The release may check access itself, so its routers would expose the restored version.
-    """
-    known, routers = _list_known_guards(current), _list_names(current, _ROUTERS)
-    added = routers - _list_names(previous, _ROUTERS)
-    renamed = {
-        name for key in current if _list_names([key], _ROUTERS) & added for name in _list_guards(current, key)
-    }
-    for key in previous:
-        before = _list_guards(previous, key)
-        after = _list_guards(current, key) if _list_names([key], _ROUTERS) <= routers else renamed
-        if before - after and known.isdisjoint(name.partition("@")[0] for name in after - before):
-            return True
-    return False
-
-
-def _add_new_guards(previous: Labels, current: Labels) -> Labels:
-    """Return the previous routers with the restrictions that the release has added or changed."""
-    known, routers = _list_known_guards(current), _list_names(previous, _ROUTERS)
-    labels = {key: value for key, value in previous.items() if not _list_names([key], _MIDDLEWARES) & known}
-    labels |= {key: value for key, value in current.items() if _list_names([key], _MIDDLEWARES) & known}
-    for key in current:
-        before, after = _list_guards(previous, key), _list_guards(current, key)
-        router = _list_names([key], _ROUTERS)
-        is_known = not known.isdisjoint(name.partition("@")[0] for name in after - before)
-        if not router or not (is_known or (before < after and router <= routers)):
-            continue
-        if not router <= routers:
-            labels |= _copy_router(router, previous, current)
-        kept = [name for name in split_comma_list(previous.get(key, "")) if name not in before - after]
-        added = [name for name in split_comma_list(current[key]) if name in after - before]
-        labels[key] = ",".join((*added, *kept))
-    return labels
-
-
-def _copy_router(router: set[str], previous: Labels, current: Labels) -> Labels:
-    """Return the labels of a new router. If its backend is new too, it uses the restored version's."""
-    backends = _list_names(previous, _SERVICES)
-    return {
-        key: value
-        for key, value in current.items()
-        if _list_names([key], _ROUTERS) == router
-        and (value in backends or not key.lower().endswith(".service"))
-    }
-
-
-def _list_known_guards(labels: Labels) -> set[str]:
-    """Return the middlewares that the labels define with a type that restricts access."""
-    return _list_names(
-        (key for key in labels if any(rule in key.lower() for rule in _TRAEFIK_RULES)), _MIDDLEWARES
-    )
-
-
-def _list_guards(labels: Labels, key: str) -> set[str]:
-    """Return the middlewares in a label that may deny a request, as may any that another service defines."""
-    names = split_comma_list(labels.get(key, "")) if key.lower().endswith(".middlewares") else ()
-
-    def is_unrestricted(name: str) -> bool:
-        own = name.removesuffix("@docker").removesuffix("@swarm")
-        prefixes = tuple(f"{_MIDDLEWARES}{own}.{kind}".lower() for kind in _UNRESTRICTED_TYPES)
-        return any(label.lower().startswith(prefixes) for label in labels)
-
-    return {name for name in names if not is_unrestricted(name)}
-
-
-def _match_backends(restored: Labels, current: Labels) -> Labels:
-    """Define the backends that the current routers name, with the ports of the restored version."""
-    old, new = _list_names(restored, _SERVICES), _list_names(current, _SERVICES)
-    if not old:
-        return restored
-    removed, added = old - new, new - old
-    labels = {key: value for key, value in restored.items() if not _list_names([key], _SERVICES) & removed}
-    if len(removed) == len(added) == 1:  # it was renamed
-        start, prefix = len(_SERVICES + removed.pop()), _SERVICES + added.pop()
-        return labels | {prefix + key[start:]: value for key, value in restored.items() if key not in labels}
-    return labels | {key: value for key, value in current.items() if _list_names([key], _SERVICES) & added}
-
-
 def _is_routing_label(key: str) -> bool:
-    return key.lower().startswith((_ROUTERS, _MIDDLEWARES))
+    return key.lower().startswith((ROUTER_PREFIX, MIDDLEWARE_PREFIX))
 
 
-def _list_names(keys: Iterable[str], prefix: str) -> set[str]:
-    """Return the names of the Traefik middlewares or services that the labels define."""
+def _list_names(keys: Iterable[str]) -> set[str]:
+    """Return the names of the Traefik middlewares that the labels define."""
+    prefix = MIDDLEWARE_PREFIX
     return {key[len(prefix) :].partition(".")[0] for key in keys if key.lower().startswith(prefix)}
 
 
@@ -234,13 +133,13 @@ def add_needed_services(
 
 
 def _iter_needed_names(service: DeployedService) -> Iterator[str]:
-    """Yield service names, hostnames, and the names of middlewares with `_MIDDLEWARES` as their prefix."""
+    """Yield service names, hostnames, and the names of middlewares after `MIDDLEWARE_PREFIX`."""
     yield from (dependency.service for dependency in service.extensions.depends_on)
     if (web := service.extensions.web) is not None and web.login is not None:
         yield web.login.service
     for key, value in service.spec.labels.items():
         if _is_routing_label(key) and key.lower().endswith(".middlewares"):
-            yield from (_MIDDLEWARES + name.partition("@")[0] for name in split_comma_list(value))
+            yield from (MIDDLEWARE_PREFIX + name.partition("@")[0] for name in split_comma_list(value))
         elif _is_routing_label(key) and key.lower().endswith(".forwardauth.address"):
             with suppress(ValueError):
                 yield from filter(None, [urlsplit(value.strip()).hostname])
@@ -250,6 +149,6 @@ def _iter_provided_names(service: DeployedService) -> Iterator[str]:
     spec = service.spec
     yield from (spec.name, spec.name.removeprefix(f"{spec.labels.get(STACK_LABEL, '')}_"))
     yield from (alias for network in spec.task_template.networks for alias in network.aliases)
-    yield from (_MIDDLEWARES + name for name in _list_names(spec.labels, _MIDDLEWARES))
+    yield from (MIDDLEWARE_PREFIX + name for name in _list_names(spec.labels))
     if (web := service.extensions.web or translate_labels(spec.labels).web) is not None:
         yield from (route.host for route in web.routes)

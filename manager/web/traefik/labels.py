@@ -27,7 +27,7 @@ from shoal_common.text.hostnames import H2C, HTTPS
 
 _V1_RULE_LABEL = "traefik.frontend.rule"
 """Traefik 1 had one rule per service."""
-_ROUTER_PREFIX, _SERVICE_PREFIX, _MIDDLEWARE_PREFIX = (
+ROUTER_PREFIX, _SERVICE_PREFIX, MIDDLEWARE_PREFIX = (
     f"traefik.http.{kind}." for kind in ("routers", "services", "middlewares")
 )
 _TCP_ROUTER_PREFIX = "traefik.tcp.routers."
@@ -109,7 +109,7 @@ class _UnsupportedLabel(Exception):
 def has_traefik_routers(labels: Mapping[str, str]) -> bool:
     """Return True if the labels define Traefik routers and `traefik.enable` is not false."""
     has_routers = any(
-        name.lower().startswith((_ROUTER_PREFIX, _TCP_ROUTER_PREFIX, _V1_RULE_LABEL)) for name in labels
+        name.lower().startswith((ROUTER_PREFIX, _TCP_ROUTER_PREFIX, _V1_RULE_LABEL)) for name in labels
     )
     return has_routers and _get_label(labels, "traefik.enable").lower() in ("", *_TRUE_VALUES)
 
@@ -128,7 +128,7 @@ def collect_middlewares(services: Iterable[Mapping[str, str]]) -> dict[str, Opti
     """
     middlewares: dict[str, Options] = {}
     for labels in services:
-        for name, options in _group_options(labels, _MIDDLEWARE_PREFIX).items():
+        for name, options in group_options(labels, MIDDLEWARE_PREFIX).items():
             if middlewares.setdefault(name, options) != options:
                 # The empty middleware type is invalid, so routers that use this entry are rejected.
                 middlewares[name] = {"": "is defined twice"}
@@ -139,8 +139,8 @@ def file_routers_to_labels(routers: Mapping[str, Mapping[str, str]]) -> Options:
     """Convert routers from a file to labels marked as unsupported, so that they only reserve their scopes."""
     labels: Options = {}
     for name, options in routers.items():
-        labels |= {f"{_ROUTER_PREFIX}{name}.{option}": value for option, value in options.items()}
-        labels[f"{_ROUTER_PREFIX}{name}.{_FILE_MARKER}"] = ""
+        labels |= {f"{ROUTER_PREFIX}{name}.{option}": value for option, value in options.items()}
+        labels[f"{ROUTER_PREFIX}{name}.{_FILE_MARKER}"] = ""
     return labels
 
 
@@ -153,13 +153,13 @@ def _get_label(labels: Mapping[str, str], name: str) -> str:
 def _get_routers(labels: Mapping[str, str], external_middlewares: Middlewares) -> tuple[Router, ...]:
     """Return the routers defined in one service's labels."""
     referenced = list[str]()
-    for router in _group_options(labels, _ROUTER_PREFIX).values():
+    for router in group_options(labels, ROUTER_PREFIX).values():
         referenced += split_comma_list(router.get("middlewares", ""))
     if not referenced:
         return _parse_routers(tuple(labels.items()), ())
     # Key the cache on the referenced middlewares only, so that unrelated changes do not invalidate it.
     used = find_referenced_middlewares(
-        referenced, {**external_middlewares, **_group_options(labels, _MIDDLEWARE_PREFIX)}
+        referenced, {**external_middlewares, **group_options(labels, MIDDLEWARE_PREFIX)}
     )
     middlewares = tuple((name, tuple(options.items())) for name, options in used.items())
     return _parse_routers(tuple(labels.items()), middlewares)
@@ -170,17 +170,17 @@ def _parse_routers(
     labels: tuple[tuple[str, str], ...],
     middleware_definitions: tuple[tuple[str, tuple[tuple[str, str], ...]], ...],
 ) -> tuple[Router, ...]:
-    label_map, services = dict(labels), _group_options(dict(labels), _SERVICE_PREFIX)
+    label_map, services = dict(labels), group_options(dict(labels), _SERVICE_PREFIX)
     middlewares = {name: dict(options) for name, options in middleware_definitions}
-    routers = _group_options(label_map, _ROUTER_PREFIX)
+    routers = group_options(label_map, ROUTER_PREFIX)
     http_routers = [
-        _parse_router(f"{_ROUTER_PREFIX}{name}", router, services, middlewares)
+        _parse_router(f"{ROUTER_PREFIX}{name}", router, services, middlewares)
         for name, router in routers.items()
     ]
     return (*http_routers, *_parse_tcp_routers(label_map))
 
 
-def _group_options(labels: Mapping[str, str], prefix: str) -> dict[str, Options]:
+def group_options(labels: Mapping[str, str], prefix: str) -> dict[str, Options]:
     """Group the labels under `prefix` by router, service or middleware name. Option names are lowercased."""
     by_name: dict[str, Options] = {}
     for label, value in labels.items():
@@ -195,7 +195,7 @@ def _parse_router(
 ) -> Router:
     rule = parse_rule(router.get("rule", ""))
     # Fail closed: the router gets a port only after every option has been validated.
-    base = Router(label, rule.scopes, priority=_parse_priority(router), is_secure=_is_secure(router))
+    base = Router(label, rule.scopes, priority=parse_priority(router), is_secure=is_secure_router(router))
     try:
         if rule.unsupported:
             raise _UnsupportedLabel("rule", rule.unsupported)
@@ -235,7 +235,7 @@ def _is_enabled(options: Options, prefix: str) -> bool:
     )
 
 
-def _parse_priority(router: Options) -> float:
+def parse_priority(router: Options) -> float:
     """Return the router's priority, which defaults to the rule's length, or infinity if it is invalid."""
     try:
         # Traefik treats 0 as unset.
@@ -244,7 +244,7 @@ def _parse_priority(router: Options) -> float:
         return float("inf")
 
 
-def _is_secure(router: Options) -> bool:
+def is_secure_router(router: Options) -> bool:
     entrypoints = {entrypoint.lower() for entrypoint in split_comma_list(router.get("entrypoints", ""))}
     # A router without entry points listens on all of them.
     if not entrypoints or not entrypoints <= _HTTP_ENTRYPOINTS:
@@ -310,7 +310,7 @@ def _resolve_service(router: Options, services: Mapping[str, Options]) -> Option
 
 def _parse_tcp_routers(labels: Mapping[str, str]) -> Iterator[Router]:
     """Yield the TCP routers on ports 80 and 443, where they take precedence over all HTTP routers."""
-    for name, router in _group_options(labels, _TCP_ROUTER_PREFIX).items():
+    for name, router in group_options(labels, _TCP_ROUTER_PREFIX).items():
         entrypoints = {entrypoint.lower() for entrypoint in split_comma_list(router.get("entrypoints", ""))}
         # It listens only on other ports.
         if entrypoints and not entrypoints & (_HTTP_ENTRYPOINTS | _HTTPS_ENTRYPOINTS):

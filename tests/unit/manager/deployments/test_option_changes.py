@@ -255,7 +255,7 @@ async def test_automatic_rollback_restores_routers_that_gained_no_restriction(ri
     assert spec.labels.get(key) == old.get(key)
 
 
-@pytest.mark.parametrize("case", [{}, route_labels("b", "b.test")])
+@pytest.mark.parametrize("case", [route_labels("b", "b.test"), route_labels("renamed", "b.test")])
 @with_rig
 async def test_automatic_rollback_restores_one_guard_and_keeps_another(rig, case):
     vpn = {"traefik.http.middlewares.vpn.ipallowlist.sourcerange": "10.8.0.0/16"}
@@ -274,7 +274,8 @@ async def test_kept_router_leads_to_the_port_of_the_restored_version(rig, case):
     new = route_labels(name, middleware="office") | OFFICE | others
     moved = new | {f"traefik.http.services.{name}.loadbalancer.server.port": "8080"}
     spec, _ = await compute_rollback(rig, {"labels": route_labels("a")}, {"labels": moved})
-    assert {key: value for key, value in spec.labels.items() if key.startswith("traefik.")} == new
+    expected = route_labels("a", middleware="office") | OFFICE
+    assert {key: value for key, value in spec.labels.items() if key.startswith("traefik.")} == expected
 
 
 @pytest.mark.parametrize("case", ["widened", "narrowed"])
@@ -295,7 +296,7 @@ async def test_automatic_rollback_keeps_a_guard_that_replaced_another(rig, case)
     spec, _ = await compute_rollback(
         rig, {"labels": route_labels("a", middleware="auth@file")}, {"labels": new}
     )
-    assert new.items() <= spec.labels.items()
+    assert translate_labels(spec.labels).web == translate_labels(new).web
 
 
 @pytest.mark.parametrize("case", ["", "auth@file"])

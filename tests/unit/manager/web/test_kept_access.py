@@ -1,0 +1,129 @@
+"""An automatic rollback between any two sets of Traefik routers exposes nothing, and loses no address."""
+
+from itertools import product
+
+import pytest
+
+from manager.web.kept_access import keep_access_rules
+from manager.web.traefik.labels import translate_labels
+from shoal_common.api.objects import Service
+from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
+
+ADDRESSES = [("a.test", "/"), ("a.test", "/admin"), ("b.test", "/")]
+GUARDS = {"office": "10.0.0.0/8", "vpn": "172.16.0.0/12"}
+ABSENT, PUBLIC = None, ""
+
+
+def build_labels(guards, port, name="r", backend="app"):
+    """Return a router for each address. The routers share their backend, unless its name contains `{}`."""
+    labels = {}
+    for index, ((host, path), guard) in enumerate(zip(ADDRESSES, guards, strict=True)):
+        if guard is ABSENT:
+            continue
+        router, service = f"routers.{name}{index}", backend.format(index)
+        labels[f"{router}.rule"] = f"Host(`{host}`)" + (f" && PathPrefix(`{path}`)" if path != "/" else "")
+        labels[f"services.{service}.loadbalancer.server.port"] = str(port)
+        if service != backend:
+            labels[f"{router}.service"] = service
+        if guard:
+            labels[f"{router}.middlewares"] = guard
+            labels[f"middlewares.{guard}.ipallowlist.sourcerange"] = GUARDS[guard]
+    return {f"traefik.http.{key}": value for key, value in labels.items()}
+
+
+def visit(labels):
+    """Return the port and the allowlist for each address. The port is 0 if the address isn't served."""
+    web, results = translate_labels(labels).web, []
+    for host, path in (*ADDRESSES, ("b.test", "/admin"), ("c.test", "/")):
+        routes = [r for r in (web.routes if web else ()) if r.host == host and path.startswith(r.path)]
+        route = max(routes, key=lambda route: len(route.path), default=None)
+        results.append((route.port, route.rules.allow if route.rules else ()) if route else (0, ()))
+    return results
+
+
+def roll_back(old, new):
+    template = TaskSpec(container_spec=ContainerSpec(image="web"))
+    previous, current = (
+        ServiceSpec(name="web", labels=labels, task_template=template) for labels in (old, new)
+    )
+    return keep_access_rules(previous, Extensions(), Service(id="web", spec=current))[0].labels
+
+
+def check_rollback(old, new):
+    expected = [
+        (port, after or before) if port else (0, ())
+        for (port, before), (_, after) in zip(visit(old), visit(new), strict=True)
+    ]
+    kept = roll_back(old, new)
+    assert visit(kept) == expected, (old, new, kept)
+    assert visit(roll_back(old, kept)) == expected, "a stack's rollback can follow its service's"
+    if expected == visit(old):
+        assert old.items() <= kept.items()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "backends"), [("r", ("app", "app{}")), ("renamed", ("app{}", "new{}"))])
+def test_every_address_gets_its_old_backend_and_its_latest_guard(name, backends):
+    for old in product((PUBLIC, "office"), *[(ABSENT, PUBLIC, "office")] * 2):
+        for new in product((ABSENT, PUBLIC, *GUARDS), repeat=3):
+            check_rollback(build_labels(old, 80, "r", backends[0]), build_labels(new, 81, name, backends[1]))
+
+
+def build_site(**routers):
+    labels = {f"middlewares.{name}.ipallowlist.sourcerange": ranges for name, ranges in GUARDS.items()}
+    labels["middlewares.https.redirectscheme.scheme"] = "https"
+    labels["middlewares.login.forwardauth.address"] = "http://login/"
+    labels["services.app.loadbalancer.server.port"] = "80"
+    for name, options in routers.items():
+        labels |= {f"routers.{name}.{option}": value for option, value in options.items()}
+    return {f"traefik.http.{key}": value for key, value in labels.items()}
+
+
+SITE, BOTH = {"rule": "Host(`a.test`)"}, {"rule": "Host(`a.test`) || Host(`b.test`)"}
+ADMIN = {"rule": "Host(`a.test`) && PathPrefix(`/admin`)"}
+OFFICE, VPN = {"middlewares": "office"}, {"middlewares": "vpn"}
+HTTP, HTTPS = {"entrypoints": "web"}, {"entrypoints": "websecure"}
+REDIRECT = SITE | HTTP | {"middlewares": "https"}
+LAYOUTS = [
+    {"a": BOTH},
+    {"b": BOTH | VPN},
+    {"c": {"rule": "Host(`a.test`) || Host(`c.test`)"} | VPN},
+    {"d": SITE | {"priority": "100"}},
+    {"e": BOTH | {"priority": "1"}, "f": ADMIN | OFFICE | {"priority": "2"}},
+    {"g": SITE | HTTP},
+    {"g": SITE | HTTP, "j": ADMIN | HTTPS | OFFICE},
+    {"h": REDIRECT, "i": SITE | HTTPS},
+    {"h": REDIRECT, "i": SITE | HTTPS | VPN, "j": ADMIN | HTTPS},
+    {"k": {"rule": "(Host(`a.test`) || Host(`b.test`)) && PathPrefix(`/admin`)"} | OFFICE},
+]
+
+
+def test_guards_follow_addresses_across_priorities_hostnames_and_entry_points():
+    for old, new in product(LAYOUTS, repeat=2):
+        check_rollback(build_site(**old), build_site(**new))
+
+
+def test_new_allowlist_does_not_replace_a_login():
+    kept = roll_back(build_site(a=SITE | {"middlewares": "office,login"}), build_site(a=SITE | VPN))
+    assert kept["traefik.http.routers.a.middlewares"] == "vpn,login"
+
+
+def test_new_guard_stays_behind_https():
+    kept = roll_back(build_site(a=SITE | HTTP), build_site(a=REDIRECT, b=SITE | HTTPS | VPN))
+    assert not translate_labels(kept).web.plain
+
+
+@pytest.mark.parametrize("chains", [("https", "https,vpn"), ("https,vpn", "https"), ("office", "vpn")])
+def test_chain_keeps_its_latest_guard(chains):
+    site = build_site(a=SITE | {"middlewares": "all"})
+    check_rollback(*(site | {"traefik.http.middlewares.all.chain.middlewares": chain} for chain in chains))
+
+
+@pytest.mark.parametrize(
+    "exception", [SITE | {"entrypoints": "lan"}, {"rule": "Host(`a.test`) && ClientIP(`10.0.0.0/8`)"}]
+)
+def test_unchanged_routers_that_only_traefik_serves_are_left_alone(exception):
+    routers = {"a": SITE | HTTPS | VPN, "b": exception, "c": REDIRECT, "d": ADMIN | HTTPS | OFFICE}
+    old = build_site(**routers)
+    assert roll_back(old, build_site(**routers, e={"rule": "Host(`b.test`)"} | VPN)) == old
