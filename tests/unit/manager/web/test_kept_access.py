@@ -92,6 +92,7 @@ LAYOUTS = [
     {"d": SITE | {"priority": "100"}},
     {"e": BOTH | {"priority": "1"}, "f": ADMIN | OFFICE | {"priority": "2"}},
     {"g": SITE | HTTP},
+    {"g": SITE | HTTP, "j": ADMIN | HTTP | OFFICE},
     {"g": SITE | HTTP, "j": ADMIN | HTTPS | OFFICE},
     {"h": REDIRECT, "i": SITE | HTTPS},
     {"h": REDIRECT, "i": SITE | HTTPS | VPN, "j": ADMIN | HTTPS},
@@ -127,3 +128,29 @@ def test_unchanged_routers_that_only_traefik_serves_are_left_alone(exception):
     routers = {"a": SITE | HTTPS | VPN, "b": exception, "c": REDIRECT, "d": ADMIN | HTTPS | OFFICE}
     old = build_site(**routers)
     assert roll_back(old, build_site(**routers, e={"rule": "Host(`b.test`)"} | VPN)) == old
+
+
+def test_split_router_does_not_overtake_the_router_of_another_service():
+    low, other = {"priority": "1"}, build_site(admin=ADMIN | OFFICE | {"priority": "2"})
+    new = build_site(a=SITE | low, b={"rule": "Host(`b.test`)"} | low | VPN)
+    kept = roll_back(build_site(a=BOTH | low), new)
+    assert visit(kept | other) == visit(new | other)
+    assert not translate_labels(kept).unsupported
+
+
+@pytest.mark.parametrize("old", [{}, {"b": SITE | HTTPS}])
+@pytest.mark.parametrize("new", [{}, {"a": REDIRECT}])
+def test_http_redirects_to_a_guard_that_only_https_has(old, new):
+    kept = roll_back(build_site(a=SITE | HTTP, **old), build_site(b=SITE | HTTPS | VPN, **new))
+    first = kept["traefik.http.routers.a.middlewares"].split(",")[0]
+    assert kept["traefik.http.routers.a.entrypoints"] == "web"
+    assert kept[f"traefik.http.middlewares.{first}.redirectscheme.scheme"] == "https"
+
+
+def test_new_chain_loses_its_path_rewrite():
+    chain = {
+        "traefik.http.middlewares.all.chain.middlewares": "vpn,v2,all",
+        "traefik.http.middlewares.v2.addprefix.prefix": "/v2",
+    }
+    kept = roll_back(build_site(a=SITE), build_site(a=SITE | {"middlewares": "all"}) | chain)
+    assert kept["traefik.http.routers.a.middlewares"] == "vpn"
