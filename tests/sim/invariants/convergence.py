@@ -83,10 +83,17 @@ def explain_outage(world, service):
         missing = {
             node.id for node in snapshot.nodes.values() if node.spec.availability is Availability.ACTIVE
         } - ready
+        missing |= _list_paused_nodes_with_pending_task(snapshot, tasks) - ready
         return f"does not run on {sorted(missing)}" if missing else ""
     main = snapshot.get_by_name(Kind.SERVICE, service.extensions.companion_of) or service
     wanted = min(replica_count(service.spec), replica_count(main.spec))  # extra sidecars wait, as documented
     return f"has {len(ready)} of {wanted} replicas" if len(ready) < wanted else ""
+
+
+def _list_paused_nodes_with_pending_task(snapshot, tasks):
+    """A paused node takes no new task, so a global service's task that ends there can't be replaced."""
+    paused = {node.id for node in snapshot.nodes.values() if node.spec.availability is Availability.PAUSE}
+    return paused & {task.node_id for task in tasks if not task.slot and task.state is TaskState.PENDING}
 
 
 def _awaits_user(service):
@@ -158,6 +165,8 @@ def find_obstacle(world, service, seen=()):
         return "failing hook"
     if _awaits_user(service) and service.extensions.pre_start:
         return "paused before its hook succeeded"
+    if _list_paused_nodes_with_pending_task(snapshot, tasks):
+        return "its node is paused"
 
     active = {node.id for node in snapshot.nodes.values() if node.spec.availability is Availability.ACTIVE}
     sidecars = [item for item in list_services(snapshot) if item.extensions.companion_of == service.spec.name]
