@@ -33,7 +33,7 @@ from manager.store.replicas import (
 from manager.store.sidecars import find_sidecars, has_sidecar_in_slot
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
-from shoal_common.api.changes import Change, Put
+from shoal_common.api.changes import Change, Put, Remove
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
 from shoal_common.api.feature_gates import downgrade_volume
 from shoal_common.api.features import BACKUP_MAINTENANCE, VOLUME_PINNING
@@ -43,7 +43,7 @@ from shoal_common.api.services.canaries import is_canary_enabled
 from shoal_common.api.services.templates import TemplateContext, TemplateError, expand_template
 from shoal_common.api.specs import Mode, Mount, service_mode
 from shoal_common.api.stacks.project_data import DIRECTORY_LABEL, is_file_volume
-from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.storage.volume_options import is_local_volume
 from shoal_common.api.storage.volumes import (
@@ -237,6 +237,26 @@ def find_possible_writers(snapshot: Snapshot, volume: Volume) -> tuple[Id, ...]:
         if task is None or not task.state.is_terminal or task.status.container is not None:
             writers.append(task_id)
     return tuple(writers)
+
+
+def forget_unstarted_tasks(snapshot: Snapshot, changes: Sequence[Change]) -> Iterator[Put]:
+    """Update the volumes of tasks that the changes delete, and that never had a container.
+
+    Once deleted, they would count as writers, and tie an empty volume to their node.
+    """
+    removed = {change.id for change in changes if isinstance(change, Remove) and change.kind is Kind.TASK}
+    # An orphaned task may have started without its node reporting it.
+    removed = {task_id for task_id in removed if snapshot.tasks[task_id].state is not TaskState.ORPHANED}
+    names = {name for task_id in removed for name in get_pinned_volumes(snapshot, snapshot.tasks[task_id])}
+    # A change set that modifies a volume twice is rejected.
+    names -= {change.object.id for change in changes if isinstance(change, Put)}
+    for volume in filter(None, map(snapshot.volumes.get, sorted(names))):
+        unstarted = removed.intersection(volume.placed_tasks).difference(
+            find_possible_writers(snapshot, volume)
+        )
+        if unstarted:
+            placed = tuple(task_id for task_id in volume.placed_tasks if task_id not in unstarted)
+            yield Put(object=replace(volume, placed_tasks=placed), base=volume.version)
 
 
 def is_sticky_by_default(snapshot: Snapshot) -> bool:

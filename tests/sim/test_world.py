@@ -1,6 +1,7 @@
 """The simulation covers every option and command, passes a few seeds, and replays and shrinks failures."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -138,3 +139,16 @@ def test_rollback_trials_are_bounded_across_elections():
 @pytest.mark.slow
 def test_short_pauses_and_link_cuts_replace_nothing():
     assert "silent nodes" in run("--theme=blips", "--seeds=3")
+
+
+@pytest.mark.slow
+def test_an_empty_volume_is_not_tied_to_the_node_of_deleted_tasks():
+    assert "1 of 1 seeds passed" in run("--replay=tests/sim/scripts/empty-sidecar-volume.txt")
+
+
+@pytest.mark.slow
+def test_a_drained_task_serves_until_the_second_update_is_ready():
+    output = run("--replay=tests/sim/scripts/drain-between-updates.txt", "--trace")
+    ready = re.findall(r"(web\.1\.\w+ v\d+ on h\d: running, desired )running", output)
+    assert output.index(f"{ready[-1]}running") < output.index(f"{ready[0]}shutdown")
+    assert ready[0] != ready[-1]

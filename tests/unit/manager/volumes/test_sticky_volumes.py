@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.diagnostics.drain import TaskOutcome, preview_drain
-from manager.store.volumes import VolumeUsers, get_stale_cutoff
+from manager.store.volumes import VolumeUsers, forget_unstarted_tasks, get_stale_cutoff, has_fixed_primary
 from manager.volumes.listing import list_volumes
 from node_agent.docker_api.resources.volumes import volume_to_json
-from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.changes import Put, Remove, TaskChange
 from shoal_common.api.commands import (
     CreateService,
     RebalanceService,
@@ -38,7 +38,7 @@ from shoal_common.api.specs import (
     UpdateConfig,
     VolumeOptions,
 )
-from shoal_common.api.states import NODE_LEFT_MESSAGE, Availability, NodeState, TaskState
+from shoal_common.api.states import NODE_LEFT_MESSAGE, Availability, Kind, NodeState, TaskState
 from shoal_common.api.storage.volumes import DRAIN_VOLUMES, TASK_ENDED_BEFORE_RECOVERY
 from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.remedies.admission import of_service, status
@@ -213,6 +213,21 @@ def test_a_home_without_data_binds_nobody() -> None:
     world.wait(300, step=10)
     (task,) = world.running()
     assert world.home() == task.node_id != "n1"
+
+
+@pytest.mark.parametrize(
+    ("state", "had_container", "is_pinned"),
+    [(TaskState.REJECTED, False, False), (TaskState.FAILED, True, True), (TaskState.ORPHANED, False, True)],
+)
+def test_deleted_task_pins_its_volume_only_if_it_may_have_written(state, had_container, is_pinned):
+    world = VolumeWorld()
+    task, volume = started(world), world.volume()
+    ended = replace(task.status, state=state, container=task.status.container if had_container else None)
+    world.do(Put(object=replace(task, status=ended), base=task.version))
+    world.do(Put(object=replace(volume, has_data=False, placed_tasks=(task.id,)), base=volume.version))
+    removal = Remove(kind=Kind.TASK, id=task.id)
+    world.do(removal, *forget_unstarted_tasks(world.now, [removal]))
+    assert has_fixed_primary(world.now, world.volume()) is is_pinned
 
 
 # -- volumes that were there before --------------------------------------------------------------------------
