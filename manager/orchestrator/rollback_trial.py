@@ -120,7 +120,7 @@ def evaluate(
         quiet_time = 2 * (period + SETTLE_TIME) if is_crash_loop else 0.0
         if now - max(probation.last_incident_at, started_at) >= quiet_time:
             return RollbackOutcome.RECOVERED
-    if task is None or not _is_evidence(snapshot, task):
+    if task is None or not _is_evidence(snapshot, task) or _is_release_withheld(service, context):
         return RollbackOutcome.INCONCLUSIVE
     is_overdue = now - started_at >= get_progress_timeout(snapshot, service)
     if not task.is_ready or is_on_silent_node(snapshot, task):
@@ -136,6 +136,18 @@ def evaluate(
         RollbackOutcome.CONFIRMED
         if has_crashed_again or is_still_down or is_overdue
         else RollbackOutcome.TRYING
+    )
+
+
+def _is_release_withheld(service: Service, context: ReconcileContext) -> bool:
+    """Return True if the release gets no new task, because a dependency of both versions has no node.
+
+    It would look dead, and the trial task would keep its slot even after that dependency has returned.
+    """
+    return (
+        context.should_release_resources(service)
+        and find_previous_version(context.snapshot, service) is not None
+        and bool(context.get_wait_reason(get_trial_version(context.snapshot, service)))
     )
 
 

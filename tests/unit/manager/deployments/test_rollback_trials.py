@@ -7,12 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from manager.orchestrator import late_failures
-from manager.orchestrator.dependencies import COMPLETED
+from manager.orchestrator.dependencies import COMPLETED, HEALTHY
 from manager.orchestrator.rollback_trial import MAX_TRIALS
 from manager.store.rollback_decisions import is_trying_previous
 from shoal_common.api.changes import TaskChange
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts
+from shoal_common.api.objects import NodeStatus
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.extensions import Dependency
 from shoal_common.api.services.hooks import Hook
@@ -27,14 +28,18 @@ from shoal_common.api.specs import (
     ServiceMode,
     UpdateConfig,
 )
-from shoal_common.api.states import Availability, TaskState
+from shoal_common.api.states import Availability, NodeState, TaskState
 from testkit.assertions import mentions
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 from tests.unit.manager.deployments.test_late_rollback import (
+    ON_N1,
     ROLLS_BACK,
     START_FIRST,
+    crash,
     create_ingress,
+    database,
+    lose_node,
     release,
     web,
 )
@@ -281,3 +286,25 @@ async def test_service_with_data_follows_a_stateless_one_only_if_it_was_built(ri
     await rig.report("cache")
     await sleep(10)
     assert (rig.image("cache"), rig.image("store")) == ("v1", "v1" if follows else release)
+
+
+@pytest.mark.parametrize("case", [*product(["v1", "db-v1"], [("v2", "v2"), ("crash-12", "v1")])], ids=str)
+@with_rig
+async def test_release_that_waits_for_its_database_is_judged_after_its_return(rig, case):
+    """While the database has no node, the release isn't restarted, but the trial task keeps running."""
+    first, (image, expected) = case
+    needs = (Dependency(service="shop_db", condition=HEALTHY),)
+    await release(rig, "project", image, database("db-v1"), placement=ON_N1, depends_on=needs)
+    await sleep(10)
+    rig.held |= {"v1", "db-v1"}
+    while not is_trying_previous(rig.get("web")):
+        await crash(rig, times=1, every=1)
+    await lose_node(rig)
+    await sleep(20)
+    await rig.put(rig.snapshot.nodes["n2"], status=NodeStatus(state=NodeState.READY))
+    await rig.report("db")
+    rig.held.remove(first)
+    await sleep(15)
+    rig.held.clear()
+    await sleep(200)
+    assert (rig.image("web"), rig.serving("web")) == (expected, [expected])
