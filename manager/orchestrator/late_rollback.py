@@ -19,6 +19,7 @@ from manager.orchestrator.release_scope import (
     list_followers,
     was_restored,
 )
+from manager.orchestrator.slots import is_slot_occupied
 from manager.orchestrator.update import (
     fail_update,
     get_failure_action,
@@ -98,6 +99,11 @@ def _handle_failure(
         return True
     if failure.trial_slot is None:
         return _roll_back(service, decision, context)
+    is_empty = not is_slot_occupied(context.snapshot.tasks_of_slot(*failure.trial_slot), context)
+    if is_empty and not context.should_release_resources(service):
+        # The release's restart had to wait for a dependency. A trial task would now take its place.
+        probation.forget_failures()
+        return False
     previous = rollback_trial.get_trial_version(context.snapshot, service)
     if decision.trials >= rollback_trial.MAX_TRIALS or context.get_wait_reason(previous):
         probation.forget_failures()  # the previous version has failed too, or could not start either

@@ -308,3 +308,17 @@ async def test_release_that_waits_for_its_database_is_judged_after_its_return(ri
     rig.held.clear()
     await sleep(200)
     assert (rig.image("web"), rig.serving("web")) == (expected, [expected])
+
+
+@with_rig
+async def test_trial_does_not_take_the_slot_of_a_release_whose_restart_was_withheld(rig):
+    needs = (Dependency(service="shop_db", condition=HEALTHY),)
+    await release(rig, "project", "v2", database("db-v1"), placement=ON_N1, depends_on=needs)
+    await sleep(10)
+    await lose_node(rig)
+    await sleep(2)
+    await rig.report("web")
+    await sleep(20)
+    await rig.put(rig.snapshot.nodes["n2"], status=NodeStatus(state=NodeState.READY))
+    await sleep(200)
+    assert (rig.image("web"), rig.serving("web")) == ("v2", ["v2"])
