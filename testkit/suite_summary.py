@@ -8,6 +8,7 @@ from xml.etree import ElementTree
 
 _MAX_FAILURES = 20
 _MAX_REASONS = 5
+_MAX_MESSAGE = 400
 
 
 @dataclass(frozen=True)
@@ -35,8 +36,10 @@ def read_outcomes(report: Path) -> Outcomes:
         return Outcomes()
     passed, failed, reasons = 0, [], []
     for case in ElementTree.parse(report).iter("testcase"):
-        if case.find("failure") is not None or case.find("error") is not None:
-            failed.append(f"{case.get('classname', '')}::{case.get('name')}")
+        if failures := case.findall("failure") + case.findall("error"):
+            name = f"{case.get('classname', '')}::{case.get('name')}"
+            message = " ".join(failures[0].get("message", "").split())[:_MAX_MESSAGE]
+            failed.append(f"{name} {message}".rstrip())
         elif (skipped := case.find("skipped")) is not None:
             reasons.append(" ".join(skipped.get("message", "").split()))
         else:
