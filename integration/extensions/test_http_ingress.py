@@ -140,9 +140,13 @@ def test_automatic_rollback_restores_the_sites_and_exposes_none(manager: Daemon,
         "routers.staff.rule": "Host(`staff.example`)",
         "routers.staff.middlewares": "office",
         "middlewares.office.ipallowlist.sourcerange": "192.0.2.1/32",
+        "routers.wiki.rule": "Host(`wiki.example`)",
+        "routers.wiki.middlewares": "auth",
+        "middlewares.auth.basicauth.users": "ann:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=",
         "services.app.loadbalancer.server.port": "3000",
     }
     new = {
+        "middlewares.auth.ipallowlist.sourcerange": "0.0.0.0/0",
         "routers.all.rule": "Host(`shop.example`,`staff.example`)",
         "routers.api.rule": "Host(`shop.example`) && PathPrefix(`/api`)",
         "routers.api.middlewares": "office",
@@ -154,7 +158,9 @@ def test_automatic_rollback_restores_the_sites_and_exposes_none(manager: Daemon,
         *("--update-failure-action=rollback", *build_flags("--label", old), *serving("old")),
     )
     visitor.wait_for("shop.example/api/", "old")
-    removed = [f"--label-rm=traefik.http.{name}" for name in old if name.startswith("routers.")]
+    removed = [
+        f"--label-rm=traefik.http.{name}" for name in old if name.startswith(("routers", "middlewares.auth"))
+    ]
     with fails_with("rolled back"):
         manager.shoal("service", "update", "--args=false", *removed, *build_flags("--label-add", new), "site")
     visitor.wait_for("shop.example", "old")
@@ -162,5 +168,6 @@ def test_automatic_rollback_restores_the_sites_and_exposes_none(manager: Daemon,
         visitor.can_view(address) for address in ("blog.example", "staff.example", "shop.example/api/")
     ]
     assert answers == [{"old"}, {"403"}, {"403"}]
+    assert visitor.can_view("wiki.example") == {"401"}
     manager.shoal("swarm", "update", "--traefik-labels=false")
     manager.remove_services()

@@ -16,6 +16,7 @@ from msgspec.structs import fields, replace
 from manager.web.traefik.kept_guards import keep_guards
 from manager.web.traefik.labels import MIDDLEWARE_PREFIX, ROUTER_PREFIX, translate_labels
 from manager.web.traefik.middlewares import split_comma_list
+from manager.web.traefik.router_set import RouterSet
 from shoal_common.api.ingress.web import Web
 from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.api.objects import DeployedService, Service
@@ -35,11 +36,13 @@ def keep_access_rules(
     if extensions.web is None and web and web.has_access_control and any(map(_is_routing_label, spec.labels)):
         extensions = replace(extensions, web=web)  # the Traefik labels would serve it without these rules
     extensions = replace(extensions, web=_keep_web_rules(extensions.web, web))
-    labels = keep_guards(spec.labels, current.spec.labels)
+    labels = keep_guards(spec.labels, current.spec.labels, _list_public_hosts(extensions.web, current))
     if labels != spec.labels and web is None and extensions.web is not None:
         # The previous route would take precedence over the labels, and so bypass their rules.
         traefik = {
-            key: value for key, value in current.spec.labels.items() if key.lower().startswith("traefik.")
+            key: value
+            for key, value in current.spec.labels.items()
+            if key.lower().startswith("traefik.") and not _is_routing_label(key)
         }
         labels, extensions = {**labels, **traefik}, replace(extensions, web=None)
     # Another service may keep a router that uses a new middleware.
@@ -61,6 +64,15 @@ def keep_access_rules(
         replace(spec, endpoint_spec=replace(spec.endpoint_spec, ports=tuple(ports))),
         replace(extensions, publish_on=addresses),
     )
+
+
+def _list_public_hosts(previous: Web | None, current: Service) -> set[str]:
+    """Return the hostnames that a native route served, and those of a service that handles its own login."""
+    hosts = {route.host for route in previous.routes} if previous else set()
+    if {*_iter_login_hosts(current.spec.labels)} & {*_iter_provided_names(current)}:
+        routers = RouterSet(current.spec.labels).routers
+        hosts.update(scope.host for router in routers for scope in router.rule.scopes)
+    return hosts
 
 
 def _rank_exposure(address: str) -> int:
@@ -140,12 +152,17 @@ def _iter_needed_names(service: DeployedService) -> Iterator[str]:
     for key, value in service.spec.labels.items():
         if _is_routing_label(key) and key.lower().endswith(".middlewares"):
             yield from (MIDDLEWARE_PREFIX + name.partition("@")[0] for name in split_comma_list(value))
-        elif _is_routing_label(key) and key.lower().endswith(".forwardauth.address"):
+    yield from _iter_login_hosts(service.spec.labels)
+
+
+def _iter_login_hosts(labels: Labels) -> Iterator[str]:
+    for key, value in labels.items():
+        if _is_routing_label(key) and key.lower().endswith(".forwardauth.address"):
             with suppress(ValueError):
                 yield from filter(None, [urlsplit(value.strip()).hostname])
 
 
-def _iter_provided_names(service: DeployedService) -> Iterator[str]:
+def _iter_provided_names(service: DeployedService | Service) -> Iterator[str]:
     spec = service.spec
     yield from (spec.name, spec.name.removeprefix(f"{spec.labels.get(STACK_LABEL, '')}_"))
     yield from (alias for network in spec.task_template.networks for alias in network.aliases)

@@ -5,7 +5,7 @@ rewrites, and each address gains the guards that the release gave it. Routers ar
 because a release can rename, split and merge them.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from itertools import count, dropwhile
 
 from manager.web.traefik.labels import (
@@ -36,26 +36,34 @@ _PURPOSES = {
 _REDIRECT = "shoal-kept-https"
 
 
-def keep_guards(previous: Labels, current: Labels) -> Labels:
-    """Return the previous labels with the release's guards. The caller adds new middlewares' definitions."""
+def keep_guards(previous: Labels, current: Labels, public_hosts: Collection[str]) -> Labels:
+    """Return the previous labels with the release's guards. The caller adds new middlewares' definitions.
+
+    If the service had no routers, only `public_hosts` may keep one without a guard.
+    """
     old, new = RouterSet(previous), RouterSet(current)
     if (old.routers, old.middlewares) == (new.routers, new.middlewares):
         return previous
     labels = _replace_groups(previous, MIDDLEWARE_PREFIX, dict(_iter_changed_definitions(old, new)))
-    if old.routers:
-        routers = _merge_routers(old, new)
-        if any(_REDIRECT in options.get("middlewares", "") for options in routers.values()):
-            labels = _replace_groups(
-                labels, MIDDLEWARE_PREFIX, {_REDIRECT: {"redirectscheme.scheme": "https"}}
-            )
-        return _replace_groups(labels, ROUTER_PREFIX, routers)
-    # The first routers can replace a native route, or lead to the login of a new guard.
-    guards = [_merge_lists("", router.middlewares, old, new) for router in new.routers]
-    if any(guards) or any(
-        new.get_type(name) in _PURPOSES for name in new.middlewares.keys() - old.middlewares
+    routers = _merge_routers(old, new) if old.routers else _select_first_routers(old, new, public_hosts)
+    if any(_REDIRECT in options.get("middlewares", "") for options in routers.values()):
+        labels = _replace_groups(labels, MIDDLEWARE_PREFIX, {_REDIRECT: {"redirectscheme.scheme": "https"}})
+    return _replace_groups(labels, ROUTER_PREFIX, routers)
+
+
+def _select_first_routers(old: RouterSet, new: RouterSet, hosts: Collection[str]) -> dict[str, Options]:
+    """Return the routers that stay. They can replace a native route, or lead to a new guard's login."""
+    guarded = {router.name for router in new.routers if _merge_lists("", router.middlewares, old, new)}
+    if not guarded and _PURPOSES.keys().isdisjoint(
+        map(new.get_type, new.middlewares.keys() - old.middlewares)
     ):
-        return _replace_groups(labels, ROUTER_PREFIX, {router.name: router.options for router in new.routers})
-    return labels
+        return {}
+    return {
+        router.name: router.options
+        for router in new.routers
+        if router.name in guarded
+        or any(scope.matches_host(host) for scope in router.rule.scopes for host in hosts)
+    }
 
 
 def _replace_groups(labels: Labels, prefix: str, groups: Mapping[str, Options]) -> Labels:
@@ -76,10 +84,22 @@ def _iter_changed_definitions(old: RouterSet, new: RouterSet) -> Iterator[tuple[
     for name, before in old.middlewares.items():
         if (after := new.middlewares.get(name, before)) == before:
             continue
-        if CHAIN_OPTION in before and CHAIN_OPTION in after:
-            yield name, {CHAIN_OPTION: _merge_lists(before[CHAIN_OPTION], after[CHAIN_OPTION], old, new)}
-        elif new.get_type(name) in _PURPOSES or (new.is_guard(name) and not old.is_guard(name)):
+        if CHAIN_OPTION in before or old.get_type(name) != new.get_type(name):
+            yield from _merge_as_chains(name, old.wrap_in_chain(name), new.wrap_in_chain(name))
+        elif new.get_type(name) in _PURPOSES:
             yield name, after
+
+
+def _merge_as_chains(name: str, old: RouterSet, new: RouterSet) -> Iterator[tuple[str, Options]]:
+    """Yield a chain that has gained a guard, and the members that `wrap_in_chain` has named."""
+    before, after = (version.middlewares[name][CHAIN_OPTION] for version in (old, new))
+    if (merged := _merge_lists(before, after, old, new)) == before:
+        return
+    yield name, {CHAIN_OPTION: merged}
+    for member in split_comma_list(merged):
+        definition = old.middlewares.get(member) or new.middlewares.get(member)
+        if definition and member.startswith(f"{name}-kept-"):
+            yield member, definition
 
 
 def _merge_lists(previous: str, current: str, old: RouterSet, new: RouterSet) -> str:

@@ -4,6 +4,7 @@ Unlike `labels`, this module keeps the options that only Traefik itself supports
 """
 
 from collections.abc import Collection, Iterator
+from copy import copy
 from itertools import product
 from typing import NamedTuple
 
@@ -76,6 +77,14 @@ class RouterSet:
 
     def redirects(self, router: LabeledRouter) -> bool:
         return "redirectscheme" in map(self.get_type, self.expand_chains(router.middlewares))
+
+    def wrap_in_chain(self, name: str) -> "RouterSet":
+        """Return an equivalent set in which the middleware is a chain, so that others can join it."""
+        if CHAIN_OPTION in (definition := self.middlewares[name]):
+            return self
+        wrapped, member = copy(self), f"{name}-kept-{self.get_type(name)}"
+        wrapped.middlewares = self.middlewares | {name: {CHAIN_OPTION: member}, member: definition}
+        return wrapped
 
     def expand_chains(self, names: str, skipped: Collection[str] = ()) -> dict[str, str]:
         """Return the middlewares in a list, by their names without a provider."""

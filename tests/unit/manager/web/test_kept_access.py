@@ -1,11 +1,12 @@
 """An automatic rollback between any two sets of Traefik routers exposes nothing, and loses no address."""
 
-from itertools import product
+from itertools import permutations, product
 
 import pytest
 
 from manager.web.kept_access import keep_access_rules
 from manager.web.traefik.labels import translate_labels
+from shoal_common.api.ingress.web import Web, WebRoute
 from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
@@ -42,12 +43,12 @@ def visit(labels):
     return results
 
 
-def roll_back(old, new):
+def roll_back(old, new, native=None):
     template = TaskSpec(container_spec=ContainerSpec(image="web"))
     previous, current = (
         ServiceSpec(name="web", labels=labels, task_template=template) for labels in (old, new)
     )
-    return keep_access_rules(previous, Extensions(), Service(id="web", spec=current))[0].labels
+    return keep_access_rules(previous, Extensions(web=native), Service(id="web", spec=current))[0].labels
 
 
 def check_rollback(old, new):
@@ -154,3 +155,44 @@ def test_new_chain_loses_its_path_rewrite():
     }
     kept = roll_back(build_site(a=SITE), build_site(a=SITE | {"middlewares": "all"}) | chain)
     assert kept["traefik.http.routers.a.middlewares"] == "vpn"
+
+
+DEFINITIONS = {
+    "login": {"forwardauth.address": "http://login/"},
+    "allowlist": {"ipallowlist.sourcerange": "10.0.0.0/8"},
+    "chain with a login": {"chain.middlewares": "login"},
+    "chain with an allowlist": {"chain.middlewares": "office"},
+    "compression": {"compress": "true"},
+}
+
+
+@pytest.mark.parametrize(("before", "after"), list(permutations(DEFINITIONS, 2)))
+def test_middleware_that_changes_its_type_keeps_both_kinds_of_guard(before, after):
+    old, new = (
+        build_site(a=SITE | {"middlewares": "auth"})
+        | {f"traefik.http.middlewares.auth.{option}": value for option, value in DEFINITIONS[kind].items()}
+        for kind in (before, after)
+    )
+    kept = roll_back(old, new)
+    (route,) = translate_labels(kept).web.routes
+    assert bool(route.rules.login) == ("login" in before + after)
+    assert route.rules.allow == (("10.0.0.0/8",) if "allowlist" in before + after else ())
+    assert roll_back(old, kept) == kept
+
+
+def test_service_without_routers_does_not_become_public():
+    kept = roll_back(build_site(), build_site(a=BOTH, b=ADMIN | OFFICE | {"priority": "100"}))
+    assert all(allowlist for port, allowlist in visit(kept) if port)
+
+
+def test_routers_that_replaced_a_native_route_serve_only_its_hostname():
+    native = Web(routes=(WebRoute(host="a.test", port=80),))
+    routers = {"a": SITE, "b": ADMIN | OFFICE}
+    kept = roll_back({}, build_site(**routers, c={"rule": "Host(`b.test`)"}), native)
+    assert visit(kept) == visit(build_site(**routers))
+
+
+@pytest.mark.parametrize(("login", "port"), [("web", 80), ("a.test", 80), ("other", 0)])
+def test_new_login_page_stays_reachable(login, port):
+    new = build_site(a=SITE) | {"traefik.http.middlewares.sso.forwardauth.address": f"http://{login}/"}
+    assert visit(roll_back(build_site(), new))[0] == (port, ())
