@@ -56,6 +56,12 @@ def list_statuses(node: Daemon, service: str) -> list[dict]:
     return [task["Status"] for task in node.get("/tasks") if task["ServiceID"] == service_id]
 
 
+def list_containers(node: Daemon, service: str) -> list[str]:
+    """Return the containers of the service's running tasks."""
+    statuses = list_statuses(node, service)
+    return [status["ContainerStatus"]["ContainerID"] for status in statuses if status["State"] == "running"]
+
+
 def wait_state(node: Daemon, service: str, state: str) -> dict:
     return wait_until(
         lambda: next((status for status in list_statuses(node, service) if status["State"] == state), None),
@@ -103,11 +109,14 @@ def test_nothing_runs_twice_with_live_restore(node, engine, tmp_path):
         create(node, tmp_path, "job", *JOB)
         wait_state(node, "app", "running")
         job = wait_state(node, "job", "running")
+        # A task that was assigned while the engine was reported as down has been replaced before it started.
+        containers = list_containers(node, "app")
         engine.stop()
         finish(tmp_path, "job", job)
         engine.start("--live-restore")
         wait_state(node, "job", "complete")
-        assert [status["State"] for status in list_statuses(node, "app")] == ["running"]
+        assert list_containers(node, "app") == containers
+        wait_starts(tmp_path, app=1)
         container = job["ContainerStatus"]["ContainerID"]
         if engine.docker("inspect", "--format", "{{.State.ExitCode}}", container) == "255":
             pytest.xfail("this dockerd lost the job's exit code, so the job is retried")
