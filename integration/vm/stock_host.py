@@ -214,6 +214,11 @@ def upgrade(debian: StockDebian) -> None:
     version = ask(debian, "GET", "/version")["Components"][-1]["Version"]
     claim("the new version runs", held=version == VERSION, shown=version)
     claim("the same tasks run", held=debian.run(RUNNING) == tasks)
+    # Unlike OLD_COMMIT, the API returns the defaults that a stack's services have in swarm mode.
+    (store,) = (spec for spec in specs.values() if spec.get("Name") == "shop_store")
+    store["EndpointSpec"]["Mode"] = "vip"
+    privileges = {"CredentialSpec": None, "SELinuxContext": None, "NoNewPrivileges": False}
+    store["TaskTemplate"]["ContainerSpec"]["Privileges"] = privileges
     after = read_specs(debian)
     claim("every object is unchanged", held=after == specs, shown=f"{specs} became {after}")
     debian.run("shoal service update --quiet --force --no-resolve-image shop_store")
