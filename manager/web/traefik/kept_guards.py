@@ -124,18 +124,18 @@ def _merge_routers(old: RouterSet, new: RouterSet) -> dict[str, Options]:
     Priorities change as little as possible, because other services' routers compete for the same requests.
     """
     changed: dict[str, Options] = {}
-    names = {router.name for router in old.routers}
-    raised: list[LabeledRouter] = []
+    raised: dict[str, list[LabeledRouter]] = {}
     moved = dict(_iter_https_moves(old, new))
     for original in old.routers:
-        above = [other.priority + 1 or 1 for other in raised if other.overlaps(original)]
+        rivals = (part for other in old.list_overlapping(original) for part in raised.get(other.name, ()))
+        above = [other.priority + 1 or 1 for other in rivals if other.overlaps(original)]
         router = set_priority(original, max([original.priority, *above]))
         first, *others = _split_by_address(router, old, new, moved)
         if first.options != original.options:
             changed[router.name] = first.options
-        spare = (name for number in count(2) if (name := f"{router.name}-kept-{number}") not in names)
+        spare = (name for number in count(2) if (name := f"{router.name}-kept-{number}") not in old.by_name)
         changed |= {next(spare): other.options for other in others}
-        raised += [other for other in (first, *others) if other.priority > original.priority]
+        raised[router.name] = [other for other in (first, *others) if other.priority > original.priority]
     return changed
 
 
@@ -216,7 +216,7 @@ def _find_successors(
     is_plain = old.is_plain(router)
     rivals = [
         other
-        for other in old.routers
+        for other in old.list_overlapping(router)
         if (other.priority > router.priority if other.shares_port(router) else is_plain and other.is_secure)
     ]
     overlapping = new.list_overlapping(router)
@@ -239,4 +239,4 @@ def _find_successors(
         part = narrow_router(candidate, router)
         if not any(other.covers(part) for other in (*rivals, *parts)):
             parts.insert(0, part)
-    return next((other for other in new.routers if other.name == router.name), router), parts
+    return new.by_name.get(router.name, router), parts

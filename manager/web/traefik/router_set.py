@@ -3,9 +3,12 @@
 Unlike `labels`, this module keeps the options that only Traefik itself supports.
 """
 
+import sys
+from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterator
 from copy import copy
 from itertools import product
+from operator import itemgetter
 from typing import NamedTuple
 
 from manager.web.traefik.labels import (
@@ -61,6 +64,11 @@ class RouterSet:
         self.middlewares = group_options(labels, MIDDLEWARE_PREFIX)
         routers = (parse_router(*item) for item in group_options(labels, ROUTER_PREFIX).items())
         self.routers = sorted(routers, key=lambda router: (router.priority, router.name))
+        self.by_name = {router.name: router for router in self.routers}
+        scopes = [(scope, index) for index, router in enumerate(self.routers) for scope in router.rule.scopes]
+        self._wildcards = {index for scope, index in scopes if scope.host.startswith("*")}
+        self._addresses = sorted((scope.host + scope.path, index) for scope, index in scopes)
+        self._lengths = {len(address) for address, _ in self._addresses}
 
     def get_type(self, name: str) -> str:
         """Return the type of a middleware, or "" if it is defined elsewhere."""
@@ -70,10 +78,22 @@ class RouterSet:
         return not self.get_type(name).startswith(_UNRESTRICTED_TYPES)
 
     def is_plain(self, router: LabeledRouter) -> bool:
-        return not any(other.is_secure and other.covers(router) for other in (router, *self.routers))
+        return not any(
+            other.is_secure and other.covers(router) for other in (router, *self.list_overlapping(router))
+        )
 
     def list_overlapping(self, router: LabeledRouter) -> list[LabeledRouter]:
-        return [other for other in self.routers if other.overlaps(router)]
+        indexes = self._wildcards.union(*map(self._iter_candidates, router.rule.scopes))
+        return [other for index in sorted(indexes) if (other := self.routers[index]).overlaps(router)]
+
+    def _iter_candidates(self, scope: MatchScope) -> Iterator[int]:
+        """Yield the indexes of the routers with an address that extends the scope's, or is a prefix of it."""
+        address = "" if scope.host.startswith("*") else scope.host + scope.path
+        prefixes = (address[:length] for length in self._lengths if length < len(address))
+        for first, last in ((address, address + chr(sys.maxunicode)), *((text, text) for text in prefixes)):
+            start = bisect_left(self._addresses, first, key=itemgetter(0))
+            end = bisect_right(self._addresses, last, key=itemgetter(0))
+            yield from (index for _, index in self._addresses[start:end])
 
     def redirects(self, router: LabeledRouter) -> bool:
         return "redirectscheme" in map(self.get_type, self.expand_chains(router.middlewares))

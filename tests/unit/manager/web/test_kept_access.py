@@ -6,6 +6,7 @@ import pytest
 
 from manager.web.kept_access import keep_access_rules
 from manager.web.traefik.labels import translate_labels
+from manager.web.traefik.router_set import LabeledRouter, RouterSet
 from shoal_common.api.ingress.web import Web, WebRoute
 from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
@@ -196,3 +197,22 @@ def test_routers_that_replaced_a_native_route_serve_only_its_hostname():
 def test_new_login_page_stays_reachable(login, port):
     new = build_site(a=SITE) | {"traefik.http.middlewares.sso.forwardauth.address": f"http://{login}/"}
     assert visit(roll_back(build_site(), new))[0] == (port, ())
+
+
+def test_index_finds_every_overlapping_router():
+    hosts = ["Host(`a.test`)", "Host(`a.test.org`,`b.test`)", r"HostRegexp(`^.+\.test$`)", "Method(`GET`)"]
+    paths = ["PathPrefix(`/`)", "PathPrefix(`/a`)", "PathPrefix(`/aé`)", "Path(`/a`)", "Path(`/b/c`)"]
+    rules = (" && ".join(pair) for pair in product(hosts, paths))
+    found = RouterSet(build_site(**{f"r{index}": {"rule": rule} for index, rule in enumerate(rules)}))
+    for router in found.routers:
+        assert found.list_overlapping(router) == list(filter(router.overlaps, found.routers))
+
+
+@pytest.mark.parametrize("rule", ["Host(`{}.test`)", "Host(`a.test`) && PathPrefix(`/{}/`)"])
+def test_unrelated_routers_are_not_compared(rule, monkeypatch):
+    pairs, overlaps = [], LabeledRouter.overlaps
+    monkeypatch.setattr(LabeledRouter, "overlaps", lambda *pair: pairs.append(pair) or overlaps(*pair))
+    old = {f"r{index}": {"rule": rule.format(index)} for index in range(30)}
+    new = build_site(**{name: options | VPN for name, options in old.items()})
+    assert roll_back(build_site(**old), new) == new
+    assert {one.name == other.name for one, other in pairs} == {True}
