@@ -88,8 +88,6 @@ def test_the_previous_release_sets_up_a_cluster(cloud, old_client, repository):
     cloud.open_port(8000)
     m1, m2, m3, w1 = map(cloud.rent, ("m1", "m2", "m3", "w1"))
     old_client("cluster", "create", f"root@{m1.address}", "--advertise-addr", "10.0.0.11")
-    # The test machine may be busy, and 1.2.0 replaces the tasks of a node that is silent for three seconds.
-    old_client("swarm", "update", "--dispatcher-heartbeat", "20s")
     for server, *flags in ((m2, "--manager"), (m3, "--manager"), (w1,)):
         old_client("node", "add", f"root@{server.address}", *flags)
     old_client("import", "--change", "ENV PATH=/bin", "root.tar", "localhost/box")
