@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import fields, replace
 
-from manager.web.traefik.kept_guards import keep_guards
+from manager.web.traefik.kept_guards import keep_guards, keep_routers
 from manager.web.traefik.labels import MIDDLEWARE_PREFIX, ROUTER_PREFIX, translate_labels
 from manager.web.traefik.middlewares import split_comma_list
 from manager.web.traefik.router_set import RouterSet
@@ -36,9 +36,11 @@ def keep_access_rules(
     if extensions.web is None and web and web.has_access_control and any(map(_is_routing_label, spec.labels)):
         extensions = replace(extensions, web=web)  # the Traefik labels would serve it without these rules
     extensions = replace(extensions, web=_keep_web_rules(extensions.web, web))
-    labels = keep_guards(spec.labels, current.spec.labels, _list_public_hosts(extensions.web, current))
+    hosts = _list_public_hosts(extensions.web, current)
+    labels = keep_guards(spec.labels, current.spec.labels, hosts)
     if labels != spec.labels and web is None and extensions.web is not None:
         # The previous route would take precedence over the labels, and so bypass their rules.
+        labels = keep_routers(labels, current.spec.labels, hosts)
         traefik = {
             key: value
             for key, value in current.spec.labels.items()

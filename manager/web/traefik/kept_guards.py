@@ -58,11 +58,19 @@ def _select_first_routers(old: RouterSet, new: RouterSet, hosts: Collection[str]
         map(new.get_type, new.middlewares.keys() - old.middlewares)
     ):
         return {}
+    return {name: new.by_name[name].options for name in sorted(guarded)} | _select_by_host(new, hosts)
+
+
+def keep_routers(labels: Labels, current: Labels, hosts: Collection[str]) -> Labels:
+    """Return the labels with the release's routers for these hostnames."""
+    return _replace_groups(labels, ROUTER_PREFIX, _select_by_host(RouterSet(current), hosts))
+
+
+def _select_by_host(version: RouterSet, hosts: Collection[str]) -> dict[str, Options]:
     return {
         router.name: router.options
-        for router in new.routers
-        if router.name in guarded
-        or any(scope.matches_host(host) for scope in router.rule.scopes for host in hosts)
+        for router in version.routers
+        if any(scope.matches_host(host) for scope in router.rule.scopes for host in hosts)
     }
 
 

@@ -216,3 +216,12 @@ def test_unrelated_routers_are_not_compared(rule, monkeypatch):
     new = build_site(**{name: options | VPN for name, options in old.items()})
     assert roll_back(build_site(**old), new) == new
     assert {one.name == other.name for one, other in pairs} == {True}
+
+
+@pytest.mark.parametrize("unused", [{}, {"b": {"rule": "Host(`b.test`)"}}])
+@pytest.mark.parametrize("guard", [{}, VPN])
+def test_native_route_is_not_lost_beside_unused_labels(unused, guard):
+    native = Web(routes=(WebRoute(host="a.test", port=80),))
+    narrowed = {"traefik.http.middlewares.office.ipallowlist.sourcerange": "10.1.0.0/16"}
+    new = build_site(a=SITE | guard) | narrowed
+    assert visit(roll_back(build_site(**unused), new, native))[0] == visit(new)[0]
