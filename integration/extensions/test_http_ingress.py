@@ -169,5 +169,23 @@ def test_automatic_rollback_restores_the_sites_and_exposes_none(manager: Daemon,
     ]
     assert answers == [{"old"}, {"403"}, {"403"}]
     assert visitor.can_view("wiki.example") == {"401"}
+
+    native = ("news.example", "old.example/api")
+    manager.shoal(
+        *("service", "create", "-d", "--no-resolve-image", "--stop-grace-period=100ms", "--name=native"),
+        *("--update-failure-action=rollback", *(f"--web={address}=3000" for address in native)),
+        *serving("native"),
+    )
+    visitor.wait_for("news.example/api/", "native")
+    new = {name: value.replace("shop", "news") for name, value in new.items() if "auth" not in name}
+    new["routers.all.rule"] = "Host(`news.example`)"
+    removed = [f"--web-rm={address}" for address in native]
+    with fails_with("rolled back"):
+        manager.shoal(
+            "service", "update", "--args=false", *removed, *build_flags("--label-add", new), "native"
+        )
+    visitor.wait_for("news.example", "native")
+    assert visitor.can_view("old.example/api/") == {"native"}
+    assert visitor.can_view("news.example/api/") == {"403"}
     manager.shoal("swarm", "update", "--traefik-labels=false")
     manager.remove_services()

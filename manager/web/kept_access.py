@@ -13,10 +13,17 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import fields, replace
 
-from manager.web.traefik.kept_guards import keep_guards, keep_routers
-from manager.web.traefik.labels import MIDDLEWARE_PREFIX, ROUTER_PREFIX, translate_labels
+from manager.web.routes import get_allocated_site
+from manager.web.traefik.kept_guards import keep_guards
+from manager.web.traefik.labels import (
+    MIDDLEWARE_PREFIX,
+    ROUTER_PREFIX,
+    group_options,
+    has_traefik_routers,
+    translate_labels,
+)
 from manager.web.traefik.middlewares import split_comma_list
-from manager.web.traefik.router_set import RouterSet
+from manager.web.traefik.native_routes import convert_to_labels
 from shoal_common.api.ingress.web import Web
 from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.api.objects import DeployedService, Service
@@ -26,6 +33,7 @@ from shoal_common.api.specs import STACK_LABEL, Labels, ServiceSpec
 
 _ACCESS_OPTIONS = {path for _, path, effect in iter_effects() if effect is Effect.ACCESS}
 _WEB_RULES = tuple(field.name for field in fields(Web) if f"Web.{field.encode_name}" in _ACCESS_OPTIONS)
+_PROVIDER_LABELS = ("traefik.enable", "traefik.docker.", "traefik.swarm.", "traefik.constraint")
 
 
 def keep_access_rules(
@@ -36,17 +44,11 @@ def keep_access_rules(
     if extensions.web is None and web and web.has_access_control and any(map(_is_routing_label, spec.labels)):
         extensions = replace(extensions, web=web)  # the Traefik labels would serve it without these rules
     extensions = replace(extensions, web=_keep_web_rules(extensions.web, web))
-    hosts = _list_public_hosts(extensions.web, current)
-    labels = keep_guards(spec.labels, current.spec.labels, hosts)
-    if labels != spec.labels and web is None and extensions.web is not None:
-        # The previous route would take precedence over the labels, and so bypass their rules.
-        labels = keep_routers(labels, current.spec.labels, hosts)
-        traefik = {
-            key: value
-            for key, value in current.spec.labels.items()
-            if key.lower().startswith("traefik.") and not _is_routing_label(key)
-        }
-        labels, extensions = {**labels, **traefik}, replace(extensions, web=None)
+    if web is None and extensions.web and (labels := _guard_native_routes(spec, extensions.web, current)):
+        extensions = replace(extensions, web=None)  # native routes would take precedence over the guards
+    else:
+        handles_login = {*_iter_login_hosts(current.spec.labels)} & {*_iter_provided_names(current)}
+        labels = keep_guards(spec.labels, current.spec.labels, handles_login=bool(handles_login))
     # Another service may keep a router that uses a new middleware.
     added = _list_names(current.spec.labels) - _list_names(labels)
     definitions = {key: value for key, value in current.spec.labels.items() if _list_names([key]) & added}
@@ -68,13 +70,18 @@ def keep_access_rules(
     )
 
 
-def _list_public_hosts(previous: Web | None, current: Service) -> set[str]:
-    """Return the hostnames that a native route served, and those of a service that handles its own login."""
-    hosts = {route.host for route in previous.routes} if previous else set()
-    if {*_iter_login_hosts(current.spec.labels)} & {*_iter_provided_names(current)}:
-        routers = RouterSet(current.spec.labels).routers
-        hosts.update(scope.host for router in routers for scope in router.rule.scopes)
-    return hosts
+def _guard_native_routes(spec: ServiceSpec, web: Web, current: Service) -> Labels:
+    """Return labels that replace the native routes, or none if the release's labels don't guard those."""
+    release = current.spec.labels
+    is_unchanged = group_options(spec.labels, ROUTER_PREFIX) == group_options(release, ROUTER_PREFIX)
+    if not has_traefik_routers(release) or (is_unchanged and get_allocated_site(current) is None):
+        return {}
+    unused = (ROUTER_PREFIX, *_PROVIDER_LABELS)
+    previous = {key: value for key, value in spec.labels.items() if not key.lower().startswith(unused)}
+    previous |= {key: value for key, value in release.items() if key.lower().startswith(_PROVIDER_LABELS)}
+    previous |= convert_to_labels(spec.name, web)
+    labels = keep_guards(previous, release)
+    return {} if group_options(labels, ROUTER_PREFIX) == group_options(previous, ROUTER_PREFIX) else labels
 
 
 def _rank_exposure(address: str) -> int:

@@ -5,7 +5,7 @@ rewrites, and each address gains the guards that the release gave it. Routers ar
 because a release can rename, split and merge them.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import count, dropwhile
 
 from manager.web.traefik.labels import (
@@ -36,42 +36,31 @@ _PURPOSES = {
 _REDIRECT = "shoal-kept-https"
 
 
-def keep_guards(previous: Labels, current: Labels, public_hosts: Collection[str]) -> Labels:
+def keep_guards(previous: Labels, current: Labels, *, handles_login: bool = False) -> Labels:
     """Return the previous labels with the release's guards. The caller adds new middlewares' definitions.
 
-    If the service had no routers, only `public_hosts` may keep one without a guard.
+    If the service had no routers, it keeps one without a guard only if it handles its own login.
     """
     old, new = RouterSet(previous), RouterSet(current)
     if (old.routers, old.middlewares) == (new.routers, new.middlewares):
         return previous
     labels = _replace_groups(previous, MIDDLEWARE_PREFIX, dict(_iter_changed_definitions(old, new)))
-    routers = _merge_routers(old, new) if old.routers else _select_first_routers(old, new, public_hosts)
+    routers = (
+        _merge_routers(old, new) if old.routers else _select_first_routers(old, new, keep_all=handles_login)
+    )
     if any(_REDIRECT in options.get("middlewares", "") for options in routers.values()):
         labels = _replace_groups(labels, MIDDLEWARE_PREFIX, {_REDIRECT: {"redirectscheme.scheme": "https"}})
     return _replace_groups(labels, ROUTER_PREFIX, routers)
 
 
-def _select_first_routers(old: RouterSet, new: RouterSet, hosts: Collection[str]) -> dict[str, Options]:
-    """Return the routers that stay. They can replace a native route, or lead to a new guard's login."""
+def _select_first_routers(old: RouterSet, new: RouterSet, *, keep_all: bool) -> dict[str, Options]:
+    """Return the routers that stay. Those without a guard can lead to a new guard's login."""
     guarded = {router.name for router in new.routers if _merge_lists("", router.middlewares, old, new)}
     if not guarded and _PURPOSES.keys().isdisjoint(
         map(new.get_type, new.middlewares.keys() - old.middlewares)
     ):
         return {}
-    return {name: new.by_name[name].options for name in sorted(guarded)} | _select_by_host(new, hosts)
-
-
-def keep_routers(labels: Labels, current: Labels, hosts: Collection[str]) -> Labels:
-    """Return the labels with the release's routers for these hostnames."""
-    return _replace_groups(labels, ROUTER_PREFIX, _select_by_host(RouterSet(current), hosts))
-
-
-def _select_by_host(version: RouterSet, hosts: Collection[str]) -> dict[str, Options]:
-    return {
-        router.name: router.options
-        for router in version.routers
-        if any(scope.matches_host(host) for scope in router.rule.scopes for host in hosts)
-    }
+    return {router.name: router.options for router in new.routers if keep_all or router.name in guarded}
 
 
 def _replace_groups(labels: Labels, prefix: str, groups: Mapping[str, Options]) -> Labels:

@@ -44,12 +44,16 @@ def visit(labels):
     return results
 
 
-def roll_back(old, new, native=None):
+def roll_back(old, new):
+    return roll_back_service(old, new)[0].labels
+
+
+def roll_back_service(old, new, native=None):
     template = TaskSpec(container_spec=ContainerSpec(image="web"))
     previous, current = (
         ServiceSpec(name="web", labels=labels, task_template=template) for labels in (old, new)
     )
-    return keep_access_rules(previous, Extensions(web=native), Service(id="web", spec=current))[0].labels
+    return keep_access_rules(previous, Extensions(web=native), Service(id="web", spec=current))
 
 
 def check_rollback(old, new):
@@ -186,13 +190,6 @@ def test_service_without_routers_does_not_become_public():
     assert all(allowlist for port, allowlist in visit(kept) if port)
 
 
-def test_routers_that_replaced_a_native_route_serve_only_its_hostname():
-    native = Web(routes=(WebRoute(host="a.test", port=80),))
-    routers = {"a": SITE, "b": ADMIN | OFFICE}
-    kept = roll_back({}, build_site(**routers, c={"rule": "Host(`b.test`)"}), native)
-    assert visit(kept) == visit(build_site(**routers))
-
-
 @pytest.mark.parametrize(("login", "port"), [("web", 80), ("a.test", 80), ("other", 0)])
 def test_new_login_page_stays_reachable(login, port):
     new = build_site(a=SITE) | {"traefik.http.middlewares.sso.forwardauth.address": f"http://{login}/"}
@@ -218,10 +215,50 @@ def test_unrelated_routers_are_not_compared(rule, monkeypatch):
     assert {one.name == other.name for one, other in pairs} == {True}
 
 
-@pytest.mark.parametrize("unused", [{}, {"b": {"rule": "Host(`b.test`)"}}])
-@pytest.mark.parametrize("guard", [{}, VPN])
-def test_native_route_is_not_lost_beside_unused_labels(unused, guard):
-    native = Web(routes=(WebRoute(host="a.test", port=80),))
-    narrowed = {"traefik.http.middlewares.office.ipallowlist.sourcerange": "10.1.0.0/16"}
-    new = build_site(a=SITE | guard) | narrowed
-    assert visit(roll_back(build_site(**unused), new, native))[0] == visit(new)[0]
+NATIVE_ROUTES = (WebRoute(host="a.test", port=80), WebRoute(host="b.test", port=82))
+
+
+@pytest.mark.parametrize(
+    "unused", [{}, build_site(c={"rule": "Host(`c.test`)"}) | {"traefik.enable": "false"}]
+)
+@pytest.mark.parametrize("allow", [(), ("192.0.2.0/24",)])
+def test_native_routes_return_with_the_guards_of_their_labels(unused, allow):
+    native = Web(routes=NATIVE_ROUTES, allow=allow)
+    for guards in product((ABSENT, PUBLIC, *GUARDS), repeat=3):
+        new = build_labels(guards, 81)
+        spec, extensions = roll_back_service(unused, new, native)
+        assert extensions.web == (None if any(guards) else native)
+        if any(guards):
+            pairs = zip((80, 80, 82, 82), visit(new)[:4], strict=True)
+            expected = [*((port, after or allow) for port, (_, after) in pairs), (0, ())]
+            assert visit(spec.labels) == expected
+            assert visit(roll_back_service(unused, spec.labels, native)[0].labels) == expected
+
+
+def test_native_route_does_not_return_without_its_password():
+    spec, _ = roll_back_service({}, build_site(a=SITE | VPN), Web(routes=NATIVE_ROUTES, auth="users"))
+    assert [port for port, _ in visit(spec.labels)] == [80, 80, 0, 0, 0]
+
+
+@pytest.mark.parametrize("changes", [{}, {"traefik.enable": "false", "traefik.http.routers.a.tls": "true"}])
+def test_labels_that_serve_nothing_do_not_replace_a_native_route(changes):
+    labels, native = build_site(a=SITE | VPN), Web(routes=NATIVE_ROUTES)
+    assert roll_back_service(labels, labels | changes, native)[1].web == native
+
+
+def test_native_options_survive_their_conversion():
+    routes = (
+        WebRoute(host="*.test", port=83),
+        WebRoute(host="a.test", port=80),
+        WebRoute(host="b.test", path="/api", port=82, protocol="h2c"),
+        WebRoute(host="www.test", to="a.test"),
+    )
+    native = Web(routes=routes, sticky=True, strip_prefix=True, headers={"x-team": "shop"})
+    result = translate_labels(roll_back_service({}, build_site(a=SITE | VPN), native)[0].labels)
+    found = {route.address: route for route in result.web.routes}
+    assert (result.unsupported, result.web.sticky) == ((), True)
+    for route in routes:
+        kept = found[route.address]
+        assert (kept.port, kept.protocol, kept.to) == (route.port, route.protocol, route.to)
+    assert found["b.test/api"].rules.strip == ("/api",)
+    assert found["a.test"].rules.response[0].lower() == "x-team: shop"
