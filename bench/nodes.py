@@ -57,12 +57,12 @@ def say(*words: object) -> None:
     print(time.strftime("%X"), *words, flush=True)
 
 
-def _prioritize(pid: int) -> None:
+def _prioritize(pid: int, niceness: int = MANAGER_NICENESS) -> None:
     for thread in Path(f"/proc/{pid}/task").iterdir():
         with suppress(ProcessLookupError):
-            os.setpriority(os.PRIO_PROCESS, int(thread.name), MANAGER_NICENESS)
+            os.setpriority(os.PRIO_PROCESS, int(thread.name), niceness)
     with suppress(FileNotFoundError):  # Some kernels divide CPU time among sessions first.
-        Path(f"/proc/{pid}/autogroup").write_text(str(MANAGER_NICENESS))
+        Path(f"/proc/{pid}/autogroup").write_text(str(niceness))
 
 
 class Run:
@@ -415,6 +415,7 @@ def main() -> int:
         try:
             run_phases(run, results)
         finally:
+            _prioritize(os.getpid(), 0)  # The calling shell shares this session's priority.
             run.check_daemons()
             for daemon in cluster.daemons.values():
                 with suppress(FileNotFoundError):
