@@ -8,13 +8,13 @@ rules need.
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 from msgspec.structs import fields, replace
 
 from manager.web.routes import get_allocated_site
-from manager.web.traefik.kept_guards import keep_guards
+from manager.web.traefik.kept_guards import is_widened, keep_guards
 from manager.web.traefik.labels import (
     MIDDLEWARE_PREFIX,
     ROUTER_PREFIX,
@@ -71,7 +71,9 @@ def keep_access_rules(
 
 
 def _guard_native_routes(spec: ServiceSpec, web: Web, current: Service) -> Labels:
-    """Return labels that replace the native routes, or none if the release's labels don't guard those."""
+    """Return labels that replace the native routes, or none if those return as they were."""
+    if web.auth or web.login:
+        return {}  # these protect every route, and labels would lose them
     release = current.spec.labels
     is_unchanged = group_options(spec.labels, ROUTER_PREFIX) == group_options(release, ROUTER_PREFIX)
     if not has_traefik_routers(release) or (is_unchanged and get_allocated_site(current) is None):
@@ -91,17 +93,11 @@ def _rank_exposure(address: str) -> int:
     return 0 if ip_address(address).is_loopback else 1
 
 
-def _is_allowed(network: str, allowlist: Iterable[str]) -> bool:
-    inner = ip_network(network, strict=False)
-    allowed = (ip_network(item, strict=False) for item in allowlist)
-    return any(inner[0] in outer and inner[-1] in outer for outer in allowed)
-
-
 def _keep_web_rules(previous: Web | None, current: Web | None) -> Web | None:
     if previous is None or current is None:
         return previous
     rules = {name: value for name in _WEB_RULES if (value := getattr(current, name)) and value != "off"}
-    if previous.allow and all(_is_allowed(network, current.allow) for network in previous.allow):
+    if is_widened(previous.allow, current.allow):
         rules["allow"] = previous.allow
     if current.auth or current.login:  # they are mutually exclusive
         rules.update(auth=current.auth, login=current.login)
@@ -115,9 +111,8 @@ def _restore_widened_allowlists(previous: Labels, kept: Labels) -> Labels:
     for key in previous.keys() & kept.keys():
         if _is_routing_label(key) and key.lower().endswith(".sourcerange"):
             before, after = split_comma_list(previous[key]), split_comma_list(kept[key])
-            with suppress(ValueError):  # an invalid range can't be compared
-                if before and all(_is_allowed(network, after) for network in before):
-                    labels[key] = previous[key]
+            if is_widened(before, after):
+                labels[key] = previous[key]
     return labels
 
 

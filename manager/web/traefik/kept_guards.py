@@ -5,7 +5,8 @@ rewrites, and each address gains the guards that the release gave it. Routers ar
 because a release can rename, split and merge them.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from ipaddress import ip_network
 from itertools import count, dropwhile
 
 from manager.web.traefik.labels import (
@@ -99,12 +100,23 @@ def _merge_as_chains(name: str, old: RouterSet, new: RouterSet) -> Iterator[tupl
             yield member, definition
 
 
+def is_widened(previous: Iterable[str], current: Iterable[str]) -> bool:
+    """Return True if there was an allowlist, and the current one contains all of its ranges."""
+    try:
+        before, after = ([ip_network(text, strict=False) for text in texts] for texts in (previous, current))
+    except ValueError:
+        return False
+    return bool(before) and all(any(old[0] in new and old[-1] in new for new in after) for old in before)
+
+
 def _merge_lists(previous: str, current: str, old: RouterSet, new: RouterSet) -> str:
     """Return the previous list of middlewares with the guards that the current list has added."""
     shared = {*split_comma_list(previous)} & {*split_comma_list(current)}
     before, after = old.expand_chains(previous, shared), new.expand_chains(current, shared)
     added = set(filter(new.is_guard, after.keys() - before))
     dropped = set(filter(old.is_guard, before.keys() - after))
+    for ranges in map(old.list_ranges, dropped):
+        added = {name for name in added if not is_widened(ranges, new.list_ranges(name))}
     purposes = {_PURPOSES[kind] for kind in map(new.get_type, added) if kind in _PURPOSES}
     # A middleware from elsewhere may admit everyone, so it is no replacement.
     if not added or (dropped and not purposes):

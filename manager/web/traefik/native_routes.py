@@ -5,15 +5,13 @@ from collections.abc import Iterator
 from manager.web.traefik.labels import Options
 from shoal_common.api.ingress.web import Web, WebRoute
 
-_MISSING_LOGIN = "shoal-removed-login"
-"""Labels can't name a secret or an account. This undefined middleware denies requests in their place."""
-
 
 def convert_to_labels(service: str, web: Web) -> Options:
+    """Return a router for each route. Labels can't express a password, a login or a certificate."""
     labels = {}
     for number, route in enumerate(web.routes, 1):
         name = f"{service.replace('.', '-')}-route-{number}"
-        middlewares = dict.fromkeys([_MISSING_LOGIN] if route.port and (web.auth or web.login) else [])
+        middlewares: dict[str, None] = {}
         for option, value in _iter_middleware_options(web, route):
             middleware = f"{name}-{option.partition('.')[0]}"
             middlewares[middleware] = None

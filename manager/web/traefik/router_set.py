@@ -74,6 +74,10 @@ class RouterSet:
         """Return the type of a middleware, or "" if it is defined elsewhere."""
         return next(iter(self.middlewares.get(_strip_provider(name), ())), "").partition(".")[0]
 
+    def list_ranges(self, name: str) -> list[str]:
+        """Return the ranges of a middleware, or none if it isn't one of these labels' allowlists."""
+        return split_comma_list(self.middlewares.get(name, {}).get(f"{self.get_type(name)}.sourcerange", ""))
+
     def is_guard(self, name: str) -> bool:
         return not self.get_type(name).startswith(_UNRESTRICTED_TYPES)
 

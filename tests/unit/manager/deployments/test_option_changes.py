@@ -312,3 +312,17 @@ async def test_automatic_rollback_keeps_the_narrower_traefik_allowlist(rig, case
         await rig.deploy(service("web", "v2", labels=new))
         spec, _ = keep_access_rules(before.spec, before.extensions, rig.get("web"))
         assert spec.labels[key] == expected
+
+
+@pytest.mark.parametrize("case", ["true", "false"])
+@with_rig
+async def test_automatic_rollback_keeps_the_guard_that_a_removed_route_activated(rig, case):
+    await rig.put(rig.snapshot.cluster, spec=ClusterSpec(labels={TRAEFIK_LABELS: case}))
+    await prepare_ingress(rig)
+    labels = route_labels("a", middleware="office") | OFFICE
+    await rig.deploy(service("web", web=SITE, labels=labels))
+    await sleep(20)
+    await rig.deploy(service("web", "crash", labels=labels), rollback_on_failure=True)
+    await sleep(60)
+    (route,) = get_requested_web(rig.snapshot, rig.get("web")).routes
+    assert (rig.serving("web"), route.port, bool(route.rules)) == (["v1"], 80, case == "true")

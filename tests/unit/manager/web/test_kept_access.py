@@ -7,7 +7,7 @@ import pytest
 from manager.web.kept_access import keep_access_rules
 from manager.web.traefik.labels import translate_labels
 from manager.web.traefik.router_set import LabeledRouter, RouterSet
-from shoal_common.api.ingress.web import Web, WebRoute
+from shoal_common.api.ingress.web import Web, WebLogin, WebRoute
 from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
@@ -235,9 +235,18 @@ def test_native_routes_return_with_the_guards_of_their_labels(unused, allow):
             assert visit(roll_back_service(unused, spec.labels, native)[0].labels) == expected
 
 
-def test_native_route_does_not_return_without_its_password():
-    spec, _ = roll_back_service({}, build_site(a=SITE | VPN), Web(routes=NATIVE_ROUTES, auth="users"))
-    assert [port for port, _ in visit(spec.labels)] == [80, 80, 0, 0, 0]
+@pytest.mark.parametrize(
+    "rule", [{"auth": "users"}, {"login": WebLogin(accounts=True)}, {"allow": ("10.1.0.0/16",)}]
+)
+def test_allowlist_does_not_weaken_a_native_route(rule):
+    native = Web(routes=NATIVE_ROUTES, **rule)
+    assert roll_back_service({}, build_site(a=SITE | OFFICE), native)[1].web == native
+
+
+def test_wider_allowlist_with_another_name_is_undone():
+    old = build_site(a=SITE | OFFICE)
+    new = build_site(a=SITE | VPN) | {"traefik.http.middlewares.vpn.ipallowlist.sourcerange": "0.0.0.0/0"}
+    assert visit(roll_back(old, new)) == visit(old)
 
 
 @pytest.mark.parametrize("changes", [{}, {"traefik.enable": "false", "traefik.http.routers.a.tls": "true"}])
