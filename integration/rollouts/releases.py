@@ -49,7 +49,9 @@ class Release(NamedTuple):
 
 
 def _fail_after(seconds: int, action: str, *, cycle: float = 0) -> Release:
-    script = f"{_SERVE} & sleep {seconds}; {action}"
+    """A release that doesn't restart counts from its first response, so that a slow start can't hide it."""
+    await_visitor = "-v 2>/tmp/log & until grep -qs response:200 /tmp/log; do sleep 0.5; done;"
+    script = f"{_SERVE} {'&' if cycle else await_visitor} sleep {seconds}; {action}"
     return Release(script, seconds=seconds, serves_briefly=True, fails_late=True, cycle=cycle)
 
 
