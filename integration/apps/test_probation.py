@@ -45,12 +45,18 @@ def start_timer(seconds, function):
     timer.daemon = True
     timer.start()
 
-def require_database():
+def require_database(known_start=None):
     try:
-        psycopg2.connect(os.environ["DATABASE_URL"], connect_timeout=3).close()
+        connection = psycopg2.connect(os.environ["DATABASE_URL"], connect_timeout=3, tcp_user_timeout=3000)
+        cursor = connection.cursor()
+        cursor.execute("SELECT pg_postmaster_start_time()")
+        start = cursor.fetchone()
+        connection.close()
     except psycopg2.Error:
         crash()
-    start_timer(0.5, require_database)
+    if known_start not in (None, start):  # a restart can fit between two checks
+        crash()
+    start_timer(0.5, lambda: require_database(start))
 
 require_database()
 app.get("/")(lambda: "{version}")
