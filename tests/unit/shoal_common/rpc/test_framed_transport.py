@@ -191,6 +191,12 @@ async def manager(*, has_lanes: bool = True, unix_address: str = "") -> AsyncIte
         await server.stop(0)
 
 
+@pytest.fixture(autouse=True)
+def allow_slow_handshake(monkeypatch):
+    """A node retries a connection that takes over a second, but these tests make each call only once."""
+    monkeypatch.setattr(client, "INITIAL_CONNECT_TIMEOUT", WAIT_TIMEOUT)
+
+
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, the first handshake may take longer than callers wait before they take gRPC."""
