@@ -7,7 +7,7 @@ because a release can rename, split and merge them.
 
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_network
-from itertools import count, dropwhile
+from itertools import count, dropwhile, product
 
 from manager.web.traefik.labels import (
     MIDDLEWARE_PREFIX,
@@ -115,8 +115,9 @@ def _merge_lists(previous: str, current: str, old: RouterSet, new: RouterSet) ->
     before, after = old.expand_chains(previous, shared), new.expand_chains(current, shared)
     added = set(filter(new.is_guard, after.keys() - before))
     dropped = set(filter(old.is_guard, before.keys() - after))
-    for ranges in map(old.list_ranges, dropped):
-        added = {name for name in added if not is_widened(ranges, new.list_ranges(name))}
+    for narrow, wide in product(dropped, added):
+        if is_widened(old.list_ranges(narrow), new.list_ranges(wide)):
+            dropped, added = dropped - {narrow}, added - {wide}
     purposes = {_PURPOSES[kind] for kind in map(new.get_type, added) if kind in _PURPOSES}
     # A middleware from elsewhere may admit everyone, so it is no replacement.
     if not added or (dropped and not purposes):

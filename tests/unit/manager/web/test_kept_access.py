@@ -271,3 +271,10 @@ def test_native_options_survive_their_conversion():
         assert (kept.port, kept.protocol, kept.to) == (route.port, route.protocol, route.to)
     assert found["b.test/api"].rules.strip == ("/api",)
     assert found["a.test"].rules.response[0].lower() == "x-team: shop"
+
+
+def test_renamed_allowlist_does_not_cost_a_new_external_login():
+    new = build_site(a=SITE | {"middlewares": "vpn,sso@file"})
+    new["traefik.http.middlewares.vpn.ipallowlist.sourcerange"] = GUARDS["office"]
+    kept = roll_back(build_site(a=SITE | OFFICE), new)
+    assert set(kept["traefik.http.routers.a.middlewares"].split(",")) == {"office", "sso@file"}
