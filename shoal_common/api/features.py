@@ -12,7 +12,7 @@ Features marked "implicit" are never requested by users, and degrade as describe
 
 from typing import NamedTuple
 
-FEATURE_LEVEL = 16
+FEATURE_LEVEL = 17
 """Feature level of this build."""
 MIN_FEATURE_LEVEL = 1
 
