@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.admission import Admission
 from manager.store.apply import apply_change_set
-from manager.store.disruption import is_serving
+from manager.store.disruption import is_reported_ready
 from manager.store.replicas import keeps_anonymous_volumes
 from manager.store.roles import list_primaries
 from manager.store.snapshot import Snapshot
@@ -118,7 +118,9 @@ def predict_outage(snapshot: Snapshot, service: Service) -> str:
         for task in list_primaries(snapshot, service.id)
         if task.slot > replicas
     ]
-    ready = {task.slot for task in snapshot.tasks_of(service.id).values() if is_serving(snapshot, task)}
+    ready = {
+        task.slot for task in snapshot.tasks_of(service.id).values() if is_reported_ready(snapshot, task)
+    }
     members = replica_count(before.spec)
     if sum(slot <= replicas for slot in ready) <= members // 2 < len(ready):
         losses.append(f"leaves no ready majority of its {members} replicas")

@@ -1,8 +1,7 @@
 """Builds a service's endpoint: its DNS names, VIPs, published ports and backends.
 
-A task is a backend from assignment until termination, but is marked ready only while it should receive
-traffic. In a Compose project, a started task that is not ready is a fallback backend. So are any task on
-standby, and any ready task whose node has stopped responding, until the task is replaced.
+A task is a backend from assignment until termination. `manager.store.serving` decides whether it is ready, a
+fallback, or neither.
 """
 
 from bisect import bisect_left
@@ -17,6 +16,7 @@ from manager.dispatcher.shared_addresses import get_routed_addresses, is_backend
 from manager.store.readiness_checks import get_check
 from manager.store.replicas import expand_for_task, get_compose_name, get_project_id
 from manager.store.roles import get_role
+from manager.store.serving import Serving, get_serving, is_node_up
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import has_writable_mounts
 from manager.web.port_moves import get_backend_ports, get_backend_protocols, has_protocol_changes
@@ -35,7 +35,7 @@ from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.stateful import get_primary_ports, replica_hostname
 from shoal_common.api.services.templates import TemplateError
 from shoal_common.api.specs import STACK_LABEL, PortConfig, replica_count
-from shoal_common.api.states import NodeState, TaskState
+from shoal_common.api.states import TaskState
 
 _COMPARED_AT_ONCE = 128
 
@@ -271,18 +271,17 @@ def task_to_backend(snapshot: Snapshot, task: Task, service_name: str) -> Backen
     project = get_project_id(snapshot, template)
     names = _container_names(snapshot, task, template)
     is_started = task.state >= TaskState.STARTING
-    is_available = is_started and _is_available(snapshot, task)
-    is_lost = is_started and is_node_lost(snapshot.nodes.get(task.node_id))
-    is_unconfirmed = not is_available and _may_still_serve(snapshot, task)
+    node, serving = snapshot.nodes.get(task.node_id), get_serving(snapshot, task)
+    is_lost = is_started and is_node_lost(node)
     return Backend(
         task_id=task.id,
         node_id=task.node_id,
         slot=task.slot,
         affinity_index=task.affinity_index,
-        ready=is_available and task.is_ready,
-        fallback=is_unconfirmed or (is_available and _serves_while_unready(snapshot, task)),
-        unconfirmed=is_unconfirmed and task.is_ready,
-        standby=is_available and task.is_on_standby,
+        ready=serving is Serving.FULL,
+        fallback=Serving.NONE < serving < Serving.FULL,
+        unconfirmed=serving is Serving.UNCONFIRMED and task.is_ready,
+        standby=task.is_on_standby and task.is_desired and is_node_up(node),
         closed_ports=task.closed_ports,
         protocols=() if service is None else get_backend_protocols(snapshot, service, task),
         role=get_role(snapshot, task),
@@ -309,42 +308,6 @@ def _container_names(snapshot: Snapshot, task: Task, template: Template) -> tupl
     with suppress(TemplateError):
         names.append(expand_for_task(snapshot, task, hostname))
     return tuple(dict.fromkeys(name.lower() for name in names if name))
-
-
-def _serves_while_unready(snapshot: Snapshot, task: Task) -> bool:
-    """Return True for a task that is not ready, but to which Compose or Swarm would send traffic."""
-    return task.is_on_standby or (
-        not task.is_ready
-        and task.state >= TaskState.STARTING
-        and bool(get_project_id(snapshot, snapshot.template_of(task)))
-        and not _has_readiness_check(snapshot, task)
-    )
-
-
-def _may_still_serve(snapshot: Snapshot, task: Task) -> bool:
-    """Return True if the task was serving when its node stopped responding, and has not been replaced.
-
-    The node may have lost only its daemon. A primary is excluded, because it may have a successor.
-    """
-    node = snapshot.nodes.get(task.node_id)
-    if node is None or not task.is_desired or task.status.primary:
-        return False
-    if node.is_silent:
-        return task.is_ready or _serves_while_unready(snapshot, task)
-    return task.is_ready and is_node_lost(node) and not node.has_left and not task.status.fence_timeout
-
-
-def _has_readiness_check(snapshot: Snapshot, task: Task) -> bool:
-    """Return True if the task has a readiness check, which is an explicit request to withhold traffic."""
-    service = snapshot.services.get(task.service_id)
-    return service is not None and get_check(service, task.template_version) is not None
-
-
-def _is_available(snapshot: Snapshot, task: Task) -> bool:
-    """Return True if the task is not stopping and its node is neither silent nor down."""
-    node = snapshot.nodes.get(task.node_id)
-    is_node_up = node is not None and node.status.state is not NodeState.DOWN and not node.is_silent
-    return is_node_up and task.desired_state < TaskState.SHUTDOWN
 
 
 def _service_networks(snapshot: Snapshot, service: Service) -> tuple[ServiceNetwork, ...]:

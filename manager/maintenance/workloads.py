@@ -23,7 +23,7 @@ from manager.store.disruption import (
     describe_decision,
     find_budget,
     find_budgets,
-    is_serving,
+    is_reported_ready,
 )
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Put
@@ -43,7 +43,7 @@ def _list_serving(snapshot: Snapshot, tasks: Mapping[Id, Task]) -> list[Task]:
         for _, task in sorted(tasks.items())
         if (service := snapshot.services.get(task.service_id))
         and service.job_status is None
-        and is_serving(snapshot, task)
+        and is_reported_ready(snapshot, task)
     ]
 
 
@@ -151,7 +151,7 @@ def find_recovery_blocker(snapshot: Snapshot, node: Node, current: NodeReboot) -
     """Wait until each replica that was ready on the node is ready again, wherever it runs."""
     is_active = node.spec.availability is Availability.ACTIVE
     for service, slot, tasks in _iter_displaced(snapshot, current):
-        if any(is_serving(snapshot, task) for task in tasks):
+        if any(is_reported_ready(snapshot, task) for task in tasks):
             continue
         # A paused or drained node does not get its pinned tasks back.
         if not is_active and (all(map(is_task_unschedulable, tasks)) or get_wait_reason(snapshot, service)):

@@ -31,8 +31,8 @@ from manager.store.disruption import (
     decide_disruption,
     find_budgets,
     is_forced_drain,
+    is_reported_ready,
     is_running,
-    is_serving,
 )
 from manager.store.indexes import Slot, slot_of
 from manager.store.volume_stops import find_stop_requests, plan_stop_tasks
@@ -126,7 +126,7 @@ def is_contended(slot: Slot, tasks: tuple[Task, ...], service: Service, context:
     return (
         len(desired) > 1
         or task.desired_state is not TaskState.RUNNING
-        or not is_serving(snapshot, task)
+        or not is_reported_ready(snapshot, task)
         or any(context.get_eviction_reason(task, version) is not None for version in versions if version)
         or is_irreplaceable(task, service, context)
         or bool(assess_budget(snapshot, budget, [slot[1]]).unavailable)
@@ -269,7 +269,7 @@ class UpdateGate:
         if slot in self._context.disruptions.held_slots or (slot in self._primaries and self._has_other_work):
             return False
         tasks = self._slots[slot]
-        if self._is_electing and any(is_serving(self._context.snapshot, task) for task in tasks):
+        if self._is_electing and any(is_reported_ready(self._context.snapshot, task) for task in tasks):
             return False
         if self._budget is None or start_first:
             return True

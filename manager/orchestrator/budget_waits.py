@@ -16,7 +16,7 @@ from manager.store.disruption import (
     decide_disruption,
     find_budget,
     is_forced_drain,
-    is_serving,
+    is_reported_ready,
 )
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
@@ -40,7 +40,7 @@ def find_update_wait(snapshot: Snapshot, service: Service) -> Decision | None:
     outdated = [
         task
         for task in _list_running_tasks(snapshot, service)
-        if (is_serving(snapshot, task) or is_irreplaceable(task, service, context))
+        if (is_reported_ready(snapshot, task) or is_irreplaceable(task, service, context))
         and not context.is_up_to_date(task, service)
         and not should_start_first(snapshot, service, task.slot)
     ]

@@ -22,7 +22,7 @@ from manager.orchestrator.drift import (
 )
 from manager.orchestrator.policies import allows_clean_exit, get_restart_policy
 from manager.orchestrator.volatile_state import HandoverWait
-from manager.store.disruption import assess_budget, decide_disruption, is_forced_drain, is_serving
+from manager.store.disruption import assess_budget, decide_disruption, is_forced_drain, is_reported_ready
 from manager.store.indexes import Slot, slot_of
 from manager.store.maintenance import get_node_reboot
 from manager.store.silence import is_on_silent_node
@@ -76,7 +76,7 @@ def _find_outgoing_task(snapshot: Snapshot, tasks: tuple[Task, ...]) -> Task | N
     if len(started) != 1 or started[0].desired_state is not TaskState.RUNNING:
         return None
     is_moving = any(task.replaces == started[0].id for task in desired)
-    return started[0] if not is_moving and is_serving(snapshot, started[0]) else None
+    return started[0] if not is_moving and is_reported_ready(snapshot, started[0]) else None
 
 
 def _find_needless_successors(

@@ -7,7 +7,7 @@ follow the roles of their main service.
 from collections.abc import Iterable, Set
 
 from manager.orchestrator.context import ReconcileContext
-from manager.store.disruption import get_main_service, is_serving
+from manager.store.disruption import get_main_service, is_reported_ready
 from manager.store.indexes import Slot, slot_of
 from manager.store.roles import list_primaries
 from manager.store.snapshot import Snapshot
@@ -22,7 +22,7 @@ def find_primary_slots(snapshot: Snapshot, service: Service) -> Set[Slot]:
     main = get_main_service(snapshot, service)
     if main.extensions.primary is None:
         return frozenset()
-    primaries = (task for task in list_primaries(snapshot, main.id) if is_serving(snapshot, task))
+    primaries = (task for task in list_primaries(snapshot, main.id) if is_reported_ready(snapshot, task))
     return {(service.id, *slot_of(task)[1:]) for task in primaries}
 
 
@@ -64,6 +64,6 @@ def is_updated_too_early(slot: Slot, service: Service, context: ReconcileContext
     for task in context.snapshot.tasks_of(service.id).values():
         if task.is_desired and context.is_up_to_date(task, service):
             reached.add(slot_of(task))
-        elif is_serving(context.snapshot, task):
+        elif is_reported_ready(context.snapshot, task):
             outdated.add(slot_of(task))
     return bool(outdated - reached)

@@ -209,7 +209,7 @@ def assess_budget(snapshot: Snapshot, budget: Budget, slots: Iterable[int] | Non
             task
             for member in budget.members
             for task in snapshot.tasks_of_slot(member.id, slot)
-            if is_serving(snapshot, task)
+            if is_reported_ready(snapshot, task)
         )
         replica = _assess_replica(snapshot, budget, slot, tasks)
         if replica is not None:
@@ -250,13 +250,13 @@ def _list_slots(snapshot: Snapshot, service: Service) -> Sequence[int]:
     return sorted((*used, *islice(free, max(0, replicas - len(used)))))
 
 
-def is_serving(snapshot: Snapshot, task: Task) -> bool:
+def is_reported_ready(snapshot: Snapshot, task: Task) -> bool:
     """Return True if the task was last reported ready, and nothing is about to stop it."""
     return task.is_ready and is_running(snapshot, task)
 
 
 def is_running(snapshot: Snapshot, task: Task) -> bool:
-    """Like `is_serving`, but the task need not be ready."""
+    """Like `is_reported_ready`, but the task need not be ready."""
     if not task.is_desired or task.state is not TaskState.RUNNING or is_orphaned_sidecar(snapshot, task):
         return False
     node = snapshot.nodes.get(task.node_id)

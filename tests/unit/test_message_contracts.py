@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX
-from manager.dispatcher.nodes import SHUTDOWN_MESSAGE
+from manager.store.serving import SHUTDOWN_MESSAGE
 from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from manager.volumes.listing import _explain_not_sticky
 from shoal_common.api import reports, states
