@@ -32,6 +32,7 @@ from testkit.forked_daemon import Forked, run_forked
 from testkit.leftovers import remove_engine
 from testkit.netlab import Engine, Host, Lab, run_parallel, terminate_process
 from testkit.waits import engine_start_lock, wait_until
+from worker.engines.private_containerd import PrivateContainerd, host_has_containerd
 from worker.interfaces import TASK_LABEL
 
 REPOSITORY = Path(__file__).resolve().parents[1]
@@ -78,6 +79,7 @@ class Daemon:
         self.host_engine: Engine | None = None
         """An external engine, not started by the daemon."""
         self._containerd: Containerd | None = None
+        self._older_containerd: subprocess.Popen[bytes] | None = None
 
     @property
     def address(self) -> str:
@@ -106,6 +108,7 @@ class Daemon:
                 str(self.folder / "run" / "shoald.pid"),
                 "--engine",
                 self._prepare_default_engine(),
+                *self._isolate_older_engine(),
                 *self.flags,
                 *flags,
             ),
@@ -141,6 +144,16 @@ class Daemon:
             )
             self._containerd.start()
         return f"containerd://{self._containerd.socket}"
+
+    def _isolate_older_engine(self) -> tuple[str, ...]:
+        """Return flags that keep the dockerd of a version before 1.4 away from the machine's containerd."""
+        was_older = self.source != REPOSITORY or self._older_containerd is not None
+        if not was_older or is_containerd() or not host_has_containerd():
+            return ()
+        containerd = PrivateContainerd(self.folder / "older", self.folder / "run" / "older")
+        if self._older_containerd is None or self._older_containerd.poll() is not None:
+            self._older_containerd = self.host.start_containerd(containerd)
+        return ("--engine-option", f"containerd={containerd.socket}")
 
     def wait_ready(self) -> None:
         def is_responding() -> bool:

@@ -9,6 +9,7 @@ on the machine is touched.
     python -m testkit.leftovers integration.demo       runs a module with the same cleanup
 """
 
+import hashlib
 import os
 import runpy
 import shutil
@@ -142,6 +143,8 @@ def terminate_all(
 ) -> None:
     """Send each signal in `by` to the surviving processes, waiting up to `seconds` after each."""
     remaining = set(processes)
+    for pid in remaining:
+        _remove_shim_socket(pid)
     for signum in by:
         for pid in remaining:
             with suppress(ProcessLookupError):
@@ -149,6 +152,14 @@ def terminate_all(
         deadline = time.monotonic() + seconds
         while (remaining := {pid for pid in remaining if _is_alive(pid)}) and time.monotonic() < deadline:
             time.sleep(0.05)
+
+
+def _remove_shim_socket(pid: int) -> None:
+    """If the process is a shim, remove its socket, which every containerd keeps in the host's directory."""
+    with suppress(OSError, ValueError, IndexError):
+        words = _read(f"/proc/{pid}/cmdline").split(b"\0")
+        name = b"/".join(words[words.index(flag) + 1] for flag in (b"-address", b"-namespace", b"-id"))
+        Path("/run/containerd/s", hashlib.sha256(name).hexdigest()).unlink()
 
 
 def _is_alive(pid: int) -> bool:

@@ -36,6 +36,7 @@ from testkit.privileges import privilege_skip_reason
 from testkit.slow_link import LinkQuality, SlowLink
 from testkit.waits import wait_until
 from worker.data_plane.kernel import tap
+from worker.engines.private_containerd import PrivateContainerd, host_has_containerd
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -274,6 +275,12 @@ class Host:
         self._processes.append(process)
         return process
 
+    def start_containerd(self, containerd: PrivateContainerd) -> subprocess.Popen[bytes]:
+        containerd.write_config()
+        process = self.start(*containerd.command, log=containerd.config.with_suffix(".log"))
+        wait_until(containerd.socket.exists, what="containerd listens")
+        return process
+
     def engine(self, directory: Path) -> "Engine":
         """Start and return an isolated dockerd on this host."""
         skip_without_dockerd()
@@ -316,11 +323,16 @@ class Engine:
         self.config_file = folder / "daemon.json"
         """Private configuration, so that the machine's daemon.json does not apply."""
         self._process: subprocess.Popen[bytes] | None = None
+        self._containerd = PrivateContainerd(folder / "data", self._socket_dir / "exec")
+        self._containerd_process: subprocess.Popen[bytes] | None = None
+        """Set on a machine that runs containerd, where dockerd doesn't start its own."""
 
     def start(self, *flags: str) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
         if not self.config_file.exists():
             self.config_file.write_text("{}\n")
+        if host_has_containerd() and self._containerd_process is None:
+            self._containerd_process = self.host.start_containerd(self._containerd)
         self._process = self.host.start(*self.command(*flags), log=self.folder / "log")
         wait_until(self._is_ready, what="dockerd answers")
 
@@ -335,6 +347,7 @@ class Engine:
                 str(self.folder / "pid"),
                 "--config-file",
                 str(self.config_file),
+                *((self._containerd.dockerd_flag,) if self._containerd_process else ()),
                 *flags,
             ),
         )
@@ -366,7 +379,9 @@ class Engine:
         self._process.kill()
         self._process.wait()
         self._process = None
-        file = self._socket_dir / "exec" / "containerd" / "containerd.pid"
+        if self._containerd_process is not None:
+            return
+        file = self._containerd.runtime / "containerd.pid"
         wait_until(lambda: not Path(f"/proc/{file.read_text()}").exists(), what="containerd has ended")
         file.unlink()
 

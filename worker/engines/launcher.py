@@ -2,7 +2,8 @@
 
 dockerd runs with dedicated directories, in a separate session and in this daemon's network namespace. Like
 its containers, it outlives this daemon, which finds it again by its PID file after a restart. If dockerd dies
-it is restarted, and `live-restore` keeps its containers running.
+it is restarted, and `live-restore` keeps its containers running. The same holds for its containerd, if
+Shoal has to start that (see private_containerd.py).
 
 dockerd holds one log file open for its entire lifetime, possibly years, so the log is truncated in place. The
 file is opened for appending, so writes continue at the new end.
@@ -14,6 +15,7 @@ import json
 import logging
 import os
 import resource
+import shlex
 import shutil
 import signal
 from collections.abc import Mapping, Sequence
@@ -29,6 +31,7 @@ from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.system.python import build_python_command, build_python_environment
 from worker.engines.docker.address import parse_engine_address
 from worker.engines.docker.client import EngineClient
+from worker.engines.private_containerd import PrivateContainerd, host_has_containerd
 from worker.engines.processes import identify_process, wait_for_exit
 from worker.interfaces import EngineError, EngineUnavailable
 
@@ -53,6 +56,8 @@ _RESERVED_SETTINGS = frozenset(
     {"data-root", "exec-root", "pidfile", "hosts", "host", "live-restore", "graph"}
 )
 _CONTAINERD_EXIT_TIMEOUT = 5.0
+_CONTAINERD_START_TIMEOUT = 10.0
+_CONTAINERD_RESTART_DELAY = 1.0
 _FORWARDING_DISABLED_MESSAGE = "IPv4 forwarding is disabled"
 """Logged by dockerd when it uses nftables and IP forwarding is off.
 
@@ -78,7 +83,8 @@ class EngineMissing(EngineError):
 class EngineLauncher:
     """Supervises a dockerd rooted at `state`/engine and `runtime`/engine.
 
-    `run` keeps it running; `wait_ready` waits until it responds.
+    `run` keeps it running; `wait_ready` waits until it responds. `command` ends with dockerd's
+    executable, and the words before that also wrap containerd.
     """
 
     def __init__(
@@ -103,6 +109,8 @@ class EngineLauncher:
         self._settings = settings
         self._config_path = self._exec_dir / "daemon.json"
         self._config_json = ""
+        self._containerd = PrivateContainerd(self._data_dir / "data", self._exec_dir / "exec")
+        self._containerd_pidfile = self._exec_dir / "containerd.pid"
         self.forwarding_marker = self._exec_dir / "forwarding-was-off"
         """Marker file that exists if Shoal enabled IP forwarding. A reboot clears both the marker and the
         sysctl.
@@ -125,19 +133,27 @@ class EngineLauncher:
         Raises EngineError if the host's daemon.json is invalid.
         """
         _, max_open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+        host_settings = dict(_read_host_settings(HOST_DAEMON_JSON))
+        if is_private := self.choose_private_containerd():
+            host_settings.pop("containerd", None)
         self._config_json = json.dumps(
-            build_dockerd_settings(
-                _read_host_settings(HOST_DAEMON_JSON), self._settings, max_open_files=max_open_files
-            )
+            build_dockerd_settings(host_settings, self._settings, max_open_files=max_open_files)
         )
         while True:
             started = self._clock.monotonic()
             pid = self.find_running_pid()
-            if not pid:
+            if pid:
+                needs_containerd = is_running_with_arg(pid, os.fsencode(self._containerd.dockerd_flag))
+            else:
                 await self._wait_for_containerd_exit()
-                pid = self._spawn()
+                needs_containerd = is_private and (host_has_containerd() or bool(self.find_containerd_pid()))
+                pid = await self._start_dockerd(needs_containerd=needs_containerd)
             self._pid.set(pid)
-            await wait_first(partial(_wait_exit, pid, self._clock), self._truncate_log_periodically)
+            await wait_first(
+                partial(_wait_exit, pid, self._clock),
+                self._truncate_log_periodically,
+                *((self._supervise_containerd,) if needs_containerd else ()),
+            )
             self._pid.set(0)
             if self._clock.monotonic() - started > ENGINE_READY_TIMEOUT:
                 self._backoff.reset()
@@ -164,9 +180,8 @@ class EngineLauncher:
             client.close()
 
     async def stop(self) -> None:
-        """Stop dockerd. Its containers keep running (`purge` stops them first)."""
-        pid = self.find_running_pid()
-        if pid:
+        """Stop dockerd and its containerd. The containers keep running (`purge` stops them first)."""
+        for pid in filter(None, (self.find_running_pid(), self.find_containerd_pid())):
             os.kill(pid, signal.SIGTERM)
             await _wait_exit(pid, self._clock)
 
@@ -180,13 +195,67 @@ class EngineLauncher:
                     pass
             await self._clock.sleep(_POLL_INTERVAL)
 
-    # -- startup ---------------------------------------------------------------------------------------------
+    # -- containerd ------------------------------------------------------------------------------------------
+    def choose_private_containerd(self) -> bool:
+        """Return True if the engine's data belongs in a private containerd, and record the first answer.
+
+        Before Shoal 1.4, dockerd used the host's containerd if there was one. Such an engine keeps doing so,
+        because its images and containers are there.
+        """
+        if "containerd" in self._settings:
+            return False
+        private, shared = self._data_dir / "containerd-is-private", self._data_dir / "containerd-is-shared"
+        is_new = not (self._data_dir / "data" / "containers").exists()
+        if not is_new and (private.exists() or shared.exists()):
+            is_private = private.exists()
+        else:
+            is_private = is_new or (
+                self._containerd.root.exists()
+                and (self._containerd.socket.exists() or not host_has_containerd())
+            )
+            with contextlib.suppress(OSError):  # a full disk must not keep a running engine from its node
+                self._data_dir.mkdir(parents=True, exist_ok=True, mode=0o711)
+                (private if is_private else shared).touch()
+        if not is_private:
+            _log.warning(
+                "the managed dockerd keeps using the host's containerd, so it may share images with the "
+                "host's Docker. To separate them, see docs/reference/engines.md#managed-dockerd"
+            )
+        return is_private
+
+    def find_containerd_pid(self) -> int:
+        """Return the PID of the containerd that Shoal started, or 0 if none is running."""
+        pid = read_pid_file(self._containerd_pidfile)
+        return pid if pid and is_running_with_arg(pid, os.fsencode(self._containerd.config)) else 0
+
+    async def _ensure_containerd(self) -> int:
+        """Start containerd unless it is running, and return its PID."""
+        if pid := self.find_containerd_pid():
+            return pid
+        if shutil.which("containerd") is None:
+            raise EngineError("cannot start dockerd: containerd is not on PATH. Add its directory to PATH")
+        self._containerd.write_config()
+        self._containerd.socket.unlink(missing_ok=True)
+        pid = self._spawn(*self._command[:-1], *self._containerd.command)
+        self._containerd_pidfile.write_text(str(pid))
+        deadline = self._clock.monotonic() + _CONTAINERD_START_TIMEOUT
+        while not self._containerd.socket.exists() and self._clock.monotonic() < deadline:
+            await self._clock.sleep(_POLL_INTERVAL)
+        return pid
+
+    async def _supervise_containerd(self) -> None:
+        while True:
+            pid = await self._ensure_containerd()
+            await _wait_exit(pid, self._clock)
+            _log.error("containerd (process %d) exited; restarting it. See %s", pid, self._log_path)
+            await self._clock.sleep(_CONTAINERD_RESTART_DELAY)
+
     async def _wait_for_containerd_exit(self) -> None:
         """Wait for the containerd of a killed dockerd to exit.
 
         A new dockerd that finds the old containerd's PID file waits 15 s and then fails.
         """
-        pidfile = self._exec_dir / "exec" / "containerd" / "containerd.pid"
+        pidfile = self._containerd.runtime / "containerd.pid"
         pid = read_pid_file(pidfile)
         if pid and is_running_with_arg(pid, os.fsencode(str(pidfile.parent))):
             await wait_first(
@@ -195,19 +264,24 @@ class EngineLauncher:
         if pid and not is_running_with_arg(pid, os.fsencode(str(pidfile.parent))):
             pidfile.unlink(missing_ok=True)
 
-    def _spawn(self) -> int:
+    # -- startup ---------------------------------------------------------------------------------------------
+    async def _start_dockerd(self, *, needs_containerd: bool) -> int:
         """Start dockerd and return its PID."""
         for directory in (self._data_dir, self._exec_dir):
             directory.mkdir(parents=True, exist_ok=True, mode=0o711)
-        path = shutil.which(self._command[0])
-        if path is None:
+        if not self.is_installed():
             raise EngineMissing
         self._config_path.touch(mode=0o600)  # the host's settings may contain a proxy password
         self._config_path.write_text(self._config_json)
         self.pidfile.unlink(missing_ok=True)  # dockerd does not start if the old PID has been reused
-        command = build_python_command(
-            "-m", "worker.engines.reset_priority", path, *self.build_command_line()[1:]
-        )
+        if not needs_containerd:
+            return self._spawn(*self.build_command_line())
+        await self._ensure_containerd()
+        return self._spawn(*self.build_command_line(), self._containerd.dockerd_flag)
+
+    def _spawn(self, program: str, *arguments: str) -> int:
+        path = shutil.which(program) or program
+        command = build_python_command("-m", "worker.engines.reset_priority", path, *arguments)
         environment = build_python_environment(_GO_ENV | os.environ)
         pid = spawn_detached(command, environment, log=self._log_path, log_flag=os.O_APPEND)
         _log.info("started %s (process %d), logging to %s", path, pid, self._log_path)
@@ -234,6 +308,15 @@ class EngineLauncher:
             f"--host={self.address}",
             f"--config-file={self._config_path}",
         ]
+
+    def format_manual_start(self) -> str:
+        """Return a shell command that starts the engine on its data, without Shoal."""
+        dockerd = ("dockerd", f"--data-root={self._data_dir / 'data'}")
+        if not self._containerd.config.exists():
+            return shlex.join(dockerd)
+        return " & ".join(
+            map(shlex.join, (self._containerd.command, (*dockerd, self._containerd.dockerd_flag)))
+        )
 
     def find_running_pid(self) -> int:
         """Return the PID of the managed dockerd, or 0 if it is not running."""

@@ -230,7 +230,7 @@ def describe_outcome(
     """Return the final message, with instructions for using a preserved engine."""
     if plan is EnginePlan.DELETE:
         return ["Removed Shoal from this host."]
-    start_command = f"dockerd --data-root={managed_engine.directory / 'data'}"
+    start_command = managed_engine.format_start_command()
     if plan is EnginePlan.KEEP:
         instructions = (
             "The engine and its containers are still running. List them with `docker -H "

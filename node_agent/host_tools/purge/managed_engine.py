@@ -88,6 +88,9 @@ class ManagedEngine:
         """True if shoald has ever started an engine here."""
         return (self.directory / "data").exists()
 
+    def format_start_command(self) -> str:
+        return self._launcher.format_manual_start()
+
     def preserved_paths(self, plan: EnginePlan) -> frozenset[Path]:
         """Return the directories to preserve under the given plan."""
         return frozenset(
@@ -144,6 +147,7 @@ class ManagedEngine:
     def shut_down(self, plan: EnginePlan, report: ProgressCallback) -> None:
         """Stop the engine and revert its changes to the host network."""
         terminate_process(self._launcher.find_running_pid(), report)
+        terminate_process(self._launcher.find_containerd_pid(), report)
         if plan is EnginePlan.DELETE:
             kill_containers(self._runtime)  # in case the engine was unresponsive
         # All dockerd processes in a network namespace share these rules without coordination.

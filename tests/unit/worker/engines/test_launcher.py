@@ -1,8 +1,13 @@
 """What an engine of ours is configured with: the host's own file, less what says where it lives."""
 
+from pathlib import Path
+from random import Random
+
 import pytest
 
-from worker.engines.launcher import build_dockerd_settings
+from shoal_common.aio.clock import SystemClock
+from worker.engines import private_containerd
+from worker.engines.launcher import EngineLauncher, build_dockerd_settings
 
 STOCK = {"Name": "nofile", "Soft": 1024, "Hard": 524_288}
 
@@ -52,3 +57,28 @@ def test_default_limits_of_the_user_win() -> None:
         "nofile": STOCK,
         "nproc": other,
     }
+
+
+USED, OWN_DATA, OWN_SOCKET = "data/containers", "data/containerd/daemon", "exec/containerd/containerd.sock"
+
+
+@pytest.mark.parametrize(
+    ("paths", "is_private"),
+    [
+        pytest.param(("host.sock",), True, id="new engine"),
+        pytest.param((USED, "host.sock"), False, id="has used the service"),
+        pytest.param((USED,), False, id="the service is stopped"),
+        pytest.param((USED, OWN_DATA), True, id="no service"),
+        pytest.param((USED, OWN_DATA, OWN_SOCKET, "host.sock"), True, id="started before the service"),
+        pytest.param((USED, OWN_DATA, "host.sock"), False, id="has moved to the service"),
+    ],
+)
+def test_engine_stays_with_the_containerd_that_has_its_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, paths: tuple[str, ...], is_private: bool
+) -> None:
+    monkeypatch.setattr(private_containerd, "HOST_CONTAINERD_SOCKET", tmp_path / "engine/host.sock")
+    for added in (paths, (USED, OWN_DATA, "host.sock"), (OWN_SOCKET,)):
+        for path in added:
+            (tmp_path / "engine" / path).mkdir(parents=True, exist_ok=True)
+        launcher = EngineLauncher(state=tmp_path, runtime=tmp_path, clock=SystemClock(), rng=Random(1))
+        assert launcher.choose_private_containerd() == is_private
