@@ -3,6 +3,7 @@
 `plan.host_firewall` computes the rules. Blocking; runs on the worker thread.
 """
 
+import logging
 import shutil
 import subprocess
 from collections.abc import Sequence
@@ -32,6 +33,7 @@ from worker.data_plane.plan.host_firewall import (
 )
 from worker.data_plane.plan.packet_filter import Firewall, Packet
 
+log = logging.getLogger(__name__)
 _PROC_NET = Path("/proc/thread-self/net")
 _COMMAND_TIMEOUT = 10
 
@@ -79,7 +81,9 @@ class HostFirewall:
             self._cache_key = None if saved is None else cache_key
         except (NftError, subprocess.TimeoutExpired):
             pass  # The rules are changing concurrently, or the host is overloaded. The next call retries.
-        except _ListingFailed:
+        except Exception as error:  # The rules are foreign input. Shoal's own stay as they are.
+            if not isinstance(error, _ListingFailed):
+                log.exception("cannot analyze the host firewall")
             self.ensure_engine_accept_rule(nft, traffic.mark_base)
             problems = (*self._report.problems, RULES_UNREADABLE.format(ip=self._ip))
             return msgspec.structs.replace(self._report, problems=problems, is_unreadable=True)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from worker.data_plane.plan.packet_filter import (
     DROP,
+    UNKNOWN,
     Firewall,
     FirewallChain,
     FirewallRule,
@@ -46,7 +47,7 @@ def find_accept_position(table: Firewall, chain: FirewallChain, packets: Sequenc
 def _iter_drop_fields(table: Firewall, rule: FirewallRule) -> Iterator[set[str]]:
     """Yield the packet fields that are tested on each path from the rule to a drop."""
     fields = {condition.field for condition in rule.conditions}
-    if rule.action == DROP:
+    if rule.action in (DROP, UNKNOWN):
         yield fields
     for inner in table.chains.get(rule.chain, FirewallChain()).rules:
         yield from (fields | more for more in _iter_drop_fields(table, inner))

@@ -32,6 +32,7 @@ from worker.data_plane.plan.packet_filter import (
     DROP,
     GOTO,
     JUMP,
+    UNKNOWN,
     Firewall,
     FirewallChain,
     FirewallRule,
@@ -110,7 +111,7 @@ def mirror_docker_user_chain(table: Firewall, mark_base: int) -> Firewall:
     if not jumps:
         return table
     lines = [
-        rule.text.replace(f"-A {USER_CHAIN}", f"-A {_USER_COPY_CHAIN}", 1)
+        iptables_rules.strip_comments(rule.text).replace(f"-A {USER_CHAIN}", f"-A {_USER_COPY_CHAIN}", 1)
         for rule in user_chain.rules
         if rule.action
     ]
@@ -288,7 +289,7 @@ def _is_unconditional_drop(table: Firewall, rule: FirewallRule) -> bool:
 
 def _is_non_terminating(table: Firewall, rule: FirewallRule) -> bool:
     """Return True if neither the rule nor its target chain can accept or drop a packet."""
-    if rule.action in (ACCEPT, DROP):
+    if rule.action in (ACCEPT, DROP, UNKNOWN):
         return False
     return all(_is_non_terminating(table, inner) for inner in _get_target_rules(table, rule))
 

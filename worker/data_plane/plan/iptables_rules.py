@@ -1,6 +1,6 @@
 """Parses `iptables-save` and `iptables-legacy-save` output into a `Firewall`. No I/O."""
 
-import shlex
+import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -32,15 +32,18 @@ _FIELDS = {
     "--src-type": "source type",
 }
 _TARGETS = {"ACCEPT": ACCEPT, "DROP": DROP, "REJECT": DROP, "RETURN": RETURN}
-_NON_TERMINATING_TARGETS = frozenset(
+NON_TERMINATING_TARGETS = frozenset(
     {"LOG", "NFLOG", "MARK", "CONNMARK", "TRACE", "TCPMSS", "CT", "CHECKSUM", "DSCP", "ULOG", "CLASSIFY"}
+    | {"SET", "AUDIT", "TEE", "TOS", "TTL", "HL", "HMARK", "RATEEST", "IDLETIMER", "SECMARK", "CONNSECMARK"}
 )
 _LOG_TARGETS = frozenset({"LOG", "NFLOG", "ULOG"})
 _SYN_MATCH = ["--tcp-flags", "FIN,SYN,RST,ACK", "SYN"]
 """The saved form of `--syn`."""
-_IGNORED_OPTIONS = frozenset({"-m", "--comment"})
-_QUOTE_CHARS = frozenset("\"'\\")
-"""Only rules that contain one of these need shlex, which is a hundred times slower than str.split."""
+_QUOTED = r'"(?:[^"\\]|\\.)*"'
+_QUOTED_OPTION = re.compile(rf" --[\w-]+ {_QUOTED}", re.DOTALL)
+"""Only the values of long options are quoted. A quote in a chain's or an interface's name means nothing."""
+_COMMENT_OR_QUOTED = re.compile(rf" -m comment --comment (?:{_QUOTED}|[^ ]+)|({_QUOTED_OPTION.pattern})")
+_TOKEN = re.compile(rf"--[\w-]+ {_QUOTED}|[^ ]+")
 _HOOKS = {"INPUT": "input", "FORWARD": "forward"}
 
 
@@ -57,11 +60,13 @@ class SavedTable(NamedTuple):
 def parse_tables(saved: str) -> list[SavedTable]:
     """Split `iptables-save` output into tables."""
     tables: list[SavedTable] = []
-    for line in saved.splitlines():
+    # A comment can contain line breaks.
+    saved = _QUOTED_OPTION.sub(lambda match: match[0].replace("\n", " ").replace("\r", " "), saved)
+    for line in saved.split("\n"):
         if line.startswith("*"):
             tables.append(SavedTable(line[1:].strip(), {}, []))
         elif line.startswith(":"):
-            chain, policy, *_ = line[1:].split()
+            chain, policy, *_ = line[1:].split(" ")
             tables[-1].policies[chain] = policy
         elif line.startswith("-A "):
             tables[-1].rules.append(line)
@@ -82,7 +87,7 @@ def parse_filter_table(saved: str, *, tool: str) -> Firewall:
             policies = table.policies
             rules = {chain: [] for chain in policies}
             for line in table.rules:
-                rules[line.split(maxsplit=2)[1]].append(parse_rule(line))
+                rules[line.split(" ", 2)[1]].append(parse_rule(line))
             break
     chains = {}
     for name, policy in policies.items():
@@ -92,14 +97,18 @@ def parse_filter_table(saved: str, *, tool: str) -> Firewall:
     return Firewall(name=tool, chains=chains)
 
 
+def strip_comments(line: str) -> str:
+    """Return the rule without its comments, which can look like options."""
+    return _COMMENT_OR_QUOTED.sub(lambda match: match[1] or "", line) if " --comment " in line else line
+
+
 def parse_rule(line: str) -> FirewallRule:
     """Parse one `-A` line."""
-    tokens = line.split() if _QUOTE_CHARS.isdisjoint(line) else shlex.split(line)
-    conditions = tokens[2:]
+    conditions = _TOKEN.findall(strip_comments(line))[2:]
     action = chain = ""
     logs = False
     for flag, kind in (("-j", JUMP), ("-g", GOTO)):
-        if flag not in conditions:
+        if flag not in conditions[:-1]:
             continue
         position = conditions.index(flag)
         target = conditions[position + 1]
@@ -107,7 +116,7 @@ def parse_rule(line: str) -> FirewallRule:
         logs = target in _LOG_TARGETS
         if target in _TARGETS:
             action = _TARGETS[target]
-        elif target not in _NON_TERMINATING_TARGETS:
+        elif target not in NON_TERMINATING_TARGETS:
             action, chain = kind, target
     return FirewallRule(
         text=line, conditions=tuple(_parse_conditions(conditions)), action=action, chain=chain, logs=logs
@@ -131,7 +140,7 @@ def _parse_conditions(tokens: list[str]) -> Iterator[Condition]:
         takes_value = bool(value) and value != "!" and not value.startswith("-")
         if option == "-m":
             module = value
-        elif option not in _IGNORED_OPTIONS:
+        else:
             yield _parse_condition(option, value if takes_value else "", module, negated=negated)
         negated, index = False, index + 1 + takes_value
 

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from shoal_common.api.values import Value
+from worker.data_plane.plan.iptables_rules import NON_TERMINATING_TARGETS
 from worker.data_plane.plan.object_names import ANCHOR_TABLE, SHADOW_TABLE, TABLE
 from worker.data_plane.plan.packet_filter import (
     ACCEPT,
@@ -17,6 +18,7 @@ from worker.data_plane.plan.packet_filter import (
     GOTO,
     JUMP,
     RETURN,
+    UNKNOWN,
     Condition,
     Firewall,
     FirewallChain,
@@ -42,6 +44,14 @@ _MANAGED_TABLES = frozenset({TABLE, SHADOW_TABLE, ANCHOR_TABLE})
 _IPTABLES_TABLES = frozenset({"filter", "nat", "mangle", "raw", "security"})
 _STATEFUL_MATCHES = frozenset({"limit", "quota", "ct count"})
 """Matches that depend on earlier packets, and so apply to only some of a series of identical packets."""
+_CONDITIONAL_OR_PASSIVE = (
+    _STATEFUL_MATCHES
+    | {"xt", "fib", "set", "map", "meter", "counter", "log", "last", "mangle", "notrack", "flow", "dup"}
+    | {"ct helper", "ct timeout", "ct expectation", "secmark", "reset", "snat", "dnat", "masquerade"}
+)
+"""Statements that drop nothing by themselves."""
+_PASSIVE_TEXT = ("flow add ", "flow offload ", "last ")
+"""Statements of that kind that some versions of nft print as text."""
 _IPTABLES_CHAINS = frozenset({"INPUT", "FORWARD", "OUTPUT", "PREROUTING", "POSTROUTING"})
 Values = tuple[str, ...]
 
@@ -169,17 +179,44 @@ def _parse_rule(rule: Mapping[str, Json], named_sets: _NamedSets) -> Iterator[Fi
     conditions: list[Condition] = []
     text = f"{rule['chain']}: {rule.get('comment') or _format_rule(rule['expr'])}"
     for statement in rule["expr"]:
-        ((kind, value),) = statement.items()
-        if kind == "match":
-            conditions += _parse_conditions(value, named_sets)
-        elif kind == "vmap":
-            yield from _expand_verdict_map(text, tuple(conditions), value, named_sets)
-        elif kind in _VERDICTS:
-            yield FirewallRule(text=text, conditions=tuple(conditions), action=_VERDICTS[kind])
-        elif kind in (JUMP, GOTO):
-            yield FirewallRule(text=text, conditions=tuple(conditions), action=kind, chain=value["target"])
-        elif _is_uncertain(kind, value):
-            conditions.append(Condition(field=kind))
+        match statement:
+            case {"match": value}:
+                conditions += _parse_conditions(value, named_sets)
+            case {"vmap": value}:
+                yield from _expand_verdict_map(text, tuple(conditions), value, named_sets)
+            case dict() if _CONDITIONAL_OR_PASSIVE.issuperset(statement) and not _is_xt_target(statement):
+                conditions += (
+                    Condition(field=kind) for kind in statement if _is_uncertain(kind, statement[kind])
+                )
+            case _:
+                action, chain = _parse_verdict(statement)
+                yield FirewallRule(text=text, conditions=tuple(conditions), action=action, chain=chain)
+
+
+def _parse_verdict(statement: Json) -> tuple[str, str]:
+    """Return the action and its target chain. nft prints some statements, such as `jump { ... }`, as text."""
+    match statement:
+        case {"jump": {"target": str(chain)}}:
+            return JUMP, chain
+        case {"goto": {"target": str(chain)}}:
+            return GOTO, chain
+        case {"continue": _}:
+            return "", ""
+        case str() if statement.startswith(_PASSIVE_TEXT):
+            return "", ""
+        case dict() if len(statement) == 1:
+            return _VERDICTS.get(next(iter(statement)), UNKNOWN), ""
+        case _:
+            return UNKNOWN, ""
+
+
+def _is_xt_target(statement: Mapping[str, Json]) -> bool:
+    """Return True for an iptables target that may decide a packet's fate, such as REJECT."""
+    match statement:
+        case {"xt": {"type": "target", "name": name}}:
+            return name not in NON_TERMINATING_TARGETS
+        case _:
+            return False
 
 
 def _is_uncertain(kind: str, value: Json) -> bool:
@@ -205,13 +242,13 @@ def _expand_verdict_map(
 ) -> Iterator[FirewallRule]:
     """Yield one rule per element of a verdict map."""
     for element, verdict in _get_verdict_pairs(value.get("data"), named_sets):
-        ((kind, argument),) = verdict.items()
+        action, chain = _parse_verdict(verdict)
         match = {"op": "==", "left": value["key"], "right": element}
         yield FirewallRule(
             text=text,
             conditions=(*conditions, *_parse_conditions(match, named_sets)),
-            action=_VERDICTS.get(kind, kind),
-            chain=argument["target"] if kind in (JUMP, GOTO) else "",
+            action=action,
+            chain=chain,
         )
 
 

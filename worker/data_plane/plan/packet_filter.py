@@ -13,6 +13,8 @@ import msgspec
 from shoal_common.api.values import Value
 
 ACCEPT, DROP, RETURN, JUMP, GOTO = "accept", "drop", "return", "jump", "goto"
+UNKNOWN = "unknown"
+"""The action of a rule that Shoal cannot interpret. It may accept the packet, drop it or do nothing."""
 
 
 class Packet(Value, frozen=True, kw_only=True):
@@ -162,7 +164,9 @@ def _evaluate_chain(
 
         results = {rule.action: rule.text}
         returns = False
-        if rule.action in (JUMP, GOTO):
+        if rule.action == UNKNOWN:
+            results, returns = {ACCEPT: rule.text, DROP: rule.text}, True
+        elif rule.action in (JUMP, GOTO):
             results = _evaluate_target(firewall, rule, packet, hook, depth)
             # A jump can return to the next rule, but a goto cannot.
             returns = rule.action == JUMP and results.pop(RETURN, None) is not None

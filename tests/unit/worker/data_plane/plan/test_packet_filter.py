@@ -52,7 +52,7 @@ def iptables(*lines: str, inputs: str = "ACCEPT", forward: str = "ACCEPT") -> st
         ),
         (
             iptables(
-                "-A INPUT -m conntrack --ctstate NEW -m comment --comment 'let in' -j ACCEPT", inputs="DROP"
+                '-A INPUT -m conntrack --ctstate NEW -m comment --comment "let in" -j ACCEPT', inputs="DROP"
             ),
             "passes",
         ),
