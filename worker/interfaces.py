@@ -160,6 +160,8 @@ class ContainerState(Value, frozen=True, kw_only=True):
     """The container's IP address on each engine network."""
     ports: tuple[PortConfig, ...] = ()
     """Ports published on the host."""
+    exposed_ports: tuple[str, ...] = ()
+    """Such as `80/tcp`, including those of the image."""
 
 
 class Process(Value, frozen=True, kw_only=True):

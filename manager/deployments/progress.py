@@ -53,6 +53,7 @@ from manager.store.stopped import is_stopped
 from manager.store.update_order import is_rolling_back
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.ids import Id
+from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT, format_port_list
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.exit_reasons import PROCESS_EXITED, format_task_error
 from shoal_common.api.services.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
@@ -569,7 +570,9 @@ def _describe_pending(
                 progress, code=str(code), message=format_task_error(task.status.err), task_id=task.id
             )
     message = pending[0].state.api_name if pending else f"{progress.healthy} out of {progress.desired} tasks"
-    if pending and pending[0].state is TaskState.RUNNING:
+    if pending and (ports := pending[0].awaited_ports):
+        message = f"running, waiting up to {FIRST_PORT_TIMEOUT:.0f} s for {format_port_list(ports)} to open"
+    elif pending and pending[0].state is TaskState.RUNNING:
         message = "running, not ready yet"
     elif pending and pending[0].state is TaskState.READY:  # which means prepared, and not serving
         message = "waiting to restart" if pending[0].restarts else "waiting to start"

@@ -10,25 +10,26 @@ from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import list_equivalent_versions
 from manager.store.cohorts import get_cohort_key
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import is_rolling_back
+from manager.store.update_order import get_update_config, is_rolling_back
 from manager.web.port_moves import find_task_moves
-from shoal_common.api.features import PORT_HISTORY
+from shoal_common.api.features import INTERNAL_PORTS, PORT_HISTORY
 from shoal_common.api.network.port_mismatch import PortHistory
 from shoal_common.api.objects import Service, Task
+from shoal_common.api.specs import START_FIRST
 
 
 def build_port_history(snapshot: Snapshot, service: Service) -> PortHistory | None:
     """Return the history for a new task of the service's current template, or None if there is none."""
     tasks = [task for task, _ in snapshot.sample_tasks(service.id)]
     if snapshot.feature_level < PORT_HISTORY.level or not any(
-        task.status.open_ports or task.port_history for task in tasks
+        task.status.open_ports or task.status.internal_ports or task.port_history for task in tasks
     ):
         return None
     versions = list_equivalent_versions(snapshot, service)
     own = _find_common_ports(snapshot, [task for task in tasks if task.template_version in versions])
     serving_versions = {task.template_version for task in tasks if _is_serving(task)}
-    if service.extensions.stateful or service.extensions.primary is not None:
-        served: tuple[int, ...] = ()  # a replica's ports can depend on its role and on its peers
+    if _has_roles(service):
+        served: tuple[int, ...] = ()
     elif (
         not serving_versions
         and own
@@ -54,7 +55,32 @@ def build_port_history(snapshot: Snapshot, service: Service) -> PortHistory | No
         moved = find_task_moves(snapshot, service, newest).published.items()
         targets = (port.target_port for port, old in moved if old in served and port.protocol == "tcp")
         served = tuple(sorted({*served, *targets}))
-    return PortHistory(served=served, same_version=own) if served or own else None
+    internal = _find_internal_ports(snapshot, service, tasks, versions)
+    return (
+        PortHistory(served=served, same_version=own, internal=internal) if served or own or internal else None
+    )
+
+
+def _has_roles(service: Service) -> bool:
+    """Return True if a replica's ports can depend on its role and on its peers."""
+    return service.extensions.stateful or service.extensions.primary is not None
+
+
+def _find_internal_ports(
+    snapshot: Snapshot, service: Service, tasks: Sequence[Task], versions: Sequence[int]
+) -> tuple[int, ...]:
+    """Return the internal ports that the serving tasks of a start-first service have in common.
+
+    Tasks of the new task's own version know best, so a dropped port delays only the first of them.
+    """
+    configs = filter(None, (service.spec.update_config, get_update_config(service)))
+    is_start_first = any(config.order == START_FIRST for config in configs)
+    if not is_start_first or _has_roles(service) or snapshot.feature_level < INTERNAL_PORTS.level:
+        return ()
+    known = [task for task in tasks if _is_serving(task) and task.status.internal_ports is not None]
+    own = [task for task in known if task.template_version in versions]
+    ports = [set(task.status.internal_ports) for task in own or known if task.status.internal_ports]
+    return tuple(sorted(set.intersection(*ports))) if ports else ()
 
 
 def _is_serving(task: Task) -> bool:

@@ -29,6 +29,7 @@ from manager.store.image_versions import is_automatic_update
 from manager.store.references import ROLLBACK
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import get_update_config
+from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.specs import SECOND
 from shoal_common.api.stacks.deployments import DEFAULT_PROGRESS_DEADLINE
@@ -71,6 +72,8 @@ def _get_own_timeout(snapshot: Snapshot, service: Service, default: int) -> floa
         delays += container.healthcheck.start_period
     if service.canaries is not None:
         delays += get_canary_period(service)
+    if any(task.awaited_ports for task, _ in snapshot.sample_tasks(service.id)):
+        deadline += FIRST_PORT_TIMEOUT
     return deadline + delays / SECOND
 
 

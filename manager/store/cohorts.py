@@ -27,6 +27,7 @@ def get_cohort_key(task: Task) -> Hashable:
         status.ready,
         status.standby,
         status.open_ports,
+        status.internal_ports,
     )
 
 

@@ -55,6 +55,10 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """Ports of ingress routes, on which readiness also waits for the process to accept a connection."""
     watched_ports: tuple[int, ...] = ()
     """Ports that must stay open once the task has served them, whatever its own checks say."""
+    declared_ports: tuple[int, ...] = ()
+    """TCP ports that the service exposes in addition to those of its image."""
+    inherited_ports: tuple[int, ...] = ()
+    """Internal ports that a task without checks waits for, up to a timeout. Older nodes ignore them."""
     service_labels: Labels = {}
     registry_auth: str = ""
     # 5 s, the default of `--drain-timeout`.

@@ -391,6 +391,8 @@ def _feature_for_node(node: Node) -> Feature | None:
 
 
 def _feature_for_task(task: Task) -> Feature | None:
+    if task.port_history and task.port_history.internal:
+        return features.INTERNAL_PORTS
     if task.stands_in_for:
         return features.SILENT_NODES
     if task.affinity_index:

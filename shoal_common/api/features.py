@@ -402,6 +402,8 @@ URL_CHECKS = Feature(16, "checking that a URL reaches the cluster")
 """Implicit: the proxy of an older node would pass the check to the application, so none is sent."""
 KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
+INTERNAL_PORTS = Feature(17, "waiting for a backend's exposed ports")
+"""PortHistory.internal. Implicit: below this level, a backend without checks is ready when it starts."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

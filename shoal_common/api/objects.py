@@ -464,6 +464,11 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
         return self.status.state is TaskState.RUNNING and self.status.standby is not None
 
     @property
+    def awaited_ports(self) -> tuple[int, ...]:
+        """The internal ports whose bounded wait is all that keeps the task from being ready."""
+        return self.status.standby.awaited_ports if self.status.standby and self.is_on_standby else ()
+
+    @property
     def closed_ports(self) -> tuple[int, ...]:
         """The ports that an unready task has closed, if its other ports keep their traffic."""
         return self.status.standby.closed_ports if self.status.standby and self.is_on_standby else ()

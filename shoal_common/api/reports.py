@@ -137,6 +137,8 @@ class Standby(Value, frozen=True, kw_only=True):
 
     closed_ports: tuple[int, ...] = ()
     """The served ports that the task has closed, provided that it still serves another."""
+    awaited_ports: tuple[int, ...] = ()
+    """The internal ports of its predecessor that the task has yet to open, if nothing else holds it back."""
 
 
 class TaskStatus(Value, frozen=True, kw_only=True):
@@ -175,6 +177,10 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension: the exposed TCP ports that the task has served. They remain listed after they close.
 
     Older managers drop them, and every session reports them again.
+    """
+    internal_ports: tuple[int, ...] | None = None
+    """Shoal extension: the open ports that are exposed but not published, or None if none has been seen or
+    expected. Older managers drop them, and every session reports them again.
     """
     anonymous_volumes: Mapping[str, str] = {}
     """Shoal extension: the anonymous volumes of a project's container, by mount target.

@@ -346,7 +346,7 @@ def _is_ready_immediately(task: AssignedTask, container: ContainerState) -> bool
     """
     if task.readiness is not None or task.required_ports:
         return False
-    return bool(container.health) or not task.listen_ports
+    return bool(container.health) or not (task.listen_ports or task.inherited_ports)
 
 
 def _next_monitor_action(task: AssignedTask, record: TaskRecord, observations: Observations) -> Action:

@@ -3,7 +3,7 @@
 To become ready, a task must open its required ports, however long that takes. Its other published ports may
 be unused, so readiness waits only briefly for them. To stay ready, it must keep open the watched ports that
 it has served. A port that a running task never opened, such as that of a mistyped new route, is reported but
-doesn't take the task's other traffic away.
+doesn't take the task's other traffic away. For ports that are not published, see `internal_ports`.
 
 The user didn't ask for this check, so it only chooses among tasks. A task that it holds back is on standby.
 
@@ -30,6 +30,7 @@ from shoal_common.api.states import TaskState
 from worker.interfaces import ContainerState
 from worker.tasks.actions import Report
 from worker.tasks.context import RunnerContext
+from worker.tasks.internal_ports import MAX_LOOKUPS, InternalPorts
 from worker.tasks.readiness import ERROR_PREFIX, wait_accepted
 from worker.tasks.recorder import TaskRecorder
 
@@ -48,8 +49,8 @@ SETTLE_TIME = 2.5
 """Seconds that an additional port must stay open to count as served."""
 FULL_CHECK_INTERVAL = 60.0
 """Seconds between listings of all sockets of a task with a mismatch, while lookups show no change."""
-_MAX_LOOKUPS = 32
-"""Beyond this number of exposed ports, listing all sockets is cheaper than looking each port up."""
+_OPENING_POLL_INTERVAL = 0.25
+"""In seconds."""
 _HOST_KERNEL_RUNTIMES = ("", "runc", "crun", "nvidia")
 """The sockets of other runtimes, such as gVisor, are not visible in the host kernel."""
 
@@ -92,6 +93,7 @@ class PortWatcher:
         self._recorder = recorder
         self._context = context
         self._pid = 0
+        self._internal: InternalPorts | None = None
         self._listening = frozenset[int]()
         """The open ports when the sockets were last listed."""
         self._has_health_check = False
@@ -125,6 +127,7 @@ class PortWatcher:
     def start(self, container: ContainerState) -> None:
         """Start the timeouts, once the task's networks are attached."""
         self._pid = container.pid
+        self._internal = InternalPorts(self._recorder, self._context, container)
         self._has_health_check = bool(container.health)
         self._started_at = self._context.clock.monotonic()
 
@@ -139,6 +142,7 @@ class PortWatcher:
         recorder, clock = self._recorder, self._context.clock
         first_seen: float | None = None
         accepted = set[int]()
+        internal = self._internal if self._is_observable else None
         while (listeners := await self._read_listeners()) is not None:
             task, now = recorder.task, clock.monotonic()
             if first_seen is None and listeners.ports.intersection(task.listen_ports):
@@ -156,6 +160,8 @@ class PortWatcher:
                     accepted.add(port)
                 if error is None:
                     continue
+            elif internal and (awaited := internal.list_awaited(listeners.ports, elapsed)):
+                recorder.report_unready("", Standby(awaited_ports=awaited))
             # A passing health check shows that the task has opened all the ports that it is going to.
             elif container.health or is_ready_by_ports(
                 task.listen_ports,
@@ -167,6 +173,9 @@ class PortWatcher:
             if reason and elapsed >= ERROR_DELAY:
                 recorder.report_unready(ERROR_PREFIX + reason, self.standby)
             await clock.sleep(next_port_poll_delay(elapsed))
+        # The update continues as soon as the task is ready, and its next task inherits these ports.
+        if listeners is not None and internal:
+            internal.report(listeners.ports)
         recorder.report(Report(state=TaskState.RUNNING, message=recorder.record.status.message), container)
         if listeners is not None and self._is_observable:
             self._report_ports(listeners)
@@ -195,6 +204,7 @@ class PortWatcher:
         if not (is_running() and self._is_observable):
             self._closed_since = {}
             return ""
+        await self._check_internal(is_running)
         if self._is_unchanged():
             return ""
         exposed = self._list_exposed_ports()
@@ -203,9 +213,25 @@ class PortWatcher:
             return ""
         return self._report_ports(listeners)
 
+    def is_opening_internal(self) -> bool:
+        """Return True if the task has recently started, and may yet open its first internal port."""
+        return self._internal is not None and self._is_observable and self._internal.is_opening()
+
+    async def watch_opening(self, is_running: Callable[[], bool]) -> None:
+        """Report the first internal port promptly, because an update can begin as soon as a task serves."""
+        while is_running() and self.is_opening_internal():
+            await self._context.clock.sleep(_OPENING_POLL_INTERVAL)
+            await self._check_internal(is_running)
+
+    async def _check_internal(self, is_running: Callable[[], bool]) -> None:
+        if self._internal is not None and self._recorder.record.status.ready:
+            listening = await self._internal.read_open()
+            if listening is not None and is_running():
+                self._internal.report(listening)
+
     def _is_unchanged(self) -> bool:
         """Return True if the last full check still holds. This is all that runs for a healthy task."""
-        if self._context.clock.monotonic() >= self._next_full_check_at or len(self._exposed) > _MAX_LOOKUPS:
+        if self._context.clock.monotonic() >= self._next_full_check_at or len(self._exposed) > MAX_LOOKUPS:
             return False
         return not self._exposed or (
             self._recorder.record.status.ready

@@ -193,6 +193,7 @@ def build_task_status(
         port_mismatch=None if report.state.is_terminal else record.status.port_mismatch,
         trial=None if report.state.is_terminal else record.status.trial,
         open_ports=record.status.open_ports,
+        internal_ports=record.status.internal_ports,
         primary=record.status.primary and not report.state.is_terminal,
         replica=record.status.replica and not report.state.is_terminal,
         primary_error="" if report.state.is_terminal else record.status.primary_error,

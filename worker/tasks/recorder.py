@@ -113,6 +113,12 @@ class TaskRecorder:
             self.save(self.record.advance(status))
             self._context.reporter.report(self.task.id, status)
 
+    def report_internal_ports(self, ports: tuple[int, ...]) -> None:
+        """Report the open internal ports if they have changed."""
+        if ports != self.record.status.internal_ports:
+            self.save(self.record.advance(replace(self.record.status, internal_ports=ports)))
+            self._context.reporter.report(self.task.id, self.record.status)
+
     def report_trial(self, result: TrialResult | None) -> None:
         """Report the result of the trial check, or that there is none."""
         self.save(self.record.advance(replace(self.record.status, trial=result)))

@@ -280,6 +280,11 @@ class TaskRunner:
             if isinstance(action, do.Wait):
                 self._is_just_created = False
                 await self.check_ports()  # a deployment can end before the next periodic check
+                if self._port_watcher.is_opening_internal():
+                    await wait_first(
+                        lambda: self._port_watcher.watch_opening(self._is_running),
+                        lambda: self._wakeups.wait_change(revision),
+                    )
                 await self._wakeups.wait_change(revision)
             else:
                 await self._execute(action, container)

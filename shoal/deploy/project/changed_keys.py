@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from shoal.deploy.project.field_names import split_path
+from shoal_common.api.network.port_mismatch import EXPOSE_LABEL
 from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES, CONTAINER_NAME_LABEL
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL, STOPPED_REPLICAS
 from shoal_common.text.humanize import format_names
@@ -22,6 +23,7 @@ _LABEL_KEYS: Mapping[str, str] = {
     f"Labels.{CONTAINER_NAME_LABEL}": "container_name",
     f"Labels.{ANONYMOUS_VOLUMES}": "volumes",
     f"Labels.{RESTARTS_AFTER_LABEL}": "depends_on",
+    f"Labels.{EXPOSE_LABEL}": "expose",
     # A job reruns when a dependent service or one of its files changes.
     RERUN_PATH: "job rerun",
 }

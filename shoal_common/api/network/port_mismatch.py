@@ -1,5 +1,6 @@
 """Detection of mismatches between a service's exposed TCP ports and the ports its task listens on."""
 
+import re
 from collections.abc import Iterable, Mapping
 
 from shoal_common.api.values import Value
@@ -7,7 +8,12 @@ from shoal_common.api.values import Value
 _MAX_PORTS = 8
 """Limits each list, because a mismatch is stored with every task."""
 FIRST_PORT_TIMEOUT = 120.0
-"""Seconds that a task has to open one of its published ports."""
+"""Seconds that a task has to open one of its published ports, or the internal ports of its predecessor."""
+EXPOSE_LABEL = "shoal.expose"
+"""Service label with the entries of Compose's `expose`, separated by commas."""
+_TCP_PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/tcp)?", re.IGNORECASE)
+_MAX_RANGE_LENGTH = 100
+"""A longer range is a pool, whose ports open and close for each client."""
 _LISTEN_ADVICE = "Configure the application to listen on 0.0.0.0, for example with HOSTNAME=0.0.0.0"
 
 
@@ -35,6 +41,8 @@ class PortHistory(Value, frozen=True, kw_only=True):
     """Ports on which the new task takes over traffic."""
     same_version: tuple[int, ...] = ()
     """Ports that earlier tasks of the new task's own version listened on."""
+    internal: tuple[int, ...] = ()
+    """Unpublished ports on which the new task takes over traffic from other services."""
 
 
 class PortMismatch(Value, frozen=True, kw_only=True):
@@ -124,6 +132,13 @@ def list_open_ports(ports: Iterable[int], route_ports: Iterable[int]) -> tuple[i
     """Return the open ports to store with a task. If there are too many, those of routes come first."""
     routed = frozenset(route_ports)
     return tuple(sorted(sorted(ports, key=lambda port: (port not in routed, port))[:_MAX_PORTS]))
+
+
+def parse_tcp_ports(entries: Iterable[str]) -> frozenset[int]:
+    """Return the fixed TCP ports among exposed entries, such as `80`, `80/tcp` and `8000-8002`."""
+    matches = filter(None, map(_TCP_PORTS.fullmatch, entries))
+    ranges = (range(int(match[1]), min(int(match[2] or match[1]), 65535) + 1) for match in matches)
+    return frozenset(port for ports in ranges if len(ports) <= _MAX_RANGE_LENGTH for port in ports)
 
 
 def format_port_list(ports: tuple[int, ...]) -> str:

@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from shoal_common.api.network.port_mismatch import EXPOSE_LABEL
 from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES, CONTAINER_NAME_LABEL
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
@@ -72,11 +73,14 @@ def build_service_spec(
         other for other, dependency in service.depends_on.items() if dependency.restart
     ):
         labels[RESTARTS_AFTER_LABEL] = ",".join(restart_triggers)
+    mode = _service_mode(model, name, service, deploy)
+    if service.expose and mode.keys() & {"Replicated", "Global"}:  # a changed label would rerun a job
+        labels[EXPOSE_LABEL] = ",".join(sorted(service.expose))
     body: dict[str, Json] = {
         "Name": f"{model.name}_{name}",
         "Labels": {**labels},
         "TaskTemplate": task,
-        "Mode": _service_mode(model, name, service, deploy),
+        "Mode": mode,
         "EndpointSpec": _endpoint_spec(service, deploy),
     }
     for field, update_config in (

@@ -84,6 +84,7 @@ def build_container_state(
     return replace(
         state,
         running=running,
+        exposed_ports=metadata.exposed_ports,
         pid=process.pid if process is not None else 0,
         exit_code=0 if running else run_record.exit_code or 0,
         oom_killed=run_record.oom_killed,

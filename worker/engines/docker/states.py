@@ -58,6 +58,9 @@ def parse_container_inspect(container: JsonObject) -> ContainerState:
         started_at=started_at,
         addresses=addresses,
         ports=tuple(parse_published_ports(networks)),
+        exposed_ports=tuple(
+            (container.get("Config") or {}).get("ExposedPorts") or networks.get("Ports") or ()
+        ),
         anonymous_targets=tuple(sorted(find_anonymous_volumes(container))),
     )
 

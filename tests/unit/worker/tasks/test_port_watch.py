@@ -350,3 +350,54 @@ async def test_task_without_a_visible_process_waits_for_the_engine(stage: Stage,
         await stage.clock.advance(3)
     assert stage.states("t1")[-1] == ("failed" if has_exited else "running")
     assert ("running" in stage.states("t1")) != has_exited
+
+
+# -- internal ports ------------------------------------------------------------------------------------------
+BACKEND = replace(assigned(connected=True), declared_ports=(3000, 9229))
+SUCCESSOR = replace(BACKEND, inherited_ports=(3000,))
+
+
+async def test_exposed_port_is_not_awaited_but_is_reported_while_open(stage: Stage) -> None:
+    async with stage.daemon() as daemon:
+        stage.ports["t1"] = frozenset()
+        await daemon.complete(BACKEND)
+        assert stage.last("t1").state is TaskState.RUNNING
+        await listen(stage, {3000, 41234}, 0.3)
+        assert stage.last("t1").internal_ports == (3000,)
+        await listen(stage, set(), 15)
+        assert (stage.last("t1").internal_ports, stage.last("t1").port_mismatch) == ((), None)
+        assert was_always_ready(stage)
+
+
+async def test_successor_is_on_standby_until_it_opens_the_inherited_port(stage: Stage) -> None:
+    async with stage.daemon() as daemon:
+        stage.ports["t1"] = frozenset({9229})
+        await daemon.complete(SUCCESSOR, settle=15)
+        status = stage.last("t1")
+        assert (status.ready, status.err, status.standby) == (False, "", Standby(awaited_ports=(3000,)))
+        del stage.told[:]
+        await listen(stage, {3000}, 1.1)
+        assert {status.internal_ports for _, status in stage.told if status.ready} == {(3000,)}
+
+
+async def test_wait_for_a_dropped_port_is_bounded_across_daemon_restarts(stage: Stage) -> None:
+    stage.ports["t1"] = frozenset()
+    for is_ready in (False, True):
+        async with stage.daemon() as daemon:
+            await daemon.complete(SUCCESSOR, settle=FIRST_PORT_TIMEOUT / 2 + 2)
+            assert (stage.last("t1").ready, stage.last("t1").err) == (is_ready, "")
+    assert stage.last("t1").internal_ports == ()
+
+
+@pytest.mark.parametrize(
+    "fields", [{}, {"required_ports": (80,)}, {"readiness": PROBE}, {"run": RunOptions(runtime="runsc")}]
+)
+async def test_inherited_port_is_not_awaited_with_a_check_or_hidden_sockets(stage: Stage, fields) -> None:
+    has_health = fields.keys() <= {"required_ports"}
+    stage.engine.behave = lambda _: ContainerBehavior(has_health=has_health)
+    async with stage.daemon() as daemon:
+        stage.ports["t1"] = frozenset({80})
+        await daemon.complete(replace(SUCCESSOR, **fields))
+        stage.engine.health(stage.engine.container_of("t1").id, "healthy" if has_health else "")
+        await stage.clock.advance(1)
+        assert (stage.last("t1").state, stage.last("t1").ready) == (TaskState.RUNNING, True)
