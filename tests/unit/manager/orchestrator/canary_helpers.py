@@ -1,4 +1,4 @@
-"""An update that is tried on canaries, as users ask for it."""
+"""Helpers that drive a canary update through the control API."""
 
 from itertools import count
 

@@ -1,5 +1,7 @@
-"""A cluster without loops, sockets or time of its own: the three plans by turns, scripted workers, a clock
-that the test turns.
+"""A scripted cluster for orchestrator tests.
+
+The orchestrator, allocator and scheduler plan in turn, without sockets or an event loop. Workers follow a
+script, and the test advances the clock.
 """
 
 from collections.abc import Callable, Iterable

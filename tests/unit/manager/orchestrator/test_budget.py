@@ -118,7 +118,7 @@ def test_paused_update_does_not_continue_when_the_budget_frees_up():
     assert world.images() == ["a"] * 3
 
 
-def test_start_first_update_costs_nothing():
+def test_start_first_update_proceeds_with_an_exhausted_budget():
     world = BudgetWorld().deploy(ONE, update_config=UpdateConfig(parallelism=0, order=START_FIRST))
     world.set_status(world.task(3), ready=False)
     world.set_image("b")
@@ -152,7 +152,7 @@ def test_node_that_died_but_is_not_marked_down_counts_against_the_budget():
     assert world.stopped == [1]
 
 
-def test_silent_nodes_do_not_make_their_own_replicas_free_to_stop():
+def test_replicas_are_not_evicted_while_all_nodes_are_silent():
     """After a leader change, no node has a session yet."""
     world = BudgetWorld().deploy(volumes=True)
     world.change_leader()

@@ -1,6 +1,4 @@
-"""Whatever happens while an update is tried, no old task is touched by it, and the next update ends as any
-other.
-"""
+"""Property tests: canaries leave the old tasks running, and never prevent a later update from completing."""
 
 from contextlib import suppress
 
@@ -71,7 +69,9 @@ def take(trial: Trial, what: str, how) -> None:
 @pytest.mark.slow
 @calm
 @given(taken=steps(some_of), wish=st.sampled_from(["1", "3", "50%", "100%"]))
-def test_no_old_task_is_touched_by_what_is_tried(make_world, make_web, taken, wish: str) -> None:
+def test_old_tasks_keep_serving_while_canaries_are_not_promoted(
+    make_world, make_web, taken, wish: str
+) -> None:
     trial = Trial(make_world(4), make_web)
     old = trial.begin(Extensions(update_canary=wish))
     for one in taken:
@@ -87,9 +87,7 @@ def test_no_old_task_is_touched_by_what_is_tried(make_world, make_web, taken, wi
 @pytest.mark.slow
 @calm
 @given(taken=steps(some_of | others), timed=st.booleans())
-def test_whatever_happened_the_next_update_ends_as_any_other(
-    make_world, make_web, taken, timed: bool
-) -> None:
+def test_next_update_completes_after_any_sequence_of_events(make_world, make_web, taken, timed: bool) -> None:
     trial = Trial(make_world(4), make_web)
     trial.begin(Extensions(update_canary="2", update_promote_after=20 * SECOND if timed else 0))
     for one in taken:

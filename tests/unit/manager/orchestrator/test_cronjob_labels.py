@@ -1,6 +1,4 @@
-"""Services with the labels of swarm-cronjob run at their times as they are; where that tool runs in the swarm
-it keeps its work.
-"""
+"""Services with swarm-cronjob labels run on schedule, unless swarm-cronjob itself runs in the cluster."""
 
 from datetime import UTC, datetime
 
@@ -43,7 +41,7 @@ ONCE = RestartPolicy(condition="none")
         ({}, None),
     ],
 )
-def test_the_labels_mean_what_they_mean_to_the_tool(labels, wish) -> None:
+def test_labels_are_parsed_as_in_swarm_cronjob(labels, wish) -> None:
     assert parse_cronjob_labels(labels) == wish
 
 
@@ -58,7 +56,7 @@ def test_the_labels_mean_what_they_mean_to_the_tool(labels, wish) -> None:
         ("@every 1h30m", "@every 1h30m"),
     ],
 )
-def test_every_so_many_days_are_given_days_to_the_tool(written: str, crontab: str) -> None:
+def test_day_and_weekday_steps_are_converted_to_explicit_ranges(written: str, crontab: str) -> None:
     assert to_crontab(written) == crontab
 
 
@@ -116,7 +114,7 @@ def reasons(world) -> str:
         ({"mode": ServiceMode(replicated_job=ReplicatedJobMode(max_concurrent=1, total_completions=2))}, 2),
     ],
 )
-def test_a_service_runs_at_its_times_and_not_before(world, make_web, spec, tasks) -> None:
+def test_labeled_service_runs_only_at_its_scheduled_times(world, make_web, spec, tasks) -> None:
     world.create(make_web(labels=LABELS, **spec))
     world.wait(29)
     assert world.tasks() == []
@@ -124,7 +122,7 @@ def test_a_service_runs_at_its_times_and_not_before(world, make_web, spec, tasks
     assert states(world) == [(1, "complete")] * tasks + [(2, "complete")] * tasks
 
 
-def test_the_tool_keeps_its_work_and_gives_it_up_with_its_last_replica(world, make_web) -> None:
+def test_labels_are_ignored_until_swarm_cronjob_is_scaled_to_zero(world, make_web) -> None:
     world.create(make_web("crazymax/swarm-cronjob:1.14@sha256:1", name="cron"), "cron")
     world.create(make_web(labels=LABELS, replicas=0, restart_policy=ONCE))
     world.script = lambda task: works(task) if task.service_id == "cron" else completes(task)
@@ -140,7 +138,7 @@ def test_the_tool_keeps_its_work_and_gives_it_up_with_its_last_replica(world, ma
     assert "2026-01-01 12:0" in reasons(world)
 
 
-def test_once_the_tool_comes_the_service_is_as_any_other_again(world, make_web) -> None:
+def test_deploying_swarm_cronjob_disables_built_in_scheduling(world, make_web) -> None:
     world.create(make_web(labels=LABELS, replicas=0, restart_policy=ONCE))
     world.wait(40, step=5)
     world.create(make_web("registry.local/crazymax/swarm-cronjob", name="cron"), "cron")
@@ -155,7 +153,7 @@ def test_once_the_tool_comes_the_service_is_as_any_other_again(world, make_web) 
     assert len(world.running()) == 1
 
 
-def test_what_runs_all_the_time_is_left_alone_and_says_why(world, make_web) -> None:
+def test_labels_on_a_long_running_service_are_ignored_with_a_reason(world, make_web) -> None:
     world.script = works
     world.create(make_web(labels=LABELS, replicas=2))
     world.wait(90, step=5)
@@ -163,7 +161,7 @@ def test_what_runs_all_the_time_is_left_alone_and_says_why(world, make_web) -> N
     assert_wording("orchestration", "cronjob labels ignored", reasons(world))
 
 
-def test_without_the_labels_it_is_as_any_other_service(world, make_web) -> None:
+def test_removing_the_labels_restores_a_regular_service(world, make_web) -> None:
     world.create(make_web(labels=LABELS, replicas=0))
     world.wait(40, step=5)
     world.script = works
@@ -173,7 +171,7 @@ def test_without_the_labels_it_is_as_any_other_service(world, make_web) -> None:
     assert len(world.running()) == 2
 
 
-def test_nothing_runs_before_every_manager_knows_how(world, make_web) -> None:
+def test_labels_are_ignored_until_all_managers_support_schedules(world, make_web) -> None:
     set_level(world, SCHEDULES.level - 1)
     world.create(make_web(labels=LABELS, replicas=0))
     world.wait(90, step=5)

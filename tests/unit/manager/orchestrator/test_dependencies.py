@@ -1,6 +1,4 @@
-"""A service starts once what it depends on is there, and its old tasks run until then; nothing waits in a
-circle.
-"""
+"""Service dependencies: new tasks wait for them, old tasks keep running, and cycles block nothing."""
 
 import pytest
 from msgspec.structs import replace
@@ -30,7 +28,7 @@ def reason(world, service_id: str = "s1") -> str:
     return get_wait_reason(world.now, world.now.services[service_id])
 
 
-def test_a_service_waits_for_one_that_comes_later_with_its_tasks_made_ready(world, make_web) -> None:
+def test_tasks_are_prepared_but_wait_for_a_missing_dependency(world, make_web) -> None:
     world.create(make_web(), extensions=after("db"))
     world.settle()
     assert [(task.state, task.desired_state) for task in world.tasks()] == [
@@ -43,7 +41,7 @@ def test_a_service_waits_for_one_that_comes_later_with_its_tasks_made_ready(worl
     assert reason(world) == ""
 
 
-def test_started_is_less_than_healthy(world, make_web) -> None:
+def test_starting_dependency_on_an_older_node_counts_as_started_but_not_healthy(world, make_web) -> None:
     for node in world.now.nodes.values():
         description = replace(node.description, feature_level=START_REPORTS.level - 1)
         world.do(Put(object=replace(node, description=description), base=node.version))
@@ -82,7 +80,7 @@ def _runs(task) -> TaskState | None:
     return goal if task.state < goal else None
 
 
-def test_a_task_that_is_not_ready_is_not_healthy_either(world, make_web) -> None:
+def test_unready_dependency_does_not_count_as_healthy(world, make_web) -> None:
     world.create(make_web(name="db"), "s2")
     world.settle()
     world.report(world.running("s2")[0].id, TaskState.RUNNING, ready=False)
@@ -114,9 +112,7 @@ def test_a_job_is_waited_for_until_it_has_completed(world, make_web, job: bool) 
     assert len(world.running()) == 1
 
 
-def test_what_runs_stays_when_its_dependency_fails_and_what_fails_waits_for_it(
-    world, make_web, at_once
-) -> None:
+def test_failed_dependency_delays_restarts_but_stops_no_running_task(world, make_web, at_once) -> None:
     world.create(make_web(name="db", restart_policy=RestartPolicy()), "s2")
     world.create(make_web(replicas=2, restart_policy=at_once), extensions=after("db:service_healthy"))
     world.settle()
@@ -130,7 +126,7 @@ def test_what_runs_stays_when_its_dependency_fails_and_what_fails_waits_for_it(
     assert (len(world.running()), len(world.running("s2"))) == (2, 1)
 
 
-def test_after_the_loss_of_every_node_all_comes_back(world, make_web) -> None:
+def test_service_and_dependency_recover_after_all_nodes_were_down(world, make_web) -> None:
     world.create(make_web(name="db"), "s2")
     world.create(make_web(replicas=3), extensions=after("db:service_healthy"))
     world.settle()
@@ -145,7 +141,7 @@ def test_after_the_loss_of_every_node_all_comes_back(world, make_web) -> None:
     assert (len(world.running()), len(world.running("s2"))) == (3, 1)
 
 
-def test_a_circle_that_came_about_all_the_same_stops_nobody(world, make_web) -> None:
+def test_dependency_cycle_blocks_no_service(world, make_web) -> None:
     world.create(make_web(name="a"), "s1", extensions=after("b:service_healthy"))
     world.create(make_web(name="b"), "s2", extensions=after("c"))
     world.create(make_web(name="c"), "s3", extensions=after("a:service_healthy"))
@@ -153,14 +149,14 @@ def test_a_circle_that_came_about_all_the_same_stops_nobody(world, make_web) -> 
     assert [len(world.running(one)) for one in ("s1", "s2", "s3")] == [1, 1, 1]
 
 
-def test_a_service_scaled_to_nothing_is_not_waited_for(world, make_web) -> None:
+def test_dependency_scaled_to_zero_is_not_awaited(world, make_web) -> None:
     world.create(make_web(name="db", replicas=0), "s2")
     world.create(make_web(), extensions=after("db"))
     world.settle()
     assert len(world.running()) == 1
 
 
-def test_a_removed_dependency_holds_only_what_starts_anew(world, make_web, at_once) -> None:
+def test_removed_dependency_blocks_new_services_but_not_restarts(world, make_web, at_once) -> None:
     world.create(make_web(name="db"), "s2")
     world.create(make_web(restart_policy=at_once), extensions=after("db"))
     world.settle()
@@ -204,7 +200,7 @@ def end_migration(world, state: TaskState) -> None:
 
 
 @pytest.mark.parametrize("is_job", [True, False])
-def test_what_runs_serves_until_a_new_version_may_start(world, make_web, is_job: bool) -> None:
+def test_old_tasks_serve_until_the_migration_completes(world, make_web, is_job: bool) -> None:
     begin_update(world, make_web, is_job=is_job)
     assert world.images() == ["a"] * 3
     end_migration(world, TaskState.COMPLETE)
@@ -212,9 +208,7 @@ def test_what_runs_serves_until_a_new_version_may_start(world, make_web, is_job:
     assert world.images() == ["b"] * 3
 
 
-def test_after_a_failed_migration_the_old_version_is_kept_up_scaled_and_moved(
-    world, make_web, at_once
-) -> None:
+def test_old_version_is_restarted_scaled_and_moved_after_a_failed_migration(world, make_web, at_once) -> None:
     begin_update(world, make_web, restart_policy=at_once)
     end_migration(world, TaskState.FAILED)
     world.wait(60)
@@ -231,7 +225,7 @@ def test_after_a_failed_migration_the_old_version_is_kept_up_scaled_and_moved(
     assert all(task.node_id != "n1" for task in world.running())
 
 
-def test_a_version_that_was_about_to_start_does_so_when_the_next_one_has_to_wait(world, make_web) -> None:
+def test_prepared_replacement_starts_although_the_next_migration_fails(world, make_web) -> None:
     begin_update(world, make_web)
     world.script = lambda task: None if task.desired_state is TaskState.SHUTDOWN else runs(task)
     end_migration(world, TaskState.COMPLETE)  # the first old task is told to stop, which takes a while
@@ -257,7 +251,7 @@ def test_a_version_that_never_ran_does_not_start_before_its_migration(world, mak
     assert world.images() == ["b"]
 
 
-def test_a_drained_node_keeps_what_could_not_start_elsewhere(world, make_web) -> None:
+def test_drain_keeps_a_task_until_its_dependency_is_healthy(world, make_web) -> None:
     world.create(make_web(name="db"), "s2")
     world.create(make_web(), extensions=after("db:service_healthy"))
     world.settle()
@@ -334,7 +328,7 @@ def test_a_project_replaces_a_dependent_after_its_dependency(world, make_web) ->
 # -- dependencies that have exited ---------------------------------------------------------------------------
 @pytest.mark.parametrize("state", [TaskState.COMPLETE, TaskState.FAILED])
 @pytest.mark.parametrize("restart", ["none", "any"])
-def test_exited_dependency_has_started(world, make_web, state, restart) -> None:
+def test_exited_dependency_counts_as_started_but_not_healthy(world, make_web, state, restart) -> None:
     world.create(make_web(name="setup", restart_policy=RestartPolicy(condition=restart)), "s2")
     world.settle()
     world.report(world.running("s2")[0].id, state)

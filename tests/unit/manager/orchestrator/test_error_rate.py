@@ -56,7 +56,9 @@ def test_good_releases_pass(trials, background, tolerated):
         pytest.param(500, 0.25, [0] * 24, 0.04, False, id="below the limit"),
     ],
 )
-def test_decision(per_report, share, before, new_rate, expected):
+def test_release_is_rejected_only_if_it_raises_the_error_rate_beyond_the_limit(
+    per_report, share, before, new_rate, expected
+):
     rng = Random(2)
     for _ in range(50):
         assert (
@@ -64,6 +66,6 @@ def test_decision(per_report, share, before, new_rate, expected):
         )
 
 
-def test_ten_errors_are_needed():
+def test_regression_requires_at_least_ten_errors():
     assert not find_regression(RequestCounts(), [Observation(0, RequestCounts(9, 9))], LIMIT)
     assert find_regression(RequestCounts(), [Observation(0, RequestCounts(10, 10))], LIMIT)

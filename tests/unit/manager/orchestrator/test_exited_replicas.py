@@ -1,4 +1,4 @@
-"""Updates of a service whose tasks have exited for good, as on a repeated `up`, come to an end."""
+"""Updates of services whose tasks have exited and are not restarted, as on a repeated `up`."""
 
 from shoal_common.api.specs import GlobalMode, Placement, RestartPolicy, ServiceMode
 from shoal_common.api.states import TaskState

@@ -23,7 +23,7 @@ GLOBAL = ServiceMode(global_=GlobalMode())
         ("1", "node.id==none", [], "0 of 1"),
     ],
 )
-def test_canaries_run_only_where_the_new_version_may(only, count, constraint, nodes, status):
+def test_canaries_run_only_on_nodes_that_meet_the_new_constraints(only, count, constraint, nodes, status):
     world = CheckedWorld(4)
     world.create(web(mode=GLOBAL), extensions=Extensions(update_canary=count))
     world.settle()

@@ -1,4 +1,4 @@
-"""Global services: a task on every node that takes one, and on no other."""
+"""Global services run one task on each eligible node."""
 
 from shoal_common.api.specs import GlobalMode, ServiceMode, UpdateConfig
 from shoal_common.api.states import Availability, NodeState, TaskState
@@ -26,7 +26,7 @@ def test_a_node_that_joins_gets_a_task(world, make_web) -> None:
     assert places(world) == ["n1", "n2", "n3", "n4"]
 
 
-def test_constraints_choose_the_nodes_also_when_labels_change(world, make_web, only) -> None:
+def test_constraints_are_reevaluated_when_node_labels_change(world, make_web, only) -> None:
     world.create(make_web(mode=GLOBAL, placement=only("node.labels.disk==ssd")))
     world.settle()
     assert places(world) == []
@@ -39,7 +39,7 @@ def test_constraints_choose_the_nodes_also_when_labels_change(world, make_web, o
     assert [task.state for task in world.tasks()] == [TaskState.SHUTDOWN]
 
 
-def test_a_drained_node_gives_its_task_up_and_gets_another_when_active_again(world, make_web) -> None:
+def test_drained_node_loses_its_task_until_it_is_reactivated(world, make_web) -> None:
     world.create(make_web(mode=GLOBAL))
     world.settle()
     world.change_node("n1", availability=Availability.DRAIN)
@@ -76,7 +76,7 @@ def test_a_node_that_was_down_during_an_update_gets_the_new_task_when_it_is_back
     assert places(world) == ["n1", "n2", "n3"]
 
 
-def test_tasks_of_a_removed_node_are_forgotten(world, make_web) -> None:
+def test_tasks_of_a_removed_node_are_deleted(world, make_web) -> None:
     world.create(make_web(mode=GLOBAL))
     world.settle()
     world.remove_node("n3")
@@ -85,7 +85,7 @@ def test_tasks_of_a_removed_node_are_forgotten(world, make_web) -> None:
     assert {task.node_id for task in world.tasks()} == {"n1", "n2"}
 
 
-def test_a_failed_task_is_followed_on_its_own_node(world, make_web, at_once) -> None:
+def test_failed_task_is_replaced_on_the_same_node(world, make_web, at_once) -> None:
     world.create(make_web(mode=GLOBAL, restart_policy=at_once))
     world.settle()
     failed = next(task for task in world.running() if task.node_id == "n2")
@@ -107,7 +107,7 @@ def test_a_global_update_goes_node_by_node(world, make_web) -> None:
     assert world.status()[0] == "completed"
 
 
-def test_a_node_that_new_constraints_leave_out_gives_its_task_up(world, make_web, only) -> None:
+def test_update_stops_the_task_on_a_node_that_new_constraints_exclude(world, make_web, only) -> None:
     quick = UpdateConfig(parallelism=1, monitor=0)
     world.create(make_web("a", mode=GLOBAL, update_config=quick))
     world.settle()

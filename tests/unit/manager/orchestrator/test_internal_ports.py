@@ -67,7 +67,7 @@ def test_each_replica_waits_unless_the_first_has_dropped_the_port(ports, serving
 
 
 @pytest.mark.parametrize("case", ["worker", "stop-first", "stateful", "older cluster"])
-def test_nothing_is_inherited(case: str) -> None:
+def test_update_does_not_wait_where_port_inheritance_does_not_apply(case: str) -> None:
     world = BackendWorld(INTERNAL_PORTS.level - (case == "older cluster"))
     extensions = Extensions(stateful=case == "stateful")
     world.deploy("old", extensions=extensions)

@@ -1,4 +1,4 @@
-"""Jobs: so many completions, so many at a time; on every node once; again with each iteration."""
+"""Replicated and global jobs: completions, concurrency, retries and iterations."""
 
 from shoal_common.api.objects import JobStatus
 from shoal_common.api.specs import SECOND, GlobalJobMode, ReplicatedJobMode, RestartPolicy, ServiceMode
@@ -19,7 +19,7 @@ def completes(task):
     return TaskState.COMPLETE if task.state is TaskState.RUNNING else TaskState.RUNNING
 
 
-def test_a_job_runs_until_it_completed_so_often(world, make_web) -> None:
+def test_job_runs_until_it_reaches_total_completions(world, make_web) -> None:
     world.script = completes
     world.create(make_web(mode=job(5, 2)))
     world.settle()
@@ -28,7 +28,7 @@ def test_a_job_runs_until_it_completed_so_often(world, make_web) -> None:
     assert {task.desired_state for task in world.tasks()} == {TaskState.COMPLETE}
 
 
-def test_no_more_than_so_many_run_at_a_time(world, make_web) -> None:
+def test_job_never_exceeds_max_concurrent(world, make_web) -> None:
     world.script = completes
     world.create(make_web(mode=job(7, 3)))
     for _ in range(40):
@@ -53,7 +53,7 @@ def test_a_failed_task_of_a_job_is_tried_again_in_its_slot(world, make_web, at_o
     ]
 
 
-def test_a_slot_that_failed_for_good_leaves_the_job_open(world, make_web) -> None:
+def test_permanently_failed_slot_leaves_the_job_incomplete(world, make_web) -> None:
     world.create(make_web(mode=job(2, 1), restart_policy=RestartPolicy(condition="none")))
     world.settle()
     world.report(world.tasks()[0].id, TaskState.FAILED)
@@ -104,9 +104,7 @@ def test_a_run_that_is_interrupted_by_the_next_stays_in_the_history(world, make_
     ]
 
 
-def test_the_last_failure_of_an_earlier_run_is_still_there_after_failures_of_this_one(
-    world, make_web, at_once
-) -> None:
+def test_failure_of_an_earlier_run_stays_in_the_history(world, make_web, at_once) -> None:
     world.create(
         make_web(mode=job(1, 1), restart_policy=RestartPolicy(condition="none")),
         job_status=JobStatus(job_iteration=1),
@@ -136,7 +134,7 @@ def test_a_global_job_completes_once_on_every_node(world, make_web) -> None:
     assert len(world.tasks()) == 4
 
 
-def test_nothing_is_left_to_do_once_a_job_is_done(world, make_web) -> None:
+def test_completed_job_needs_no_further_changes(world, make_web) -> None:
     world.script = completes
     world.create(make_web(mode=job(3, 1)))
     world.settle()

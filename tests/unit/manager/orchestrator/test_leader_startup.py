@@ -31,7 +31,7 @@ def test_planning_waits_for_all_tasks_and_keeps_later_changes() -> None:
     assert orchestrator.next_deadline == NEVER
 
 
-def test_deleted_tasks_are_forgotten() -> None:
+def test_deleted_tasks_are_removed_from_volatile_state() -> None:
     world = World()
     world.create(web(replicas=2))
     world.settle()

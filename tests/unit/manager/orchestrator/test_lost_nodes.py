@@ -1,6 +1,4 @@
-"""Tasks of a node that is down: replaced at once where another node can take them, and kept in case it
-returns where none can.
-"""
+"""Tasks on a down node are replaced immediately if another node can run them, and are kept otherwise."""
 
 import pytest
 
@@ -15,7 +13,7 @@ HOST_PORT = {
 }
 
 
-def test_a_task_of_a_lost_node_is_replaced_at_once_and_given_up(world, make_web) -> None:
+def test_task_on_a_down_node_is_replaced_immediately_and_not_resumed(world, make_web) -> None:
     world.create(make_web())
     world.settle()
     [old] = world.running()
@@ -29,7 +27,7 @@ def test_a_task_of_a_lost_node_is_replaced_at_once_and_given_up(world, make_web)
 
 
 @pytest.mark.parametrize("fields", [ONE_A_NODE, HOST_PORT])
-def test_a_node_that_returns_restarts_nothing_that_no_other_could_take(world, make_web, fields) -> None:
+def test_returning_node_keeps_a_task_that_could_not_be_rescheduled(world, make_web, fields) -> None:
     """A database on every node, and one host whose virtual machine stood still for some seconds."""
     world.create(make_web(replicas=3, **fields))
     world.settle()
@@ -45,7 +43,7 @@ def test_a_node_that_returns_restarts_nothing_that_no_other_could_take(world, ma
         assert {task.id for task in world.wanted()} == before
 
 
-def test_a_node_that_is_added_meanwhile_takes_over(world, make_web) -> None:
+def test_pending_replacement_is_assigned_to_a_new_node(world, make_web) -> None:
     world.create(make_web(replicas=3, **ONE_A_NODE))
     world.settle()
     world.change_node("n2", state=NodeState.DOWN)
@@ -55,7 +53,7 @@ def test_a_node_that_is_added_meanwhile_takes_over(world, make_web) -> None:
     assert {task.node_id for task in world.wanted()} == {"n1", "n3", "n4"}
 
 
-def test_of_too_many_tasks_the_one_on_the_lost_node_goes_first(world, make_web) -> None:
+def test_scaling_down_removes_the_task_on_a_down_node_first(world, make_web) -> None:
     world.create(make_web(replicas=3, **ONE_A_NODE))
     world.settle()
     world.change_node("n1", state=NodeState.DOWN)
@@ -65,7 +63,7 @@ def test_of_too_many_tasks_the_one_on_the_lost_node_goes_first(world, make_web) 
     assert {task.node_id for task in world.wanted()} == {"n2", "n3"}
 
 
-def test_an_update_is_not_done_while_a_slot_serves_nowhere(world, make_web) -> None:
+def test_update_does_not_complete_while_a_slot_waits_for_a_down_node(world, make_web) -> None:
     world.create(make_web(replicas=3, **ONE_A_NODE))
     world.settle()
     world.change_node("n1", state=NodeState.DOWN)
@@ -78,7 +76,7 @@ def test_an_update_is_not_done_while_a_slot_serves_nowhere(world, make_web) -> N
     assert (world.status()[0], world.images()) == ("completed", ["b", "b", "b"])
 
 
-def test_a_service_that_restarts_nothing_gets_one_successor_for_a_lost_task(world, make_web) -> None:
+def test_lost_task_is_replaced_once_with_restart_condition_none(world, make_web) -> None:
     world.create(make_web(restart_policy=RestartPolicy(condition="none")))
     world.settle()
     [old] = world.running()

@@ -127,7 +127,7 @@ def test_correction_of_a_wrong_port_applies_to_the_old_task():
         (80, Extensions(publish_on={"8080/tcp": "127.0.0.1"}), Extensions()),
     ],
 )
-def test_old_port_gets_no_wider_audience_and_the_update_warns(port, before, after):
+def test_old_port_is_not_exposed_to_more_clients_and_the_update_warns(port, before, after):
     world = deploy(port=port, extensions=before)
     service = world.now.services["s1"]
     world.deploy(spec("slow", port and 81), extensions=after)

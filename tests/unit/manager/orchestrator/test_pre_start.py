@@ -1,4 +1,4 @@
-"""Steps before a new version run once, one at a time, while the old tasks serve."""
+"""Pre-start hooks run in sequence, once for each new version, while the old tasks keep serving."""
 
 from random import Random
 
@@ -71,7 +71,7 @@ def database(world) -> Database:
     return Database(world)
 
 
-def test_the_first_task_starts_after_all_steps(world, make_web, database) -> None:
+def test_first_task_starts_after_all_hooks_complete(world, make_web, database) -> None:
     world.create(make_web(replicas=2), extensions=TWO)
     world.settle()
     assert database.begun == ["a migrate"]
@@ -89,7 +89,7 @@ def test_the_first_task_starts_after_all_steps(world, make_web, database) -> Non
     assert len(database.begun) == 2
 
 
-def test_the_old_tasks_serve_until_the_steps_of_a_new_version_have_ended(world, make_web, database) -> None:
+def test_old_tasks_serve_until_the_hooks_of_a_new_version_complete(world, make_web, database) -> None:
     world.create(make_web(replicas=2), extensions=ONE)
     world.settle()
     database.end()
@@ -108,7 +108,7 @@ def test_the_old_tasks_serve_until_the_steps_of_a_new_version_have_ended(world, 
 
 
 @pytest.mark.parametrize("change", ["scale", "force", "labels", "steps", "failure"])
-def test_what_is_no_new_version_runs_no_step(world, make_web, database, change, at_once) -> None:
+def test_hooks_do_not_run_again_without_a_new_version(world, make_web, database, change, at_once) -> None:
     world.create(make_web(restart_policy=at_once), extensions=ONE)
     world.settle()
     database.end()
@@ -130,7 +130,7 @@ def test_what_is_no_new_version_runs_no_step(world, make_web, database, change, 
     assert database.begun == ["a migrate"]
 
 
-def test_a_failed_step_pauses_the_update_before_any_task_has_stopped(world, make_web, database) -> None:
+def test_failed_hook_pauses_the_update_before_any_task_stops(world, make_web, database) -> None:
     world.create(make_web(), extensions=TWO)
     world.settle()
     database.end()
@@ -161,7 +161,7 @@ def test_a_failed_step_pauses_the_update_before_any_task_has_stopped(world, make
     assert world.images() == ["b"]
 
 
-def test_a_failed_step_can_roll_the_service_back(world, make_web, database) -> None:
+def test_failed_hook_can_roll_the_service_back(world, make_web, database) -> None:
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     world.create(make_web(update_config=config), extensions=ONE)
     world.settle()
@@ -177,7 +177,7 @@ def test_a_failed_step_can_roll_the_service_back(world, make_web, database) -> N
     assert database.job.spec.task_template.container_spec is None
 
 
-def test_the_next_update_waits_for_the_end_of_a_running_step(world, make_web, database) -> None:
+def test_next_update_waits_for_a_running_hook(world, make_web, database) -> None:
     world.create(make_web(), extensions=ONE)
     world.settle()
     world.update(make_web("b"))
@@ -191,7 +191,7 @@ def test_the_next_update_waits_for_the_end_of_a_running_step(world, make_web, da
 
 
 @pytest.mark.parametrize("before", [ONE, Extensions()])
-def test_a_rollback_stops_the_step(world, make_web, database, before) -> None:
+def test_rollback_stops_a_running_hook(world, make_web, database, before) -> None:
     world.create(make_web(), extensions=before)
     world.settle()
     if before.pre_start:
@@ -210,7 +210,7 @@ def test_a_rollback_stops_the_step(world, make_web, database, before) -> None:
 
 
 @pytest.mark.parametrize("trouble", ["down", "drained", "removed"])
-def test_another_node_only_repeats_a_step_whose_node_has_left(world, make_web, database, trouble) -> None:
+def test_running_hook_is_rescheduled_only_if_its_node_is_removed(world, make_web, database, trouble) -> None:
     world.create(make_web(), extensions=ONE)
     world.settle()
     (step,) = database.steps
@@ -231,7 +231,7 @@ def test_another_node_only_repeats_a_step_whose_node_has_left(world, make_web, d
         assert "shoal node rm --force" in get_wait_reason(world.now, world.now.services["s1"])
 
 
-def test_a_step_that_a_node_refuses_is_tried_on_others(world, make_web, database) -> None:
+def test_rejected_hook_is_retried(world, make_web, database) -> None:
     world.create(make_web(), extensions=ONE)
     world.orchestrate()
     world.settle()
@@ -243,7 +243,7 @@ def test_a_step_that_a_node_refuses_is_tried_on_others(world, make_web, database
     assert world.status()[0] == ""
 
 
-def test_steps_wait_for_what_the_service_depends_on(world, make_web, database) -> None:
+def test_hooks_wait_for_the_dependencies_of_their_service(world, make_web, database) -> None:
     needs_database = replace(ONE, depends_on=(Dependency(service="db"),))
     world.create(make_web(), extensions=needs_database)
     world.settle()
@@ -253,7 +253,7 @@ def test_steps_wait_for_what_the_service_depends_on(world, make_web, database) -
     assert database.begun == ["a migrate"]
 
 
-def test_a_finished_job_lets_go_of_its_networks(world, make_web, database) -> None:
+def test_finished_hook_job_releases_its_networks(world, make_web, database) -> None:
     world.network("net1")
     world.create(make_web(networks=(NetworkAttachmentConfig(target="net1"),)), extensions=ONE)
     world.settle()
@@ -262,7 +262,7 @@ def test_a_finished_job_lets_go_of_its_networks(world, make_web, database) -> No
     assert not get_spec_references(database.job.spec)
 
 
-def test_canaries_start_after_the_steps(world, make_web, database) -> None:
+def test_canaries_start_after_the_hooks(world, make_web, database) -> None:
     trial = Trial(world, make_web)
     world.create(trial.spec("a"), extensions=replace(MANUAL, pre_start=(MIGRATE,)))
     world.settle()
@@ -282,7 +282,7 @@ def test_canaries_start_after_the_steps(world, make_web, database) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(40, quick=10))
-def test_two_steps_never_run_at_the_same_time(world, make_web, database, seed) -> None:
+def test_hooks_never_run_concurrently(world, make_web, database, seed) -> None:
     """With any actions of users, nodes, steps and leaders. In the end, the last version runs."""
     rng = Random(seed)
     world.create(make_web(), extensions=TWO)

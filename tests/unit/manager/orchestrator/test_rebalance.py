@@ -45,7 +45,7 @@ def watched(world) -> list[tuple[int, int]]:
     return seen
 
 
-def test_tasks_move_to_a_node_that_joined_and_none_is_missing_meanwhile(make_world, make_web) -> None:
+def test_rebalance_moves_tasks_to_new_nodes_without_losing_capacity(make_world, make_web) -> None:
     world = make_world(nodes=1)
     world.create(make_web(replicas=6))
     world.settle()
@@ -62,7 +62,7 @@ def test_tasks_move_to_a_node_that_joined_and_none_is_missing_meanwhile(make_wor
     assert world.now.services["s1"].rebalance is None
 
 
-def test_what_is_even_already_is_left_alone(world, make_web) -> None:
+def test_rebalance_of_a_balanced_service_moves_no_task(world, make_web) -> None:
     world.create(make_web(replicas=4))
     world.settle()
     before = [task.id for task in world.running()]
@@ -72,7 +72,7 @@ def test_what_is_even_already_is_left_alone(world, make_web) -> None:
     assert world.now.services["s1"].rebalance is None
 
 
-def test_a_service_that_asks_for_it_is_rebalanced_when_a_node_joins(make_world, make_web) -> None:
+def test_service_with_the_rebalance_option_is_rebalanced_when_a_node_joins(make_world, make_web) -> None:
     world = make_world(nodes=1)
     world.create(make_web(replicas=4), extensions=Extensions(rebalance=1))
     world.create(make_web(name="other", replicas=4), "s2")
@@ -84,7 +84,7 @@ def test_a_service_that_asks_for_it_is_rebalanced_when_a_node_joins(make_world, 
     assert {task.node_id for task in world.running("s2")} == {"n1"}
 
 
-def test_the_cluster_may_ask_for_it_for_all_services_that_say_nothing(make_world, make_web) -> None:
+def test_cluster_rebalance_setting_is_the_default_for_services(make_world, make_web) -> None:
     world = make_world(nodes=1)
     cluster = world.now.cluster
     world.do(
@@ -103,7 +103,7 @@ def test_the_cluster_may_ask_for_it_for_all_services_that_say_nothing(make_world
     assert places(world) == {"n1": 2, "n2": 2}
 
 
-def test_a_rebalancing_that_no_node_has_room_for_gives_up(make_world, make_web, only) -> None:
+def test_rebalance_ends_if_its_target_node_goes_down(make_world, make_web, only) -> None:
     world = make_world(nodes=1)
     world.create(make_web(replicas=4))
     world.settle()
@@ -118,7 +118,7 @@ def test_a_rebalancing_that_no_node_has_room_for_gives_up(make_world, make_web, 
     assert world.now.services["s1"].rebalance is None
 
 
-def test_an_update_comes_before_a_rebalancing(make_world, make_web) -> None:
+def test_concurrent_update_and_rebalance_leave_tasks_updated_and_balanced(make_world, make_web) -> None:
     world = make_world(nodes=1)
     world.create(make_web("a", replicas=4))
     world.settle()
@@ -130,7 +130,7 @@ def test_an_update_comes_before_a_rebalancing(make_world, make_web) -> None:
     assert places(world) == {"n1": 2, "n2": 2}
 
 
-def test_a_drain_may_start_the_replacements_first(world, make_web) -> None:
+def test_start_first_drain_keeps_all_replicas_running(world, make_web) -> None:
     world.create(make_web(replicas=6))
     world.settle()
     seen = watched(world)
@@ -140,7 +140,9 @@ def test_a_drain_may_start_the_replacements_first(world, make_web) -> None:
     assert min(running for running, _ in seen) == 6
 
 
-def test_a_drain_keeps_what_has_nowhere_to_go(make_world, make_web, only) -> None:
+def test_start_first_drain_keeps_a_task_whose_replacement_is_unschedulable(
+    make_world, make_web, only
+) -> None:
     world = make_world(nodes=2)
     world.create(make_web(placement=only("node.hostname==n1")))
     world.settle()
@@ -179,7 +181,7 @@ def test_a_node_that_dies_while_it_is_drained_is_not_waited_for(world, make_web)
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(1, 9), st.integers(1, 4), st.data())
-def test_rebalancing_ends_even_and_is_never_below_what_is_desired(
+def test_rebalance_spreads_tasks_evenly_and_never_drops_below_the_replica_count(
     make_world, make_web, replicas, nodes, data
 ) -> None:
     world = make_world(nodes=1)
@@ -204,7 +206,7 @@ def test_rebalancing_ends_even_and_is_never_below_what_is_desired(
     assert world.now.services["s1"].rebalance is None
 
 
-def test_a_move_that_no_node_takes_does_not_hold_an_update(make_world, make_web) -> None:
+def test_unschedulable_move_does_not_block_an_update(make_world, make_web) -> None:
     """The move would wait for the update's end, and the update for the task that moves."""
     world = make_world(nodes=1)
     quarter, whole = (Resources(reservations=Reservations(memory_bytes=size << 30)) for size in (2, 8))
@@ -222,9 +224,7 @@ def test_a_move_that_no_node_takes_does_not_hold_an_update(make_world, make_web)
     assert world.status()[0] == "completed"
 
 
-def test_a_drain_that_starts_first_keeps_the_old_task_also_during_an_update_that_does(
-    world, make_web
-) -> None:
+def test_start_first_drain_keeps_the_old_task_during_a_start_first_update(world, make_web) -> None:
     config = UpdateConfig(order="start-first", parallelism=0)
     world.create(make_web(replicas=3, update_config=config))
     world.settle()

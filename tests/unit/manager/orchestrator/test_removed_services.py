@@ -1,6 +1,4 @@
-"""Who removes a stack removes one service after the other, and does not wait for the tasks of the first ones
-to end.
-"""
+"""Service removals in quick succession, as in a stack removal, are batched with a bounded delay."""
 
 from manager.loops.leader_loop import StoreDelta
 from manager.orchestrator.controller import REMOVAL_DEBOUNCE, Orchestrator
@@ -55,10 +53,10 @@ class Stage:
         return len(keys)
 
 
-async def test_services_that_are_removed_together_end_in_one_round() -> None:
+async def test_services_removed_together_are_reconciled_in_one_pass() -> None:
     assert await Stage().remove_all(pause=REMOVAL_DEBOUNCE / 10) == [SERVICES]
 
 
-async def test_who_goes_on_removing_does_not_keep_the_first_ones_for_ever() -> None:
+async def test_continuous_removals_do_not_postpone_the_first_pass_indefinitely() -> None:
     rounds = await Stage().remove_all(pause=REMOVAL_DEBOUNCE * 0.9)
     assert rounds == [24, 1], "the 24th was removed after 0.52 s"

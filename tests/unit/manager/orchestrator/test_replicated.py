@@ -1,4 +1,4 @@
-"""Replicated services: as many as asked for, replaced when lost, gone when removed."""
+"""Replicated services: scaling, rescheduling and removal."""
 
 from collections import Counter
 
@@ -10,20 +10,20 @@ from shoal_common.api.stacks.project_data import STOPPED_REPLICAS
 from shoal_common.api.states import Availability, NodeState, TaskState
 
 
-def test_a_service_gets_its_replicas_running_spread_over_the_nodes(world, make_web) -> None:
+def test_replicas_start_and_spread_evenly_over_the_nodes(world, make_web) -> None:
     world.create(make_web(replicas=6))
     world.settle()
     assert [task.slot for task in world.running()] == [1, 2, 3, 4, 5, 6]
     assert Counter(task.node_id for task in world.running()) == {"n1": 2, "n2": 2, "n3": 2}
 
 
-def test_nothing_is_left_to_do_once_it_is_done(world, make_web) -> None:
+def test_converged_service_needs_no_further_changes(world, make_web) -> None:
     world.create(make_web(replicas=4))
     world.settle()
     assert world.want().changes == []
 
 
-def test_scaling_up_keeps_what_runs(world, make_web) -> None:
+def test_scaling_up_keeps_running_tasks(world, make_web) -> None:
     world.create(make_web(replicas=2))
     world.settle()
     before = {task.id for task in world.running()}
@@ -33,7 +33,7 @@ def test_scaling_up_keeps_what_runs(world, make_web) -> None:
     assert before < {task.id for task in world.running()}
 
 
-def test_scaling_down_takes_what_does_not_run_first(world, make_web) -> None:
+def test_scaling_down_first_removes_tasks_that_are_not_running(world, make_web) -> None:
     world.script = lambda task: (
         None if task.slot in (2, 3) and task.desired_state <= TaskState.RUNNING else TaskState.RUNNING
     )
@@ -44,7 +44,7 @@ def test_scaling_down_takes_what_does_not_run_first(world, make_web) -> None:
     assert [task.slot for task in world.wanted()] == [1, 4]
 
 
-def test_scaling_down_takes_from_the_fullest_node_so_the_spread_stays(world, make_web) -> None:
+def test_scaling_down_keeps_tasks_evenly_spread(world, make_web) -> None:
     world.create(make_web(replicas=9))
     world.settle()
     world.scale(4)
@@ -52,7 +52,7 @@ def test_scaling_down_takes_from_the_fullest_node_so_the_spread_stays(world, mak
     assert sorted(Counter(task.node_id for task in world.running()).values()) == [1, 1, 2]
 
 
-def test_scaling_down_leaves_no_history_of_the_slots_that_went(world, make_web) -> None:
+def test_scaling_down_deletes_the_history_of_removed_slots(world, make_web) -> None:
     world.create(make_web(replicas=3))
     world.settle()
     world.scale(1)
@@ -71,7 +71,7 @@ def test_tasks_of_a_lost_node_are_replaced_at_once(world, make_web) -> None:
     assert world.now.tasks[lost[0].id].desired_state is TaskState.SHUTDOWN
 
 
-def test_a_node_that_comes_back_keeps_what_runs_elsewhere(world, make_web) -> None:
+def test_rescheduled_tasks_do_not_move_back_to_a_recovered_node(world, make_web) -> None:
     world.create(make_web(replicas=3))
     world.settle()
     world.change_node("n1", state=NodeState.DOWN)
@@ -83,7 +83,7 @@ def test_a_node_that_comes_back_keeps_what_runs_elsewhere(world, make_web) -> No
     assert all(task.state.is_terminal for task in world.now.tasks_on("n1").values())
 
 
-def test_a_drained_node_is_left_and_its_tasks_stop_before_their_successors_start(world, make_web) -> None:
+def test_drain_stops_tasks_before_their_replacements_start(world, make_web) -> None:
     world.create(make_web(replicas=3))
     world.settle()
     world.change_node("n2", availability=Availability.DRAIN)
@@ -126,7 +126,7 @@ def test_tasks_of_a_node_that_was_removed_are_orphaned_and_replaced(world, make_
     assert [task.state for task in world.tasks() if task.node_id == "n3"] == [TaskState.ORPHANED]
 
 
-def test_removing_a_service_stops_and_forgets_its_tasks(world, make_web) -> None:
+def test_removing_a_service_stops_and_deletes_its_tasks(world, make_web) -> None:
     world.create(make_web(replicas=3))
     world.settle()
     world.remove()
@@ -137,7 +137,7 @@ def test_removing_a_service_stops_and_forgets_its_tasks(world, make_web) -> None
     assert not world.now.templates
 
 
-def test_removing_a_service_that_was_never_placed_forgets_it_too(make_world, make_web) -> None:
+def test_removing_a_service_deletes_its_pending_tasks(make_world, make_web) -> None:
     world = make_world(nodes=0)
     world.create(make_web(replicas=3))
     world.settle()
@@ -147,7 +147,7 @@ def test_removing_a_service_that_was_never_placed_forgets_it_too(make_world, mak
     assert world.tasks() == []
 
 
-def test_a_large_change_is_made_in_rounds(world, make_web) -> None:
+def test_large_change_is_split_across_passes(world, make_web) -> None:
     world.create(make_web(replicas=50))
     wanted = world.want(limit=10)
     assert len(wanted.changes) <= 12
@@ -156,7 +156,7 @@ def test_a_large_change_is_made_in_rounds(world, make_web) -> None:
     assert len(world.wanted()) == 50
 
 
-def test_a_second_task_that_is_wanted_in_one_slot_is_stopped(world, make_web) -> None:
+def test_duplicate_task_in_a_slot_is_stopped(world, make_web) -> None:
     world.create(make_web(replicas=1))
     world.settle()
     twin = world.running()[0]
@@ -166,7 +166,7 @@ def test_a_second_task_that_is_wanted_in_one_slot_is_stopped(world, make_web) ->
 
 
 @pytest.mark.parametrize("slots_first", [True, False])
-def test_a_slot_and_its_service_in_one_round_change_a_task_once(world, make_web, slots_first: bool) -> None:
+def test_pass_over_a_slot_and_its_service_changes_each_task_once(world, make_web, slots_first: bool) -> None:
     """Twice would be refused as a whole, and asked for again in the same order for as long as the leader
     leads.
     """
@@ -182,7 +182,7 @@ def test_a_slot_and_its_service_in_one_round_change_a_task_once(world, make_web,
     assert world.tasks() == []
 
 
-def test_a_stopped_service_keeps_its_tasks_until_it_starts_with_fewer(world, make_web) -> None:
+def test_stopped_service_keeps_its_task_history_until_it_starts_with_fewer_replicas(world, make_web) -> None:
     world.create(make_web(replicas=3))
     world.settle()
     world.update(replace(make_web(replicas=0), labels={STOPPED_REPLICAS: "3"}))

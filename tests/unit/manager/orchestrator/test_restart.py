@@ -1,4 +1,4 @@
-"""Restarts: Docker's condition, delay, attempts and window; on the leader's own clock."""
+"""Restart policies: Docker's condition, delay, maximum attempts and window, timed by the leader's clock."""
 
 import pytest
 from msgspec.structs import replace
@@ -15,7 +15,7 @@ def fail(world, state: TaskState = TaskState.FAILED) -> None:
         world.report(task.id, state)
 
 
-def test_a_failed_task_is_followed_after_five_seconds_unless_said_otherwise(world, make_web) -> None:
+def test_default_restart_delay_is_five_seconds(world, make_web) -> None:
     world.create(make_web())
     world.settle()
     (first,) = world.running()
@@ -51,7 +51,7 @@ def test_without_delay_the_next_task_starts_at_once(world, make_web, at_once) ->
         ("none", TaskState.COMPLETE, False),
     ],
 )
-def test_the_condition_decides_whether_there_is_a_next_task(
+def test_restart_condition_decides_whether_a_task_is_replaced(
     world, make_web, condition: str, end: TaskState, again: bool
 ) -> None:
     world.create(make_web(restart_policy=RestartPolicy(condition=condition, delay=0)))
@@ -63,7 +63,7 @@ def test_the_condition_decides_whether_there_is_a_next_task(
     assert len(world.tasks()) == 1 + again
 
 
-def test_a_slot_that_ended_as_it_may_counts_as_a_replica(world, make_web) -> None:
+def test_completed_slot_that_is_not_restarted_counts_as_a_replica(world, make_web) -> None:
     policy = RestartPolicy(condition="on-failure", delay=0)
     world.create(make_web(replicas=2, restart_policy=policy))
     world.settle()
@@ -75,7 +75,7 @@ def test_a_slot_that_ended_as_it_may_counts_as_a_replica(world, make_web) -> Non
     assert [task.slot for task in world.running()] == [2, 3]
 
 
-def test_a_changed_template_gives_an_ended_slot_its_next_task(world, make_web) -> None:
+def test_template_change_restarts_an_exited_slot(world, make_web) -> None:
     policy = RestartPolicy(condition="none")
     world.create(make_web("a", restart_policy=policy))
     world.settle()
@@ -86,7 +86,7 @@ def test_a_changed_template_gives_an_ended_slot_its_next_task(world, make_web) -
     assert world.images() == ["b"]
 
 
-def test_attempts_are_counted_and_then_it_stays_ended(world, make_web) -> None:
+def test_restarts_stop_after_max_attempts(world, make_web) -> None:
     world.create(make_web(restart_policy=RestartPolicy(delay=0, max_attempts=2)))
     for _ in range(5):
         world.settle()
@@ -96,7 +96,7 @@ def test_attempts_are_counted_and_then_it_stays_ended(world, make_web) -> None:
     assert world.wanted() == []
 
 
-def test_attempts_within_a_window_start_over_when_it_has_passed(world, make_web) -> None:
+def test_attempt_count_resets_after_the_window(world, make_web) -> None:
     world.create(make_web(restart_policy=RestartPolicy(delay=0, max_attempts=1, window=10 * SECOND)))
     world.settle()
     fail(world)
@@ -131,7 +131,7 @@ def test_a_warning_is_given_exactly_when_the_window_keeps_the_limit_out_of_reach
     assert not list(warn_ignored_options(spec, None, before=spec))
 
 
-def test_a_lost_node_is_no_failure_and_waits_for_no_delay(world, make_web) -> None:
+def test_task_on_a_down_node_is_replaced_regardless_of_restart_policy(world, make_web) -> None:
     world.create(make_web(restart_policy=RestartPolicy(condition="none", delay=60 * SECOND)))
     world.settle()
     (task,) = world.running()
@@ -140,7 +140,7 @@ def test_a_lost_node_is_no_failure_and_waits_for_no_delay(world, make_web) -> No
     assert len(world.running()) == 1
 
 
-def test_of_each_slot_as_many_tasks_are_kept_as_the_cluster_says(make_world, make_web, at_once) -> None:
+def test_task_history_limit_applies_to_each_slot(make_world, make_web, at_once) -> None:
     world = make_world(history=3)
     world.create(make_web(replicas=2, restart_policy=at_once), extensions=Extensions(restart_backoff=0))
     for _ in range(6):
@@ -152,7 +152,7 @@ def test_of_each_slot_as_many_tasks_are_kept_as_the_cluster_says(make_world, mak
     assert len(world.running()) == 2
 
 
-def test_the_task_that_ended_a_slot_outlives_the_history_limit(make_world, make_web) -> None:
+def test_last_task_of_a_finished_slot_is_exempt_from_the_history_limit(make_world, make_web) -> None:
     world = make_world(history=0)
     world.create(make_web(restart_policy=RestartPolicy(condition="on-failure", delay=0)))
     world.settle()
@@ -164,7 +164,7 @@ def test_the_task_that_ended_a_slot_outlives_the_history_limit(make_world, make_
     assert [task.state for task in world.tasks()] == [TaskState.COMPLETE]
 
 
-def test_a_task_that_cannot_be_made_ready_is_not_replaced_before_its_delay_is_over(world, make_web) -> None:
+def test_rejected_replacement_is_not_retried_before_the_restart_delay(world, make_web) -> None:
     world.script = lambda task: TaskState.REJECTED if task.state < TaskState.READY else None
     world.create(make_web())
     world.settle()
@@ -175,7 +175,7 @@ def test_a_task_that_cannot_be_made_ready_is_not_replaced_before_its_delay_is_ov
     assert len(world.tasks()) == 3
 
 
-def test_what_is_rejected_every_time_is_tried_ever_more_slowly(world, make_web, at_once) -> None:
+def test_repeated_rejections_back_off(world, make_web, at_once) -> None:
     world.script = lambda task: TaskState.REJECTED if task.state < TaskState.READY else None
     for service_id, policy in (("s1", None), ("s2", at_once)):
         world.create(make_web(name=service_id, restart_policy=policy), service_id)
@@ -189,7 +189,7 @@ def test_what_is_rejected_every_time_is_tried_ever_more_slowly(world, make_web, 
     assert tries["s2"] < 20, "no delay was asked for, and yet it does not spin"
 
 
-def test_a_rejected_task_that_a_good_image_follows_starts_without_the_long_delay(world, make_web) -> None:
+def test_update_to_a_working_image_skips_the_rejection_backoff(world, make_web) -> None:
     world.script = lambda task: TaskState.REJECTED if task.state < TaskState.READY else None
     world.create(make_web())
     world.wait(100)
@@ -201,9 +201,7 @@ def test_a_rejected_task_that_a_good_image_follows_starts_without_the_long_delay
 
 
 @pytest.mark.parametrize("has_successor", [True, False])
-def test_another_version_does_not_wait_for_the_delay_after_a_failure(
-    world, make_web, has_successor: bool
-) -> None:
+def test_new_version_skips_the_restart_delay(world, make_web, has_successor: bool) -> None:
     world.create(make_web("a"))
     world.settle()
     fail(world, TaskState.FAILED)
@@ -228,23 +226,19 @@ def pauses(world, times: int, *, refused: bool) -> list[float]:
     return found
 
 
-def test_what_a_node_refuses_to_start_is_tried_elsewhere_at_once_and_each_has_its_turn_before_the_pause_grows(
-    world, make_web
-) -> None:
+def test_rejected_start_is_retried_on_each_node_before_backing_off(world, make_web) -> None:
     world.create(make_web())
     world.settle()
     assert pauses(world, 6, refused=True) == [0, 0, 5, 5, 10, 20]
 
 
-def test_a_command_that_no_image_has_is_tried_ever_more_slowly_from_the_third_time_on(
-    world, make_web
-) -> None:
+def test_failure_that_is_not_a_rejection_backs_off_from_the_third_attempt(world, make_web) -> None:
     world.create(make_web())
     world.settle()
     assert pauses(world, 4, refused=False) == [5, 5, 10, 20]
 
 
-def test_a_task_that_waits_on_a_node_whose_engine_is_away_is_given_to_another(world, make_web) -> None:
+def test_unstarted_task_is_rescheduled_if_its_engine_is_unavailable(world, make_web) -> None:
     world.script = lambda task: None
     world.create(make_web())
     world.settle()
@@ -261,7 +255,7 @@ def test_a_task_that_waits_on_a_node_whose_engine_is_away_is_given_to_another(wo
     assert wanted.node_id not in ("", node.id)
 
 
-def test_what_runs_on_a_node_whose_engine_is_away_stays(world, make_web) -> None:
+def test_running_task_is_kept_if_its_engine_is_unavailable(world, make_web) -> None:
     world.create(make_web(replicas=3))
     world.settle()
     before = {task.id for task in world.running()}

@@ -1,4 +1,4 @@
-"""A drain or a rebalance is done only once the replacements serve, although the old tasks do until then."""
+"""Progress of drains and rebalances, which finish only when the replacement tasks are ready."""
 
 import pytest
 from msgspec.structs import replace
@@ -82,7 +82,7 @@ def test_drain_retries_a_failed_replacement(make_world, make_web):
     assert assess(world, since).state is ProgressState.PROGRESSING
 
 
-def test_earlier_crash_loop_gets_another_attempt(make_world, make_web):
+def test_progress_ignores_a_crash_loop_that_is_older_or_in_another_slot(make_world, make_web):
     world = make_world(nodes=1)
     world.create(make_web(replicas=2))
     world.settle()

@@ -1,5 +1,6 @@
-"""With any course of the clock, the tasks and the leaders, no due time runs twice, and skip and queue never
-let two runs overlap.
+"""Property tests of scheduled jobs under clock jumps, failures and leader changes.
+
+No due time runs twice, and the `skip` and `queue` policies never let runs overlap.
 """
 
 from datetime import UTC, datetime
@@ -137,7 +138,7 @@ def test_a_due_time_runs_at_most_once_and_runs_do_not_overlap(
 
 
 @pytest.mark.parametrize("expression", EXPRESSIONS)
-def test_with_a_clock_that_only_goes_on_each_due_time_is_run_or_told_of(expression) -> None:
+def test_every_due_time_runs_if_the_clock_advances_steadily(expression) -> None:
     """Tasks end before the next run is due, so that each has its own."""
     story = Story(Schedule(expression=expression, keep=50), MODES[0], None)
     story.end = TaskState.COMPLETE

@@ -1,4 +1,4 @@
-"""Jobs by the clock: each due time is run once, late, queued, or passed over, and the service says which."""
+"""Scheduled jobs: due times, overlap policies, missed runs and run history."""
 
 from datetime import UTC, datetime
 
@@ -77,7 +77,7 @@ def job(make_web):
     return make_web(mode=ONCE, restart_policy=RestartPolicy(condition="none"))
 
 
-def test_it_runs_at_its_times_and_not_before(world, job) -> None:
+def test_job_runs_only_at_its_scheduled_times(world, job) -> None:
     world.script = completes
     schedule(world, job)
     assert world.tasks() == []
@@ -92,7 +92,7 @@ def test_it_runs_at_its_times_and_not_before(world, job) -> None:
 
 
 @pytest.mark.parametrize(("clock_off_by", "ended_after"), [(0, 10), (3600, 40), (-3600, 40)])
-def test_a_run_ended_when_its_node_saw_it_not_when_a_manager_heard_of_it(
+def test_run_end_time_comes_from_the_node_unless_its_clock_is_skewed(
     world, job, clock_off_by: int, ended_after: int
 ) -> None:
     world.script = stays
@@ -108,7 +108,7 @@ def test_a_run_ended_when_its_node_saw_it_not_when_a_manager_heard_of_it(
     assert (run.state, round((run.ended - run.started) / SECOND)) == (RunState.COMPLETE, ended_after)
 
 
-def test_a_run_that_failed_says_so_and_the_next_one_runs(world, job) -> None:
+def test_failed_run_is_recorded_and_does_not_block_the_next(world, job) -> None:
     world.script = fails
     schedule(world, job)
     world.wait(31)
@@ -143,7 +143,7 @@ def test_a_failed_task_is_tried_again_within_its_run(world, make_web) -> None:
         ),
     ],
 )
-def test_a_run_that_goes_on_holds_the_next_one_up(world, job, overlap, during, after) -> None:
+def test_overlapping_run_is_skipped_or_queued(world, job, overlap, during, after) -> None:
     world.script = stays
     schedule(world, job, replace(MINUTELY, overlap=overlap))
     world.wait(160, step=1)
@@ -175,7 +175,7 @@ def test_a_missed_run_starts_late_within_its_deadline(world, job) -> None:
     assert told(world) == ["13:00 complete"]
 
 
-def test_one_that_comes_later_than_that_is_missed_and_said(world, job) -> None:
+def test_run_past_its_deadline_is_recorded_as_missed(world, job) -> None:
     schedule(world, job, Schedule(expression="0 13 * * *", deadline=600 * SECOND))
     world.time = datetime(2026, 1, 1, 13, 11, tzinfo=UTC).timestamp()
     world.settle()
@@ -183,7 +183,7 @@ def test_one_that_comes_later_than_that_is_missed_and_said(world, job) -> None:
     assert world.tasks() == []
 
 
-def test_of_several_missed_the_last_one_runs(world, job) -> None:
+def test_only_the_latest_of_several_missed_runs_starts(world, job) -> None:
     world.script = completes
     schedule(world, job)
     world.time += 3600
@@ -216,7 +216,7 @@ def test_a_clock_that_was_days_ahead_does_not_stop_the_schedule(world, job) -> N
     assert told(world)[-1] == "12:01 complete"
 
 
-def test_another_time_counts_from_when_it_is_said(world, job) -> None:
+def test_changed_schedule_does_not_apply_retroactively(world, job) -> None:
     world.script = completes
     schedule(world, job, Schedule(expression="0 3 * * *"))
     other = Schedule(expression="0 12 * * *")
@@ -227,7 +227,7 @@ def test_another_time_counts_from_when_it_is_said(world, job) -> None:
     assert service_of(world).runs.schedule == other
 
 
-def test_on_every_node_a_run_has_a_task_and_waits_for_no_node_that_is_down(world, make_web) -> None:
+def test_global_run_with_a_down_node_fails_and_the_next_run_skips_the_node(world, make_web) -> None:
     schedule(world, make_web(mode=EVERYWHERE, restart_policy=RestartPolicy(condition="none")))
     world.script = lambda task: stays(task) if task.node_id == "n1" else completes(task)
     world.wait(31)
@@ -241,7 +241,7 @@ def test_on_every_node_a_run_has_a_task_and_waits_for_no_node_that_is_down(world
     assert recent(world)[0].completed == 2
 
 
-def test_a_node_that_is_drained_meanwhile_is_not_held_against_the_run(world, make_web) -> None:
+def test_draining_a_node_does_not_fail_a_global_run(world, make_web) -> None:
     schedule(world, make_web(mode=EVERYWHERE))
     world.script = lambda task: TaskState.SHUTDOWN if task.desired_state > TaskState.COMPLETE else stays(task)
     world.wait(31)
@@ -252,7 +252,7 @@ def test_a_node_that_is_drained_meanwhile_is_not_held_against_the_run(world, mak
     assert (told(world), recent(world)[0].completed) == (["12:01 complete"], 2)
 
 
-def test_a_start_that_a_node_refuses_is_tried_again_and_a_failure_is_not_tried_again(world, make_web) -> None:
+def test_rejected_task_is_retried_by_default_but_a_failed_task_is_not(world, make_web) -> None:
     schedule(world, make_web(mode=ONCE))
     world.script = lambda task: TaskState.REJECTED if task.restarts < 2 else fails(task)
     world.wait(59)
@@ -264,7 +264,7 @@ def test_a_start_that_a_node_refuses_is_tried_again_and_a_failure_is_not_tried_a
     ]
 
 
-def test_a_program_that_was_never_started_ended_with_no_code() -> None:
+def test_exit_codes_omit_rejected_tasks() -> None:
     ended = [(3, False), (0, True), (3, False)]
     tasks = [
         Task(
@@ -278,7 +278,7 @@ def test_a_program_that_was_never_started_ended_with_no_code() -> None:
     assert collect_exit_codes(tasks) == (3,)
 
 
-def test_a_job_that_gets_a_schedule_ends_what_it_has_begun(world, make_web) -> None:
+def test_adding_a_schedule_lets_the_current_run_finish(world, make_web) -> None:
     mode = ServiceMode(replicated_job=ReplicatedJobMode(max_concurrent=1, total_completions=3))
     world.create(make_web(mode=mode), job_status=JobStatus())
     world.settle()
@@ -298,7 +298,7 @@ def test_a_job_that_gets_a_schedule_ends_what_it_has_begun(world, make_web) -> N
     assert told(world)[-1] == "12:01 complete"
 
 
-def test_a_run_that_goes_on_is_never_forgotten(world, job) -> None:
+def test_active_run_is_never_pruned_from_the_history(world, job) -> None:
     """However often the swarm was without a leader meanwhile."""
     world.script = stays
     schedule(world, job, replace(MINUTELY, keep=1))
@@ -311,7 +311,7 @@ def test_a_run_that_goes_on_is_never_forgotten(world, job) -> None:
     assert len(recent(world)) <= 3
 
 
-def test_of_the_kept_runs_the_tasks_are_kept(make_world, world, job) -> None:
+def test_tasks_are_retained_as_long_as_their_runs(make_world, world, job) -> None:
     world.script = completes
     schedule(world, job, replace(MINUTELY, keep=7))
     world.wait(60 * 10, step=5)

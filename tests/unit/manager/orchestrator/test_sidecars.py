@@ -1,4 +1,4 @@
-"""A companion's tasks are always on the node of their main tasks, and are replaced with them."""
+"""Sidecar tasks run on the nodes of their main tasks, and are replaced with them."""
 
 from collections.abc import Callable
 
@@ -66,13 +66,13 @@ def mains(world) -> list[tuple[int, str, str]]:
     return [(task.slot, task.node_id, task.id) for task in world.running("s2")]
 
 
-def test_each_task_is_beside_the_one_of_the_same_slot(world, pair) -> None:
+def test_sidecar_runs_beside_the_main_task_of_the_same_slot(world, pair) -> None:
     pair(replicas=3)
     assert len(places(world)) == 3
     assert places(world) == mains(world)
 
 
-def test_a_companion_waits_for_its_main_service(world, make_web) -> None:
+def test_sidecar_waits_for_its_main_service(world, make_web) -> None:
     world.create(make_web(), extensions=BESIDE)
     world.settle()
     assert world.tasks() == []
@@ -86,7 +86,7 @@ def test_a_companion_waits_for_its_main_service(world, make_web) -> None:
 
 
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
-def test_it_is_replaced_with_its_main_task_in_an_update(world, pair, make_web, order: str) -> None:
+def test_main_service_update_replaces_the_sidecar(world, pair, make_web, order: str) -> None:
     config = UpdateConfig(order=order, parallelism=1)
     pair(replicas=2, update_config=config)
     before = places(world)
@@ -96,7 +96,7 @@ def test_it_is_replaced_with_its_main_task_in_an_update(world, pair, make_web, o
     assert places(world) == mains(world) != before
 
 
-def test_its_own_update_leaves_the_main_task_alone(world, pair, make_web) -> None:
+def test_sidecar_update_keeps_the_main_task(world, pair, make_web) -> None:
     pair()
     before = mains(world)
     world.update(make_web("b"))
@@ -105,7 +105,7 @@ def test_its_own_update_leaves_the_main_task_alone(world, pair, make_web) -> Non
     assert places(world) == mains(world) == before
 
 
-def test_it_follows_when_the_main_task_fails(world, pair) -> None:
+def test_sidecar_is_replaced_when_its_main_task_fails(world, pair) -> None:
     pair()
     ((_, _, main_id),) = mains(world)
     world.report(main_id, TaskState.FAILED)
@@ -114,7 +114,7 @@ def test_it_follows_when_the_main_task_fails(world, pair) -> None:
     assert places(world) == mains(world)
 
 
-def test_one_that_is_not_restarted_begins_again_with_the_next_main_task(world, make_web) -> None:
+def test_sidecar_with_restart_condition_none_restarts_with_the_next_main_task(world, make_web) -> None:
     """It often ends because of the main task, with an exit code of its own."""
     world.create(make_web(name="vpn"), "s2")
     world.create(make_web(restart_policy=RestartPolicy(condition="none")), extensions=BESIDE)
@@ -131,7 +131,7 @@ def test_one_that_is_not_restarted_begins_again_with_the_next_main_task(world, m
 @pytest.mark.parametrize(
     "change", [{"state": NodeState.DOWN}, {"availability": Availability.DRAIN}], ids=["lost", "drained"]
 )
-def test_it_follows_to_another_node(world, pair, change: dict) -> None:
+def test_sidecar_moves_to_another_node_with_its_main_task(world, pair, change: dict) -> None:
     pair()
     node_id = mains(world)[0][1]
     world.change_node(node_id, **change)
@@ -141,7 +141,7 @@ def test_it_follows_to_another_node(world, pair, change: dict) -> None:
     assert [place for place in places(world) if place[1] != node_id] == moved
 
 
-def test_a_node_that_does_not_know_companions_gets_neither(world, pair) -> None:
+def test_main_task_and_sidecar_avoid_nodes_without_sidecar_support(world, pair) -> None:
     """It would run the companion by itself, and its traffic would leave outside of the VPN."""
     for node in world.now.nodes.values():
         level = SIDECARS.level if node.id == "n3" else SIDECARS.level - 1
@@ -152,14 +152,14 @@ def test_a_node_that_does_not_know_companions_gets_neither(world, pair) -> None:
     assert places(world) == mains(world)
 
 
-def test_it_does_not_go_on_without_the_main_service(world, pair) -> None:
+def test_sidecar_stops_when_its_main_service_is_removed(world, pair) -> None:
     pair()
     world.remove("s2")
     world.settle()
     assert world.wanted() == []
 
 
-def test_there_are_no_more_tasks_than_main_tasks(world, pair) -> None:
+def test_sidecar_never_has_more_tasks_than_its_main_service(world, pair) -> None:
     pair(replicas=2, companions=3)
     assert places(world) == mains(world)
     assert_wording(
@@ -173,7 +173,7 @@ def test_there_are_no_more_tasks_than_main_tasks(world, pair) -> None:
     assert places(world) == mains(world)
 
 
-def test_a_global_companion_is_on_each_node_of_its_main_service(world, make_web) -> None:
+def test_global_sidecar_runs_on_each_node_of_its_main_service(world, make_web) -> None:
     everywhere = ServiceMode(global_=GlobalMode())
     world.create(make_web(name="vpn", mode=everywhere), "s2")
     world.create(make_web(mode=everywhere), extensions=BESIDE)
@@ -182,7 +182,7 @@ def test_a_global_companion_is_on_each_node_of_its_main_service(world, make_web)
     assert places(world) == mains(world)
 
 
-def test_the_main_task_only_goes_where_both_have_room(world, make_web) -> None:
+def test_main_task_is_placed_where_its_sidecar_also_fits(world, make_web) -> None:
     """Two main tasks of 1 CPU fit on a node of 4, but not with companions of 2."""
     world.create(make_web(name="vpn", replicas=3, resources=_reserving(1)), "s2")
     world.create(make_web(replicas=3, resources=_reserving(2)), extensions=BESIDE)
@@ -195,7 +195,7 @@ def _reserving(cpus: int) -> Resources:
     return Resources(reservations=Reservations(nano_cpus=cpus * SECOND))
 
 
-def test_the_main_task_goes_where_the_companions_volume_is(world, make_web) -> None:
+def test_main_task_is_pinned_to_the_node_of_its_sidecars_volume(world, make_web) -> None:
     """A download program keeps its data, though the VPN beside it has none."""
     mount = Mount(
         type="volume", source="data", target="/d", volume_options=VolumeOptions(labels={STICKY_LABEL: "true"})
@@ -216,7 +216,7 @@ def test_the_main_task_goes_where_the_companions_volume_is(world, make_web) -> N
     assert places(world)[0][1] == "n2"
 
 
-def test_a_dependency_on_the_main_service_changes_nothing(world, make_web) -> None:
+def test_dependency_on_the_main_service_does_not_block_the_sidecar(world, make_web) -> None:
     """Compose implies one."""
     both = replace(BESIDE, depends_on=(Dependency(service="vpn"),))
     world.create(make_web(), extensions=both)

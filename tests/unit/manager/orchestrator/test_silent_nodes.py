@@ -117,7 +117,7 @@ def test_drain_of_the_silent_node_keeps_the_copy(world):
         ((replace(VOLUME, read_only=True),), {}),
     ],
 )
-def test_other_services_are_left_alone(world, mounts, fields):
+def test_ineligible_services_get_no_copy(world, mounts, fields):
     task = start(world, *mounts, **fields)
     before = world.tasks()
     silence(world, task.node_id)
@@ -200,7 +200,7 @@ def test_silent_replica_counts_against_the_budget(world):
     assert set(assess_budget(world.now, budget).unavailable) == {task.slot}
 
 
-def test_silent_database_excuses_a_release(world):
+def test_database_on_a_silent_node_excuses_the_failures_of_a_release(world):
     world.network()
     database = start(world, VOLUME, service_id="s2", name="db", networks=NETWORKS)
     start(world, networks=NETWORKS)

@@ -206,7 +206,9 @@ def test_selected_slots_give_the_same_changes_as_all_slots(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 2, 3, 4, 5, 8])
 @pytest.mark.parametrize(("budget", "has_sidecar"), [(2, False), (0, True), (4, True)])
-def test_budgets_and_sidecars_give_the_same_changes(seed: int, budget: int, has_sidecar: bool) -> None:
+def test_selected_slots_match_all_slots_with_budgets_and_sidecars(
+    seed: int, budget: int, has_sidecar: bool
+) -> None:
     scenario = Scenario(seed + 6 * budget, budget=budget, has_sidecar=has_sidecar)
     for _ in range(60):
         scenario.step()

@@ -1,6 +1,4 @@
-"""What counts as the same task: clients that wait for an update ask for this, and the orchestrator renews
-what is not.
-"""
+"""Task equivalence: which spec changes leave tasks up to date, and which replace them."""
 
 import pytest
 from msgspec.structs import replace
@@ -53,7 +51,7 @@ def test_a_change_that_restarts_nothing_leaves_the_tasks_up_to_date(world, make_
     )
 
 
-def test_where_the_image_comes_from_renews_no_task(world, make_web) -> None:
+def test_image_source_change_replaces_no_task(world, make_web) -> None:
     world.create(make_web())
     world.settle()
     (before,) = world.running()
@@ -63,7 +61,7 @@ def test_where_the_image_comes_from_renews_no_task(world, make_web) -> None:
     assert current(world) == [True]
 
 
-def test_members_that_say_nothing_renew_no_task(world, make_web) -> None:
+def test_adding_empty_fields_replaces_no_task(world, make_web) -> None:
     world.create(make_web())
     world.settle()
     (before,) = world.running()
@@ -78,7 +76,7 @@ def test_members_that_say_nothing_renew_no_task(world, make_web) -> None:
     assert current(world) == [False]
 
 
-def test_tasks_of_another_template_are_out_of_date_until_they_are_renewed(world, make_web) -> None:
+def test_tasks_of_an_old_template_are_outdated_until_replaced(world, make_web) -> None:
     world.create(make_web())
     world.settle()
     world.update(make_web("b"))
@@ -118,7 +116,7 @@ def moved(world, spec: ServiceSpec) -> set[str]:
         Placement(platforms=(Platform(os="linux"),)),
     ],
 )
-def test_a_placement_that_every_node_meets_moves_nobody(world, make_web, placement: Placement) -> None:
+def test_placement_that_every_node_meets_replaces_no_task(world, make_web, placement: Placement) -> None:
     world.create(make_web(replicas=6, update_config=ALL_AT_ONCE))
     world.settle()
     assert moved(world, make_web(replicas=6, update_config=ALL_AT_ONCE, placement=placement)) == set()
@@ -127,14 +125,14 @@ def test_a_placement_that_every_node_meets_moves_nobody(world, make_web, placeme
     assert world.status() == ("", "")
 
 
-def test_only_tasks_whose_node_is_left_out_are_moved(world, make_web) -> None:
+def test_new_constraint_moves_only_tasks_on_excluded_nodes(world, make_web) -> None:
     world.create(placed(make_web))
     world.settle()
     assert moved(world, placed(make_web, "node.id!=n2")) == {"n2"}
     assert {task.node_id for task in world.running()} == {"n1", "n3"}
 
 
-def test_of_too_many_tasks_on_a_node_those_that_came_last_are_moved(world, make_web) -> None:
+def test_new_per_node_limit_moves_only_the_excess_tasks(world, make_web) -> None:
     world.create(placed(make_web, "node.id==n1", replicas=4))
     world.settle()
     before = {task.id for task in world.running()}
@@ -142,7 +140,7 @@ def test_of_too_many_tasks_on_a_node_those_that_came_last_are_moved(world, make_
     assert len(before & {task.id for task in world.running()}) == 2
 
 
-def test_a_node_that_is_changed_later_has_to_meet_what_was_asked_since(world, make_web) -> None:
+def test_node_label_changes_are_checked_against_the_current_constraints(world, make_web) -> None:
     for node_id in ("n1", "n2", "n3"):
         world.change_node(node_id, old="yes", new="yes")
     world.create(placed(make_web, "node.labels.old==yes"))
@@ -157,7 +155,7 @@ def test_a_node_that_is_changed_later_has_to_meet_what_was_asked_since(world, ma
     assert {task.node_id for task in world.running()} == {"n2", "n3"}
 
 
-def test_the_order_of_what_has_none_restarts_nothing(world, make_web) -> None:
+def test_reordering_unordered_fields_replaces_no_task(world, make_web) -> None:
     def spec(*order: int) -> ServiceSpec:
         web = make_web(networks=tuple(NetworkAttachmentConfig(target=f"net{number}") for number in order))
         container = replace(

@@ -1,4 +1,4 @@
-"""A paused update begins with no further task, finishes those on their way, and continues where it was."""
+"""A paused update finishes the replacements in progress, starts no others, and resumes where it stopped."""
 
 import pytest
 from msgspec.structs import replace
@@ -24,7 +24,7 @@ def set_state(world, state: UpdateState) -> None:
 
 
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
-def test_a_paused_update_finishes_what_it_began_and_no_more(world, make_web, order: str) -> None:
+def test_paused_update_finishes_only_the_replacements_in_progress(world, make_web, order: str) -> None:
     config = UpdateConfig(parallelism=2, order=order, monitor=0)
     world.create(make_web("a", replicas=5, update_config=config))
     world.settle()
@@ -42,7 +42,7 @@ def test_a_paused_update_finishes_what_it_began_and_no_more(world, make_web, ord
     assert world.status()[0] == "completed"
 
 
-def test_the_delay_counts_through_a_pause(world, make_web) -> None:
+def test_update_delay_keeps_elapsing_during_a_pause(world, make_web) -> None:
     config = UpdateConfig(parallelism=1, delay=10 * SECOND, monitor=0)
     world.create(make_web("a", replicas=3, update_config=config))
     world.settle()
@@ -71,7 +71,7 @@ def failed(world, make_web):
     return world
 
 
-def test_what_failed_is_forgiven_by_who_goes_on(failed) -> None:
+def test_resumed_update_ignores_earlier_failures(failed) -> None:
     set_state(failed, UpdateState.UPDATING)
     failed.script = type(failed)().script
     failed.settle()
@@ -81,7 +81,7 @@ def test_what_failed_is_forgiven_by_who_goes_on(failed) -> None:
     assert failed.status()[0] == "completed"
 
 
-def test_what_was_forgiven_stays_so_whoever_leads_next(failed) -> None:
+def test_resumed_update_ignores_earlier_failures_after_a_leader_change(failed) -> None:
     failed.time += 1
     set_state(failed, UpdateState.UPDATING)
     failed.volatile = VolatileState(leader_since=failed.time)
@@ -92,14 +92,14 @@ def test_what_was_forgiven_stays_so_whoever_leads_next(failed) -> None:
     assert failed.status()[0] == "completed"
 
 
-def test_what_fails_again_pauses_again(failed) -> None:
+def test_resumed_update_pauses_again_on_a_new_failure(failed) -> None:
     set_state(failed, UpdateState.UPDATING)
     failed.wait(90)
     assert failed.status()[0] == "paused"
     assert failed.images() == ["a"] * 2
 
 
-def test_what_fails_during_a_pause_is_known_to_who_goes_on(world, make_web) -> None:
+def test_resumed_update_ignores_failures_during_the_pause(world, make_web) -> None:
     config = UpdateConfig(parallelism=1, monitor=5 * SECOND)
     policy = RestartPolicy(delay=SECOND)
     world.create(make_web("a", replicas=2, update_config=config, restart_policy=policy))
@@ -117,7 +117,7 @@ def test_what_fails_during_a_pause_is_known_to_who_goes_on(world, make_web) -> N
     assert world.status()[0] == "completed"
 
 
-def test_what_is_made_during_a_pause_is_made_as_before(failed) -> None:
+def test_tasks_created_during_a_pause_use_the_old_template(failed) -> None:
     """Scaled by load, or after a failure: the new template may be the one that failed."""
     service = failed.now.services["s1"]
     failed.do(Scale(service_id="s1", base=service.version, replicas=6, reason="load"))
@@ -134,7 +134,7 @@ def test_what_is_made_during_a_pause_is_made_as_before(failed) -> None:
     assert failed.images() == ["b"] * 6
 
 
-def test_once_all_tasks_are_updated_a_pause_keeps_no_old_template(world, make_web) -> None:
+def test_scaling_during_a_pause_uses_the_new_template_if_all_tasks_are_updated(world, make_web) -> None:
     config = UpdateConfig(parallelism=0, monitor=0)
     world.create(make_web("a", replicas=2, update_config=config))
     world.settle()

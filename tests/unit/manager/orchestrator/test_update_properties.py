@@ -1,6 +1,4 @@
-"""However an update goes: interrupted by others, by leaders, at any pace of the nodes, it never takes down
-more than it may.
-"""
+"""Property tests: updates keep enough tasks serving despite interruptions, leader changes and slow nodes."""
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -113,7 +111,7 @@ def _some(task: Task, one: int) -> TaskState | None:
 @pytest.mark.slow
 @calm
 @given(steps=steps, mode=modes, parallelism=st.integers(0, 3), delay=st.sampled_from([0, SECOND]))
-def test_stop_first_never_takes_more_than_parallelism_down(
+def test_stop_first_stops_no_more_tasks_than_the_parallelism(
     make_world, make_web, *, steps, mode, parallelism, delay
 ) -> None:
     rollout = Rollout(
@@ -155,7 +153,7 @@ def test_start_first_never_falls_below_the_replicas(
     order=st.sampled_from(["stop-first", "start-first"]),
     steps=st.lists(st.one_of(update, update, losses, losses, turn, wait), min_size=4, max_size=40),
 )
-def test_what_is_lost_counts_against_what_an_update_may_take_down(
+def test_tasks_on_down_nodes_count_against_update_parallelism(
     make_world, make_web, *, replicas, parallelism, order, steps
 ) -> None:
     """Nodes come and go meanwhile: the update ends no task that serves unless no more than parallelism are

@@ -1,4 +1,4 @@
-"""A task with a volume stays on its node if it can, as another one has an empty volume."""
+"""A task with a local volume prefers its previous node, because the volume would be empty elsewhere."""
 
 from collections.abc import Callable
 
@@ -45,7 +45,9 @@ def fail(world: World) -> None:
     world.wait(20)
 
 
-def test_an_update_leaves_it_there_also_if_the_node_lacks_the_new_image(world, make_web, running) -> None:
+def test_update_keeps_the_task_on_its_node_even_if_the_node_rejects_the_image(
+    world, make_web, running
+) -> None:
     world.update(database(make_web, "b"))
     world.settle()
     assert [(world.image(task), task.node_id) for task in world.running()] == [("b", running.node_id)]
@@ -58,14 +60,16 @@ def test_an_update_leaves_it_there_also_if_the_node_lacks_the_new_image(world, m
     assert [(world.image(task), task.node_id) for task in world.running()] == [("b", running.node_id)]
 
 
-def test_a_failed_one_starts_there_again_however_often(world, running) -> None:
+def test_repeatedly_failing_task_restarts_on_the_same_node(world, running) -> None:
     """An empty volume would mend many a database, and its users would not notice at once."""
     for _ in range(8):
         fail(world)
         assert [task.node_id for task in world.running()] == [running.node_id]
 
 
-def test_it_starts_there_again_also_if_another_service_has_a_sticky_volume(world, make_web, running) -> None:
+def test_task_restarts_on_the_same_node_if_another_service_has_a_sticky_volume(
+    world, make_web, running
+) -> None:
     cluster = world.now.cluster
     world.do(Put(object=replace(cluster, feature_level=FEATURE_LEVEL), base=cluster.version))
     sticky = VolumeOptions(labels={STICKY_LABEL: "true"})
@@ -76,21 +80,21 @@ def test_it_starts_there_again_also_if_another_service_has_a_sticky_volume(world
     assert [task.node_id for task in world.running()] == [running.node_id]
 
 
-def test_one_that_its_node_refuses_starts_elsewhere(world, running) -> None:
+def test_restart_rejected_by_its_node_moves_to_another_node(world, running) -> None:
     world.script = lambda task: TaskState.REJECTED if task.node_id == running.node_id else runs(task)
     fail(world)
     (task,) = world.running()
     assert task.node_id != running.node_id
 
 
-def test_a_volume_that_is_labelled_as_not_sticky_keeps_nothing_there(world, make_web, running) -> None:
+def test_volume_labeled_as_not_sticky_has_no_node_affinity(world, make_web, running) -> None:
     world.update(database(make_web, "b", VolumeOptions(labels={STICKY_LABEL: "false"})))
     world.settle()
     (task,) = world.running()
     assert task.node_id != running.node_id
 
 
-def test_a_drained_node_loses_it(world, running) -> None:
+def test_drain_overrides_volume_affinity(world, running) -> None:
     world.change_node(running.node_id, availability=Availability.DRAIN)
     world.settle()
     (task,) = world.running()

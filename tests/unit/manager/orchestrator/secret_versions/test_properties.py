@@ -1,6 +1,4 @@
-"""After any changes of secrets and services, following comes to rest, and never goes back; data for a
-rollback is kept.
-"""
+"""Property test: secret rollouts converge, never lower a version, and retain the data for rollbacks."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -69,7 +67,7 @@ def kept(snapshot: Snapshot) -> None:
 
 
 @given(st.lists(ACTS, max_size=25))
-def test_following_comes_to_rest_and_what_can_be_gone_back_to_is_kept(
+def test_rollout_converges_and_retains_data_for_rollbacks(
     acts: list[tuple[str, str, bytes]],
 ) -> None:
     snapshot = apply_changes(

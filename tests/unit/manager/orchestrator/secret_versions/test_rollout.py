@@ -1,6 +1,4 @@
-"""New data for a secret or config: services follow by their update rules, go back with their specs, and take
-it in place if they are set to.
-"""
+"""New versions of secrets and configs: rolling updates, rollbacks, hot reload and garbage collection."""
 
 import pytest
 from msgspec.structs import replace
@@ -156,7 +154,7 @@ def ids(tasks: list[Task]) -> set[str]:
     return {task.id for task in tasks}
 
 
-def test_services_follow_by_their_update_rules_and_say_so(renewing) -> None:
+def test_new_secret_version_replaces_tasks_and_completes_the_update(renewing) -> None:
     renewing.start()
     before = ids(renewing.world.running())
     renewing.renew(b"two")
@@ -167,7 +165,7 @@ def test_services_follow_by_their_update_rules_and_say_so(renewing) -> None:
     assert renewing.world.status() == ("completed", "update completed")
 
 
-def test_services_that_do_not_fit_into_one_entry_follow_with_the_next(renewing) -> None:
+def test_services_that_exceed_one_log_entry_are_deferred(renewing) -> None:
     spec = renewing.spec()
     container = replace(USER, env=(f"A={'x' * 400_000}",))
     for number in range(4):
@@ -183,7 +181,7 @@ def test_services_that_do_not_fit_into_one_entry_follow_with_the_next(renewing) 
     )
 
 
-def test_a_swarm_with_older_managers_is_told_to_wait(renewing) -> None:
+def test_new_secret_version_requires_the_data_versions_feature(renewing) -> None:
     secret = renewing.world.now.secrets["x1"]
     command = UpdateSecret(
         request_id="r", id="x1", version=secret.version, spec=SecretSpec(data=b"two"), renewal=Renewal()
@@ -191,7 +189,7 @@ def test_a_swarm_with_older_managers_is_told_to_wait(renewing) -> None:
     assert feature_for_changes(admit(renewing.world.now, command).changes) == DATA_VERSIONS
 
 
-def test_the_same_data_again_is_no_new_version(renewing) -> None:
+def test_unchanged_data_creates_no_version_and_replaces_no_task(renewing) -> None:
     renewing.start()
     before = ids(renewing.world.running())
     renewing.renew(b"one")
@@ -200,7 +198,7 @@ def test_the_same_data_again_is_no_new_version(renewing) -> None:
     assert renewing.world.now.secrets["x1"].versions.number == 1
 
 
-def test_a_task_that_ends_in_the_middle_of_the_update_is_made_anew_with_the_data_of_its_service(
+def test_task_that_fails_during_a_rollout_restarts_with_the_new_version(
     renewing,
 ) -> None:
     renewing.start(UpdateConfig(parallelism=1, delay=60_000_000_000, monitor=0))
@@ -215,7 +213,7 @@ def test_a_task_that_ends_in_the_middle_of_the_update_is_made_anew_with_the_data
     assert renewing.data() == [b"two", b"two"]
 
 
-def test_a_rollback_goes_back_to_the_data_before_and_only_newer_data_is_followed_then(renewing) -> None:
+def test_rollback_restores_previous_data_until_a_newer_version_exists(renewing) -> None:
     renewing.start()
     renewing.renew(b"two")
     renewing.settle()
@@ -232,7 +230,7 @@ def test_a_rollback_goes_back_to_the_data_before_and_only_newer_data_is_followed
     assert renewing.data() == [b"three", b"three"]
 
 
-def test_another_rollback_goes_forward_again(renewing) -> None:
+def test_second_rollback_restores_the_newer_data(renewing) -> None:
     renewing.start()
     renewing.renew(b"two")
     renewing.settle()
@@ -242,7 +240,7 @@ def test_another_rollback_goes_forward_again(renewing) -> None:
         assert renewing.data() == [wanted, wanted]
 
 
-def test_data_that_breaks_tasks_is_gone_back_from_by_itself_and_not_tried_again(renewing) -> None:
+def test_version_that_crashes_tasks_is_rolled_back_and_skipped(renewing) -> None:
     renewing.start(BACK)
     world = renewing.world
 
@@ -286,7 +284,7 @@ def test_new_data_resumes_only_an_update_that_changed_nothing_else(renewing, ima
     assert world.now.services["s1"].previous_spec == working
 
 
-def test_a_client_that_posts_back_what_it_read_keeps_the_data_and_is_not_out_of_sequence(renewing) -> None:
+def test_update_from_a_spec_read_before_the_rollout_succeeds_and_keeps_the_new_data(renewing) -> None:
     renewing.start()
     read = renewing.world.now.services["s1"]
     renewing.renew(b"two")
@@ -300,7 +298,7 @@ def test_a_client_that_posts_back_what_it_read_keeps_the_data_and_is_not_out_of_
     assert renewing.data() == [b"two", b"two"]
 
 
-def test_an_update_of_the_service_takes_the_newest_data_with_it(renewing) -> None:
+def test_service_update_includes_the_latest_secret_version(renewing) -> None:
     renewing.start()
     renewing.renew(b"two")
     renewing.update(renewing.spec(image="b"))
@@ -309,7 +307,7 @@ def test_an_update_of_the_service_takes_the_newest_data_with_it(renewing) -> Non
     assert (renewing.data(), renewing.world.images()) == ([b"two", b"two"], ["b", "b"])
 
 
-def test_a_paused_update_stays_paused_and_takes_the_data_once_it_goes_on(renewing) -> None:
+def test_paused_update_applies_new_data_only_after_it_resumes(renewing) -> None:
     renewing.start()
     before = renewing.world.now.services["s1"].spec
     renewing.update(renewing.spec(image="b"))
@@ -323,7 +321,7 @@ def test_a_paused_update_stays_paused_and_takes_the_data_once_it_goes_on(renewin
     assert (renewing.data(), renewing.world.images()) == ([b"two", b"two"], ["b", "b"])
 
 
-def test_new_data_is_tried_on_canaries_first_where_updates_are(renewing) -> None:
+def test_new_data_goes_to_canaries_first_and_can_be_rolled_back(renewing) -> None:
     renewing.start(extensions=Extensions(update_canary="1"))
     renewing.renew(b"two")
     renewing.settle()
@@ -374,7 +372,7 @@ def test_a_job_does_not_run_again_for_newer_data(renewing, follows: bool) -> Non
 
 
 # -- earlier data --------------------------------------------------------------------------------------------
-def test_earlier_data_stays_while_somebody_can_go_back_to_it_and_goes_afterwards(renewing) -> None:
+def test_old_versions_are_collected_only_when_no_longer_referenced(renewing) -> None:
     renewing.start()
     for data in (b"two", b"three"):
         renewing.renew(data)
@@ -393,14 +391,14 @@ def test_earlier_data_stays_while_somebody_can_go_back_to_it_and_goes_afterwards
     )
 
 
-def test_all_data_goes_with_its_secret(renewing) -> None:
+def test_removing_a_secret_deletes_its_history(renewing) -> None:
     renewing.renew(b"two")
     assert dict(renewing.world.now.secret_history) == {("x1", 1): b"one"}
     renewing.ask(RemoveSecret(id="x1"))
     assert not renewing.world.now.secret_history
 
 
-def test_an_earlier_version_is_taken_again_as_a_new_one(renewing) -> None:
+def test_restoring_an_earlier_version_creates_a_new_version(renewing) -> None:
     renewing.start()
     renewing.renew(b"two")
     renewing.settle()
@@ -415,7 +413,7 @@ def test_an_earlier_version_is_taken_again_as_a_new_one(renewing) -> None:
     ]
 
 
-def test_other_data_without_the_wish_is_refused_as_in_docker_with_a_word_how_to_have_it(renewing) -> None:
+def test_data_change_without_renewal_is_rejected_with_dockers_error_and_a_hint(renewing) -> None:
     command = UpdateSecret(request_id="r", id="x1", version=99, spec=SecretSpec(name="key", data=b"two"))
     with pytest.raises(
         InvalidArgument, match=r"only updates to Labels are allowed\. .*`shoal secret update key FILE`"
@@ -433,13 +431,13 @@ def test_other_data_without_the_wish_is_refused_as_in_docker_with_a_word_how_to_
         ({"in_place": ("SIGNAL", "hello")}, b"x", "invalid_value", {"field": "FilesInPlace"}),
     ],
 )
-def test_what_cannot_be_new_data_is_refused(renewing, wish, data: bytes, code, details) -> None:
+def test_invalid_renewal_is_rejected(renewing, wish, data: bytes, code, details) -> None:
     with raises_code(ShoalError, code, **details):
         renewing.renew(data, **wish)
 
 
 # -- in place ------------------------------------------------------------------------------------------------
-def test_running_tasks_take_it_in_place_as_many_at_a_time_as_the_update_rules_say(renewing) -> None:
+def test_hot_reload_keeps_tasks_and_respects_update_parallelism(renewing) -> None:
     renewing.start(extensions=HUP)
     before = ids(renewing.world.running())
     renewing.renew(b"two")
@@ -456,7 +454,7 @@ def test_running_tasks_take_it_in_place_as_many_at_a_time_as_the_update_rules_sa
     assert renewing.world.status()[0] == "completed"
 
 
-def test_a_rollback_is_in_place_too(renewing) -> None:
+def test_rollback_also_uses_hot_reload(renewing) -> None:
     renewing.start(extensions=HUP)
     before = ids(renewing.world.running())
     renewing.renew(b"two")
@@ -470,7 +468,7 @@ def test_a_rollback_is_in_place_too(renewing) -> None:
     assert (renewing.data(), ids(renewing.world.running())) == ([b"one", b"one"], before)
 
 
-def test_who_brings_the_data_can_wish_it_in_place_for_services_that_say_nothing(renewing) -> None:
+def test_secret_update_can_request_hot_reload_for_one_version(renewing) -> None:
     renewing.start()
     before = ids(renewing.world.running())
     renewing.renew(b"two", in_place=("SIGNAL", "SIGHUP"))
@@ -483,7 +481,7 @@ def test_who_brings_the_data_can_wish_it_in_place_for_services_that_say_nothing(
     assert not before & ids(renewing.world.running())
 
 
-def test_a_program_that_cannot_be_told_turns_the_update_round(renewing) -> None:
+def test_failed_reload_rolls_the_update_back(renewing) -> None:
     renewing.start(BACK, extensions=HUP)
     renewing.renew(b"two")
     renewing.settle()
@@ -499,7 +497,7 @@ def test_a_program_that_cannot_be_told_turns_the_update_round(renewing) -> None:
     assert renewing.data() == [b"one", b"one"]
 
 
-def test_a_newer_image_replaces_tasks_all_the_same(renewing) -> None:
+def test_image_change_replaces_tasks_despite_hot_reload(renewing) -> None:
     renewing.start(extensions=HUP)
     before = ids(renewing.world.running())
     renewing.renew(b"two")
@@ -509,7 +507,7 @@ def test_a_newer_image_replaces_tasks_all_the_same(renewing) -> None:
     assert not before & ids(renewing.world.running())
 
 
-def test_nodes_of_an_older_version_get_new_tasks(renewing) -> None:
+def test_tasks_on_older_nodes_get_new_data_without_hot_reload(renewing) -> None:
     renewing.start(extensions=HUP)
     for node in list(renewing.world.now.nodes.values()):
         renewing.world.do(
