@@ -481,6 +481,38 @@ def test_a_member_pipes_data_through_project_run_over_tls(world: World, tmp_path
     manager.shoal("user", "rm", "una")
 
 
+def test_member_cannot_take_over_a_container_name(world: World, tmp_path: Path) -> None:
+    manager, member = world.manager, world.people["ann"]
+    manager.shoal("team", "create", "cafe", "--stack", "cafe")
+    manager.shoal("team", "add", "cafe", "ann", "--role", "deploy")
+
+    def define(project: str, name: str) -> tuple[str, ...]:
+        db = {"image": "shoal-lab", "command": "sleep 9999", "stop_grace_period": "1ms", "hostname": project}
+        file = tmp_path / project / "compose.yaml"
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(json.dumps({"name": project, "services": {"db": {**db, "container_name": name}}}))
+        return "project", "--file", str(file)
+
+    try:
+        member.shoal(*define("cafe", "vault-db-1"), "up", "-d")
+        assert manager.docker("exec", "vault-db-1", "hostname").strip() == "cafe"
+        manager.shoal(*define("vault", "ledger"), "up", "-d")
+        for client in (manager.docker, manager.shoal):
+            assert client("exec", "vault-db-1", "hostname").strip() == "vault"
+        assert "vault-db-1" not in manager.docker("ps", "--format", "{{.Names}}").split()
+        with pytest.raises(CommandFailed, match='"ledger"'):
+            member.shoal(*define("cafe", "ledger"), "up", "-d")
+        with pytest.raises(CommandFailed, match='"vault-db-2"'):
+            member.shoal(*define("cafe", "vault-db-1"), "run", "--name", "vault-db-2", "db", "true")
+        member.shoal(*define("cafe", "db"), "up", "-d")
+        short = shoal("-H", manager.url, "exec", "db", "hostname", cwd=tmp_path / "vault")
+        assert output(short).strip() == "vault"
+    finally:
+        for project in ("cafe", "vault"):
+            manager.shoal(*define(project, "unused"), "down")
+        manager.shoal("team", "rm", "cafe")
+
+
 def test_removal_commands_wait_for_a_members_tasks(world: World, tmp_path: Path) -> None:
     manager, file = world.manager, tmp_path / "compose.yaml"
     manager.shoal("team", "create", "wiki", "--stack", "wiki")

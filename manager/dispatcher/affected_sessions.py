@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
+from manager.access.teams.container_names import iter_affected_services
 from manager.dispatcher.nodes import is_node_lost
 from manager.dispatcher.peers import data_plane_settings
 from manager.dispatcher.service_endpoints import task_to_backend
@@ -67,6 +68,8 @@ def find_affected_objects(previous: Snapshot, snapshot: Snapshot, changes: Chang
         ):
             # Service settings are embedded in each task assignment.
             _add_by_node(tasks, snapshot.select_tasks(service_id, lambda task: not task.state.is_terminal))
+    for service in iter_affected_services(previous, snapshot, changes):
+        _add_by_node(tasks, snapshot.select_tasks(service.id, lambda task: not task.state.is_terminal))
     for node_id in changes.nodes:
         if _backend_fields(previous.nodes.get(node_id)) != _backend_fields(snapshot.nodes.get(node_id)):
             for task in snapshot.tasks_on(node_id).values():

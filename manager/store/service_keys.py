@@ -10,7 +10,8 @@ from enum import StrEnum, auto
 
 from shoal_common.api.images.image_gc import normalize_image_name
 from shoal_common.api.objects import Service
-from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL, compose_container_name
+from shoal_common.api.specs import STACK_LABEL, ServiceSpec
 from shoal_common.api.storage.system_paths import is_engine_socket
 
 TRAEFIK_IMAGE_NAME = "traefik"
@@ -39,6 +40,27 @@ class ServiceKey(StrEnum):
     """By the normalized name of its image, if it also has a digest."""
     BACKUP_OPTIONS = auto()
     """Sets a part of the backup policy of its volumes."""
+    NAME_STEM = auto()
+    """By each result of `list_name_stems`."""
+    FROM_MEMBER = auto()
+    """A team member has modified it."""
+
+
+def get_compose_stem(service: Service) -> str:
+    """Return the Compose name of the service's containers without the replica, or "" outside a stack."""
+    stack = service.spec.labels.get(STACK_LABEL, "")
+    return stack and compose_container_name(stack, service.spec.name, "").removesuffix("-")
+
+
+def list_name_stems(service: Service) -> set[str]:
+    """Return the service's `container_name`, and its containers' other names without the replica."""
+    spec = service.spec
+    stems = {get_compose_stem(service)}
+    if not service.is_from_member:  # otherwise, its hostnames are not container names
+        short_name = spec.name.removeprefix(f"{spec.labels.get(STACK_LABEL, '')}_")
+        hostnames = (*stems, short_name if service.extensions.stateful else "")
+        stems.update(re.sub(r"[^a-z0-9]", "-", name.lower()) for name in hostnames)
+    return {*stems, spec.labels.get(CONTAINER_NAME_LABEL, "")} - {""}
 
 
 def has_backup_options(service: Service) -> bool:
@@ -88,3 +110,6 @@ def iter_service_keys(service: Service) -> Iterator[tuple[ServiceKey, str]]:
         yield ServiceKey.PINNED_IMAGE, normalize_image_name(image)
     if has_backup_options(service):
         yield ServiceKey.BACKUP_OPTIONS, ""
+    yield from ((ServiceKey.NAME_STEM, stem) for stem in sorted(list_name_stems(service)))
+    if service.is_from_member:
+        yield ServiceKey.FROM_MEMBER, ""

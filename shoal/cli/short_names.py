@@ -1,8 +1,10 @@
 """Short names: in the directory of project `notes`, `web` means `notes_web`, and no stack means `notes`.
 
 Names are resolved before the command starts, so it runs only once. An object that has the name as typed
-always wins, and is looked up first, because reading the Compose file takes longer. If a lookup fails, the
-command runs as typed and reports its own error. Each command's `names` field selects an action:
+wins, unless it is another stack's container. It is looked up first, because reading the Compose file takes
+longer. If a lookup fails, the command runs as typed and reports its own error.
+
+Each command's `names` field selects an action:
 
     resolve  run the `project` command if it accepts the command line, or else substitute the full name
     confirm  substitute the full name, but first ask if the deployed project seems to be a different one
@@ -475,7 +477,9 @@ class _ProjectNames:
 
         if kind in ("container", "object"):
             with suppress(ApiError):  # raised for a short name
-                return bool(find_compose_target(self._session.client, name))
+                target = find_compose_target(self._session.client, name)
+                own = {f"{self.name}_{key}" for key in self._deployed_services} if target else set()
+                return not own.isdisjoint((target, target.rpartition(".")[0]))
         if kind not in _VOLUME_KINDS:
             return False
         # A node that is down is no reason for a warning here.
@@ -496,6 +500,12 @@ class _ProjectNames:
     def _has(self, path: str, name: str) -> bool:
         found = self._get(path.format(name))
         if not found:
+            return False
+        labels = (found.get("Config") or {}).get("Labels") or {}
+        task_name = labels.get("com.docker.swarm.task.name")
+        # Anyone who deploys another stack could give its container the name of this project's service.
+        is_alias = task_name and name != task_name and not str(found.get("Id")).startswith(name)
+        if is_alias and self.name not in ("", labels.get("com.docker.stack.namespace")):
             return False
         is_chance = len(name) < _MIN_ID_PREFIX and str(found.get("ID") or found.get("Id")).removeprefix(
             "sha256:"

@@ -124,6 +124,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """The name that Compose would give the container, such as `shop-web-1`."""
     replica_hostname: str = ""
     """The hostname that Shoal chose in place of the container's short ID."""
+    allowed_name: str | None = None
+    """For a team member's service, the only `container_name` that counts, whatever the container's label."""
 
     @property
     def keeps_volumes(self) -> bool:

@@ -344,6 +344,11 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
         """The revision number under which the current spec and extensions appear in the history."""
         return self.changed_version or self.spec_version
 
+    @property
+    def is_from_member(self) -> bool:
+        """True if a team member may have chosen the service's names."""
+        return self.confined or self.was_confined
+
 
 class Template(Value, frozen=True, kw_only=True):
     """The part of a service from which tasks are created.

@@ -12,6 +12,7 @@ from ipaddress import IPv4Network, ip_network
 
 from msgspec.structs import replace
 
+from manager.access.teams.container_names import check_container_names
 from manager.access.teams.members import authorize_cluster_update, authorize_team_change
 from manager.access.teams.names import check_hostname_conflicts, check_traefik_names, check_traefik_upstreams
 from manager.access.teams.quotas import check_quota
@@ -212,6 +213,7 @@ def _check_object_spec(snapshot: Snapshot, scope: Scope, after: Service | Secret
             if is_scale_down_only(before, after.spec, after.extensions):
                 return
             check_service_policy(snapshot, scope, after.spec, after.extensions, before=before)
+            check_container_names(snapshot, scope, after)
             check_hostname_conflicts(snapshot, scope, after)
             check_traefik_names(snapshot, scope, after)
             check_traefik_upstreams(snapshot, scope, after)

@@ -11,6 +11,7 @@ from itertools import product
 from typing import NamedTuple
 
 from manager.access.teams import traefik
+from manager.access.teams.container_names import find_generating_stack
 from manager.access.teams.scope import (
     Scope,
     get_object_stack,
@@ -80,7 +81,9 @@ def find_shadowing_names(
             yield Violation(
                 "dotted_name", f"{subject} contains a dot, so it would shadow that DNS name for other teams"
             )
-        elif _is_foreign_name(snapshot, scope, literal.lower()):
+        elif _is_foreign_name(snapshot, scope, literal.lower()) or (
+            (stack := find_generating_stack(snapshot, literal.lower())) and not scope.can_modify(stack)
+        ):
             yield Violation("foreign_name", f"{subject} belongs to another team")
 
 

@@ -82,7 +82,7 @@ def store_dns_state(snapshot: Snapshot, state: DnsState, adopted: Set[str] = fro
 def list_served_hostnames(snapshot: Snapshot) -> list[Hostname]:
     trusted = {get_console_hostname(snapshot): True}
     for service in snapshot.find_services(ServiceKey.WEB):
-        is_trusted = not (service.confined or service.was_confined)
+        is_trusted = not service.is_from_member
         for route in get_allocated_routes(service):
             trusted[route.host] = trusted.get(route.host, False) or is_trusted
     reserved = {

@@ -9,8 +9,9 @@ exists. The other names apply while the container is running, in this order:
 
 On a manager, the names under 2 also let scripts read the results of a container that has exited.
 
-A name that several replicas have resolves to none. The replica's names come from the leader, because anyone
-who deploys a service can set labels. The handlers for teams resolve none of these names.
+A name that several replicas have resolves to none. Anyone who deploys a service can set labels, so the leader
+decides which names a team's task has (`manager.access.teams.container_names`). The handlers for teams resolve
+none of these names.
 """
 
 import re
@@ -36,24 +37,6 @@ def mentions_container_name(body: bytes) -> bool:
     return CONTAINER_NAME_LABEL.encode() in body
 
 
-def with_compose_name(container: Json) -> Json:
-    """Rename a list entry or an inspect response, if it is a running task with a `container_name`."""
-    labels = (container.get("Config") or container).get("Labels") or {}
-    if CONTAINER_NAME_LABEL not in labels or TASK_LABEL not in labels:
-        return container
-    name, state = f"/{labels[CONTAINER_NAME_LABEL]}", container["State"]
-    is_one_off = labels.get("com.docker.compose.oneoff") == "True"  # no successor needs its name
-    if "Names" in container:
-        return {**container, "Names": [name]} if is_one_off or state in ("running", "paused") else container
-    return {**container, "Name": name} if is_one_off or state.get("Running") else container
-
-
-async def _list_named_containers(client: EngineClient, selector: str) -> list[Json]:
-    query = urlencode({"filters": Filters({"label": [TASK_LABEL, selector]}).encode()})
-    reply = await client.request("GET", "/containers/json", query=query)
-    return list(reply.json() or ()) if reply.ok else []
-
-
 class ContainerNames:
     """Looks up local containers by their additional names."""
 
@@ -65,9 +48,35 @@ class ContainerNames:
     ) -> None:
         self._client, self._list_tasks, self._get_snapshot = client, list_tasks, get_snapshot
 
+    def with_compose_name(self, container: Json) -> Json:
+        """Rename a list entry or an inspect response, if it is a running task with a `container_name`."""
+        labels = (container.get("Config") or container).get("Labels") or {}
+        if not self._has_valid_name(labels):
+            return container
+        name, state = f"/{labels[CONTAINER_NAME_LABEL]}", container["State"]
+        is_one_off = labels.get("com.docker.compose.oneoff") == "True"  # no successor needs its name
+        if "Names" in container:
+            return (
+                {**container, "Names": [name]} if is_one_off or state in ("running", "paused") else container
+            )
+        return {**container, "Name": name} if is_one_off or state.get("Running") else container
+
+    async def _list_named_containers(self, selector: str) -> list[Json]:
+        query = urlencode({"filters": Filters({"label": [TASK_LABEL, selector]}).encode()})
+        reply = await self._client.request("GET", "/containers/json", query=query)
+        return (
+            [item for item in reply.json() or () if self._has_valid_name(item["Labels"])] if reply.ok else []
+        )
+
+    def _has_valid_name(self, labels: Json) -> bool:
+        if CONTAINER_NAME_LABEL not in labels or TASK_LABEL not in labels:
+            return False
+        tasks = (task for task in self._list_tasks() if task.id == labels[TASK_LABEL])
+        return all(task.allowed_name in (None, labels[CONTAINER_NAME_LABEL]) for task in tasks)
+
     async def find(self, name: str, *, replicas: bool = True) -> str:
         """Return the ID of the running container with this additional name, or ""."""
-        named = await _list_named_containers(self._client, f"{CONTAINER_NAME_LABEL}={name}")
+        named = await self._list_named_containers(f"{CONTAINER_NAME_LABEL}={name}")
         tasks = self._list_tasks() if replicas and name else ()
         matches = [task for task in tasks if task.compose_name == name]
         if named:
@@ -120,7 +129,7 @@ class ContainerNames:
         if not filters.get("name"):
             return None
         names = {task.id: task.compose_name for task in self._list_tasks() if task.compose_name}
-        for item in await _list_named_containers(self._client, CONTAINER_NAME_LABEL):
+        for item in await self._list_named_containers(CONTAINER_NAME_LABEL):
             names[item["Labels"][TASK_LABEL]] = item["Labels"][CONTAINER_NAME_LABEL]
         task_ids = [
             task_id

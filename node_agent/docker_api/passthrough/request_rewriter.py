@@ -33,7 +33,6 @@ from node_agent.docker_api.passthrough.container_lists import translate_containe
 from node_agent.docker_api.passthrough.container_names import (
     ContainerNames,
     mentions_container_name,
-    with_compose_name,
 )
 from node_agent.docker_api.passthrough.prune import (
     CONTAINERS,
@@ -158,7 +157,7 @@ class RequestRewriter:
             containers = filter(query.includes, reply.json() or ())
             return json_response(
                 [
-                    translate_container_networks(with_compose_name(container), self._mapper)
+                    translate_container_networks(self._names.with_compose_name(container), self._mapper)
                     for container in containers
                 ]
             )
@@ -171,7 +170,9 @@ class RequestRewriter:
         async def translate_response(reply: EngineResponse) -> ApiResponse:
             if not reply.ok or not _needs_translation(reply.body):
                 return to_api_response(reply)
-            return json_response(translate_container_networks(with_compose_name(reply.json()), self._mapper))
+            return json_response(
+                translate_container_networks(self._names.with_compose_name(reply.json()), self._mapper)
+            )
 
         return EnginePassthrough(transform_response=translate_response)
 

@@ -152,6 +152,10 @@ def find_compose_target(client: Client, target: str) -> str:
     # The name can be ambiguous across projects on different nodes.
     if len(containers) == 1:
         return str(containers[0])
+    if containers and (container := _get_optional(client, f"/containers/{target}/json")):
+        # The daemon knows whose name it is.
+        task_name = (container["Config"].get("Labels") or {}).get("com.docker.swarm.task.name", "")
+        return str(task_name.rpartition(".")[0])
     if projects:
         message = (
             f"No such container: {target}. To target the service in project {projects[0]}, replace "
