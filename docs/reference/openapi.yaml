@@ -1173,6 +1173,10 @@ paths:
           in: query
           schema: {type: boolean}
           description: Fail with `confirmation_required` if a stateful service would lose its primary or majority.
+        - name: rejectDowngrade
+          in: query
+          schema: {type: boolean}
+          description: Fail with `database_downgrade` if a database has started a newer image on its data.
       summary: Restore an earlier revision as a new one
       description: >-
         Fails with `no_previous_revision`, `revision_not_found`, `rollback_unavailable` (an image, secret, config or
@@ -3128,6 +3132,10 @@ components:
         FinishedAt: {type: [string, 'null'], format: date-time}
         RolledBackTo: {type: integer, description: 'For a rollback, the revision that it restores; otherwise 0.'}
         RolledBackBy: {type: integer, description: 'The rollback that abandoned this revision, or 0.'}
+        Upgraded:
+          type: array
+          items: {type: string}
+          description: In the history, the databases that undoing an unsuccessful current revision would downgrade.
         RollbackCause:
           type: [object, 'null']
           description: For an automatic rollback, the deployment that failed.
@@ -3177,6 +3185,7 @@ components:
           properties:
             Services: {type: array, items: {type: string}}
             RollbackTo: {type: integer, description: 'The revision to restore, or 0 if each service rolls back alone.'}
+            Kept: {type: array, items: {type: string}, description: The databases that the rollback would leave out.}
             Sites: {type: array, items: {type: string}, description: The services whose requests can fail the revision.}
         RollbackOnFailure: {type: boolean}
         PendingRestarts:

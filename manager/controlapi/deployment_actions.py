@@ -12,7 +12,10 @@ from msgspec.structs import replace
 from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from manager.controlapi.rollback_images import CheckImages, check_no_images
+from manager.orchestrator.downgrades import find_downgrades
+from manager.orchestrator.outages import has_data
 from manager.store.proposer import Proposer
+from manager.store.revisions import require_revision
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from shoal_common.api.changes import Change, Expect, Put
@@ -21,7 +24,7 @@ from shoal_common.api.errors import Forbidden, StaleSnapshot
 from shoal_common.api.ids import IdGenerator
 from shoal_common.api.objects import Service
 from shoal_common.api.stacks.deployments import Deployment
-from shoal_common.api.states import Kind
+from shoal_common.api.states import Kind, TaskState
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -77,7 +80,10 @@ class AdmittedActions:
         rollback = RollbackStack(
             request_id=self._generate_id(), name=status.stack, to=to, reason=status.message, is_automatic=True
         )
-        rollback = (await self._check_images(snapshot, rollback)).complete(rollback)
+        failed = replace(snapshot, deployments=snapshot.deployments.set(status.id, status))
+        target = require_revision(snapshot, status.stack, to)
+        kept = find_downgrades(failed, target).keys()
+        rollback = (await self._check_images(failed, rollback)).complete(rollback)
         user = revision.team_member or revision.administrator
         scope = get_user_scope(snapshot.cluster, user)
         is_member = bool(user) and (scope is None or not scope.is_admin)
@@ -100,8 +106,24 @@ class AdmittedActions:
                 raise StaleSnapshot(f"the permissions of {user} have changed")
             # The rollback must see the deployment as failed, or it would mark it as superseded.
             failed = replace(latest, deployments=latest.deployments.set(status.id, status))
+            if find_downgrades(failed, target).keys() != kept:
+                raise StaleSnapshot(f"a database of stack {status.stack} has started or exited")
+            changes += _expect_no_start(latest, status.stack)
             admitted = (await asyncio.to_thread(admit, failed, command)).changes
             # The rollback writes the status itself if it inherits unfinished work.
             if not any(isinstance(change, Put) and change.object.id == status.id for change in admitted):
                 changes.append(Put(object=status, base=status.version))
             await self._proposer.propose([*changes, *admitted])
+
+
+def _expect_no_start(snapshot: Snapshot, stack: str) -> list[Change]:
+    """Return conditions that fail if a prepared task starts on its data before the rollback is committed."""
+    return [
+        Expect(kind=Kind.TASK, id=task.id, base=task.version)
+        for key, service in sorted(snapshot.services_of_stack(stack).items())
+        if has_data(snapshot, service)
+        for task in sorted(
+            snapshot.select_tasks(key, lambda task: task.desired_state is TaskState.READY),
+            key=lambda task: task.id,
+        )
+    ]

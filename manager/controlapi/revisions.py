@@ -15,6 +15,7 @@ from manager.deployments.probation import end_probation
 from manager.deployments.progress import get_service_progress
 from manager.deployments.rollout import plan_rollout
 from manager.orchestrator.autoscaled_replicas import resolve_replica_count
+from manager.orchestrator.downgrades import find_downgrades
 from manager.orchestrator.working_version import is_unproven
 from manager.store.file_deliveries import get_tree_versions, iter_tree_mounts
 from manager.store.image_versions import get_spec_image
@@ -135,6 +136,12 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
     if target is not None and not should_migrate(before, target):
         for name in list_one_shot_services(new.services.values()) - list_skipped_jobs(before, target):
             watched.pop(name, None)
+    if target is not None:
+        # A rollback that leaves out a database succeeds only if that database works.
+        kept = find_downgrades(before, target)
+        watched |= {
+            item.spec.name: item.id for item in list_stack_services(after, stack) if item.spec.name in kept
+        }
     if is_file_only:
         ids = {service.spec.name: service.id for service in list_stack_services(after, stack)}
         watched |= {name: ids[name] for name in (*summary.created, *summary.updated)}

@@ -6,7 +6,7 @@ to volumes. It never touches other data, and never removes a network, secret or 
 """
 
 import hashlib
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from graphlib import TopologicalSorter
 from itertools import count
 from typing import NamedTuple
@@ -28,6 +28,8 @@ from manager.controlapi.revisions import (
 from manager.controlapi.rollback_files import plan_tree_updates
 from manager.deployments.migrations import list_one_shot_services, list_skipped_jobs, should_migrate
 from manager.deployments.probation import end_probation
+from manager.orchestrator.dependencies import find_all_dependencies
+from manager.orchestrator.downgrades import find_downgrades
 from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.references import PREDEFINED_NETWORKS
 from manager.store.revisions import RevisionContent, require_revision, unpack_content
@@ -49,7 +51,7 @@ from shoal_common.api.commands import (
     UpdateSecret,
     UpdateService,
 )
-from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.errors import FailedPrecondition, NotFound
 from shoal_common.api.ids import Id, IdGenerator, id_from_bytes
 from shoal_common.api.images.images import FROM_NODES_AUTO
 from shoal_common.api.objects import Config, DeployedService, Secret, Service
@@ -81,22 +83,33 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     content = unpack_content(target)
     rotated = _find_rotated_secrets(snapshot, target)
     services = _pin_images(_with_versions(content.services, rotated), request.images)
-    restored = target
+    restored, baseline, downgrades = target, content.baseline, find_downgrades(snapshot, target)
+    warnings: list[str] = []
     if request.is_automatic:
-        services = _keep_access_rules(snapshot, request.name, services)
-        passwords = {
+        live = capture_stack(snapshot, request.name)
+        kept = {name: live.services[name] for name in _add_new_dependencies(snapshot, downgrades, services)}
+        services = _keep_access_rules(snapshot, request.name, {**services, **kept})
+        if baseline is not None:
+            baseline = {**baseline, **{name: (live.baseline or kept).get(name, kept[name]) for name in kept}}
+        in_use = {
+            (file.kind, file.name)
+            for item in kept.values()
+            for file in get_file_references(item.spec.task_template)
+        }
+        in_use |= {
             (Kind.SECRET, item.extensions.web.auth) for item in services.values() if item.extensions.web
         }
         restored = replace(
-            target, files=tuple(file for file in target.files if (file.kind, file.name) not in passwords)
+            target, files=tuple(file for file in target.files if (file.kind, file.name) not in in_use)
         )
+    else:
+        warnings += (f"this rollback downgrades a database: {reason}" for reason in downgrades.values())
     # Derived IDs make the admission of a retry identical to the first.
     counter = count()
 
     def generate_id() -> str:
         return id_from_bytes(hashlib.sha256(f"{request.request_id}/{next(counter)}".encode()).digest())
 
-    warnings: list[str] = []
     trees = tuple(plan_tree_updates(snapshot, target, request.files))
     # A process may have loaded the abandoned files, or have crashed because of them.
     stale = {name for tree in trees for name in tree.services if _can_restart(snapshot, name)}
@@ -125,7 +138,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
         request_id=request.request_id,
         # The directory identifies a project's working copy, which a rollback does not move.
         spec=replace(content.spec, directory=snapshot.stacks[request.name].spec.directory),
-        services=content.baseline,
+        services=baseline,
         parts=parts,
         trees=trees,
         following=following,
@@ -176,6 +189,14 @@ def find_rollback_target(snapshot: Snapshot, stack: str, number: int = 0) -> Rev
         code="no_previous_revision",
         stack=stack,
     )
+
+
+def list_default_downgrades(snapshot: Snapshot, stack: str) -> list[str]:
+    """Return the databases that a rollback without a revision number would downgrade."""
+    try:
+        return [*find_downgrades(snapshot, find_rollback_target(snapshot, stack))]
+    except (FailedPrecondition, NotFound):
+        return []
 
 
 def unavailable_error(target: Revision, kind: str, name: str, cause: str) -> FailedPrecondition:
@@ -340,6 +361,17 @@ def _is_shared(snapshot: Snapshot, stack: str, kind: Kind, file: Secret | Config
 
 
 # -- services ------------------------------------------------------------------------------------------------
+def _add_new_dependencies(snapshot: Snapshot, names: Iterable[str], target: Services) -> list[str]:
+    """Return the services, along with those that they need and that the rollback would remove."""
+    found = set(names)
+    for service in [snapshot.get_by_name(Kind.SERVICE, name) for name in found]:
+        assert isinstance(service, Service)
+        own = snapshot.services_of_stack(service.spec.labels[STACK_LABEL])
+        needed = find_all_dependencies(snapshot, service).items()
+        found.update(name for name, item in needed if item.id in own and name not in target)
+    return sorted(found)
+
+
 def _keep_access_rules(snapshot: Snapshot, stack: str, services: Services) -> Services:
     """Return the services with their current access rules, and with the new services that those need."""
     kept, logins, translations = dict(services), list[str](), get_traefik_routes(snapshot)

@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from manager.orchestrator.downgrades import find_downgrades
 from manager.store.revisions import is_revisioned, unpack_content
 from manager.store.secret_versions import get_file_references, with_data_versions
 from manager.store.snapshot import Snapshot
@@ -28,6 +29,8 @@ class RollbackChoice(NamedTuple):
     """Number of the revision to restore, or 0 for no rollback."""
     obstacle: str = ""
     """The reason that a requested rollback does not take place."""
+    kept: tuple[str, ...] = ()
+    """The databases that the rollback leaves on their new images."""
 
 
 def choose_rollback(snapshot: Snapshot, deployment: Deployment) -> RollbackChoice:
@@ -44,8 +47,20 @@ def choose_rollback(snapshot: Snapshot, deployment: Deployment) -> RollbackChoic
             if candidate.state is not state or candidate.code == REQUESTS_FAILING:
                 continue
             if state is DeploymentState.SUCCESSFUL or not _is_same_release(other, revision):
-                return RollbackChoice(to=other.number)
+                return _spare_databases(snapshot, deployment, other)
     return RollbackChoice(obstacle="no earlier revision was successful" if earlier else "")
+
+
+def _spare_databases(snapshot: Snapshot, deployment: Deployment, target: Revision) -> RollbackChoice:
+    """Choose the target, unless only databases have changed, or it has one of them under another name."""
+    snapshot = replace(snapshot, deployments=snapshot.deployments.set(deployment.id, deployment))
+    if not (kept := find_downgrades(snapshot, target)):
+        return RollbackChoice(to=target.number)
+    later = (item.summary for item in snapshot.revisions_of(target.stack) if item.number > target.number)
+    changed = {name for item in later for name in (*item.created, *item.updated, *item.removed)}
+    if changed <= kept.keys() or kept.keys() - unpack_content(target).services.keys():
+        return RollbackChoice(obstacle="; ".join(kept.values()))
+    return RollbackChoice(to=target.number, kept=tuple(kept))
 
 
 def _is_same_release(first: Revision, second: Revision) -> bool:

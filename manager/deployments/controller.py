@@ -34,7 +34,7 @@ from shoal_common.api.errors import ShoalError, StaleSnapshot, Unavailable
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL
-from shoal_common.api.stacks.deployments import Deployment, DeploymentState
+from shoal_common.api.stacks.deployments import Deployment, DeploymentState, describe_kept_databases
 
 log = logging.getLogger(__name__)
 
@@ -236,8 +236,11 @@ class DeploymentController:
         rollback = choose_rollback(snapshot, status)
         changes: list[Change] = []
         if rollback.to:
+            note = f". {describe_kept_databases(rollback.kept)}" if rollback.kept else ""
             try:
-                await self._actions.roll_back(snapshot, status, rollback.to)
+                await self._actions.roll_back(
+                    snapshot, replace(status, message=status.message + note), rollback.to
+                )
             except (StaleSnapshot, Unavailable):
                 raise
             except ShoalError as error:

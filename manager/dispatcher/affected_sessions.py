@@ -152,6 +152,7 @@ def _is_status_only_change(old: Task | None, new: Task | None) -> bool:
         version=old.version,
         updated_at=old.updated_at,
         unchanged_since=old.unchanged_since,
+        was_ready=old.was_ready,
     )
 
 

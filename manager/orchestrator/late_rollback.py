@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from manager.orchestrator import rollback_trial
 from manager.orchestrator.context import ReconcileContext
+from manager.orchestrator.downgrades import explain_downgrade
 from manager.orchestrator.late_failures import MAX_PROBATION, RECHECK_INTERVAL, Failure, Probation, Release
 from manager.orchestrator.release_scope import (
     get_stack_revision,
@@ -236,6 +237,8 @@ def roll_back_followers(context: ReconcileContext) -> None:
         reason = f"with {snapshot.services[key].spec.name}, which has the same build and failed"
         for other in list_followers(snapshot, snapshot.services[key]):
             if other.id in done or any(iter_rollback_blockers(snapshot, other)):
+                continue
+            if explain_downgrade(snapshot, other, other.previous_spec, [snapshot.services[key]]):
                 continue
             done.add(other.id)
             if other.id in written:

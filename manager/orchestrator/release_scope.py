@@ -8,7 +8,6 @@ from manager.store.image_versions import is_automatic_update
 from manager.store.references import ROLLBACK
 from manager.store.revisions import is_revisioned
 from manager.store.snapshot import Snapshot
-from shoal_common.api.images.images import has_build_tag
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, ServiceSpec
 from shoal_common.api.stacks.deployments import Revision
@@ -49,9 +48,9 @@ def list_migrations(snapshot: Snapshot, service: Service, since: int) -> list[st
     """Return the jobs and pre-start hooks of the service or its build that completed after `since`."""
     stack = service.spec.labels.get(STACK_LABEL)
     related = {service.spec.name: service, **find_all_dependencies(snapshot, service)}
-    builds = {_get_build(service.spec), *(_get_build(past.spec) for past in service.history[:1])}
+    builds = {get_build(service.spec), *(get_build(past.spec) for past in service.history[:1])}
     for other in snapshot.services_of_stack(stack).values() if stack else ():
-        if is_revisioned(other) and _get_build(other.spec) in builds:
+        if is_revisioned(other) and get_build(other.spec) in builds:
             related[other.spec.name] = other
     jobs = (
         other if other.job_status is not None else get_pre_start_job(snapshot, other)
@@ -85,7 +84,6 @@ def list_followers(snapshot: Snapshot, service: Service) -> list[Service]:
         and has_same_build(other, service)
         and _allows_rollback(other, revision)
         and not _is_one_shot(snapshot, other)
-        and not _may_have_upgraded_data(other, service)
     ]
 
 
@@ -117,21 +115,21 @@ def may_await_backend(snapshot: Snapshot, revision: Revision, service: Service) 
         task.is_desired and not task.status.open_ports
         for other in dependencies
         if other.state_version == revision.version and other.job_status is None
-        if not (other.spec.name in checked or _has_check(other) or has_data(snapshot, other))
+        if not (other.spec.name in checked or has_check(other) or has_data(snapshot, other))
         for task, _ in snapshot.sample_tasks(other.id)
     )
 
 
-def _has_check(service: Service) -> bool:
+def has_check(service: Service) -> bool:
     health = service.spec.task_template.container.healthcheck
     return service.extensions.readiness is not None or (health is not None and health.test[:1] != ("NONE",))
 
 
 def has_same_build(first: Service, second: Service) -> bool:
-    return _get_build(first.spec) == _get_build(second.spec)
+    return get_build(first.spec) == get_build(second.spec)
 
 
-def _get_build(spec: ServiceSpec) -> str:
+def get_build(spec: ServiceSpec) -> str:
     """Return what identifies an image under any name: its digest or build tag, or else the whole name."""
     name, _, digest = spec.task_template.container.image.partition("@")
     tag = name.rpartition(":")[2]
@@ -139,7 +137,7 @@ def _get_build(spec: ServiceSpec) -> str:
 
 
 def _has_new_build(service: Service) -> bool:
-    return service.previous_spec is not None and _get_build(service.previous_spec) != _get_build(service.spec)
+    return service.previous_spec is not None and get_build(service.previous_spec) != get_build(service.spec)
 
 
 def _allows_rollback(service: Service, revision: Revision) -> bool:
@@ -155,18 +153,3 @@ def _is_one_shot(snapshot: Snapshot, service: Service) -> bool:
         task.is_desired for task in tasks
     )
     return service.job_status is not None or has_finished
-
-
-def _may_have_upgraded_data(service: Service, failed: Service) -> bool:
-    """Return True for a service with data of its own, such as a database, which must not be downgraded."""
-    own, shared = (
-        {
-            mount.source
-            for mount in each.spec.task_template.container.mounts
-            if mount.source and not mount.read_only
-        }
-        for each in (service, failed)
-    )
-    # A project's own worker may have a volume that its stateless web service lacks.
-    is_worker = not shared and has_build_tag(service.spec.task_template.container.image.partition("@")[0])
-    return bool(own) and own.isdisjoint(shared) and not is_worker

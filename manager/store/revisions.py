@@ -112,6 +112,11 @@ def find_rollback_cause(snapshot: Snapshot, revision: Revision) -> Deployment | 
     return failed if failed.finished_at == revision.created_at else None
 
 
+def is_blamed(deployment: Deployment, service: str) -> bool:
+    """Return True if the deployment names the service as the cause of its failure."""
+    return deployment.message.startswith((f"{service}:", f"{service} "))
+
+
 def has_failed(snapshot: Snapshot, revision: Revision) -> bool:
     """Return True if the revision failed, or is the automatic rollback of one that did."""
     is_failed = snapshot.deployments[revision.id].state is DeploymentState.FAILED

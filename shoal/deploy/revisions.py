@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from shoal.client.connection.client import Json
-from shoal_common.api.stacks.deployments import RevisionHealth, RevisionOutcome
+from shoal_common.api.stacks.deployments import RevisionHealth, RevisionOutcome, describe_kept_databases
 from shoal_common.api.stacks.origins import Origin, describe_commit
 from shoal_common.text.humanize import join_names
 
@@ -83,3 +83,5 @@ def iter_probation_notes(status: Json) -> Iterator[str]:
         yield f"It also does if {sites} fails nearly all requests for pages that worked before."
     elif sites and not status["RollbackOnFailure"]:
         yield "Error responses cause a rollback only with --rollback-on-failure."
+    if kept := [name.removeprefix(f"{status['Stack']}_") for name in probation.get("Kept", ())]:
+        yield f"{describe_kept_databases(kept)}."

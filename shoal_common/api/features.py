@@ -404,6 +404,8 @@ KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
 INTERNAL_PORTS = Feature(17, "waiting for a backend's exposed ports")
 """PortHistory.internal. Implicit: below this level, a backend without checks is ready when it starts."""
+PAST_READINESS = Feature(17, "recording that a task was ready")
+"""Task.was_ready. Implicit: below this level, it is not set."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

@@ -446,6 +446,8 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     """True once a task with `quick_failures` has run for too long to become another one."""
     is_successor: bool = False
     """True if the task takes over from one of its version that ran. Set only if restarts are limited."""
+    was_ready: bool = False
+    """True once the task has stopped being ready, even for a moment. Set by the store."""
 
     @property
     def state(self) -> TaskState:

@@ -4,12 +4,13 @@ from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
+from manager.controlapi.rollback import list_default_downgrades
 from manager.deployments.auto_rollback import ROLLBACK_FAILED
 from manager.deployments.progress import get_service_progress
 from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.services import ROLLBACK_REPORT_PERIOD
 from manager.diagnostics.problem import Problem, Remediation
-from manager.store.revisions import describe_origin, find_rollback_cause, has_failed
+from manager.store.revisions import describe_origin, find_rollback_cause, has_failed, is_blamed
 from manager.store.snapshot import Snapshot
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.ids import Id
@@ -114,12 +115,14 @@ def _list_unhealthy_services(
         if has_failed or progress.healthy < progress.desired or service_id in crashing:
             names.append(name)
     # The service that the message names comes first.
-    return sorted(names, key=lambda name: not deployment.message.startswith((f"{name}:", f"{name} ")))
+    return sorted(names, key=lambda name: not is_blamed(deployment, name))
 
 
 def suggest_stack_rollback(snapshot: Snapshot, stack: str) -> Remediation | None:
-    """Suggest a rollback if the control API would admit it."""
-    if not is_admitted(snapshot, RollbackStack(request_id="", name=stack)):
+    """Suggest a rollback if the control API would admit it, and it would downgrade no database."""
+    if list_default_downgrades(snapshot, stack) or not is_admitted(
+        snapshot, RollbackStack(request_id="", name=stack)
+    ):
         return None
     return Remediation(
         code="roll_back_stack",

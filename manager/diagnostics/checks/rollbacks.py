@@ -12,6 +12,7 @@ from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.deployments import suggest_stack_rollback, suggest_why
 from manager.diagnostics.checks.services import ROLLBACK_REPORT_PERIOD
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
+from manager.orchestrator.downgrades import find_downgrades
 from manager.orchestrator.release_scope import list_migrations, list_release_migrations
 from manager.store.revisions import find_rollback_cause, find_service_revision
 from manager.store.rollback_decisions import get_decision, has_followed, is_trying_previous
@@ -209,7 +210,9 @@ def _add_migrations(
 
 def _suggest_return(snapshot: Snapshot, release: Revision) -> Remediation | None:
     stack, number = release.stack, release.number
-    if not is_admitted(snapshot, RollbackStack(request_id="", name=stack, to=number)):
+    if find_downgrades(snapshot, release) or not is_admitted(
+        snapshot, RollbackStack(request_id="", name=stack, to=number)
+    ):
         return None
     command = Suggestion("stack rollback --to", number, stack)
     if snapshot.stacks[stack].spec.is_project:

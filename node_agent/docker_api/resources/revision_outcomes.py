@@ -9,6 +9,7 @@ from manager.controlapi.revisions import (
 )
 from manager.deployments.auto_rollback import choose_rollback
 from manager.deployments.verdict import assess_site, list_sites
+from manager.orchestrator.downgrades import explain_downgrade
 from manager.orchestrator.late_rollback import can_roll_back
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
@@ -56,16 +57,21 @@ def describe_probation(snapshot: Snapshot, revision: Revision) -> dict[str, Any]
     if deployment.state is not DeploymentState.SUCCESSFUL or not deployment.probation:
         return None
     services = [snapshot.services[key] for key in deployment.probation if key in snapshot.services]
-    if not (to := choose_rollback(snapshot, deployment).to):
+    to, _, kept = choose_rollback(snapshot, deployment)
+    if not to:
         # A service's own rollback undoes its last update, but not a change to its files.
         changed = {*revision.summary.updated} - {*revision.summary.files}
         services = [
-            item for item in services if item.spec.name in changed and _will_roll_back(item, revision)
+            item
+            for item in services
+            if item.spec.name in changed and _will_roll_back(item, revision)
+            if not explain_downgrade(snapshot, item, item.previous_spec)
         ]
     if not services:
         return None
     sites = [item.spec.name for item in list_sites(snapshot, revision.stack)]
-    return {"Services": sorted(item.spec.name for item in services), "RollbackTo": to, "Sites": sites}
+    names = sorted(item.spec.name for item in services)
+    return {"Services": names, "RollbackTo": to, "Sites": sites, **({"Kept": kept} if kept else {})}
 
 
 def describe_health(

@@ -21,12 +21,13 @@ from manager.controlapi.revisions import (
     list_changed_services,
     list_stack_services,
 )
-from manager.controlapi.rollback import find_rollback_target
+from manager.controlapi.rollback import find_rollback_target, list_default_downgrades
 from manager.controlapi.rollback_images import CheckImages, check_no_images
 from manager.deployments.migrations import list_skipped_jobs
 from manager.deployments.progress import get_service_progress
 from manager.diagnostics.checks.requests import find_request_problem
 from manager.diagnostics.checks.slot_scan import has_crash_loop
+from manager.orchestrator.downgrades import find_downgrades
 from manager.store.revisions import RevisionContent, find_rollback_cause, require_revision, unpack_content
 from manager.store.secret_versions import get_file_references
 from manager.store.snapshot import Snapshot
@@ -51,7 +52,7 @@ from node_agent.docker_api.resources.views import normalize_for_diff
 from shoal.deploy.project.changed_keys import describe_changed_services
 from shoal_common.aio.clock import Clock, SystemClock
 from shoal_common.api.commands import AsUser, RollbackStack
-from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from shoal_common.api.features import DEPLOYMENTS
 from shoal_common.api.ids import id_from_bytes
 from shoal_common.api.objects import DeployedService
@@ -117,6 +118,8 @@ class StackRevisionHandlers:
         rows = [revision_to_json(snapshot, revision) for revision in reversed(revisions)]
         if rows and rows[0]["State"] is DeploymentState.SUCCESSFUL:
             rows[0]["Health"] = (await self._assess(snapshot, revisions[-1]))["Health"]
+        elif rows and (upgraded := await asyncio.to_thread(list_default_downgrades, snapshot, stack)):
+            rows[0]["Upgraded"] = upgraded
         if rows:
             rows[0] |= await self._check_urls(request, snapshot)
         if request.query.get_bool("check"):
@@ -193,6 +196,9 @@ class StackRevisionHandlers:
         to = (
             repeated.options.rollback_to if repeated else find_rollback_target(cluster, stack, body.to).number
         )
+        is_guarded = not (repeated or body.dry_run) and request.query.get_bool("rejectDowngrade")
+        if is_guarded and (reasons := find_downgrades(cluster, require_revision(cluster, stack, to))):
+            raise Conflict("; ".join(reasons.values()), code="database_downgrade", services=[*reasons])
         local_user = clean_origin(Origin(user=body.user)).user
         command = RollbackStack(request_id=request_id, name=stack, to=to, local_user=local_user)
         checked = await (check_no_images if repeated else self._create_image_check())(cluster, command)

@@ -132,8 +132,8 @@ def wait_until_running(
             print_logs_of_failed_tasks(session, project, options.revision, unknown)
         message = _format_failures(reasons, timed_out=error.timed_out)
         hints = "" if error.timed_out else f"\nFix the problem, then run `{session.up_command}` again"
-        if options.stack and (goal := _describe_rollback_goal(session, project, error.services.values())):
-            hints += f"\nTo {goal}, run `{format_rollback_command(project, is_project=True)}`"
+        if options.stack:
+            hints += _advise_rollback(session, project, error.services.values())
         raise ServicesNotRunning(
             wrap_message(session, message), code=error.code, hints=wrap_message(session, hints)
         ) from error
@@ -153,9 +153,17 @@ def _describe_ongoing(session: Session, options: WaitOptions) -> str:
     return wrap_message(session, text)
 
 
-def _describe_rollback_goal(session: Session, project: str, failed: Collection[Progress]) -> str:
-    """Return what a rollback would achieve, or "" if there is nothing for it to do."""
+def _advise_rollback(session: Session, project: str, failed: Collection[Progress]) -> str:
     revisions = get_or_none(session.client, f"{stack_path(project)}/deployments") or ()
+    if not (goal := _describe_rollback_goal(revisions, failed)):
+        return ""
+    if names := [name.removeprefix(f"{project}_") for item in revisions for name in item.get("Upgraded", ())]:
+        return f"\nKeep the new image of {', '.join(names)}, whose data the earlier one may no longer read"
+    return f"\nTo {goal}, run `{format_rollback_command(project, is_project=True)}`"
+
+
+def _describe_rollback_goal(revisions: Sequence[Json], failed: Collection[Progress]) -> str:
+    """Return what a rollback would achieve, or "" if there is nothing for it to do."""
     states = [item["State"] for item in revisions]
     if "successful" not in states or states[0] == "successful":
         return ""

@@ -6,7 +6,7 @@ a plan.
 """
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from shoal_common.api.ids import Id
 from shoal_common.api.specs import SECOND
@@ -212,3 +212,7 @@ def revision_id(stack: str, number: int) -> Id:
 def format_rollback_command(stack: str, *, is_project: bool) -> Suggestion:
     """Return the command that restores a stack's previous revision, from any directory."""
     return Suggestion("rollback", project=stack) if is_project else Suggestion("stack rollback", stack)
+
+
+def describe_kept_databases(names: Iterable[str]) -> str:
+    return f"The rollback leaves out {', '.join(names)}, whose data the earlier image may no longer read"

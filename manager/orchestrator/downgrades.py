@@ -1,0 +1,125 @@
+"""The rule that no automatic rollback downgrades a database. Pure.
+
+A database converts its data when a new version starts, and its previous image may be unable to read the
+result. It therefore stays once a new image has started on its data, unless that image exited without ever
+becoming ready. Rollbacks of services and of stacks ask here, and so does the advice to roll back.
+"""
+
+from collections.abc import Sequence
+from itertools import takewhile
+
+from manager.orchestrator.dependencies import creation_order
+from manager.orchestrator.release_scope import get_build, has_check, has_same_build
+from manager.orchestrator.working_version import is_recovering
+from manager.store.databases import has_database_program, list_data_mounts, resembles_database
+from manager.store.indexes import Slot, slot_of
+from manager.store.revisions import is_blamed, unpack_content
+from manager.store.snapshot import Snapshot
+from manager.web.routes import get_allocated_routes
+from shoal_common.api.features import PAST_READINESS
+from shoal_common.api.images.images import has_build_tag
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY
+from shoal_common.api.specs import SECOND, ServiceSpec
+from shoal_common.api.stacks.deployments import Revision
+from shoal_common.api.states import TaskState
+
+MIN_UNCHECKED_UPTIME = 5 * SECOND
+"""A task without a check is ready at once, even if it is about to reject its data."""
+
+
+def explain_downgrade(
+    snapshot: Snapshot, service: Service, target: ServiceSpec | None, failed: Sequence[Service] = ()
+) -> str:
+    """Return why the service must not return to `target`, or "". `failed` has the causes of the rollback."""
+    if target is None or service.job_status is not None or get_build(target) == get_build(service.spec):
+        return ""
+    if not _is_database(service) and not (failed and all(_has_own_data(service, item) for item in failed)):
+        return ""
+    slots: dict[Slot, list[Task]] = {}
+    for task in sorted(snapshot.tasks_of(service.id).values(), key=creation_order, reverse=True):
+        if _has_started(task) and _uses_data_of(snapshot, task, target):
+            slots.setdefault(slot_of(task), []).append(task)
+    for tasks in slots.values():
+        newer = [*takewhile(lambda task: not _has_image_of(snapshot, task, target), tasks)]
+        has_exited = any(task.end_cause in (ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY) for task in newer)
+        if any(not has_exited or _became_ready(snapshot, service, task) for task in newer):
+            image = snapshot.template_of(newer[0]).spec.container.short_image
+            return (
+                f"{service.spec.name} has started {image} on its data, which the earlier image may not read"
+            )
+    return ""
+
+
+def find_downgrades(snapshot: Snapshot, target: Revision) -> dict[str, str]:
+    """Return the services whose data a stack's return to `target` would put at risk, with the reasons."""
+    live = {service.spec.name: service for service in snapshot.services_of_stack(target.stack).values()}
+    failed = [
+        live[name]
+        for revision in snapshot.revisions_of(target.stack)
+        if revision.number > target.number
+        for name in (*revision.summary.created, *revision.summary.updated)
+        if name in live and is_blamed(snapshot.deployments[revision.id], name)
+    ]
+    specs = {name: service.spec for name, service in unpack_content(target).services.items()}
+    removed = [spec for name, spec in specs.items() if name not in live]
+    return {
+        name: reason
+        for name, service in sorted(live.items())
+        # A new service may be a removed one under another name.
+        for spec in ([specs[name]] if name in specs else removed)
+        if (reason := explain_downgrade(snapshot, service, spec, failed))
+    }
+
+
+# -- services ------------------------------------------------------------------------------------------------
+def _is_database(service: Service) -> bool:
+    return has_database_program(service.spec.task_template.container) or (
+        resembles_database(service.spec) and not get_allocated_routes(service)
+    )
+
+
+def _has_own_data(service: Service, failed: Service) -> bool:
+    """Return True if the service may be an unknown database, rather than a part of the failed application."""
+    own, shared = _list_sources(service.spec), _list_sources(failed.spec)
+    if not own or not own.isdisjoint(shared):
+        return False
+    if has_same_build(service, failed):
+        return bool(shared)  # two servers of one kind, unlike a stateless web service and its worker
+    return not (
+        get_allocated_routes(service) or has_build_tag(service.spec.task_template.container.short_image)
+    )
+
+
+def _list_sources(spec: ServiceSpec) -> set[str]:
+    return {mount.source for mount in list_data_mounts(spec.task_template.container)}
+
+
+# -- tasks ---------------------------------------------------------------------------------------------------
+def _uses_data_of(snapshot: Snapshot, task: Task, spec: ServiceSpec) -> bool:
+    template = snapshot.template_of(task)
+    if task.status.anonymous_volumes and template.service_name == spec.name:
+        return True
+    return any(mount.source in _list_sources(spec) for mount in list_data_mounts(template.spec.container))
+
+
+def _has_image_of(snapshot: Snapshot, task: Task, spec: ServiceSpec) -> bool:
+    return get_build(ServiceSpec(task_template=snapshot.template_of(task).spec)) == get_build(spec)
+
+
+def _has_started(task: Task) -> bool:
+    if task.state is TaskState.READY:
+        return task.desired_state is TaskState.RUNNING  # its node may not have reported the start yet
+    if task.state is TaskState.SHUTDOWN:
+        return task.was_ready or bool(task.status.uptime)
+    return task.state >= TaskState.STARTING and not task.never_ran
+
+
+def _became_ready(snapshot: Snapshot, service: Service, task: Task) -> bool:
+    is_recorded = snapshot.feature_level >= PAST_READINESS.level
+    was_ready = task.is_ready or task.was_ready
+    if was_ready and (has_check(service) or task.status.open_ports):
+        return True
+    if not task.state.is_terminal:
+        return was_ready and not is_recovering(snapshot, task)
+    return (was_ready or not is_recorded) and task.uptime >= MIN_UNCHECKED_UPTIME

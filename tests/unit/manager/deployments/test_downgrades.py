@@ -1,0 +1,130 @@
+"""No automatic rollback, and no advice, returns a database to an image that may not read its data."""
+
+from asyncio import sleep
+
+import pytest
+from msgspec.structs import replace
+
+from manager.controlapi.control import admit
+from node_agent.docker_api.resources.revision_outcomes import describe_probation
+from shoal_common.api.commands import RemoveService, RollbackStack
+from shoal_common.api.services.extensions import Dependency
+from shoal_common.api.specs import SECOND, ContainerSpec, Mount, UpdateConfig
+from testkit.assertions import mentions
+from tests.remedies.admission import status
+from tests.unit.manager.deployments.rig import service, with_rig
+
+ROLLS_BACK = UpdateConfig(failure_action="rollback", monitor=5 * SECOND)
+
+
+def with_volume(name, image="v1", source="data", **fields):
+    mounts = (Mount(type="volume", source=source, target="/data"),)
+    return service(name, container=ContainerSpec(image=image, mounts=mounts), **fields)
+
+
+async def release(rig, before, after, wait=40, **options):
+    await rig.deploy(*before)
+    await sleep(70)
+    await rig.deploy(*after, **{"rollback_on_failure": True, **options})
+    await sleep(wait)
+
+
+def list_remedies(rig):
+    return {problem.remediation.code for problem in status(rig.snapshot, at=rig.clock.wall()).problems}
+
+
+def list_desired_images(rig):
+    tasks = rig.snapshot.tasks_of(rig.get("db").id).values()
+    return [rig.snapshot.template_of(task).spec.container.image for task in tasks if task.is_desired]
+
+
+@pytest.mark.parametrize("case", [("db", "v2"), ("db", "slow"), ("db", "unready"), ("search", "v2")], ids=str)
+@with_rig
+async def test_stack_rollback_keeps_a_database_that_has_started(rig, case):
+    name, image = case
+    await release(
+        rig, [service("web"), with_volume(name)], [service("web", "crash-3"), with_volume(name, image)]
+    )
+    assert (rig.serving("web"), rig.image(name)) == (["v1"], image)
+    assert rig.states[1:] == ["failed", "successful" if image == "v2" else "running"]
+    assert mentions(rig.snapshot.deployments["shop/2"].message, f"shop_{name}")
+
+
+@pytest.mark.parametrize("case", ["crash", "missing", "unstartable", "pulling", "other volume"])
+@with_rig
+async def test_stack_rollback_restores_a_database_that_never_used_its_data(rig, case):
+    new = with_volume("db", "v2", "other") if case == "other volume" else with_volume("db", case)
+    await release(rig, [service("web"), with_volume("db")], [service("web", "crash-3"), new])
+    assert (rig.serving("web"), rig.serving("db")) == (["v1"], ["v1"])
+
+
+@pytest.mark.parametrize("case", [True, False])
+@with_rig
+async def test_web_service_with_uploads_is_rolled_back_with_its_worker(rig, case):
+    versions = (
+        [with_volume("web", image, update_config=ROLLS_BACK), with_volume("worker", image)]
+        for image in ("v1", "crash-10")
+    )
+    await release(rig, *versions, rollback_on_failure=case)
+    assert (rig.serving("web"), rig.serving("worker")) == (["v1"], ["v1"])
+
+
+@pytest.mark.parametrize(
+    "case", [("crash-10", True), ("crash-10", False), ("slow", True), ("unhealthy", False)], ids=str
+)
+@with_rig
+async def test_failing_database_stays_on_its_new_image(rig, case):
+    image, has_flag = case
+    versions = ([with_volume("db", each, update_config=ROLLS_BACK)] for each in ("v1", image))
+    await release(rig, *versions, wait=90, rollback_on_failure=has_flag, progress_deadline=20 * SECOND)
+    assert (list_desired_images(rig), rig.states) == ([image], ["successful", "failed"])
+    assert list_remedies(rig).isdisjoint({"roll_back_stack", "roll_back_service"})
+
+
+@pytest.mark.parametrize("case", [("v2", "v2"), ("unready", "v1")], ids=str)
+@with_rig
+async def test_exit_permits_a_rollback_only_if_the_database_was_never_ready(rig, case):
+    config = replace(ROLLS_BACK, monitor=30 * SECOND)
+    versions = ([with_volume("db", image, update_config=config)] for image in ("v1", case[0]))
+    await release(rig, *versions, wait=10, rollback_on_failure=False)
+    await rig.report("db")
+    await sleep(10)
+    assert rig.serving("db") == [case[1]]
+
+
+@with_rig
+async def test_kept_database_keeps_its_new_dependency(rig):
+    database = with_volume("db", "v2", depends_on=(Dependency(service="shop_keys"),))
+    await release(
+        rig, [service("web"), with_volume("db")], [service("keys"), service("web", "crash-4"), database]
+    )
+    assert [rig.serving(name) for name in ("web", "db", "keys")] == [["v1"], ["v2"], ["v1"]]
+
+
+@with_rig
+async def test_renamed_database_holds_the_rollback(rig):
+    await rig.deploy(service("web"), with_volume("db"))
+    await sleep(70)
+    removal = RemoveService(id=rig.get("db").id, request_id=rig.generate_id())
+    await rig.deploy(
+        service("web", "crash-3"), with_volume("redis", "v2"), parts=[removal], rollback_on_failure=True
+    )
+    await sleep(20)
+    assert (rig.get("db"), rig.serving("redis"), rig.states[-1]) == (None, ["v2"], "failed")
+
+
+@with_rig
+async def test_manual_rollback_is_exact_and_warns_but_is_not_recommended(rig):
+    after = [service("web", "crash-3"), with_volume("db", "v2")]
+    await release(rig, [service("web"), with_volume("db")], after, rollback_on_failure=False)
+    assert list_remedies(rig) == {"explain_service"}
+    command = RollbackStack(request_id=rig.generate_id(), name="shop")
+    assert mentions(" ".join(admit(rig.snapshot, command).warnings), "shop_db", "v2")
+    await rig.execute(command)
+    assert rig.image("db") == "v1"
+
+
+@with_rig
+async def test_probation_names_the_database_that_would_stay(rig):
+    await release(rig, *([service("web", image), with_volume("db", image)] for image in ("v1", "v2")))
+    assert describe_probation(rig.snapshot, rig.snapshot.current_revision("shop"))["Kept"] == ("shop_db",)
