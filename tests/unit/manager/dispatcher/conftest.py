@@ -1,4 +1,4 @@
-"""What every test of the dispatcher needs."""
+"""Shared fixtures for dispatcher tests."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A dispatcher on virtual time, and nodes with their ends of the sessions."""
+"""A test harness with a dispatcher on virtual time and the node side of each session."""
 
 import asyncio
 from collections.abc import AsyncIterator

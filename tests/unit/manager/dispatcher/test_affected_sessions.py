@@ -1,6 +1,4 @@
-"""Telling what changed, node by node, adds up to telling everything: nothing that a node should know is
-missed.
-"""
+"""Store changes reach every session that they affect, so incremental updates add up to the full state."""
 
 from collections.abc import Mapping
 from random import Random
@@ -318,7 +316,7 @@ def plain(services: Mapping[str, ServiceEndpoint]) -> dict[str, ServiceEndpoint]
 
 
 @pytest.mark.parametrize("seed", seeds(60, quick=20))
-def test_whatever_happens_to_a_session_the_node_has_in_the_end_what_a_complete_set_says(seed: int) -> None:
+def test_nodes_converge_to_the_full_state_despite_disconnects(seed: int) -> None:
     rng, snapshot = Random(seed), BEGIN
     sessions = SessionRegistry(snapshot)
     hosts = [Host("n1", sessions, FEATURE_LEVEL), Host("n2", sessions, ENDPOINT_DELTAS.level - 1)]
@@ -355,7 +353,7 @@ def test_whatever_happens_to_a_session_the_node_has_in_the_end_what_a_complete_s
     ("status", "everywhere"),
     [(NodeStatus(state=NodeState.DOWN), False), (NodeStatus(state=NodeState.READY, addr="10.0.0.1"), True)],
 )
-def test_a_node_that_comes_or_goes_concerns_its_own_session_and_one_that_moves_all(
+def test_node_state_change_affects_one_session_and_address_change_affects_all(
     status: NodeStatus, *, everywhere: bool
 ) -> None:
     before = applied(
@@ -370,7 +368,7 @@ def test_a_node_that_comes_or_goes_concerns_its_own_session_and_one_that_moves_a
     assert (what.nodes, what.all_nodes) == (frozenset({"n1"}), everywhere)
 
 
-def test_a_change_that_no_node_sees_touches_none() -> None:
+def test_change_to_an_unassigned_task_affects_no_session() -> None:
     before = applied(BEGIN, some_service(Random(1), BEGIN))
     [service] = before.services.values()
     before = applied(

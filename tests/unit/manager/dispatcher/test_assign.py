@@ -1,6 +1,4 @@
-"""A node is told of its own tasks, what they need, and nothing else; and what it has heard adds up to what is
-so.
-"""
+"""Full and incremental assignments contain only a node's own tasks and their dependencies."""
 
 from collections.abc import Mapping
 from random import Random
@@ -119,7 +117,7 @@ def ids(message: Assignments | None) -> list[str]:
     return [one.id for one in message.tasks]
 
 
-def test_a_node_gets_its_tasks_with_what_they_need() -> None:
+def test_node_receives_its_tasks_with_their_secrets_configs_and_networks() -> None:
     attached = replace(
         task("t1").object, attachments=(Attachment(network_id="net1", address="10.0.1.5/24", aliases=("w",)),)
     )
@@ -136,7 +134,7 @@ def test_a_node_gets_its_tasks_with_what_they_need() -> None:
     ]
 
 
-def test_a_node_hears_of_the_last_recovery() -> None:
+def test_assignments_include_the_latest_recovery() -> None:
     """So it keeps the containers of tasks that may be newer than the data that the swarm went on from."""
     recoveries = tuple(Recovery(at=at, index=1, node_id="n1") for at in (5, 9))
     assert (
@@ -146,12 +144,12 @@ def test_a_node_hears_of_the_last_recovery() -> None:
     assert first(EMPTY_SNAPSHOT)[1].recovery == 0
 
 
-def test_a_node_without_a_user_of_it_never_gets_a_secret() -> None:
+def test_node_receives_no_secret_that_its_tasks_do_not_use() -> None:
     _, message = first(apply_changes(WITH, task("t1", node="n2")))
     assert (message.tasks, message.secrets, message.configs) == ((), (), ())
 
 
-def test_tasks_come_once_placed_and_stay_until_they_are_forgotten() -> None:
+def test_tasks_are_included_from_assignment_until_orphaned_or_deleted() -> None:
     snapshot = apply_changes(
         WITH,
         task("t1", state=TaskState.PENDING),
@@ -171,7 +169,7 @@ def test_tasks_come_once_placed_and_stay_until_they_are_forgotten() -> None:
     assert (ids(update), update.removed_tasks, update.applies_to) == (["t1"], ("t3",), message.version)
 
 
-def test_a_status_is_no_news_to_the_node_that_reported_it() -> None:
+def test_status_change_is_not_sent_back_to_the_node() -> None:
     snapshot = apply_changes(WITH, task("t1"))
     share, _ = first(snapshot)
     snapshot = apply_changes(snapshot, TaskChange(id="t1", status=TaskStatus(state=TaskState.RUNNING)))
@@ -180,7 +178,7 @@ def test_a_status_is_no_news_to_the_node_that_reported_it() -> None:
     assert after.version == share.version
 
 
-def test_a_node_that_begins_anew_hears_how_far_its_tasks_had_come() -> None:
+def test_assignments_include_the_observed_task_state() -> None:
     """One that lost its journal must not run an ended task a second time."""
     snapshot = apply_changes(WITH, task("t1"), task("t2"))
     share, message = first(snapshot)
@@ -200,7 +198,7 @@ def test_a_node_that_begins_anew_hears_how_far_its_tasks_had_come() -> None:
     )
 
 
-def test_secrets_go_with_the_last_task_that_has_not_ended() -> None:
+def test_secrets_and_configs_are_removed_when_their_last_task_ends() -> None:
     snapshot = apply_changes(WITH, task("t1"), task("t2"))
     share, _ = first(snapshot)
     snapshot = apply_changes(snapshot, TaskChange(id="t1", status=TaskStatus(state=TaskState.SHUTDOWN)))
@@ -213,7 +211,7 @@ def test_secrets_go_with_the_last_task_that_has_not_ended() -> None:
     assert not share.secrets
 
 
-def test_tasks_side_by_side_have_the_data_that_their_templates_name() -> None:
+def test_each_task_receives_the_secret_version_of_its_template() -> None:
     snapshot = apply_changes(WITH, task("t1"))
     share, _ = first(snapshot)
     secret, service = snapshot.secrets["x1"], snapshot.services["s1"]
@@ -242,7 +240,7 @@ def test_tasks_side_by_side_have_the_data_that_their_templates_name() -> None:
 
 
 @pytest.mark.parametrize("folders", [(), ("/srv/data",)])
-def test_a_running_task_hears_of_newer_data_whatever_else_it_mounts(folders: tuple[str, ...]) -> None:
+def test_hot_reload_sends_the_new_config_with_or_without_sticky_paths(folders: tuple[str, ...]) -> None:
     extensions = Extensions(sticky_paths=folders)
     service = Service(id="s1", spec=spec(configs=("c1",)), extensions=extensions)
     snapshot = apply_changes(BASE, Put(object=service))
@@ -267,7 +265,7 @@ def test_a_running_task_hears_of_newer_data_whatever_else_it_mounts(folders: tup
     assert [file.config_id for file in sent.spec.container.configs] == [file.id for file in update.configs]
 
 
-def test_a_relabelled_secret_is_no_news() -> None:
+def test_secret_label_change_sends_no_update() -> None:
     snapshot = apply_changes(WITH, task("t1"))
     share, _ = first(snapshot)
     secret = snapshot.secrets["x1"]
@@ -278,7 +276,7 @@ def test_a_relabelled_secret_is_no_news() -> None:
     assert next_step(snapshot, share)[1] is None
 
 
-def test_a_stopping_task_names_the_endpoints_without_it_and_keeps_naming_them() -> None:
+def test_stopping_task_keeps_the_endpoint_version_that_deregistered_it() -> None:
     snapshot = apply_changes(
         BASE, Put(object=Service(id="s1", spec=spec(published=True))), task("t1", version=2)
     )
@@ -300,7 +298,7 @@ def test_a_task_without_networks_and_ports_waits_for_no_endpoints() -> None:
     assert first(snapshot)[1].tasks[0].endpoint_version == 0
 
 
-def test_a_longer_time_to_stop_counts_for_the_tasks_that_an_update_replaces() -> None:
+def test_stopping_task_gets_the_longer_of_the_old_and_new_grace_periods() -> None:
     """People extend it for a program that does its work right now."""
 
     def with_grace(seconds: int) -> ServiceSpec:
@@ -320,7 +318,7 @@ def test_a_longer_time_to_stop_counts_for_the_tasks_that_an_update_replaces() ->
         assert news.tasks[0].spec.container_spec.grace == counts * SECOND
 
 
-def test_a_removed_service_takes_nothing_from_its_last_tasks() -> None:
+def test_tasks_of_a_removed_service_keep_its_settings() -> None:
     service = Service(
         id="s1", spec=spec(published=True), registry_auth="auth", extensions=Extensions(drain_timeout=9)
     )
@@ -351,7 +349,9 @@ def test_a_removed_service_takes_nothing_from_its_last_tasks() -> None:
         ("found", "false", "found"),
     ],
 )
-def test_a_node_is_told_where_the_image_comes_from(wished: str, shares: str, told: str) -> None:
+def test_image_source_follows_the_service_option_or_cluster_default(
+    wished: str, shares: str, told: str
+) -> None:
     cluster = Cluster(id="c", spec=ClusterSpec(labels={SHARE_IMAGES_LABEL: shares} if shares else {}))
     service = Service(id="s1", spec=spec(), extensions=Extensions(image_from=wished))
     snapshot = apply_changes(BASE, Put(object=service), task("t1", version=2))
@@ -410,7 +410,7 @@ def plain(tasks: Mapping[Id, object]) -> dict[Id, AssignedTask]:
 
 
 @given(st.lists(st.integers(0, 2**32), min_size=5, max_size=40), st.integers(1, 4))
-def test_steps_add_up_to_what_a_complete_set_says(seeds: list[int], every: int) -> None:
+def test_incremental_assignments_add_up_to_the_full_set(seeds: list[int], every: int) -> None:
     snapshot = apply_changes(
         BASE,
         Put(object=Service(id="s1", spec=spec("a", secrets=("x1",), configs=("c1",)))),

@@ -1,6 +1,4 @@
-"""Nodes hear soon of what concerns them, and a leader with much to do does not look at each change by
-itself.
-"""
+"""Dispatcher batching: delays are short when the leader is idle, and grow to a limit under load."""
 
 import pytest
 
@@ -19,7 +17,7 @@ from manager.dispatcher.batching import (
 )
 
 
-def test_pauses_grow_while_things_happen_and_are_short_again_after_a_quiet_one() -> None:
+def test_batch_delay_grows_under_load_and_resets_when_idle() -> None:
     pace, pauses = BatchTimer(), []
     for is_quiet in (False, False, False, True, False):
         pauses.append(pace.next_delay(has_updates=True, ack_revision=0))
@@ -27,7 +25,7 @@ def test_pauses_grow_while_things_happen_and_are_short_again_after_a_quiet_one()
     assert pauses == [MIN_BATCH_DELAY, 2 * MIN_BATCH_DELAY, MAX_BATCH_DELAY, MAX_BATCH_DELAY, MIN_BATCH_DELAY]
 
 
-def test_what_concerns_no_node_costs_no_pause_but_only_so_often() -> None:
+def test_limited_number_of_passes_without_updates_skip_the_delay() -> None:
     pace = BatchTimer()
     assert [pace.next_delay(has_updates=False, ack_revision=0) for _ in range(MAX_IMMEDIATE_PASSES + 1)] == [
         0.0
@@ -38,7 +36,7 @@ def test_what_concerns_no_node_costs_no_pause_but_only_so_often() -> None:
     assert not pace.next_delay(has_updates=False, ack_revision=0)
 
 
-def test_what_nodes_say_is_gathered() -> None:
+def test_node_acknowledgments_are_batched() -> None:
     pace = BatchTimer()
     assert [pace.next_delay(has_updates=False, ack_revision=number) for number in (1, 2, 2, 3)] == [
         MIN_BATCH_DELAY,
@@ -48,7 +46,7 @@ def test_what_nodes_say_is_gathered() -> None:
     ]
 
 
-def test_news_waits_only_if_many_nodes_need_it_and_never_for_long() -> None:
+def test_fanout_delay_applies_above_a_threshold_and_is_capped() -> None:
     assert [fanout_delay(nodes) for nodes in (0, FANOUT_DELAY_THRESHOLD, 100, 1_000)] == [
         0.0,
         0.0,
@@ -57,7 +55,7 @@ def test_news_waits_only_if_many_nodes_need_it_and_never_for_long() -> None:
     ]
 
 
-def test_a_burst_of_reports_is_written_at_once_and_a_steady_stream_in_few_writes() -> None:
+def test_write_budget_allows_a_burst_and_then_limits_the_rate() -> None:
     budget = WriteBudget(at=100)
     assert [budget.spend(at=100) for _ in range(WRITE_BURST)] == [0.0] * WRITE_BURST
     assert budget.spend(at=100) == pytest.approx(1 / WRITES_PER_SECOND)

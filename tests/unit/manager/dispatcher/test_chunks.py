@@ -1,4 +1,4 @@
-"""No message is over 4 MiB, and the parts say what the whole said."""
+"""Large dispatcher messages are split into chunks under 4 MiB without losing content."""
 
 import msgspec
 from msgspec.structs import replace
@@ -25,14 +25,14 @@ def big_task(number: int) -> AssignedTask:
     )  # fmt: skip
 
 
-def test_a_small_message_is_itself() -> None:
+def test_small_message_is_not_split() -> None:
     message = Assignments(version=3, complete=True, tasks=(big_task(1),))
     assert split_assignments(message) == [message]
     update = EndpointUpdate(version=3, complete=True)
     assert split_endpoint_update(update) == [Endpoints(update=update)]
 
 
-def test_large_assignments_come_in_parts_that_add_up() -> None:
+def test_large_assignments_are_split_without_loss() -> None:
     message = Assignments(
         version=9,
         applies_to=4,
@@ -58,7 +58,7 @@ def test_large_assignments_come_in_parts_that_add_up() -> None:
         assert tuple(one for part in parts for one in getattr(part, field)) == getattr(message, field)
 
 
-def test_large_endpoint_updates_come_in_parts_that_add_up() -> None:
+def test_large_endpoint_update_is_split_without_loss() -> None:
     services = tuple(ServiceEndpoint(service_id=f"s{one}", name="x" * 200_000) for one in range(40))
     peers = (Peer(node_id="n", number=1, addr="10.0.0.1"),)
     update = EndpointUpdate(
@@ -73,7 +73,7 @@ def test_large_endpoint_updates_come_in_parts_that_add_up() -> None:
     assert [part.update.peers for part in parts] == [peers] + [None] * (len(parts) - 1)
 
 
-def test_certificates_are_sent_once_and_add_up() -> None:
+def test_certificates_are_chunked_and_resent_only_when_changed() -> None:
     """A thousand are larger than a message may be."""
     first = WebProxyConfig(
         certificates=tuple(WebCertificate(names=(f"a{one}",), pem=b"x" * 5000) for one in range(1000)),
@@ -93,7 +93,7 @@ def test_certificates_are_sent_once_and_add_up() -> None:
     assert len(second.diff(first).removed_certificates) == 7
 
 
-def test_a_part_is_never_larger_than_its_estimate() -> None:
+def test_chunks_stay_within_the_limit_with_maximum_length_fields() -> None:
     """The longest that names, ids and addresses can be: the estimate must still be above what is sent."""
     name, long_id = "é" * 63, "z" * 25
     backend = Backend(

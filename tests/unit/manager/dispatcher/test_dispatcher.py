@@ -1,4 +1,4 @@
-"""Sessions end to end on virtual time: greeted, told everything and then what changes, heard, missed."""
+"""Dispatcher sessions on virtual time: registration, assignments, status reports and stream requests."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -72,7 +72,7 @@ async def test_a_session_opens_with_welcome_and_complete_sets(swarm: Swarm) -> N
         assert swarm.store.snapshot.nodes["n1"].description.hostname == "host"
 
 
-async def test_what_follows_the_first_change_soon_does_not_wait_for_more(swarm: Swarm) -> None:
+async def test_first_change_is_sent_immediately_and_the_next_after_the_minimum_delay(swarm: Swarm) -> None:
     """As the tasks of a new service do."""
     async with swarm.dispatching("n1") as [line]:
         line.heard.clear()
@@ -84,7 +84,7 @@ async def test_what_follows_the_first_change_soon_does_not_wait_for_more(swarm: 
         assert [one.id for step in line.pop_usage(Assignments) for one in step.tasks] == ["t2"]
 
 
-async def test_no_task_waits_for_what_concerned_no_node(swarm: Swarm) -> None:
+async def test_change_that_affects_no_node_does_not_delay_the_next_assignment(swarm: Swarm) -> None:
     async with swarm.dispatching("n1") as [line]:
         line.heard.clear()
         await swarm.put(Put(object=Service(id="s9", spec=ServiceSpec(name="new"))))
@@ -94,7 +94,7 @@ async def test_no_task_waits_for_what_concerned_no_node(swarm: Swarm) -> None:
         assert [one.id for step in line.pop_usage(Assignments) for one in step.tasks] == ["t1"]
 
 
-async def test_what_changes_comes_as_a_step_from_what_was_sent(swarm: Swarm) -> None:
+async def test_changes_are_sent_incrementally_to_the_affected_node(swarm: Swarm) -> None:
     async with swarm.dispatching("n1", "n2") as [line, other]:
         [first] = line.pop_usage(Assignments)
         other.heard.clear()
@@ -113,7 +113,7 @@ async def test_what_changes_comes_as_a_step_from_what_was_sent(swarm: Swarm) -> 
         assert other.pop_usage(Assignments) == []
 
 
-async def test_changes_close_together_travel_together(swarm: Swarm) -> None:
+async def test_changes_in_quick_succession_are_batched(swarm: Swarm) -> None:
     async with swarm.dispatching("n1") as [line]:
         line.heard.clear()
         for number in range(10):
@@ -123,7 +123,7 @@ async def test_changes_close_together_travel_together(swarm: Swarm) -> None:
         assert len(line.pop_usage(Assignments)) <= 2
 
 
-async def test_nodes_hear_at_once_of_their_own_tasks_and_a_bit_later_of_many_nodes_others(
+async def test_assignment_is_sent_immediately_while_a_large_fanout_is_batched(
     swarm: Swarm,
 ) -> None:
     """A task that fails, its successor and the start of that are one message for the others."""
@@ -147,12 +147,12 @@ async def test_nodes_hear_at_once_of_their_own_tasks_and_a_bit_later_of_many_nod
         assert {backend.task_id: backend.ready for backend in service.backends}["new"]
 
 
-async def test_a_node_that_is_no_part_of_the_swarm_gets_no_session(swarm: Swarm) -> None:
+async def test_unknown_node_is_denied_a_session(swarm: Swarm) -> None:
     async with swarm.dispatching("stranger") as [line]:
         assert isinstance(line.error, Unauthorized)
 
 
-async def test_a_session_opens_with_hello_or_not_at_all(swarm: Swarm) -> None:
+async def test_session_that_does_not_start_with_hello_is_rejected(swarm: Swarm) -> None:
     dispatcher = swarm.build()
     line = Line(dispatcher, "n1")
     line.say(NodeHeartbeat())
@@ -161,7 +161,7 @@ async def test_a_session_opens_with_hello_or_not_at_all(swarm: Swarm) -> None:
         assert isinstance(line.error, InvalidArgument)
 
 
-async def test_a_second_session_of_a_node_takes_over(swarm: Swarm) -> None:
+async def test_second_session_of_a_node_replaces_the_first(swarm: Swarm) -> None:
     dispatcher = swarm.build()
     first, second = Line(dispatcher, "n1"), Line(dispatcher, "n1")
     async with background(dispatcher.run, first.run, second.run):
@@ -179,7 +179,7 @@ async def test_a_second_session_of_a_node_takes_over(swarm: Swarm) -> None:
 
 
 @pytest.mark.parametrize("is_copied", [True, False])
-async def test_a_host_takes_the_session_of_another_one_only_if_that_is_silent(
+async def test_session_from_a_new_address_replaces_only_a_silent_session(
     swarm: Swarm, *, is_copied: bool
 ) -> None:
     """It has a new address then. Otherwise its virtual machine was copied, and each would end the other's tasks."""
@@ -198,7 +198,7 @@ async def test_a_host_takes_the_session_of_another_one_only_if_that_is_silent(
 
 
 @pytest.mark.parametrize("has_all", [True, False])
-async def test_a_node_whose_session_broke_hears_what_it_has_not_and_everything_if_some_did_not_come(
+async def test_reconnecting_node_gets_a_delta_only_if_it_missed_no_message(
     swarm: Swarm, *, has_all: bool
 ) -> None:
     await swarm.put(task("t1"))
@@ -241,7 +241,7 @@ async def test_network_is_ready_once_the_node_acknowledges_its_first_endpoints(s
         assert dispatcher.is_network_ready("n1")
 
 
-async def test_a_node_that_was_taken_for_lost_hears_everything(swarm: Swarm) -> None:
+async def test_node_that_was_marked_down_gets_full_assignments(swarm: Swarm) -> None:
     await swarm.put(task("t1"))
     dispatcher = swarm.build()
     first, second, other = Line(dispatcher, "n1"), Line(dispatcher, "n1"), Line(dispatcher, "n2")
@@ -261,7 +261,7 @@ async def test_a_node_that_was_taken_for_lost_hears_everything(swarm: Swarm) -> 
         assert (anew.complete, [one.id for one in anew.tasks]) == (True, ["t1"])
 
 
-async def test_what_one_node_sends_ends_its_own_session_only(swarm: Swarm) -> None:
+async def test_invalid_message_ends_only_the_senders_session(swarm: Swarm) -> None:
     async with swarm.dispatching("n1", "n2") as [line, other]:
         line.say(RuntimeError("not MessagePack at all"))
         await swarm.clock.advance(0.1)
@@ -291,7 +291,7 @@ async def test_sessions_end_with_the_leadership(swarm: Swarm) -> None:
             assert isinstance(late.error, Unavailable)
 
 
-async def test_a_session_that_comes_while_the_leadership_ends_is_refused(swarm: Swarm) -> None:
+async def test_new_session_is_rejected_while_the_leader_steps_down(swarm: Swarm) -> None:
     """One that is slow to end holds the end up; nodes that were told come back meanwhile."""
     dispatcher, may_end = swarm.build(), asyncio.Event()
 
@@ -318,7 +318,7 @@ async def test_a_session_that_comes_while_the_leadership_ends_is_refused(swarm: 
         await running
 
 
-async def test_a_removed_node_is_sent_away(swarm: Swarm) -> None:
+async def test_session_of_a_removed_node_ends_as_unauthorized(swarm: Swarm) -> None:
     async with swarm.dispatching("n1") as [line]:
         await swarm.put(Remove(kind=Kind.NODE, id="n1"))
         await swarm.clock.advance(0.1)
@@ -342,7 +342,7 @@ async def test_statuses_are_acknowledged_once_committed(swarm: Swarm) -> None:
         assert swarm.store.snapshot.version == version
 
 
-async def test_new_words_alone_wait_for_other_reports(swarm: Swarm) -> None:
+async def test_progress_only_reports_are_delayed_and_batched(swarm: Swarm) -> None:
     def says(task_id: str, words: str) -> ReportedStatus:
         status = TaskStatus(state=TaskState.PREPARING, err=words, timestamp=5)
         return ReportedStatus(task_id=task_id, status=status)
@@ -383,7 +383,7 @@ class Reluctant:
         return await self._swarm.memory.propose(changes)
 
 
-async def test_statuses_of_all_nodes_go_into_one_proposal_and_none_is_lost_to_a_refusal(swarm: Swarm) -> None:
+async def test_statuses_are_batched_across_nodes_and_retried_after_a_failed_proposal(swarm: Swarm) -> None:
     await swarm.put(*(task(f"t{number}", "n1" if number % 2 else "n2") for number in range(20)))
     async with swarm.dispatching("n1", "n2"):
         pass
@@ -404,7 +404,7 @@ async def test_statuses_of_all_nodes_go_into_one_proposal_and_none_is_lost_to_a_
 
 
 # -- endpoints -----------------------------------------------------------------------------------------------
-async def test_a_stop_is_settled_once_every_ready_node_has_the_endpoints_without_the_task(
+async def test_stop_settles_once_every_ready_node_acknowledges_the_endpoint_update(
     swarm: Swarm,
 ) -> None:
     await swarm.put(task("t1", "n1", address="10.0.1.2/24"), task("t2", "n2", address="10.0.1.3/24"))
@@ -446,7 +446,7 @@ async def test_a_task_of_a_removed_service_stops_at_once(swarm: Swarm) -> None:
         assert len(line.pop_usage(EndpointsSettled)) == 1
 
 
-async def test_a_node_that_was_told_nothing_new_has_it_already(swarm: Swarm) -> None:
+async def test_stop_settles_without_acknowledgment_from_unaffected_nodes(swarm: Swarm) -> None:
     await swarm.put(
         task("t1", "n1", address="10.0.1.2/24"),
         TaskChange(id="t1", status=TaskStatus(state=TaskState.RUNNING)),
@@ -464,7 +464,7 @@ async def test_a_node_that_was_told_nothing_new_has_it_already(swarm: Swarm) -> 
 
 
 # -- managers, logs ------------------------------------------------------------------------------------------
-async def test_nodes_hear_of_other_managers_and_of_their_own_role(swarm: Swarm) -> None:
+async def test_nodes_are_notified_of_manager_and_role_changes(swarm: Swarm) -> None:
     async with swarm.dispatching("n1") as [line]:
         line.heard.clear()
         swarm.managers = (*MANAGERS, ManagerAddr(node_id="m2", addr="10.0.0.2:2377"))
@@ -478,7 +478,7 @@ async def test_nodes_hear_of_other_managers_and_of_their_own_role(swarm: Swarm) 
         ]
 
 
-async def test_log_orders_go_to_the_nodes_of_their_tasks(swarm: Swarm) -> None:
+async def test_log_requests_are_routed_to_the_nodes_of_their_tasks(swarm: Swarm) -> None:
     await swarm.put(task("t1"), task("t2", "n2"), task("t3", "n2"))
     dispatcher = swarm.build()
     line, other = Line(dispatcher, "n1"), Line(dispatcher, "n2")
@@ -495,7 +495,7 @@ async def test_log_orders_go_to_the_nodes_of_their_tasks(swarm: Swarm) -> None:
         assert other.pop_usage(LogStreamRequest) == [replace(order, tasks=("t2", "t3"))]
 
 
-async def test_an_order_goes_after_the_assignment_that_it_is_about(swarm: Swarm) -> None:
+async def test_stream_request_is_sent_after_the_assignment_of_its_task(swarm: Swarm) -> None:
     dispatcher = swarm.build()
     line = Line(dispatcher, "n1")
     async with background(dispatcher.run, line.run):
@@ -520,7 +520,7 @@ async def test_an_order_goes_after_the_assignment_that_it_is_about(swarm: Swarm)
         assert met == [{"t1", "t2"}, LogStreamRequest, OpenStreamRequest]
 
 
-async def test_an_order_about_a_node_itself_goes_there(swarm: Swarm) -> None:
+async def test_stream_request_for_a_node_is_sent_only_to_that_node(swarm: Swarm) -> None:
     async with swarm.dispatching("n1", "n2") as [line, other]:
         order = OpenStreamRequest(stream="x", addr="a", task_id="", node_id="n2")
         await swarm.dispatcher.reach(Caller(node_id="m1", role=Role.MANAGER), order)
@@ -528,7 +528,7 @@ async def test_an_order_about_a_node_itself_goes_there(swarm: Swarm) -> None:
         assert (line.pop_usage(OpenStreamRequest), other.pop_usage(OpenStreamRequest)) == ([], [order])
 
 
-async def test_an_order_that_no_message_can_carry_is_refused_and_the_session_stands(swarm: Swarm) -> None:
+async def test_request_that_cannot_be_encoded_is_rejected_and_not_sent(swarm: Swarm) -> None:
     await swarm.put(task("t1"))
     dispatcher = swarm.build()
     line = Line(dispatcher, "n1")

@@ -1,6 +1,4 @@
-"""A node's data plane hears of what it can meet; a task takes traffic exactly while it runs, is healthy and
-is not being stopped.
-"""
+"""Endpoint updates: which services, peers and keys a node receives, and which backends get traffic."""
 
 import pytest
 from msgspec.structs import replace
@@ -122,7 +120,7 @@ def test_every_node_knows_its_peers_and_the_clusters_settings() -> None:
     assert (update.vxlan_port, update.mark_base, update.ingress_subnet) == (4790, 12, "10.255.0.0/20")
 
 
-def test_a_node_meets_the_services_on_its_networks_and_all_that_publish() -> None:
+def test_node_receives_services_on_its_networks_and_those_with_published_ports() -> None:
     snapshot = apply_changes(
         FRONT, task("t1", "s1", "n1", "net1"), task("t2", "s1", "n2", "net1"), task("t3", "s2", "n2", "net2")
     )
@@ -141,7 +139,7 @@ def test_a_node_meets_the_services_on_its_networks_and_all_that_publish() -> Non
     assert names(told(snapshot, "n3")) == ["s3"]
 
 
-def test_a_dnsrr_service_has_a_place_without_an_address() -> None:
+def test_dnsrr_service_has_a_network_entry_without_a_vip() -> None:
     snapshot = apply_changes(
         BASE,
         service("s1", "net1", mode="dnsrr"),
@@ -176,7 +174,7 @@ def test_a_dnsrr_service_has_a_place_without_an_address() -> None:
         (TaskChange(id="t1", status=TaskStatus(state=TaskState.FAILED)), False, False),
     ],
 )
-def test_traffic_goes_to_tasks_that_run_are_fit_and_shall_go_on(
+def test_backend_is_ready_only_if_its_task_is_running_ready_and_not_stopping(
     change: TaskChange, listed: bool, ready: bool
 ) -> None:
     snapshot = apply_changes(
@@ -250,7 +248,7 @@ def test_backend_is_abandoned_only_if_it_is_shut_down_on_a_lost_node() -> None:
     assert flags_after(set_status(NodeState.READY)) == (False, False)
 
 
-def test_a_step_says_only_what_changed() -> None:
+def test_incremental_update_contains_only_changes() -> None:
     snapshot = apply_changes(FRONT, task("t1", "s1", "n1", "net1"))
     node = Told(snapshot)
     snapshot = apply_changes(
@@ -271,7 +269,7 @@ def test_a_step_says_only_what_changed() -> None:
     assert node.plane.services["s1"] == update.services[0]
 
 
-def test_a_task_on_a_new_network_brings_everything_on_it() -> None:
+def test_node_receives_a_network_and_its_services_while_it_has_a_task_on_it() -> None:
     snapshot = apply_changes(FRONT, task("t1", "s1", "n1", "net1"), task("t2", "s2", "n2", "net2"))
     node = Told(snapshot)
     snapshot = apply_changes(snapshot, task("t3", "s2", "n1", "net2"))
@@ -288,7 +286,7 @@ def test_a_task_on_a_new_network_brings_everything_on_it() -> None:
     assert [one.network_id for one in update.networks] == ["net1"]
 
 
-def test_a_removed_service_loses_name_and_address_at_once_and_its_last_task_keeps_its_forwarding() -> None:
+def test_removed_service_loses_its_vip_immediately_and_its_backends_with_its_tasks() -> None:
     snapshot = apply_changes(FRONT, task("t1", "s1", "n1", "net1"), task("t2", "s1", "n2", "net1"))
     node = Told(snapshot)
     snapshot = apply_changes(
@@ -306,7 +304,7 @@ def test_a_removed_service_loses_name_and_address_at_once_and_its_last_task_keep
     assert update.removed_services == ("s1",)
 
 
-def test_a_new_peer_is_told_with_all_others() -> None:
+def test_new_peer_resends_all_peers_to_a_node_without_delta_support() -> None:
     node = Told(FRONT)
     snapshot = apply_changes(FRONT, Put(object=replace(FRONT.nodes["n3"], number=3), base=1))
     update = node.hears(snapshot)
@@ -316,7 +314,7 @@ def test_a_new_peer_is_told_with_all_others() -> None:
     assert update.ingress_subnet == "10.255.0.0/20"
 
 
-def test_a_node_that_knows_parts_is_sent_the_changed_task_and_the_changed_peer_alone() -> None:
+def test_node_with_delta_support_receives_only_changed_backends_and_peers() -> None:
     snapshot = apply_changes(FRONT, *(task(f"t{number}", "s1", "n1", "net1") for number in range(1, 7)))
     node = Told(snapshot, in_parts=True)
     known = node.plane
@@ -348,7 +346,7 @@ def test_a_node_that_knows_parts_is_sent_the_changed_task_and_the_changed_peer_a
         (Put(object=replace(FRONT.nodes["n3"], number=3), base=1), True),
     ],
 )
-def test_a_change_is_awaited_if_a_task_that_may_still_run_gets_no_more_traffic(
+def test_update_is_awaited_if_it_deregisters_a_live_task_or_adds_a_network_or_peer(
     change: Change, is_awaited: bool
 ) -> None:
     snapshot = apply_changes(
@@ -377,7 +375,7 @@ def encrypted(snapshot: Snapshot) -> Snapshot:
     )
 
 
-def test_a_changed_task_hides_nothing_that_changed_with_it() -> None:
+def test_backend_delta_does_not_hide_simultaneous_cluster_or_peer_changes() -> None:
     snapshot = encrypted(FRONT)
     site = WebSite(routes=(WebRoute(host="app.example.org", port=80),), ports={80: 32767})
     named = Service(id="s4", endpoint=Endpoint(web=site), extensions=Extensions(web=Web(routes=site.routes)))
@@ -399,7 +397,7 @@ def test_a_changed_task_hides_nothing_that_changed_with_it() -> None:
         assert node.plane == build_full_update(EndpointCache(later), "n1")[0]
 
 
-def test_the_last_task_on_a_network_takes_its_service_away_from_there() -> None:
+def test_service_leaves_a_network_when_its_last_task_there_ends() -> None:
     snapshot = apply_changes(FRONT, *(task(f"t{number}", "s1", "n2", "net1") for number in range(1, 7)))
     snapshot = apply_changes(snapshot, task("t7", "s1", "n2", "net2"), task("t8", "s2", "n1", "net2"))
     node = Told(snapshot, in_parts=True, moved=False)
@@ -411,7 +409,7 @@ def test_the_last_task_on_a_network_takes_its_service_away_from_there() -> None:
     assert update.removed_services == ("s1",)
 
 
-def test_a_node_that_hears_later_has_the_later_version() -> None:
+def test_update_for_a_lagging_node_has_the_latest_version() -> None:
     snapshot = apply_changes(FRONT, *(task(f"t{number}", "s1", "n1", "net1") for number in range(1, 7)))
     node = Told(snapshot, in_parts=True, moved=False)
     slow = node.plane
@@ -426,13 +424,13 @@ def test_a_node_that_hears_later_has_the_later_version() -> None:
     assert update.version == snapshot.version
 
 
-def test_keys_go_to_nodes_on_encrypted_networks_alone() -> None:
+def test_keys_are_sent_only_to_nodes_on_encrypted_networks() -> None:
     snapshot = apply_changes(encrypted(FRONT), task("t1", "s1", "n1", "net1"), task("t2", "s2", "n2", "net2"))
     assert told(snapshot, "n1").data_keys == ()
     assert told(snapshot, "n2").data_keys == KEYS
 
 
-def test_keys_come_with_the_first_task_on_such_a_network_and_go_with_the_last() -> None:
+def test_node_has_keys_only_while_it_has_a_task_on_an_encrypted_network() -> None:
     snapshot = encrypted(FRONT)
     plane, _ = build_full_update(EndpointCache(snapshot), "n1")
     snapshot = apply_changes(snapshot, task("t2", "s2", "n1", "net2"))
@@ -449,7 +447,7 @@ def test_keys_come_with_the_first_task_on_such_a_network_and_go_with_the_last() 
     assert update.data_keys == ()
 
 
-def test_a_rotation_is_told_at_once_and_nothing_else_with_it() -> None:
+def test_key_rotation_sends_only_the_keys() -> None:
     snapshot = apply_changes(encrypted(FRONT), task("t2", "s2", "n1", "net2"))
     plane, _ = build_full_update(EndpointCache(snapshot), "n1")
     assert snapshot.cluster is not None

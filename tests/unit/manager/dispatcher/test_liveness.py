@@ -1,6 +1,4 @@
-"""Which nodes are there: missed beats, announced restarts, a new leader's patience, and what becomes of a
-lost node's tasks.
-"""
+"""Node liveness: missed heartbeats, announced restarts, a new leader's grace period and orphaned tasks."""
 
 import asyncio
 
@@ -31,7 +29,7 @@ from tests.unit.manager.dispatcher.sessions import HELLO, Line, Swarm, task
 from tests.unit.manager.rejecting_proposer import NarrowProposer
 
 
-async def test_a_node_is_silent_after_three_missed_beats(swarm: Swarm) -> None:
+async def test_node_is_silent_after_three_missed_heartbeats(swarm: Swarm) -> None:
     async with swarm.dispatching("n1", "n2") as [_, other]:
         await swarm.pass_time(2.5, other)
         assert swarm.node_state("n1") is NodeState.READY
@@ -39,7 +37,7 @@ async def test_a_node_is_silent_after_three_missed_beats(swarm: Swarm) -> None:
         assert (swarm.node_state("n1"), swarm.node_state("n2")) == (NodeState.DISCONNECTED, NodeState.READY)
 
 
-async def test_nodes_that_follow_another_swarm_of_this_id_are_waited_for(swarm: Swarm) -> None:
+async def test_node_on_the_other_side_of_a_split_brain_is_not_marked_down_until_it_ends(swarm: Swarm) -> None:
     """Their tasks run there, so they must not be started here too.
 
     The time counts once that swarm has ended.
@@ -55,7 +53,7 @@ async def test_nodes_that_follow_another_swarm_of_this_id_are_waited_for(swarm: 
         assert swarm.node_state("n1") is NodeState.DOWN
 
 
-async def test_nodes_that_are_missed_together_need_not_fit_into_one_entry(swarm: Swarm) -> None:
+async def test_simultaneous_node_timeouts_are_split_across_log_entries(swarm: Swarm) -> None:
     names = [f"m{number}" for number in range(15)]
     await swarm.put(*(Put(object=Node(id=name, status=NodeStatus(state=NodeState.READY))) for name in names))
     swarm.proposer = NarrowProposer(swarm.memory, 4)
@@ -65,7 +63,7 @@ async def test_nodes_that_are_missed_together_need_not_fit_into_one_entry(swarm:
         assert swarm.node_state("n1") is NodeState.READY
 
 
-async def test_what_a_node_says_that_no_entry_holds_ends_no_leader(swarm: Swarm) -> None:
+async def test_node_update_too_large_for_a_log_entry_does_not_stop_the_dispatcher(swarm: Swarm) -> None:
     swarm.proposer = NarrowProposer(swarm.memory, 0)
     async with swarm.dispatching("n1") as [line]:
         await swarm.pass_time(6, line)
@@ -79,7 +77,7 @@ async def test_heartbeats_are_not_written(swarm: Swarm) -> None:
         assert swarm.store.snapshot.version == version
 
 
-async def test_a_node_that_was_down_on_an_open_session_comes_back_by_a_new_one(swarm: Swarm) -> None:
+async def test_node_marked_down_must_open_a_new_session(swarm: Swarm) -> None:
     """A machine that stood still has missed nothing: its connection is as it was, but its tasks have been
     given to others.
     """
@@ -99,7 +97,7 @@ async def test_a_node_that_was_down_on_an_open_session_comes_back_by_a_new_one(s
         assert swarm.node_state("n1") is NodeState.READY
 
 
-async def test_a_new_leader_counts_every_node_as_present_until_it_had_time_to_come(swarm: Swarm) -> None:
+async def test_new_leader_keeps_nodes_ready_during_its_grace_period(swarm: Swarm) -> None:
     async with swarm.dispatching("n1", "n2") as lines:
         await swarm.pass_time(1, *lines)
     await swarm.clock.advance(60)
@@ -110,7 +108,7 @@ async def test_a_new_leader_counts_every_node_as_present_until_it_had_time_to_co
         assert (swarm.node_state("n1"), swarm.node_state("n2")) == (NodeState.READY, NodeState.DISCONNECTED)
 
 
-async def test_an_announced_restart_costs_nothing(swarm: Swarm) -> None:
+async def test_node_stays_ready_during_an_announced_restart(swarm: Swarm) -> None:
     dispatcher = swarm.build()
     line, again, other = Line(dispatcher, "n1"), Line(dispatcher, "n1"), Line(dispatcher, "n2")
     async with background(dispatcher.run, line.run, again.run, other.run):
@@ -126,7 +124,7 @@ async def test_an_announced_restart_costs_nothing(swarm: Swarm) -> None:
         assert swarm.node_state("n1") is NodeState.DISCONNECTED
 
 
-async def test_an_announced_restart_is_known_to_the_next_leader_when_the_session_has_ended(
+async def test_announced_restart_survives_a_leader_change(
     swarm: Swarm,
 ) -> None:
     async with swarm.dispatching("n1", "n2") as [line, _]:
@@ -140,7 +138,7 @@ async def test_an_announced_restart_is_known_to_the_next_leader_when_the_session
         assert swarm.node_state("n1") is NodeState.DOWN
 
 
-async def test_a_node_whose_host_goes_off_is_down_when_its_session_has_ended(swarm: Swarm) -> None:
+async def test_announced_host_shutdown_marks_the_node_down_immediately(swarm: Swarm) -> None:
     """Its tasks are made elsewhere at once, without waiting for the host or for three heartbeats."""
     async with swarm.dispatching("n1", "n2") as [line, _]:
         line.say(NodeHeartbeat(away_ms=SHUTDOWN_AWAY_MS), None)
@@ -149,7 +147,7 @@ async def test_a_node_whose_host_goes_off_is_down_when_its_session_has_ended(swa
         assert swarm.node_state("n1") is NodeState.DOWN
 
 
-async def test_an_announced_restart_is_over_for_the_next_leader_too_once_the_node_is_back(
+async def test_reconnecting_clears_an_announced_restart_for_the_next_leader(
     swarm: Swarm,
 ) -> None:
     async with swarm.dispatching("n1") as [line]:
@@ -170,7 +168,7 @@ async def set_upgrading(swarm: Swarm, node_id: str) -> None:
 
 
 @pytest.mark.parametrize("nodes", [("n2", "n1"), ("n2",)], ids=["same leader", "new leader"])
-async def test_a_new_daemon_that_connects_and_crashes_keeps_its_tasks_until_the_restore(
+async def test_node_that_crashes_during_its_upgrade_stays_ready_for_the_restart_grace_period(
     swarm, monkeypatch, nodes
 ):
     monkeypatch.setattr("manager.dispatcher.dispatcher.MAX_RESTART_GRACE", 8)
@@ -193,14 +191,14 @@ async def test_failure_detection_returns_to_normal_after_a_nodes_upgrade(swarm):
         assert swarm.node_state("n1") is NodeState.DISCONNECTED
 
 
-async def test_nobody_is_waited_for_longer_than_a_restart_can_take(swarm: Swarm) -> None:
+async def test_announced_downtime_is_capped(swarm: Swarm) -> None:
     async with swarm.dispatching("n1", "n2") as [line, other]:
         line.say(NodeHeartbeat(away_ms=1 << 60), None)
         await swarm.pass_time(MAX_RESTART_GRACE + 1, other)
         assert swarm.node_state("n1") is NodeState.DOWN
 
 
-async def test_the_swarm_is_as_patient_as_a_restart_needs(swarm: Swarm) -> None:
+async def test_restart_grace_period_has_a_minimum_and_is_longer_for_locked_managers(swarm: Swarm) -> None:
     """A daemon of an earlier version announces less, and a locked manager waits until an operator types the
     key.
     """
@@ -240,7 +238,7 @@ async def test_tasks_of_a_node_that_stays_down_are_orphaned(swarm: Swarm) -> Non
         assert swarm.store.snapshot.tasks["t1"].state is TaskState.ORPHANED
 
 
-async def test_another_heartbeat_period_is_learnt_by_a_new_session(swarm: Swarm) -> None:
+async def test_heartbeat_period_change_forces_a_new_session(swarm: Swarm) -> None:
     async with swarm.dispatching("n1") as [line]:
         cluster = swarm.store.snapshot.cluster
         assert cluster is not None
@@ -252,7 +250,7 @@ async def test_another_heartbeat_period_is_learnt_by_a_new_session(swarm: Swarm)
         assert line.pop_usage(Welcome)[0].heartbeat_ms == 5000
 
 
-async def test_the_leaders_own_node_is_there_whatever_becomes_of_its_session(swarm: Swarm) -> None:
+async def test_leaders_own_node_stays_ready_without_heartbeats(swarm: Swarm) -> None:
     dispatcher = swarm.build(me="n1")
     own, line = Line(dispatcher, "n1"), Line(dispatcher, "n2")
     async with background(dispatcher.run, own.run, line.run):
@@ -262,7 +260,7 @@ async def test_the_leaders_own_node_is_there_whatever_becomes_of_its_session(swa
         assert swarm.node_state("n1") is NodeState.READY
 
 
-async def test_a_leader_that_hears_nobody_at_all_takes_that_for_its_own_networks_fault_at_first(
+async def test_isolated_leader_waits_longer_before_marking_nodes_silent(
     swarm: Swarm,
 ) -> None:
     """Two nodes do not die within the same heartbeat; a leader's firewall that is reloaded silences both."""
@@ -304,7 +302,7 @@ def test_invalid_timeout_is_rejected(text):
         parse_down_after({NODE_DOWN_AFTER_LABEL: text})
 
 
-async def test_one_heartbeat_ends_the_silence(swarm):
+async def test_one_heartbeat_makes_a_silent_node_ready(swarm):
     async with swarm.dispatching("n1", "n2") as [line, other]:
         for _ in range(2):
             await swarm.pass_time(18, other)
@@ -331,7 +329,7 @@ def test_stall_of_the_leader_is_not_held_against_a_node():
     assert liveness.get_time_away("n1", at=36) == 6
 
 
-async def test_silent_node_holds_up_no_drain(swarm):
+async def test_endpoint_updates_settle_without_a_silent_node(swarm):
     async with swarm.dispatching("n1", "n2") as [line, other]:
         line.say(None)
         await swarm.pass_time(1, other)

@@ -1,4 +1,4 @@
-"""Who is missed, what the store should say of nodes, and which reports are news."""
+"""Heartbeat timeouts, node status updates, and the validation and queuing of task status reports."""
 
 from msgspec.structs import replace
 
@@ -34,7 +34,7 @@ def put(snapshot: Snapshot, *changes: Change) -> Snapshot:
 
 
 # -- liveness ------------------------------------------------------------------------------------------------
-def test_a_node_is_missed_after_a_whole_silent_window() -> None:
+def test_node_expires_one_timeout_after_its_last_heartbeat() -> None:
     liveness = LivenessTracker(timeout=3.0)
     assert liveness.find_expired(["n1"], at=100.0) == []
     liveness.record_heartbeat("n1", at=102.0)
@@ -43,7 +43,7 @@ def test_a_node_is_missed_after_a_whole_silent_window() -> None:
     assert liveness.find_expired(["n1"], at=105.0) == ["n1"]
 
 
-def test_a_short_stall_of_a_home_line_restarts_no_task() -> None:
+def test_node_behind_nat_gets_a_longer_timeout() -> None:
     liveness = LivenessTracker(timeout=3.0, is_behind_nat=lambda node_id: node_id == "home")
     for node_id in ("home", "n1"):
         liveness.record_heartbeat(node_id, at=100.0)
@@ -52,7 +52,7 @@ def test_a_short_stall_of_a_home_line_restarts_no_task() -> None:
     assert liveness.find_expired(["home", "n2"], at=115.0) == ["home"]
 
 
-def test_a_new_leader_gives_every_node_time_to_notice_that_the_last_one_is_gone() -> None:
+def test_new_leader_gives_nodes_a_grace_period_to_reconnect() -> None:
     liveness = LivenessTracker(timeout=3.0)
     assert liveness.find_expired(["n1", "n2"], at=100.0) == []
     liveness.record_heartbeat("n2", at=104.0)
@@ -60,13 +60,13 @@ def test_a_new_leader_gives_every_node_time_to_notice_that_the_last_one_is_gone(
     assert liveness.find_expired(["n1", "n2"], at=104.5) == ["n1"]
 
 
-def test_a_node_that_joins_later_has_that_time_too() -> None:
+def test_newly_joined_node_gets_a_grace_period() -> None:
     liveness = LivenessTracker(timeout=3.0)
     assert liveness.find_expired(["n9"], at=500.0) == []
     assert liveness.find_expired(["n9"], at=504.5) == ["n9"]
 
 
-def test_an_announced_restart_is_waited_for_and_ends_with_the_return() -> None:
+def test_announced_restart_extends_the_timeout_until_the_node_reconnects() -> None:
     liveness = LivenessTracker(timeout=3.0)
     liveness.record_absence("n1", at=100.0, seconds=30.0)
     liveness.record_heartbeat("n1", at=100.1)
@@ -77,7 +77,7 @@ def test_an_announced_restart_is_waited_for_and_ends_with_the_return() -> None:
     assert liveness.find_expired(["n1"], at=205.0) == ["n1"]
 
 
-def test_nobody_is_missed_for_a_time_in_which_the_leader_did_not_listen() -> None:
+def test_deadlines_are_extended_after_a_leader_stall() -> None:
     liveness = LivenessTracker(timeout=3.0)
     liveness.record_heartbeat("n1", at=100.0)
     liveness.extend_deadlines(at=110.0)
@@ -94,7 +94,7 @@ HELLO = Hello(
 )
 
 
-def test_nobody_is_missed_while_a_crowd_comes_back() -> None:
+def test_no_node_expires_while_many_nodes_are_reconnecting() -> None:
     """A node behind hundreds of others is not lost, but in a queue. After the queue, those that did not come
     are.
     """
@@ -108,7 +108,7 @@ def test_nobody_is_missed_while_a_crowd_comes_back() -> None:
     assert liveness.find_expired(nodes, at=105.6) == nodes[90:]
 
 
-def test_when_most_nodes_are_away_at_once_the_fault_is_not_theirs_for_a_while() -> None:
+def test_expiry_is_delayed_if_most_nodes_of_a_large_cluster_go_silent() -> None:
     liveness, nodes = LivenessTracker(timeout=3.0), [f"n{number:03}" for number in range(100)]
     for node_id in nodes:
         liveness.record_heartbeat(node_id, at=100.0)
@@ -117,7 +117,7 @@ def test_when_most_nodes_are_away_at_once_the_fault_is_not_theirs_for_a_while() 
     assert liveness.find_expired(nodes, at=133.0) == nodes
 
 
-def test_nodes_behind_a_switch_that_restarts_are_waited_for_while_some_of_them_come_back() -> None:
+def test_expiry_is_delayed_while_nodes_recover_from_a_shared_outage() -> None:
     liveness, nodes = LivenessTracker(timeout=3.0), [f"n{number:03}" for number in range(100)]
     for number, node_id in enumerate(nodes):
         liveness.record_heartbeat(node_id, at=100.0 if number < 30 else 104.0)
@@ -131,14 +131,14 @@ def test_nodes_behind_a_switch_that_restarts_are_waited_for_while_some_of_them_c
     assert liveness.find_expired(nodes[20:], at=110.0) == nodes[20:30], "and no longer than that"
 
 
-def test_the_loss_of_half_a_rack_is_no_crowd() -> None:
+def test_expiry_is_not_delayed_if_a_minority_of_nodes_goes_silent() -> None:
     liveness, nodes = LivenessTracker(timeout=3.0), [f"n{number:03}" for number in range(100)]
     for node_id in nodes:
         liveness.record_heartbeat(node_id, at=100.0 if node_id < "n040" else 101.0)
     assert liveness.find_expired(nodes, at=103.0) == nodes[:40]
 
 
-def test_a_small_swarm_that_loses_most_of_its_nodes_does_not_wait() -> None:
+def test_expiry_is_not_delayed_if_most_nodes_of_a_small_cluster_go_silent() -> None:
     liveness, nodes = LivenessTracker(timeout=3.0), [f"n{number:03}" for number in range(10)]
     for node_id in nodes:
         liveness.record_connect(node_id, at=100.0)
@@ -146,7 +146,7 @@ def test_a_small_swarm_that_loses_most_of_its_nodes_does_not_wait() -> None:
     assert liveness.find_expired(nodes, at=103.0) == nodes[1:]
 
 
-def test_a_leader_that_hears_none_of_several_nodes_waits_longer() -> None:
+def test_expiry_is_delayed_if_the_leader_is_isolated_from_all_nodes() -> None:
     """They do not die within one heartbeat: it is the leader's firewall or cable."""
     liveness = LivenessTracker(timeout=3.0)
     liveness.record_connect("n1", at=100.0)
@@ -155,13 +155,13 @@ def test_a_leader_that_hears_none_of_several_nodes_waits_longer() -> None:
     assert liveness.find_expired(["n1", "n2"], at=104.0 + ISOLATION_GRACE) == ["n1", "n2"]
 
 
-def test_the_only_other_node_is_not_waited_for() -> None:
+def test_isolation_grace_does_not_apply_with_only_one_other_node() -> None:
     liveness = LivenessTracker(timeout=3.0)
     liveness.record_connect("n1", at=100.0)
     assert liveness.find_expired(["n1"], at=103.0) == ["n1"]
 
 
-def test_an_announced_absence_stands_until_the_node_is_back_or_taken_for_lost() -> None:
+def test_announced_absence_is_stored_until_the_node_reconnects_or_is_down() -> None:
     snapshot = put(
         EMPTY_SNAPSHOT,
         Put(object=Cluster(id="c", feature_level=ANNOUNCED_DOWNTIME.level)),
@@ -176,7 +176,7 @@ def test_an_announced_absence_stands_until_the_node_is_back_or_taken_for_lost() 
     assert announced_absences(put(gone, *plan_node_updates(gone, {}, ["n1"]))) == {}
 
 
-def test_the_log_says_which_nodes_are_down_or_back_and_of_a_crowd_how_many() -> None:
+def test_node_transitions_are_logged_and_summarized_if_there_are_many() -> None:
     nodes = [
         Put(object=Node(id=f"n{number:02}", status=NodeStatus(state=NodeState.READY, addr="10.0.0.9")))
         for number in range(30)
@@ -196,7 +196,7 @@ def test_the_log_says_which_nodes_are_down_or_back_and_of_a_crowd_how_many() -> 
     assert mentions(crowd[-1], 20)
 
 
-def test_an_absence_is_not_logged_where_an_older_manager_would_drop_it() -> None:
+def test_absence_is_not_stored_until_all_managers_support_it() -> None:
     snapshot = put(
         EMPTY_SNAPSHOT,
         Put(object=Cluster(id="c", feature_level=ANNOUNCED_DOWNTIME.level - 1)),
@@ -205,7 +205,7 @@ def test_an_absence_is_not_logged_where_an_older_manager_would_drop_it() -> None
     assert plan_absence(snapshot, "n1", seconds=30.0) == []
 
 
-def test_a_node_becomes_ready_as_it_says_it_is() -> None:
+def test_hello_marks_the_node_ready_and_stores_its_description() -> None:
     snapshot = put(EMPTY_SNAPSHOT, Put(object=Node(id="n1")))
     snapshot = put(snapshot, *plan_node_updates(snapshot, {"n1": HELLO}, []))
     node = snapshot.nodes["n1"]
@@ -225,7 +225,7 @@ def test_only_a_first_hello_sets_the_availability() -> None:
     assert snapshot.nodes["n1"].spec.availability is Availability.ACTIVE
 
 
-def test_a_missed_node_is_down_unless_it_is_back_and_keeps_its_address() -> None:
+def test_expired_node_is_marked_down_with_its_address_unless_it_reconnected() -> None:
     snapshot = put(
         EMPTY_SNAPSHOT, Put(object=Node(id="n1", status=NodeStatus(state=NodeState.READY, addr="a")))
     )
@@ -238,13 +238,13 @@ def test_a_missed_node_is_down_unless_it_is_back_and_keeps_its_address() -> None
     assert back.nodes["n1"].status.state is NodeState.READY
 
 
-def test_a_demoted_manager_keeps_its_certificate_until_it_is_no_member() -> None:
+def test_demoted_manager_keeps_its_role_until_it_leaves_raft() -> None:
     assert effective_role(Node(id="n", spec=NodeSpec(role=Role.WORKER), member=RaftMember())) is Role.MANAGER
     assert effective_role(Node(id="n", spec=NodeSpec(role=Role.WORKER))) is Role.WORKER
     assert effective_role(Node(id="n", spec=NodeSpec(role=Role.MANAGER))) is Role.MANAGER
 
 
-def test_tasks_of_a_node_that_stays_away_are_given_up_a_batch_at_a_time() -> None:
+def test_tasks_are_orphaned_in_batches() -> None:
     snapshot = put(EMPTY_SNAPSHOT, Put(object=Service(id="s", spec=ServiceSpec(name="s"))))
     tasks = [
         Task(id=f"t{one}", service_id="s", template_version=1, slot=one + 1, node_id="n1") for one in range(5)
@@ -270,7 +270,7 @@ def one_task() -> Snapshot:
     )
 
 
-def test_a_node_speaks_for_its_own_tasks_and_only_forward() -> None:
+def test_status_is_accepted_only_from_the_tasks_node_and_never_moves_backward() -> None:
     snapshot = one_task()
     assert plan_status_changes(snapshot, {"t": ("n1", running())}) == [TaskChange(id="t", status=running())]
     for node_id, task_id, state in (
@@ -286,20 +286,20 @@ def test_a_node_speaks_for_its_own_tasks_and_only_forward() -> None:
     assert plan_status_changes(snapshot, {"t": ("n1", running("healthy"))}) != []
 
 
-def test_a_node_that_has_no_record_of_an_ended_task_does_not_blot_out_why_it_ended() -> None:
+def test_empty_terminal_status_does_not_overwrite_the_stored_error() -> None:
     failed = TaskStatus(state=TaskState.FAILED, timestamp=5, message="started", err="task: non-zero exit (1)")
     snapshot = put(one_task(), TaskChange(id="t", status=failed))
     assert plan_status_changes(snapshot, {"t": ("n1", TaskStatus(state=TaskState.FAILED, timestamp=9))}) == []
     assert plan_status_changes(snapshot, {"t": ("n1", replace(failed, err="task: non-zero exit (2)"))}) != []
 
 
-def test_an_engines_words_are_kept_within_bounds() -> None:
+def test_long_status_message_is_truncated() -> None:
     [change] = plan_status_changes(one_task(), {"t": ("n1", running("x" * 100_000))})
     assert isinstance(change, TaskChange)
     assert change.status == running("x" * MAX_STATUS_TEXT_LENGTH)
 
 
-def test_reports_are_taken_oldest_first_and_the_latest_of_each_counts() -> None:
+def test_status_queue_is_fifo_and_keeps_the_latest_report_of_each_task() -> None:
     reports = StatusQueue()
     for number in range(MAX_BATCH_SIZE + 10):
         reports.add("n1", f"t{number}", running())

@@ -31,7 +31,7 @@ async def confirm(swarm, seconds, *alive, status=CLAIM, **lines):
     return {primary.id for primary in list_primaries(swarm.store.snapshot, "s1")}
 
 
-async def test_confirmations_cost_no_write_and_silence_alone_demotes_nobody(swarm):
+async def test_confirmations_are_not_written_and_an_uncontested_primary_is_not_demoted(swarm):
     async with swarm.dispatching("n1", "n2") as [one, two]:
         await confirm(swarm, 0.5, two, old=one)
         version = swarm.store.snapshot.version

@@ -1,6 +1,4 @@
-"""What nodes use is in the leader's memory alone: the last that each said, with its age, as long as the node
-is there.
-"""
+"""The leader keeps each live node's latest resource usage in memory, and serves it in pages."""
 
 import msgspec
 
@@ -14,7 +12,7 @@ USED = NodeUsage(nano_cpus=5, memory_bytes=6, tasks=(TaskUsage("t1", 1, 2),))
 ASKING = Caller(node_id="m2", role=Role.MANAGER)
 
 
-async def test_the_last_word_of_each_node_counts_until_it_is_lost(swarm: Swarm) -> None:
+async def test_latest_usage_is_served_until_the_node_goes_silent(swarm: Swarm) -> None:
     async with swarm.dispatching("n1", "n2") as [first, other]:
         version = swarm.store.snapshot.version
         first.say(NodeHeartbeat(usage=NodeUsage(nano_cpus=1, memory_bytes=1)), NodeHeartbeat(usage=USED))
@@ -26,7 +24,7 @@ async def test_the_last_word_of_each_node_counts_until_it_is_lost(swarm: Swarm) 
         assert (await swarm.dispatcher.usage(ASKING, UsageRequest())).nodes == ()
 
 
-def test_more_than_a_message_has_room_for_comes_in_pages() -> None:
+def test_large_usage_response_is_paginated() -> None:
     usages = UsageCache()
     many = NodeUsage(nano_cpus=1, memory_bytes=1, tasks=(TaskUsage("t", 1, 1),) * (MAX_TASKS_PER_PAGE // 2))
     for node_id in ("c", "a", "b", "d", "e"):
@@ -38,7 +36,7 @@ def test_more_than_a_message_has_room_for_comes_in_pages() -> None:
     assert pages == [["a", "b"], ["c", "d"], ["e"]]
 
 
-def test_reasons_have_room_in_a_message_too() -> None:
+def test_load_probe_errors_count_toward_the_page_size() -> None:
     usages, loads = (
         UsageCache(),
         tuple(TaskLoad(task_id=f"{number:025}", problem="x" * 200) for number in range(500)),
