@@ -1,4 +1,4 @@
-"""From a task to the container that is asked for."""
+"""Building a task's container plan: name, labels, templates, mounts, secrets and configs."""
 
 import pytest
 from msgspec.structs import replace
@@ -40,7 +40,7 @@ SPEC = ContainerSpec(
 TASK = assigned(spec=SPEC)
 
 
-def test_containers_carry_the_labels_that_tools_key_on() -> None:
+def test_container_has_swarm_labels_and_the_cluster_label_cannot_be_overridden() -> None:
     task = assigned(spec=ContainerSpec(image="app", labels={"mine": "1", "shoal.cluster": "forged"}))
     assert build_container_labels(task, HOST) == {
         "mine": "1",
@@ -54,7 +54,7 @@ def test_containers_carry_the_labels_that_tools_key_on() -> None:
     }
 
 
-def test_the_name_has_the_slot_or_for_global_services_the_node() -> None:
+def test_container_name_contains_the_slot_or_the_node_of_a_global_task() -> None:
     assert build_container_plan(assigned(), HOST, SandboxPlan(), ()).name == "web.1.t1"
     assert build_container_plan(assigned(slot=0), HOST, SandboxPlan(), ()).name == "web.node1.t1"
 
@@ -68,7 +68,7 @@ def test_environment_hostname_and_mounts_are_templates() -> None:
 
 
 @pytest.mark.parametrize("source", ["/var/run/docker.sock", "/run/docker.sock"])
-def test_a_mounted_engine_socket_becomes_ours(source: str) -> None:
+def test_docker_socket_mount_is_redirected_to_the_shoal_socket(source: str) -> None:
     task = assigned(
         spec=ContainerSpec(
             image="app", mounts=(Mount(type="bind", source=source, target="/var/run/docker.sock"),)
@@ -102,7 +102,7 @@ def test_an_absolute_target_is_kept() -> None:
     assert render_task_files(assigned(spec=spec), HOST, {"x1": SECRET}, {})[0].target == "/etc/key"
 
 
-def test_what_has_not_come_is_named() -> None:
+def test_missing_secrets_and_configs_are_listed() -> None:
     assert find_missing_files(TASK, {}, {}) == ("secret db", "config conf")
     runtime = ContainerSpec(
         image="app", configs=(ConfigReference(config_id="f9", config_name="cred", runtime=RuntimeTarget()),)
@@ -111,7 +111,7 @@ def test_what_has_not_come_is_named() -> None:
 
 
 @pytest.mark.parametrize("uid", ["app", "4294967295", "9" * 5000])
-def test_an_owner_that_nobody_can_be_is_refused(uid: str) -> None:
+def test_invalid_file_uid_is_rejected(uid: str) -> None:
     spec = ContainerSpec(
         image="app",
         secrets=(SecretReference(secret_id="x1", secret_name="db", file=FileTarget(name="pw", uid=uid)),),

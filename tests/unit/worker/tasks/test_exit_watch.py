@@ -1,6 +1,4 @@
-"""A task's end is learnt from its process: an engine that is away, or hangs, keeps no dead task in
-service.
-"""
+"""Detecting task exits while the engine is down or hung, and recovering from external removals."""
 
 from pathlib import Path
 
@@ -50,7 +48,7 @@ def told(stage: Stage) -> list[TaskStatus]:
 
 
 @AWAY
-async def test_nobody_sends_to_a_dead_task_while_the_engine_is_away_and_its_successor_may_start_elsewhere(
+async def test_exited_task_is_deregistered_and_fails_while_the_engine_is_unavailable(
     stage: Stage, away: str
 ) -> None:
     async with stage.daemon() as daemon:
@@ -69,7 +67,7 @@ async def test_nobody_sends_to_a_dead_task_while_the_engine_is_away_and_its_succ
 
 @AWAY
 @pytest.mark.parametrize("code", [3, 0])
-async def test_the_exit_code_is_taken_up_when_the_engine_is_back(stage: Stage, away: str, code: int) -> None:
+async def test_exit_code_is_reported_when_the_engine_recovers(stage: Stage, away: str, code: int) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(assigned())
         leave(stage, away)
@@ -94,7 +92,7 @@ async def test_the_exit_code_is_taken_up_when_the_engine_is_back(stage: Stage, a
     ],
     ids=["a job", "restarted on failure only"],
 )
-async def test_work_that_may_be_done_waits_for_the_engines_word(
+async def test_task_that_may_have_completed_waits_for_its_exit_code(
     stage: Stage, away: str, task: AssignedTask
 ) -> None:
     async with stage.daemon() as daemon:
@@ -109,7 +107,7 @@ async def test_work_that_may_be_done_waits_for_the_engines_word(
     assert (stage.last("t1").state, stage.last("t1").err) == (TaskState.COMPLETE, "")
 
 
-async def test_an_engine_that_is_well_says_how_it_ended_and_the_task_fails_once(stage: Stage) -> None:
+async def test_exit_is_reported_once_with_its_code_if_the_engine_is_responsive(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(assigned())
         stage.engine.exit(container(stage), 3)
@@ -121,7 +119,7 @@ async def test_an_engine_that_is_well_says_how_it_ended_and_the_task_fails_once(
 
 
 @AWAY
-async def test_a_daemon_that_starts_while_the_engine_is_away_learns_of_the_end_too(
+async def test_restarted_daemon_detects_an_exit_while_the_engine_is_unavailable(
     stage: Stage, away: str
 ) -> None:
     async with stage.daemon() as daemon:
@@ -137,7 +135,7 @@ async def test_a_daemon_that_starts_while_the_engine_is_away_learns_of_the_end_t
     assert stage.engine.calls.count("start web.1.t2") == 1
 
 
-async def test_a_task_that_stops_by_itself_is_down_though_the_engine_hangs(tmp_path: Path) -> None:
+async def test_stopping_task_that_exits_is_shut_down_although_the_engine_hangs(tmp_path: Path) -> None:
     stage = Stage(tmp_path, behave=lambda _: ContainerBehavior(ignores_term=True))
     async with stage.daemon() as daemon:
         await daemon.complete(assigned())
@@ -149,7 +147,7 @@ async def test_a_task_that_stops_by_itself_is_down_though_the_engine_hangs(tmp_p
     assert stage.last("t1").state is TaskState.SHUTDOWN
 
 
-async def test_an_engine_that_hangs_is_noticed_and_found_again(stage: Stage) -> None:
+async def test_hung_engine_is_marked_unreachable_until_it_recovers(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(assigned())
         assert daemon.worker.engine_reachable.value
@@ -163,7 +161,7 @@ async def test_an_engine_that_hangs_is_noticed_and_found_again(stage: Stage) -> 
 
 
 # -- what others take away -----------------------------------------------------------------------------------
-async def test_a_container_that_was_never_started_is_made_again_as_often_as_somebody_removes_it(
+async def test_unstarted_container_is_recreated_after_each_external_removal(
     stage: Stage,
 ) -> None:
     async with stage.daemon() as daemon:
@@ -177,7 +175,7 @@ async def test_a_container_that_was_never_started_is_made_again_as_often_as_some
 
 
 @pytest.mark.root
-async def test_a_container_that_is_made_again_has_its_secrets(stage: Stage) -> None:
+async def test_recreated_container_has_its_secrets(stage: Stage) -> None:
     reference = SecretReference(secret_id="x1", secret_name="db", file=FileTarget(name="pw", mode=0o400))
     spec = ContainerSpec(image="app", secrets=(reference,))
     async with stage.daemon() as daemon:
@@ -192,7 +190,7 @@ async def test_a_container_that_is_made_again_has_its_secrets(stage: Stage) -> N
     assert stage.states("t1")[-1] == "running"
 
 
-async def test_an_image_that_went_with_the_container_is_pulled_again(stage: Stage) -> None:
+async def test_image_removed_with_the_container_is_pulled_again(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(assigned(desired=TaskState.READY))
         stage.engine.images.clear()
@@ -203,7 +201,7 @@ async def test_an_image_that_went_with_the_container_is_pulled_again(stage: Stag
 
 
 @pytest.mark.parametrize(("times", "state"), [(1, "running"), (3, "running"), (4, "failed")])
-async def test_a_network_that_is_removed_before_the_start_is_made_again_but_not_for_ever(
+async def test_network_removed_before_the_start_is_recreated_a_limited_number_of_times(
     stage: Stage, times: int, state: str
 ) -> None:
     async with stage.daemon() as daemon:
@@ -214,7 +212,7 @@ async def test_a_network_that_is_removed_before_the_start_is_made_again_but_not_
 
 
 @pytest.mark.parametrize(("code", "state"), [(0, TaskState.COMPLETE), (3, TaskState.FAILED)])
-async def test_what_ended_and_was_swept_away_at_once_has_ended_as_it_did(
+async def test_container_removed_right_after_its_exit_keeps_its_exit_code(
     stage: Stage, code: int, state: TaskState
 ) -> None:
     async with stage.daemon() as daemon:
@@ -261,7 +259,7 @@ async def test_what_ended_and_was_swept_away_at_once_has_ended_as_it_did(
         ("unable to find user web: no matching entries in passwd file", False),
     ],
 )
-async def test_a_start_that_the_node_refuses_says_that_others_may_do_better(
+async def test_only_node_specific_start_errors_count_as_rejections(
     tmp_path: Path, words: str, refused: bool
 ) -> None:
     stage = Stage(tmp_path, behave=lambda _: ContainerBehavior(start_error=words))

@@ -109,7 +109,7 @@ async def test_a_daemon_that_keeps_crashing_does_not_renew_the_lease(host: Host)
 
 @pytest.mark.parametrize("looser", [KEEPS, replace(STOPS, drain_timeout=600 * SECOND)])
 @pytest.mark.parametrize("is_confirmed", [True, False])
-async def test_a_lease_is_relaxed_only_after_the_leader_has_stored_that(
+async def test_lease_is_relaxed_only_after_the_leader_acknowledges_the_new_timeout(
     host: Host, looser, is_confirmed
 ) -> None:
     async with host.start() as daemon:

@@ -1,4 +1,4 @@
-"""Commands inside a task: after its start, before it is RUNNING, and before its stop signal."""
+"""Lifecycle hooks: post-start hooks run before a task is RUNNING, and pre-stop hooks before its signal."""
 
 from asyncio import Event
 from pathlib import Path
@@ -18,7 +18,7 @@ WARM_UP, LEAVE = Hook(args=("warm-up",)), Hook(args=("leave",))
 TASK = replace(assigned(), post_start=(WARM_UP, WARM_UP), pre_stop=(LEAVE,))
 
 
-async def test_each_command_runs_once_though_the_daemon_restarts(tmp_path: Path) -> None:
+async def test_each_hook_runs_once_across_daemon_restarts(tmp_path: Path) -> None:
     stage = Stage(tmp_path)
     for task in (TASK, TASK, replace(TASK, desired_state=TaskState.SHUTDOWN)):
         async with stage.daemon() as daemon:
@@ -27,7 +27,7 @@ async def test_each_command_runs_once_though_the_daemon_restarts(tmp_path: Path)
     assert stage.last("t1").state is TaskState.SHUTDOWN
 
 
-async def test_a_task_whose_command_after_the_start_fails_never_runs(tmp_path: Path) -> None:
+async def test_failed_post_start_hook_fails_the_task(tmp_path: Path) -> None:
     stage = Stage(tmp_path, behave=lambda _: ContainerBehavior(answers=3))
     async with stage.daemon() as daemon:
         await daemon.complete(TASK)
@@ -36,7 +36,7 @@ async def test_a_task_whose_command_after_the_start_fails_never_runs(tmp_path: P
     assert last.err == "post-start hook failed: exit code 3: not yet"
 
 
-async def test_a_command_that_hangs_delays_the_stop_by_the_grace_period_at_most(tmp_path: Path) -> None:
+async def test_hung_pre_stop_hook_delays_the_stop_by_at_most_the_grace_period(tmp_path: Path) -> None:
     stage = Stage(tmp_path, behave=lambda _: ContainerBehavior(silent=True))
     task = replace(TASK, post_start=())
     async with stage.daemon() as daemon:
@@ -80,7 +80,7 @@ async def test_timeout_of_a_later_hook_is_reported(tmp_path):
     assert "timed out" in stage.last("t1").warning
 
 
-def test_variables_and_a_folder_need_a_shell_in_the_container() -> None:
+def test_hook_command_is_wrapped_to_set_its_environment_and_directory() -> None:
     assert build_hook_command(Hook(args=("a", "b"))) == ("a", "b")
     assert build_hook_command(Hook(args=("a",), env=("X=1",))) == ("env", "X=1", "a")
     assert build_hook_command(Hook(args=("a",), dir="/srv"))[-2:] == ("/srv", "a")

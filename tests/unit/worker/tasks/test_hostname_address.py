@@ -58,7 +58,7 @@ async def test_generated_hostname_is_written_in_the_order_of_the_networks(tmp_pa
     ],
     ids=["one_network", "unknown_address", "host_gateway", "own_file"],
 )
-async def test_other_tasks_keep_their_hosts(
+async def test_hosts_entries_are_unchanged_where_the_hostname_override_does_not_apply(
     tmp_path: Path, spec: ContainerSpec, networks: tuple[EngineNetwork, ...]
 ) -> None:
     plan, _, file = await start(tmp_path, spec, networks)

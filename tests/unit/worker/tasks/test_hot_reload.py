@@ -1,6 +1,4 @@
-"""A running task that gets other secrets and configs: the files first, then its program is told, and the
-managers hear of it.
-"""
+"""Hot reload replaces a running task's files, notifies its process, and reports the result."""
 
 import re
 from pathlib import Path
@@ -30,7 +28,7 @@ def having(secret: AssignedSecret, **fields: object) -> AssignedTask:
 
 
 @pytest.mark.root
-async def test_it_runs_on_with_the_new_file_and_its_program_gets_the_signal_once(tmp_path: Path) -> None:
+async def test_reload_replaces_the_file_and_signals_the_running_task_once(tmp_path: Path) -> None:
     stage = Stage(tmp_path)
     told = having(TWO, files_version=9, reload_action=("SIGNAL", "SIGHUP"))
     async with stage.daemon() as daemon:
@@ -53,7 +51,7 @@ async def test_it_runs_on_with_the_new_file_and_its_program_gets_the_signal_once
 
 
 @pytest.mark.root
-async def test_a_daemon_that_comes_late_gives_the_files_when_it_has_them(tmp_path: Path) -> None:
+async def test_restarted_daemon_applies_a_pending_reload(tmp_path: Path) -> None:
     stage = Stage(tmp_path)
     async with stage.daemon() as daemon:
         await daemon.complete(having(ONE), secrets=[ONE])
@@ -74,7 +72,7 @@ async def test_a_daemon_that_comes_late_gives_the_files_when_it_has_them(tmp_pat
     ],
 )
 @pytest.mark.root
-async def test_what_the_command_says_is_told(
+async def test_result_of_the_reload_command_is_reported(
     tmp_path: Path, behaviour: ContainerBehavior, error: str
 ) -> None:
     stage = Stage(tmp_path, behave=lambda _: behaviour)
@@ -89,7 +87,7 @@ async def test_what_the_command_says_is_told(
 
 
 @pytest.mark.root
-async def test_a_task_that_shall_stop_does_not_wait_for_the_command(tmp_path: Path) -> None:
+async def test_stopping_task_does_not_wait_for_the_reload_command(tmp_path: Path) -> None:
     stage = Stage(tmp_path, behave=lambda _: ContainerBehavior(silent=True))
     told = having(TWO, files_version=9, reload_action=("CMD", "reload"))
     async with stage.daemon() as daemon:

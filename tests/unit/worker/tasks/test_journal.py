@@ -1,4 +1,4 @@
-"""What a daemon killed at any moment still knows when it is back."""
+"""The worker's task journal: recovery after crashes, torn writes and full disks."""
 
 import re
 import resource
@@ -28,7 +28,7 @@ def record(task_id: str, state: TaskState = TaskState.RUNNING) -> TaskRecord:
     return TaskRecord(task_id=task_id, status=TaskStatus(state=state), container_id=f"c-{task_id}")
 
 
-def test_tasks_records_and_networks_come_back(tmp_path: Path) -> None:
+def test_tasks_records_and_networks_are_restored_after_a_crash(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     journal.put_assignment(assigned("t1"))
     journal.put_record(record("t1"))
@@ -41,7 +41,7 @@ def test_tasks_records_and_networks_come_back(tmp_path: Path) -> None:
     )
 
 
-def test_the_latest_record_counts_and_forgotten_tasks_stay_forgotten(tmp_path: Path) -> None:
+def test_latest_record_is_restored_and_deleted_tasks_are_not(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     for task_id in ("t1", "t2"):
         journal.put_assignment(assigned(task_id))
@@ -59,7 +59,7 @@ def test_the_latest_record_counts_and_forgotten_tasks_stay_forgotten(tmp_path: P
 
 
 @pytest.mark.parametrize("cut", [1, 5, 9, 40])
-def test_a_torn_tail_costs_the_last_record_only(tmp_path: Path, cut: int) -> None:
+def test_torn_tail_loses_only_the_last_record(tmp_path: Path, cut: int) -> None:
     journal = opened(tmp_path)
     journal.put_record(record("t1"))
     journal.put_record(record("t2"))
@@ -71,7 +71,7 @@ def test_a_torn_tail_costs_the_last_record_only(tmp_path: Path, cut: int) -> Non
     assert list(opened(tmp_path).restored.records) == ["t1", "t3"]
 
 
-def test_a_damaged_record_hides_what_follows_and_nothing_before(tmp_path: Path) -> None:
+def test_replay_stops_at_a_corrupt_record(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     journal.put_record(record("t1"))
     size = (tmp_path / "tasks.journal").stat().st_size
@@ -89,17 +89,17 @@ def test_credentials_for_a_registry_are_not_written(tmp_path: Path) -> None:
     assert opened(tmp_path).restored.tasks["t1"].registry_auth == ""
 
 
-def test_the_file_is_the_daemons_alone(tmp_path: Path) -> None:
+def test_journal_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
     opened(tmp_path)
     assert (tmp_path / "tasks.journal").stat().st_mode & 0o777 == 0o600
 
 
-def test_what_another_cluster_left_is_not_ours(tmp_path: Path) -> None:
+def test_journal_of_another_cluster_is_ignored(tmp_path: Path) -> None:
     opened(tmp_path).put_record(record("t1"))
     assert dict(opened(tmp_path, cluster="c2").restored.records) == {}
 
 
-def test_a_newer_format_is_refused_with_the_way_out(tmp_path: Path) -> None:
+def test_newer_format_version_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "tasks.journal").write_bytes(
         module._encode_frame(JournalHeader(format=99, node_id="node1", cluster_id="c1"))
     )
@@ -121,7 +121,7 @@ def test_the_file_does_not_grow_with_the_number_of_changes(tmp_path: Path) -> No
     assert opened(tmp_path).restored.records["t1"].status.timestamp == 19_999
 
 
-def test_a_full_disk_stops_no_task_and_what_is_written_afterwards_can_be_read(tmp_path: Path) -> None:
+def test_journal_stays_usable_after_a_write_error(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     journal.put_record(record("t1"))
     journal._handle_write_error(OSError(28, "No space left on device"))
@@ -129,7 +129,7 @@ def test_a_full_disk_stops_no_task_and_what_is_written_afterwards_can_be_read(tm
     assert list(opened(tmp_path).restored.records) == ["t1", "t2"]
 
 
-async def test_what_a_full_disk_did_not_take_is_written_once_there_is_room_though_nothing_happens_then(
+async def test_failed_write_is_retried_in_the_background(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Else a daemon that restarts a week later continues from what was known before the disk was full."""

@@ -1,4 +1,4 @@
-"""What is done next for a task, case by case."""
+"""The task lifecycle: the next action for each assignment, journal record and container state."""
 
 import pytest
 from msgspec.structs import replace
@@ -80,7 +80,7 @@ def test_preparing_is_pull_then_create_then_ready() -> None:
     assert next_action(assigned(), done, CREATED, HERE) == Report(state=TaskState.READY, message="prepared")
 
 
-def test_a_task_whose_secret_is_gone_says_so_and_waits_for_nothing() -> None:
+def test_task_with_a_missing_secret_is_rejected_once_assignments_are_synced() -> None:
     action = next_action(
         assigned(), known(TaskState.PREPARING), None, Observations(missing_files=("secret pw",))
     )
@@ -97,7 +97,7 @@ def test_a_task_whose_secret_is_gone_says_so_and_waits_for_nothing() -> None:
     )
 
 
-def test_a_restarted_daemon_begins_nothing_before_it_heard_a_manager() -> None:
+def test_restarted_daemon_starts_no_task_before_assignments_are_synced() -> None:
     exit_unknown = Observations(has_synced=False)
     assert next_action(assigned(), known(TaskState.PREPARING), None, exit_unknown) == Wait()
     assert next_action(assigned(), known(TaskState.PREPARING, pulled=True), None, exit_unknown) == Wait()
@@ -110,14 +110,14 @@ def test_task_fails_if_the_engine_lost_control_of_its_container():
     assert action.state is TaskState.FAILED
 
 
-def test_an_end_that_the_record_lacks_is_taken_from_the_manager() -> None:
+def test_terminal_state_from_the_manager_overrides_a_running_record() -> None:
     record = merge_terminal_state(RUNS, assigned(state=TaskState.ORPHANED), now=1)
     assert record.state == TaskState.ORPHANED
     assert next_action(assigned(), record, RUNNING, ATTACHED) == Stop(grace=3 * SECOND)
     assert merge_terminal_state(RUNS, assigned(state=TaskState.RUNNING), now=1) is RUNS
 
 
-def test_a_task_wanted_ready_is_created_and_not_started() -> None:
+def test_task_with_desired_state_ready_is_not_started() -> None:
     ready = known(TaskState.READY, pulled=True, container_id="c1")
     assert next_action(assigned(desired=TaskState.READY), ready, CREATED, HERE) == Wait()
     assert next_action(assigned(), ready, CREATED, HERE) == Report(
@@ -134,14 +134,14 @@ def test_a_started_container_is_attached_before_it_counts_as_running() -> None:
     assert next_action(assigned(), RUNS, RUNNING, ATTACHED) == Wait()
 
 
-def test_commands_for_after_the_start_come_before_running() -> None:
+def test_post_start_hooks_run_before_the_task_is_reported_running() -> None:
     task = replace(assigned(), post_start=(Hook(args=("warm-up",)),))
     assert next_action(task, STARTS, RUNNING, ATTACHED) == PostStart()
     done = replace(STARTS, has_post_started=True)
     assert isinstance(next_action(task, done, RUNNING, ATTACHED), Report)
 
 
-def test_commands_for_before_the_stop_come_after_the_last_connection() -> None:
+def test_pre_stop_hooks_run_after_connections_are_drained() -> None:
     task = replace(assigned(desired=TaskState.SHUTDOWN, connected=True), pre_stop=(Hook(args=("leave",)),))
     assert next_action(task, RUNS, RUNNING, ATTACHED) == Deregister()
     drained = replace(RUNS, stop_stage=StopStage.DRAINED)
@@ -167,7 +167,7 @@ def test_a_published_task_runs_at_once_and_takes_traffic_once_it_listens() -> No
     assert next_action(web, RUNS, RUNNING, ATTACHED) == Wait()
 
 
-def test_a_health_check_says_more_than_a_listening_port() -> None:
+def test_healthy_task_is_ready_without_waiting_for_its_published_port() -> None:
     healthy = replace(RUNNING, health="healthy")
     assert next_action(assigned(listens=(80,)), STARTS, healthy, ATTACHED) == Report(
         state=TaskState.RUNNING, message="started"
@@ -191,7 +191,7 @@ def test_a_health_check_says_more_than_a_listening_port() -> None:
         "nowhere, for long",
     ],
 )
-def test_when_a_task_takes_connections(
+def test_task_is_ready_when_all_ports_listen_or_the_wait_times_out(
     listening: frozenset[int], waited: float, since_first: float, ready: bool
 ) -> None:
     assert is_ready_by_ports((80, 443), listening, elapsed=waited, since_first_port=since_first) is ready
@@ -201,11 +201,11 @@ def test_a_daemon_that_finds_its_container_running_attaches_it_again_and_does_no
     assert next_action(assigned(), RUNS, RUNNING, Observations(attached_pid=0)) == Attach(pid=7)
 
 
-def test_a_start_that_was_asked_for_just_before_the_daemon_died_is_made_if_it_was_not() -> None:
+def test_start_interrupted_by_a_daemon_crash_is_retried() -> None:
     assert next_action(assigned(), STARTS, CREATED, HERE) == Start()
 
 
-def test_a_job_runs_while_it_is_wanted_complete() -> None:
+def test_job_task_runs_with_desired_state_complete() -> None:
     assert next_action(assigned(desired=TaskState.COMPLETE), STARTS, RUNNING, HERE) == Attach(pid=7)
 
 
@@ -216,7 +216,7 @@ def test_exit_0_is_complete() -> None:
     )
 
 
-def test_another_exit_code_is_a_failure_in_dockers_words() -> None:
+def test_nonzero_exit_fails_the_task_with_dockers_message() -> None:
     failed = next_action(assigned(), RUNS, exited(137), ATTACHED)
     assert failed == Report(
         state=TaskState.FAILED, message="before", err="task: non-zero exit (137)", exit_code=137
@@ -231,7 +231,7 @@ def test_out_of_memory_names_the_limit() -> None:
     GOLDEN.check("out of memory", failed.err)
 
 
-def test_an_unhealthy_container_is_taken_down_and_then_fails_with_what_the_probe_said() -> None:
+def test_unhealthy_container_is_stopped_and_fails_with_the_probe_output() -> None:
     sick = replace(RUNNING, health="unhealthy", health_log="no route\nto db\n")
     assert next_action(assigned(), RUNS, sick, ATTACHED) == SetFinalState(
         state=TaskState.FAILED, err="unhealthy container: no route to db"
@@ -244,7 +244,7 @@ def test_an_unhealthy_container_is_taken_down_and_then_fails_with_what_the_probe
     assert down == Report(state=TaskState.FAILED, message="started", err="unhealthy container", exit_code=143)
 
 
-def test_a_container_that_is_swept_away_right_after_its_end_leaves_its_exit_code() -> None:
+def test_container_removed_right_after_its_exit_keeps_its_exit_code() -> None:
     told = Observations(exit_code=143)
     stopped = next_action(assigned(desired=TaskState.SHUTDOWN), RUNS, None, told)
     assert stopped == Report(state=TaskState.SHUTDOWN, message="shutdown", exit_code=143)
@@ -253,20 +253,20 @@ def test_a_container_that_is_swept_away_right_after_its_end_leaves_its_exit_code
     )
 
 
-def test_a_container_that_somebody_removed_fails_its_task() -> None:
+def test_externally_removed_container_fails_its_task() -> None:
     gone = next_action(assigned(), RUNS, None, ATTACHED)
     assert isinstance(gone, Report)
     assert (gone.state, gone.err) == (TaskState.FAILED, CONTAINER_REMOVED_ERROR)
 
 
-def test_a_container_that_somebody_restarted_is_stopped_and_fails() -> None:
+def test_externally_restarted_container_ends_its_task() -> None:
     restarted = replace(RUNNING, started_at="start 2", pid=8)
     doom = next_action(assigned(), RUNS, restarted, ATTACHED)
     assert isinstance(doom, SetFinalState)
     assert doom.err == EXTERNAL_RESTART_ERROR
 
 
-def test_a_start_not_made_by_us_is_stopped_again() -> None:
+def test_externally_started_container_is_stopped() -> None:
     ready = known(TaskState.READY, pulled=True, container_id="c1")
     doom = next_action(assigned(desired=TaskState.READY), ready, RUNNING, HERE)
     assert isinstance(doom, SetFinalState)
@@ -278,7 +278,7 @@ def test_a_start_not_made_by_us_is_stopped_again() -> None:
 STOPPING = assigned(desired=TaskState.SHUTDOWN, connected=True)
 
 
-def test_traffic_leaves_before_the_process_does() -> None:
+def test_task_is_deregistered_and_drained_before_it_is_stopped() -> None:
     steps = [
         next_action(STOPPING, replace(RUNS, stop_stage=stop_stage), RUNNING, ATTACHED)
         for stop_stage in StopStage
@@ -312,7 +312,7 @@ def test_a_task_told_to_stop_before_it_has_a_container_is_shut_down() -> None:
     )
 
 
-def test_an_ended_task_gives_back_its_sandbox_and_files_and_keeps_its_container() -> None:
+def test_ended_task_is_cleaned_up_but_keeps_its_container() -> None:
     ended = known(TaskState.FAILED, container_id="c1")
     assert next_action(assigned(), ended, exited(1), HERE) == Cleanup()
     assert (
@@ -321,14 +321,14 @@ def test_an_ended_task_gives_back_its_sandbox_and_files_and_keeps_its_container(
     )
 
 
-def test_a_container_is_removed_once_the_task_shall_be() -> None:
+def test_container_is_removed_when_the_desired_state_is_remove() -> None:
     ended = known(TaskState.SHUTDOWN, container_id="c1", cleaned=True)
     task = assigned(desired=TaskState.REMOVE)
     assert next_action(task, ended, exited(0), HERE) == RemoveContainer()
     assert next_action(task, replace(ended, removed=True), None, HERE) == Wait()
 
 
-def test_nothing_is_left_of_a_task_that_is_assigned_no_more() -> None:
+def test_unassigned_task_is_stopped_and_its_container_and_record_are_removed() -> None:
     assert next_action(assigned(), RUNS, RUNNING, ATTACHED, unassigned=True) == Stop(grace=3 * SECOND)
     ended = known(TaskState.SHUTDOWN, container_id="c1", cleaned=True)
     assert next_action(assigned(), ended, exited(0), HERE, unassigned=True) == RemoveContainer()
@@ -337,13 +337,13 @@ def test_nothing_is_left_of_a_task_that_is_assigned_no_more() -> None:
     )
 
 
-def test_an_end_is_final_even_if_the_manager_still_wants_it_running() -> None:
+def test_terminal_state_is_final_even_with_desired_state_running() -> None:
     ended = known(TaskState.COMPLETE, container_id="c1", cleaned=True)
     assert next_action(assigned(desired=TaskState.RUNNING), ended, exited(0), HERE) == Wait()
 
 
 # -- the host is being shut down -----------------------------------------------------------------------------
-def test_a_task_ends_with_its_host_as_if_it_was_told_to_stop() -> None:
+def test_host_shutdown_drains_and_stops_the_task() -> None:
     going = Observations(attached_pid=7, host_shutting_down=True)
     [decided] = {next_action(task, RUNS, RUNNING, going) for task in (assigned(), assigned(connected=True))}
     assert decided == SetFinalState(state=TaskState.FAILED, err=HOST_SHUTDOWN, end_cause="node")
@@ -355,7 +355,7 @@ def test_a_task_ends_with_its_host_as_if_it_was_told_to_stop() -> None:
     assert steps == [Deregister(), WaitForPropagation(), Drain(), Stop(grace=3 * SECOND)]
 
 
-def test_a_job_that_its_host_ended_has_not_done_its_work_even_if_its_process_says_so() -> None:
+def test_job_stopped_by_host_shutdown_fails_even_with_exit_code_zero() -> None:
     """With exit code 0 it would count as complete, and never run again."""
     ending = replace(RUNS, final_status=TaskStatus(state=TaskState.FAILED, err=HOST_SHUTDOWN))
     said = next_action(
@@ -365,7 +365,7 @@ def test_a_job_that_its_host_ended_has_not_done_its_work_even_if_its_process_say
 
 
 @pytest.mark.parametrize("state", [TaskState.PREPARING, TaskState.READY, TaskState.STARTING])
-def test_nothing_begins_on_a_host_that_is_being_shut_down(state: TaskState) -> None:
+def test_no_task_starts_during_host_shutdown(state: TaskState) -> None:
     assert (
         next_action(
             assigned(),
@@ -378,7 +378,7 @@ def test_nothing_begins_on_a_host_that_is_being_shut_down(state: TaskState) -> N
 
 
 # -- records -------------------------------------------------------------------------------------------------
-def test_a_state_never_goes_back() -> None:
+def test_transition_to_an_earlier_state_is_rejected() -> None:
     with pytest.raises(InvalidTransition, match=r"running.*preparing"):
         RUNS.advance(TaskStatus(state=TaskState.PREPARING))
 
@@ -400,13 +400,13 @@ def test_a_node_that_lost_its_journal_still_has_the_log_of_an_ended_task() -> No
     assert not build_initial_record(assigned(state=TaskState.FAILED), CREATED, now=1).start_requested
 
 
-def test_a_running_task_of_which_nothing_is_left_fails() -> None:
+def test_running_task_without_a_record_or_container_fails() -> None:
     record = build_initial_record(assigned(state=TaskState.RUNNING), None, now=1)
     assert record.state == TaskState.FAILED
     GOLDEN.check("no record and no container", record.status.err)
 
 
-def test_a_container_found_after_a_restart_counts_as_started_by_us() -> None:
+def test_running_container_is_adopted_after_a_daemon_restart() -> None:
     record = adopt_container(known(TaskState.READY, pulled=True), RUNNING)
     assert (record.state, record.started_at) == (TaskState.STARTING, "start 1")
     assert next_action(assigned(), record, RUNNING, ATTACHED) == Report(

@@ -1,6 +1,4 @@
-"""A task is asked what its service is scaled by; one that does not answer, or answers no number, says why and
-does not delay others.
-"""
+"""The load meter samples autoscaling metrics from tasks. A failed probe is reported and delays no other."""
 
 from pathlib import Path
 
@@ -53,7 +51,7 @@ class Node:
         self.request.append((task, container_id))
 
 
-async def test_each_task_is_asked_what_its_service_wants_to_know() -> None:
+async def test_each_task_is_sampled_for_its_requested_metrics() -> None:
     node = Node()
     await node.run("web", MetricsRequest(connections=True, test=("HTTP", "8080/queue")))
     await node.run(
@@ -73,7 +71,7 @@ async def test_each_task_is_asked_what_its_service_wants_to_know() -> None:
         assert [one.task_id for one in node.meter.latest] == ["cmd"]
 
 
-async def test_one_that_does_not_answer_says_so_and_holds_up_nobody() -> None:
+async def test_failed_or_hung_probe_is_reported_and_does_not_delay_others() -> None:
     node = Node()
     await node.run("silent", MetricsRequest(connections=True, test=("HTTP", "1/x")))
     await node.run("closed", MetricsRequest(test=("HTTP", "2/x")))
@@ -97,7 +95,7 @@ async def test_one_that_does_not_answer_says_so_and_holds_up_nobody() -> None:
 
 
 @pytest.mark.parametrize(("text", "number"), [("0", 0.0), (" 12.5\n", 12.5), ("1e3", 1000.0)])
-def test_a_number_is_the_whole_answer(text: str, number: float) -> None:
+def test_single_number_is_parsed_as_the_metric_value(text: str, number: float) -> None:
     assert parse_metric_value(text) == number
 
 
@@ -111,7 +109,7 @@ def test_a_number_is_the_whole_answer(text: str, number: float) -> None:
         "1\n2",
     ],
 )
-def test_any_other_answer_is_told(text: str) -> None:
+def test_invalid_metric_value_is_rejected(text: str) -> None:
     with GOLDEN.raises(ValueError, repr(text)):
         parse_metric_value(text)
 
@@ -124,12 +122,12 @@ def test_any_other_answer_is_told(text: str) -> None:
         b"HTTP/1.1 302 Found\r\nLocation: /y\r\n\r\n",
     ],
 )
-def test_only_a_success_has_a_number(answer: bytes) -> None:
+def test_unsuccessful_or_malformed_http_response_is_rejected(answer: bytes) -> None:
     with GOLDEN.raises(ValueError, repr(answer)):
         parse_response_body(PortProbe(port=80, path="/x"), answer)
 
 
-async def test_only_tasks_that_serve_are_asked(tmp_path: Path) -> None:
+async def test_only_ready_tasks_with_requested_metrics_are_sampled(tmp_path: Path) -> None:
     stage = Stage(tmp_path, behave=lambda _: ContainerBehavior(answers=1))
     question = MetricsRequest(connections=True)
     readiness = Readiness(test=("CMD", "x"))
@@ -140,7 +138,7 @@ async def test_only_tasks_that_serve_are_asked(tmp_path: Path) -> None:
         assert [task.id for task, _ in daemon.worker.load_targets] == ["t1"]
 
 
-async def test_counting_connections_takes_a_small_part_of_the_time() -> None:
+async def test_slow_connection_counts_are_sampled_less_often() -> None:
     node = Node()
     await node.run("web", MetricsRequest(connections=True))
     counts = []

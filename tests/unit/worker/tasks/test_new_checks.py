@@ -30,7 +30,9 @@ OK, MISSING, BUSY = (f"HTTP/1.1 {code} X".encode() for code in (200, 404, 503))
         (OLD, BUSY, MISSING, None),
     ],
 )
-async def test_standby_follows_both_checks(tmp_path, previous, old, new, standby):
+async def test_task_that_fails_a_new_check_is_on_standby_unless_the_previous_check_agrees(
+    tmp_path, previous, old, new, standby
+):
     stage = Stage(tmp_path)
     stage.ports["t1"] = frozenset(() if old is REFUSED else {80})
     async with stage.daemon() as daemon:
@@ -40,7 +42,7 @@ async def test_standby_follows_both_checks(tmp_path, previous, old, new, standby
         assert ("connection refused" in stage.last("t1").err) == (new is REFUSED)
 
 
-async def test_check_that_has_passed_withholds_traffic(tmp_path):
+async def test_new_check_that_fails_after_passing_withholds_traffic(tmp_path):
     stage = Stage(tmp_path)
     async with stage.daemon() as daemon:
         daemon.sandbox.answers[81] = OK

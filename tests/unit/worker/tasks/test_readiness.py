@@ -1,6 +1,4 @@
-"""A task that is not ready keeps running out of traffic; one cut off from the managers runs on, unless its
-service says otherwise.
-"""
+"""Readiness checks, the on-disconnect policy, and device requests of tasks."""
 
 from pathlib import Path
 
@@ -60,14 +58,14 @@ def watched(**fields: object) -> AssignedTask:
 
 
 @pytest.mark.parametrize(("host", "sent"), [("", b"localhost:8080"), ("shop.example", b"shop.example")])
-def test_a_program_that_answers_to_its_own_name_can_be_asked_by_it(host: str, sent: bytes) -> None:
+def test_http_probe_sends_the_configured_host_header(host: str, sent: bytes) -> None:
     asked = parse_port_probe(Readiness(test=("HTTP", "8080/up"), host=host))
     assert asked is not None
     assert b"\r\nHost: " + sent + b"\r\n" in build_probe_request(asked)
 
 
 # -- readiness -----------------------------------------------------------------------------------------------
-async def test_it_is_asked_until_it_is_ready_and_says_why_it_is_not(stage: Stage) -> None:
+async def test_unready_task_reports_the_probe_error_until_the_probe_passes(stage: Stage) -> None:
     answer(stage, 1)
     async with stage.daemon() as daemon:
         await daemon.complete(watched(), settle=3)
@@ -133,7 +131,7 @@ async def test_failures_while_a_volume_is_copied_do_not_count(stage: Stage) -> N
         (("TCP", "8080"), None, "probe timed out after 2 s", b""),
     ],
 )
-async def test_a_port_says_whether_it_is_ready(
+async def test_http_and_tcp_probes_decide_readiness(
     stage: Stage, test: tuple[str, ...], first: bytes | OSError | None, problem: str, then: bytes
 ) -> None:
     async with stage.daemon() as daemon:
@@ -148,7 +146,7 @@ async def test_a_port_says_whether_it_is_ready(
     assert stage.engine.execs == []
 
 
-async def test_its_node_takes_it_out_at_once_and_lets_it_in_again(stage: Stage) -> None:
+async def test_node_deregisters_an_unready_task_and_registers_it_on_recovery(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(watched(), settle=2)
         daemon.sandbox.calls.clear()
@@ -160,7 +158,7 @@ async def test_its_node_takes_it_out_at_once_and_lets_it_in_again(stage: Stage) 
         assert daemon.sandbox.calls == ["withdraw t1", "return t1"]
 
 
-async def test_a_daemon_that_starts_anew_leaves_out_what_the_one_before_took_out(stage: Stage) -> None:
+async def test_restarted_daemon_keeps_an_unready_task_deregistered(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(watched(), settle=2)
         answer(stage, 1)
@@ -173,7 +171,7 @@ async def test_a_daemon_that_starts_anew_leaves_out_what_the_one_before_took_out
         assert daemon.sandbox.calls[-1] == "return t1"
 
 
-async def test_no_answer_in_time_counts_as_a_no(stage: Stage) -> None:
+async def test_probe_timeout_counts_as_a_failure(stage: Stage) -> None:
     answer(stage, silent=True)
     async with stage.daemon() as daemon:
         await daemon.complete(watched(), settle=2.5)
@@ -182,7 +180,7 @@ async def test_no_answer_in_time_counts_as_a_no(stage: Stage) -> None:
         assert stage.states("t1")[-1] == "shutdown"
 
 
-async def test_a_restarted_daemon_asks_on_and_leaves_a_ready_task_in_traffic(stage: Stage) -> None:
+async def test_restarted_daemon_resumes_probing_and_keeps_the_task_ready(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(watched(), settle=2)
     told = len(stage.told)
@@ -192,7 +190,7 @@ async def test_a_restarted_daemon_asks_on_and_leaves_a_ready_task_in_traffic(sta
     assert len(stage.engine.execs) > 2
 
 
-async def test_an_end_is_seen_between_two_questions(stage: Stage) -> None:
+async def test_exit_is_detected_between_probes(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(watched(), settle=2)
         found = stage.engine.container_of("t1")
@@ -202,7 +200,7 @@ async def test_an_end_is_seen_between_two_questions(stage: Stage) -> None:
         assert stage.last("t1").state is TaskState.FAILED
 
 
-def test_what_the_answers_add_up_to() -> None:
+def test_probe_results_determine_readiness_and_the_next_delay() -> None:
     pulse = apply_probe_result(ReadinessState(), READINESS, "readiness: exit code 1")
     assert pulse == ReadinessState(failures=1, err="readiness: exit code 1")
     assert apply_probe_result(pulse, READINESS, "") == ReadinessState(ready=True)
@@ -220,7 +218,7 @@ def test_what_the_answers_add_up_to() -> None:
     assert check_exec_result(ExecResult(exit_code=0, output="fine")) == ""
 
 
-def test_a_port_that_nobody_opens_is_looked_at_ever_less_often() -> None:
+def test_polling_of_a_closed_port_backs_off() -> None:
     waited, looks = 0.0, 0
     while waited < LISTEN_TIMEOUT:
         waited, looks = waited + next_port_poll_delay(waited), looks + 1
@@ -280,7 +278,7 @@ async def test_added_check_gets_its_retries_and_its_removal_restores_the_traffic
 
 # -- cut off -------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(("wish", "state"), [("", "running"), ("keep", "running"), ("stop", "failed")])
-async def test_a_task_that_no_manager_can_see_goes_by_its_service(
+async def test_task_on_a_disconnected_node_follows_its_on_disconnect_policy(
     stage: Stage, wish: str, state: str
 ) -> None:
     async with stage.daemon() as daemon:
@@ -295,7 +293,7 @@ async def test_a_task_that_no_manager_can_see_goes_by_its_service(
         assert stage.states("t1")[-1] == state
 
 
-async def test_a_short_absence_of_managers_stops_nothing(stage: Stage) -> None:
+async def test_brief_disconnect_stops_no_task(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         daemon.worker.set_connected(leader=True)
         await daemon.complete(watched(on_disconnect="stop", readiness=None))
@@ -317,7 +315,7 @@ def gpu_task(**fields: object) -> AssignedTask:
     return replace(assigned(), spec=spec, **fields)
 
 
-def test_devices_and_gpus_reach_the_engine_those_given_by_name_as_names() -> None:
+def test_devices_and_named_gpus_are_passed_to_the_engine() -> None:
     request = DeviceRequest(count=2, capabilities=(("gpu",),))
     names = (NamedResource(kind="gpu", value="u1"), NamedResource(kind="gpu", value="u2"))
     task = gpu_task(devices=(Device(path_on_host="/dev/kvm"),), device_requests=(request,), resources=names)
@@ -332,7 +330,7 @@ def test_devices_and_gpus_reach_the_engine_those_given_by_name_as_names() -> Non
         build_create_body(plan, EngineVersions(ApiVersion(1, 39), MIN_API_VERSION))
 
 
-def test_a_number_of_gpus_stays_one_where_they_have_no_names() -> None:
+def test_gpu_count_is_passed_unchanged_without_named_resources() -> None:
     request = DeviceRequest(count=1, capabilities=(("gpu",),))
     plan = build_container_plan(gpu_task(device_requests=(request,)), HOST, SandboxPlan(), ())
     assert plan.device_requests == (request,)

@@ -25,7 +25,7 @@ def role(stage):
     return "primary" if status.primary else "replica" if status.replica else ""
 
 
-async def test_an_answer_takes_effect_within_one_interval_and_leaves_readiness_alone(stage):
+async def test_role_follows_the_check_within_one_interval_without_affecting_readiness(stage):
     async with stage.daemon() as daemon:
         await daemon.complete(TASK, settle=3)
         assert role(stage) == ""

@@ -1,4 +1,4 @@
-"""Secrets and configs are files for as long as a task uses them."""
+"""The files of a task's secrets and configs: permissions, cleanup, repair and hot reload."""
 
 import os
 import resource
@@ -41,7 +41,7 @@ def supplied(folder: Path) -> TaskFileManager:
     return dependencies
 
 
-def test_each_becomes_a_read_only_file_with_its_mode(tmp_path: Path) -> None:
+def test_secrets_and_configs_become_read_only_files_with_their_modes(tmp_path: Path) -> None:
     (secret, at, _), (config, where, read_only) = supplied(tmp_path).write(TASK, HOST)
     assert (at, where, read_only) == ("/run/secrets/pw", "/etc/app", True)
     assert (Path(secret).read_bytes(), Path(secret).stat().st_mode & 0o777) == (b"hush", 0o400)
@@ -49,7 +49,7 @@ def test_each_becomes_a_read_only_file_with_its_mode(tmp_path: Path) -> None:
 
 
 @pytest.mark.root
-def test_owners_are_those_that_the_container_sees(tmp_path: Path) -> None:
+def test_file_owners_are_mapped_into_the_user_namespace(tmp_path: Path) -> None:
     """With dockerd's `userns-remap`: seen on 20.10 and 28.5, where a file of the host's root belongs to
     nobody.
     """
@@ -64,19 +64,19 @@ def test_owners_are_those_that_the_container_sees(tmp_path: Path) -> None:
         assert (status.st_uid, status.st_gid) == owner
 
 
-def test_nobody_else_on_the_host_can_look_into_the_folder(tmp_path: Path) -> None:
+def test_task_directory_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
     supplied(tmp_path).write(TASK, HOST)
     assert (tmp_path / "t1").stat().st_mode & 0o777 == 0o700
 
 
-def test_the_files_go_with_their_task(tmp_path: Path) -> None:
+def test_releasing_a_task_removes_its_files(tmp_path: Path) -> None:
     dependencies = supplied(tmp_path)
     dependencies.write(TASK, HOST)
     dependencies.release("t1")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_files_of_tasks_that_nobody_knows_go(tmp_path: Path) -> None:
+def test_prune_removes_the_files_of_unknown_tasks(tmp_path: Path) -> None:
     dependencies = supplied(tmp_path)
     dependencies.write(TASK, HOST)
     (tmp_path / "stray").mkdir()
@@ -84,7 +84,7 @@ def test_files_of_tasks_that_nobody_knows_go(tmp_path: Path) -> None:
     assert [folder.name for folder in tmp_path.iterdir()] == ["t1"]
 
 
-def test_a_restarted_daemon_mends_a_file_in_place_as_the_container_has_it_bound(tmp_path: Path) -> None:
+def test_verify_repairs_a_modified_file_and_keeps_its_inode(tmp_path: Path) -> None:
     dependencies = supplied(tmp_path)
     path = Path(dependencies.write(TASK, HOST)[0][0])
     inode = path.stat().st_ino
@@ -94,19 +94,19 @@ def test_a_restarted_daemon_mends_a_file_in_place_as_the_container_has_it_bound(
     assert (path.read_bytes(), path.stat().st_ino, path.stat().st_mode & 0o777) == (b"hush", inode, 0o400)
 
 
-def test_what_the_node_may_not_know_any_more_is_missing(tmp_path: Path) -> None:
+def test_unassigned_secret_is_reported_as_missing(tmp_path: Path) -> None:
     dependencies = supplied(tmp_path)
     assert dependencies.find_missing(TASK) == ()
     dependencies.set_assigned({}, {"f1": CONFIG})
     assert dependencies.find_missing(TASK) == ("secret db",)
 
 
-def test_memory_is_told_from_disks() -> None:
+def test_memory_backed_filesystem_is_distinguished_from_a_disk() -> None:
     assert is_memory_backed(Path("/dev/shm"))
     assert not is_memory_backed(Path("/usr/bin"))
 
 
-def test_the_file_system_of_a_folder_is_found_whatever_names_others_are_mounted_at() -> None:
+def test_containing_mount_is_found_despite_non_ascii_mount_points() -> None:
     """A stick that was named in Latin-1 kept the daemon from starting, and a folder with an umlaut got a
     tmpfs more with each start.
     """
@@ -120,7 +120,7 @@ def test_the_file_system_of_a_folder_is_found_whatever_names_others_are_mounted_
     assert find_containing_mount("/srv", mounts).type == "ext4"
 
 
-def test_a_secret_that_finds_no_room_is_refused_and_not_cut_off(tmp_path: Path) -> None:
+def test_partial_write_of_a_secret_raises_an_error(tmp_path: Path) -> None:
     """A file system that is nearly full takes a part, and refuses the next."""
     most, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (2, hard))
@@ -131,7 +131,7 @@ def test_a_secret_that_finds_no_room_is_refused_and_not_cut_off(tmp_path: Path) 
         resource.setrlimit(resource.RLIMIT_FSIZE, (most, hard))
 
 
-def test_a_task_that_came_over_with_files_of_its_own_is_left_alone(tmp_path: Path) -> None:
+def test_verify_creates_no_files_for_an_adopted_task(tmp_path: Path) -> None:
     supplied(tmp_path).verify(TASK, HOST)
     assert not any(path.is_file() for path in tmp_path.rglob("*"))
 
@@ -169,7 +169,7 @@ class Container:
         return (self._inside / Path(target).name).read_bytes()
 
 
-async def test_a_running_container_gets_what_changed_in_one_step_and_nothing_else(tmp_path: Path) -> None:
+async def test_reload_atomically_swaps_only_changed_files(tmp_path: Path) -> None:
     container = Container(tmp_path)
     container.dependencies.set_assigned(OTHER, {"f1": CONFIG})
     await container.dependencies.reload(TASK, HOST, PROCESS)
@@ -182,7 +182,7 @@ async def test_a_running_container_gets_what_changed_in_one_step_and_nothing_els
     assert ((here / "0").read_bytes(), (here / "0").stat().st_mode & 0o777) == (b"longer than before", 0o400)
 
 
-async def test_a_new_file_has_the_label_by_which_its_container_may_read(tmp_path: Path) -> None:
+async def test_reloaded_file_keeps_its_selinux_label(tmp_path: Path) -> None:
     """SELinux is not needed for a label to be there."""
     container, secret = Container(tmp_path), tmp_path / "files/t1/0"
     label = b"system_u:object_r:container_file_t:s0:c1,c2"
@@ -197,7 +197,7 @@ async def test_a_new_file_has_the_label_by_which_its_container_may_read(tmp_path
 
 @pytest.mark.parametrize("process", [PROCESS, None])
 @pytest.mark.root
-async def test_where_that_cannot_be_the_file_that_it_has_is_written(
+async def test_reload_overwrites_the_file_if_it_cannot_be_swapped(
     tmp_path: Path, process: Process | None
 ) -> None:
     container = Container(tmp_path, refuses=True)
@@ -208,7 +208,7 @@ async def test_where_that_cannot_be_the_file_that_it_has_is_written(
     assert sorted(path.name for path in (tmp_path / "files/t1").iterdir()) == ["0", "1"]
 
 
-async def test_files_that_are_not_here_can_only_be_changed_in_one_step(tmp_path: Path) -> None:
+async def test_reload_fails_if_the_file_cannot_be_swapped_and_is_missing_on_the_host(tmp_path: Path) -> None:
     container = Container(tmp_path, refuses=True)
     container.dependencies.release("t1")
     with pytest.raises(InvalidTaskError, match=r"/run/secrets/pw .*an old kernel"):

@@ -1,4 +1,4 @@
-"""A companion starts after its main task, in its network, and never runs on without it."""
+"""A sidecar starts after its main task, shares its namespaces, and stops with it."""
 
 from pathlib import Path
 
@@ -32,7 +32,7 @@ def runs(stage: Stage, task_id: str) -> bool:
     return container is not None and container.running
 
 
-async def test_it_waits_until_the_main_task_has_its_networks(stage: Stage) -> None:
+async def test_sidecar_waits_for_its_main_task_to_start(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(companion(), replace(MAIN, desired_state=TaskState.READY))
         assert stage.engine.container_of("fetch") is None
@@ -41,7 +41,7 @@ async def test_it_waits_until_the_main_task_has_its_networks(stage: Stage) -> No
         assert runs(stage, "fetch")
 
 
-async def test_it_ends_with_the_main_task(stage: Stage) -> None:
+async def test_sidecar_fails_when_its_main_task_exits(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(MAIN, companion())
         main = stage.engine.container_of("vpn")
@@ -52,7 +52,7 @@ async def test_it_ends_with_the_main_task(stage: Stage) -> None:
         assert (stage.last("fetch").state, stage.last("fetch").err) == (TaskState.FAILED, MAIN_TASK_EXITED)
 
 
-async def test_it_never_starts_after_the_main_task_has_ended(stage: Stage) -> None:
+async def test_sidecar_does_not_start_after_its_main_task_has_exited(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(MAIN, companion(desired_state=TaskState.READY))
         main = stage.engine.container_of("vpn")
@@ -63,14 +63,14 @@ async def test_it_never_starts_after_the_main_task_has_ended(stage: Stage) -> No
         assert not runs(stage, "fetch")
 
 
-async def test_without_its_main_task_it_is_not_even_created(stage: Stage) -> None:
+async def test_sidecar_container_is_not_created_without_its_main_task(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(companion())
         await stage.clock.advance(60)
         assert stage.engine.container_of("fetch") is None
 
 
-async def test_it_runs_on_when_the_daemon_restarts(stage: Stage) -> None:
+async def test_sidecar_keeps_running_across_a_daemon_restart(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(MAIN, companion())
     async with stage.daemon() as daemon:
@@ -81,7 +81,7 @@ async def test_it_runs_on_when_the_daemon_restarts(stage: Stage) -> None:
         assert stage.last("fetch").state is TaskState.RUNNING
 
 
-def test_it_joins_what_it_shares() -> None:
+def test_sidecar_joins_only_the_shared_namespaces() -> None:
     own = SandboxPlan(networks=(EngineNetwork(name="none"),))
     plan = ContainerPlan(name="fetch.1", labels={}, spec=ContainerSpec(image="app"), sandbox=own)
     binds = (("/run/vpn/resolv.conf", "/etc/resolv.conf"),)
