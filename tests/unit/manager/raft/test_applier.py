@@ -1,6 +1,4 @@
-"""What the state machine is given comes in slices: one entry or one chunk at a time, in order, until time is
-over.
-"""
+"""The applier feeds entries and snapshot chunks to the state machine in order, in bounded time slices."""
 
 from collections.abc import Iterator
 
@@ -46,7 +44,7 @@ def test_a_slice_ends_after_the_entry_during_which_time_ran_out() -> None:
     assert ledger.entries == [*BEFORE, b"x", b"x", b"x"]
 
 
-def test_a_snapshot_is_read_a_chunk_a_slice_and_shows_only_once_it_is_whole() -> None:
+def test_snapshot_is_restored_in_chunks_and_is_visible_only_when_complete() -> None:
     made, ledger, _ = applier()
     source = reader(50)
     made.enqueue_restore(source)
@@ -57,7 +55,7 @@ def test_a_snapshot_is_read_a_chunk_a_slice_and_shows_only_once_it_is_whole() ->
     assert (ledger.entries, made.applied, made.is_restoring) == (HELD, 50, False)
 
 
-def test_entries_behind_a_snapshot_wait_for_it() -> None:
+def test_entries_after_a_snapshot_wait_for_its_restore() -> None:
     made, ledger, told = applier()
     made.enqueue_restore(reader(50))
     made.enqueue([Command(index=51, term=2, payload=b"after")])
@@ -68,7 +66,7 @@ def test_entries_behind_a_snapshot_wait_for_it() -> None:
     assert [entry.index for entry in told] == [1, 51]
 
 
-def test_a_snapshot_restarts_the_count_to_the_next_one() -> None:
+def test_restore_resets_the_counters_for_the_next_snapshot() -> None:
     made, _, _ = applier()
     assert made.entries_since_snapshot == 1
     made.enqueue_restore(reader(50))

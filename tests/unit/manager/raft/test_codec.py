@@ -1,4 +1,4 @@
-"""Frames between members: every message comes back as it was, and no frame is too large for the stream."""
+"""The Raft wire codec: round trips, frame size limits and compatibility between releases."""
 
 import msgspec
 import pytest
@@ -53,17 +53,17 @@ GOLDEN_FRAME = (
 )
 
 
-def test_every_message_comes_back_as_it_was() -> None:
+def test_every_message_round_trips() -> None:
     (frame,) = codec.encode(MemberId("b"), "a:1", ALL)
     opened = codec.decode(frame)
     assert (opened.to, opened.address, list(opened.messages)) == ("b", "a:1", ALL)
 
 
-def test_no_kind_of_message_is_missing_here() -> None:
+def test_samples_cover_every_message_type() -> None:
     assert {type(said) for said in ALL} == set(WireMessage.__args__)  # type: ignore[attr-defined]
 
 
-def test_what_is_too_much_for_one_frame_goes_in_several_in_order() -> None:
+def test_large_batch_is_split_into_several_frames() -> None:
     append = Append(
         term=1,
         prev_index=0,
@@ -78,17 +78,17 @@ def test_what_is_too_much_for_one_frame_goes_in_several_in_order() -> None:
 
 
 @pytest.mark.parametrize("frame", [b"", b"\xff", b"\x93\xa1b\xa1a\x91\x92\x63\x01", b"\x80"])
-def test_what_is_no_frame_is_said_to_be_none(frame: bytes) -> None:
+def test_malformed_frame_is_rejected(frame: bytes) -> None:
     with pytest.raises(msgspec.MsgspecError):
         codec.decode(frame)
 
 
-def test_the_bytes_of_this_release_are_read_by_every_later_one() -> None:
+def test_wire_format_matches_the_golden_frame() -> None:
     (frame,) = codec.encode(MemberId("b"), "a:1", ALL)
     assert frame.hex() == GOLDEN_FRAME
     assert list(codec.decode(bytes.fromhex(GOLDEN_FRAME)).messages) == ALL
 
 
-def test_fields_that_a_later_release_adds_are_passed_over() -> None:
+def test_unknown_trailing_fields_are_ignored() -> None:
     later = msgspec.msgpack.encode(["b", "a:1", [[8, 1, 1, 9, "something new"]]])
     assert codec.decode(later).messages == (Heartbeat(term=1, commit=1, round=9),)

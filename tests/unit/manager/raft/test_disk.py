@@ -1,4 +1,4 @@
-"""Full, stalled, or just busy: what a member knows of its disk."""
+"""Disk health of a Raft member: detection of full, stalled and lagging storage."""
 
 from manager.raft.disk import DiskHealth
 from manager.raft.errors import StorageFull, StorageStalled
@@ -13,7 +13,7 @@ def health(*, ticks: int = 0, outrun_at: int | None = None) -> DiskHealth:
     return made
 
 
-def test_an_order_may_wait_as_long_as_one_is_patient() -> None:
+def test_write_that_reaches_the_timeout_is_reported_as_stalled() -> None:
     assert health(ticks=9).problem is None
     stalled = health(ticks=10).problem
     assert isinstance(stalled, StorageStalled)
@@ -21,7 +21,7 @@ def test_an_order_may_wait_as_long_as_one_is_patient() -> None:
     assert "fsfreeze" in str(stalled)
 
 
-def test_what_is_written_waits_no_more_and_what_was_ordered_later_has_its_own_time() -> None:
+def test_stall_is_timed_from_the_oldest_pending_write() -> None:
     disk = health(ticks=8)
     disk.record_submitted(2)
     disk.record_submitted(3)
@@ -35,7 +35,7 @@ def test_what_is_written_waits_no_more_and_what_was_ordered_later_has_its_own_ti
     assert disk.problem is None
 
 
-def test_an_idle_disk_has_no_problem_however_long() -> None:
+def test_idle_disk_is_never_stalled() -> None:
     disk = health()
     disk.record_written(1)
     for _ in range(100):
@@ -43,7 +43,7 @@ def test_an_idle_disk_has_no_problem_however_long() -> None:
     assert disk.problem is None
 
 
-def test_a_full_disk_is_named_before_the_waiting_it_causes() -> None:
+def test_full_disk_takes_precedence_over_a_stall() -> None:
     disk = health(ticks=20)
     full = StorageFull("raft", "no room")
     disk.set_full(full)
@@ -52,21 +52,21 @@ def test_a_full_disk_is_named_before_the_waiting_it_causes() -> None:
     assert isinstance(disk.problem, StorageStalled)
 
 
-def test_outrun_is_who_stands_still_while_another_member_is_ahead_all_that_time() -> None:
+def test_disk_is_lagging_if_it_stays_behind_a_peer_without_progress() -> None:
     disk = health(ticks=10, outrun_at=7)
     assert not disk.is_lagging  # the first of them was the one that told us
     disk.tick(lagging_index=7)
     assert disk.is_lagging
 
 
-def test_a_member_that_is_always_a_little_behind_is_not_outrun() -> None:
+def test_disk_that_is_behind_but_makes_progress_is_not_lagging() -> None:
     disk = health()
     for durable in range(100):
         disk.tick(lagging_index=durable)
     assert not disk.is_lagging
 
 
-def test_catching_up_once_is_enough() -> None:
+def test_catching_up_resets_the_lag_timer() -> None:
     disk = health(ticks=10, outrun_at=7)
     disk.tick(lagging_index=None)
     disk.tick(lagging_index=7)

@@ -1,4 +1,4 @@
-"""What callers of a member can count on; real drivers on virtual time, with in-memory disks and network."""
+"""The Raft driver's public API, tested on virtual time with in-memory storage and network."""
 
 import asyncio
 import re
@@ -32,7 +32,7 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def test_a_single_member_leads_at_once_and_answers_with_what_apply_gave() -> None:
+def test_single_member_leads_immediately_and_returns_the_apply_result() -> None:
     async def main() -> None:
         async with cluster("a") as group:
             began = now()
@@ -43,7 +43,7 @@ def test_a_single_member_leads_at_once_and_answers_with_what_apply_gave() -> Non
     run(main())
 
 
-def test_each_of_many_callers_gets_its_own_result_and_all_members_apply_the_same() -> None:
+def test_concurrent_proposals_get_their_own_results_and_apply_in_the_same_order_everywhere() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -58,7 +58,7 @@ def test_each_of_many_callers_gets_its_own_result_and_all_members_apply_the_same
     run(main())
 
 
-def test_a_follower_says_who_leads() -> None:
+def test_follower_rejects_a_proposal_and_names_the_leader() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -71,7 +71,7 @@ def test_a_follower_says_who_leads() -> None:
     run(main())
 
 
-def test_a_leader_that_is_cut_off_says_that_the_outcome_is_unknown_and_another_takes_over() -> None:
+def test_partitioned_leader_reports_a_lost_proposal_and_is_replaced() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             old = await group.leader()
@@ -103,7 +103,7 @@ def test_a_killed_leader_is_replaced_within_two_seconds(seed: int) -> None:
     run(main())
 
 
-def test_a_suspected_leader_is_replaced_sooner() -> None:
+def test_reported_disconnect_speeds_up_the_election() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             old = await group.leader()
@@ -122,7 +122,7 @@ def test_a_suspected_leader_is_replaced_sooner() -> None:
     run(main())
 
 
-def test_a_read_on_a_follower_sees_all_that_was_acknowledged_before() -> None:
+def test_follower_read_sees_all_acknowledged_writes() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -135,7 +135,7 @@ def test_a_read_on_a_follower_sees_all_that_was_acknowledged_before() -> None:
     run(main())
 
 
-def test_a_read_that_the_dead_leader_was_asked_is_answered_as_soon_as_another_leads() -> None:
+def test_read_sent_to_a_dead_leader_completes_right_after_the_election() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             old = await group.leader()
@@ -155,7 +155,7 @@ def test_a_read_that_the_dead_leader_was_asked_is_answered_as_soon_as_another_le
     run(main())
 
 
-def test_a_read_waits_for_a_leader_and_for_nothing_else() -> None:
+def test_read_blocks_only_while_no_leader_is_reachable() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             index = await group.nodes["a"].raft.read_barrier()
@@ -169,7 +169,7 @@ def test_a_read_waits_for_a_leader_and_for_nothing_else() -> None:
     run(main())
 
 
-def test_what_is_too_much_is_refused_and_what_was_accepted_is_done() -> None:
+def test_excess_and_oversized_proposals_are_rejected_while_accepted_ones_commit() -> None:
     async def main() -> None:
         config = RaftConfig(core=Settings(max_entry_bytes=1000), max_pending=10)
         async with cluster("a", config=config) as group:
@@ -185,7 +185,7 @@ def test_what_is_too_much_is_refused_and_what_was_accepted_is_done() -> None:
     run(main())
 
 
-def test_a_proposal_waits_for_others_no_longer_than_some_moments() -> None:
+def test_proposal_batching_delay_is_bounded() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -205,7 +205,7 @@ def test_a_proposal_waits_for_others_no_longer_than_some_moments() -> None:
     run(main())
 
 
-def test_leadership_is_handed_over_within_a_moment() -> None:
+def test_leadership_transfer_completes_quickly() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             old = await group.leader()
@@ -232,7 +232,7 @@ def test_a_leader_that_steps_down_names_its_reason_and_is_replaced(caplog: pytes
     assert "a loop died" in caplog.text
 
 
-def test_a_restarted_member_shows_its_state_before_there_is_a_leader() -> None:
+def test_restarted_member_applies_its_log_before_a_leader_is_elected() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -247,7 +247,7 @@ def test_a_restarted_member_shows_its_state_before_there_is_a_leader() -> None:
     run(main())
 
 
-def test_a_full_disk_gives_leadership_up_and_loses_nothing() -> None:
+def test_leader_with_a_full_disk_steps_down_and_catches_up_later() -> None:
     async def main() -> None:
         async with cluster(
             "a", "b", "c", config=msgspec.structs.replace(CONFIG, snapshot_entries=10_000)
@@ -269,7 +269,7 @@ def test_a_full_disk_gives_leadership_up_and_loses_nothing() -> None:
     run(main())
 
 
-def test_a_leader_whose_disk_hangs_without_a_word_hands_over_and_comes_back_as_a_follower(
+def test_leader_with_a_stalled_disk_steps_down_and_recovers_as_a_follower(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def main() -> None:
@@ -299,7 +299,7 @@ def test_a_leader_whose_disk_hangs_without_a_word_hands_over_and_comes_back_as_a
     assert re.search(r"\b1\.\d s\b", caplog.text), "the log has the duration of the stalled write"
 
 
-def test_a_leader_does_not_hand_over_to_a_disk_that_is_no_better() -> None:
+def test_leader_does_not_step_down_if_all_disks_are_slow() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -311,7 +311,7 @@ def test_a_leader_does_not_hand_over_to_a_disk_that_is_no_better() -> None:
     run(main())
 
 
-def test_a_single_manager_whose_disk_hangs_refuses_what_is_new_and_does_what_it_took() -> None:
+def test_single_member_with_a_stalled_disk_rejects_new_proposals_and_finishes_pending_ones() -> None:
     async def main() -> None:
         async with cluster("a") as group:
             leader = await group.leader()
@@ -328,7 +328,7 @@ def test_a_single_manager_whose_disk_hangs_refuses_what_is_new_and_does_what_it_
     run(main())
 
 
-def test_who_cannot_write_does_not_stand_for_election() -> None:
+def test_member_with_a_stalled_disk_starts_no_election() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -344,7 +344,7 @@ def test_who_cannot_write_does_not_stand_for_election() -> None:
     run(main())
 
 
-def test_an_entry_that_cannot_be_applied_ends_the_member() -> None:
+def test_apply_error_stops_the_member() -> None:
     class Broken(Ledger):
         def apply(self, index: int, payload: bytes) -> object:
             raise ValueError("cannot be decoded")
@@ -363,7 +363,7 @@ def test_an_entry_that_cannot_be_applied_ends_the_member() -> None:
     run(main())
 
 
-def test_callers_who_wait_are_told_when_a_member_stops() -> None:
+def test_pending_proposals_and_reads_fail_when_the_member_stops() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -380,7 +380,7 @@ def test_callers_who_wait_are_told_when_a_member_stops() -> None:
     run(main())
 
 
-def test_frames_that_are_garbled_or_for_somebody_else_are_ignored() -> None:
+def test_malformed_frames_are_ignored() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -391,7 +391,7 @@ def test_frames_that_are_garbled_or_for_somebody_else_are_ignored() -> None:
     run(main())
 
 
-def test_a_storage_in_use_is_not_founded_again() -> None:
+def test_bootstrap_rejects_storage_that_has_a_log() -> None:
     async def main() -> None:
         async with cluster("a") as group:
             with GOLDEN.raises(ValueError, "bootstrapping storage that has a log"):

@@ -1,4 +1,4 @@
-"""Members come, catch up, move and go; real drivers on virtual time, with in-memory disks and network."""
+"""Adding, promoting, readdressing and removing Raft members, with real drivers on virtual time."""
 
 import asyncio
 from random import Random
@@ -33,7 +33,7 @@ def test_a_new_member_becomes_a_voter_once_it_has_caught_up() -> None:
     run(main())
 
 
-def test_a_learner_stays_one_until_it_is_promoted() -> None:
+def test_learner_becomes_a_voter_only_when_promoted() -> None:
     async def main() -> None:
         async with cluster("a") as group:
             leader = await group.leader()
@@ -50,7 +50,7 @@ def test_a_learner_stays_one_until_it_is_promoted() -> None:
     run(main())
 
 
-def test_a_new_member_far_behind_gets_a_snapshot_whatever_is_lost_on_the_way() -> None:
+def test_new_member_receives_a_snapshot_despite_message_loss() -> None:
     async def main() -> None:
         async with cluster("a") as group:
             leader = await group.leader()
@@ -80,7 +80,7 @@ class FullAtFirst(MemoryStorage):
         return super().begin_snapshot(snapshot)
 
 
-def test_a_new_member_without_room_for_the_snapshot_takes_it_once_there_is_some() -> None:
+def test_new_member_with_a_full_disk_installs_the_snapshot_once_space_is_free() -> None:
     async def main() -> None:
         async with cluster("a") as group:
             leader = await group.leader()
@@ -94,7 +94,7 @@ def test_a_new_member_without_room_for_the_snapshot_takes_it_once_there_is_some(
     run(main())
 
 
-def test_a_follower_that_was_away_for_long_catches_up() -> None:
+def test_follower_catches_up_after_a_long_downtime() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -108,7 +108,7 @@ def test_a_follower_that_was_away_for_long_catches_up() -> None:
     run(main())
 
 
-def test_a_member_that_moved_is_told_to_the_others() -> None:
+def test_adding_an_existing_member_updates_its_address() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -126,7 +126,7 @@ def test_a_member_that_moved_is_told_to_the_others() -> None:
     run(main())
 
 
-def test_a_member_is_removed_only_while_a_majority_of_the_rest_answers() -> None:
+def test_removal_is_rejected_unless_a_quorum_of_the_remaining_voters_is_reachable() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             leader = await group.leader()
@@ -141,7 +141,7 @@ def test_a_member_is_removed_only_while_a_majority_of_the_rest_answers() -> None
     run(main())
 
 
-def test_a_member_that_was_removed_and_comes_back_with_an_empty_disk_is_not_taken_for_what_it_was() -> None:
+def test_removed_member_that_rejoins_with_an_empty_disk_must_catch_up_before_voting() -> None:
     """At once, while the leader still tells the former member that it was removed."""
 
     async def main() -> None:
@@ -165,7 +165,7 @@ def test_a_member_that_was_removed_and_comes_back_with_an_empty_disk_is_not_take
     run(main())
 
 
-def test_a_leader_that_is_to_go_hands_over_first() -> None:
+def test_leader_transfers_leadership_before_its_removal() -> None:
     async def main() -> None:
         async with cluster("a", "b", "c") as group:
             old = await group.leader()

@@ -1,4 +1,4 @@
-"""Where frames for a member go: to where it names itself, unless it was found elsewhere."""
+"""Routing of Raft messages: advertised and discovered peer addresses, and the bulk connection."""
 
 from collections.abc import Sequence
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ def peers() -> Peers:
     return Peers(Nowhere(), "me:1", Log(StoredState(snapshot=SnapshotMeta(configuration=members))))
 
 
-def test_a_member_that_was_moved_and_not_told_is_written_to_where_it_was_found() -> None:
+def test_discovered_address_is_used_until_the_member_advertises_a_new_one() -> None:
     known = peers()
     assert known.address_of(OTHER) == "old:1"
     known.record_advertised(OTHER, "old:1")
@@ -33,7 +33,7 @@ def test_a_member_that_was_moved_and_not_told_is_written_to_where_it_was_found()
     assert known.address_of(OTHER) == "newest:1", "somebody has told it"
 
 
-def test_a_member_that_is_silent_at_one_of_its_addresses_is_tried_at_the_other() -> None:
+def test_unreachable_member_is_tried_at_its_other_address() -> None:
     known = peers()
     known.record_unreachable(OTHER)
     assert known.address_of(OTHER) == "old:1"

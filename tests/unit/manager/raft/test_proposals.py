@@ -1,4 +1,4 @@
-"""Callers' proposals, gathered into few batches."""
+"""Batching of Raft proposals."""
 
 import asyncio
 
@@ -22,7 +22,7 @@ def sent(of: Proposals, *, first: int) -> int:
     return count
 
 
-async def test_a_lone_proposal_goes_at_once() -> None:
+async def test_single_proposal_is_flushed_immediately() -> None:
     waiting = proposals()
     waiting.enqueue(b"a")
     assert waiting.should_flush
@@ -34,7 +34,7 @@ async def test_a_lone_proposal_goes_at_once() -> None:
     assert waiting.should_flush
 
 
-async def test_while_one_is_on_its_way_others_gather_until_it_is_applied() -> None:
+async def test_proposals_are_batched_until_the_inflight_proposal_is_applied() -> None:
     waiting = proposals()
     first = waiting.enqueue(b"a")
     sent(waiting, first=1)
@@ -46,7 +46,7 @@ async def test_while_one_is_on_its_way_others_gather_until_it_is_applied() -> No
     assert sent(waiting, first=2) == 2
 
 
-async def test_enough_of_them_do_not_wait() -> None:
+async def test_large_enough_batch_does_not_wait_for_inflight_proposals() -> None:
     waiting = proposals()
     waiting.enqueue(b"a")
     sent(waiting, first=1)
@@ -62,7 +62,7 @@ async def test_enough_of_them_do_not_wait() -> None:
     assert sent(waiting, first=100) == MIN_BATCH_SIZE + 1
 
 
-async def test_what_gathers_goes_after_some_moments_in_any_case() -> None:
+async def test_batch_is_flushed_after_the_maximum_number_of_polls() -> None:
     waiting = proposals()
     waiting.enqueue(b"a")
     sent(waiting, first=1)
@@ -89,7 +89,7 @@ async def answered(of: Proposals, count: int, *, meanwhile: int) -> None:
         of.on_applied(1 + index, 1, "done")
 
 
-async def test_who_was_answered_together_goes_together_again() -> None:
+async def test_batch_waits_for_the_callers_of_the_previous_batch() -> None:
     waiting = proposals()
     await answered(waiting, 3, meanwhile=1)
     for _ in range(3):
@@ -100,7 +100,7 @@ async def test_who_was_answered_together_goes_together_again() -> None:
     assert sent(waiting, first=4) == 4
 
 
-async def test_nobody_is_waited_for_who_does_not_come() -> None:
+async def test_batch_stops_waiting_for_callers_after_idle_polls() -> None:
     waiting = proposals()
     await answered(waiting, 3, meanwhile=0)
     waiting.enqueue(b"again")
@@ -111,7 +111,7 @@ async def test_nobody_is_waited_for_who_does_not_come() -> None:
     assert sent(waiting, first=4) == 1
 
 
-async def test_once_nobody_came_the_next_goes_at_once() -> None:
+async def test_proposal_after_an_idle_period_is_flushed_immediately() -> None:
     waiting = proposals()
     await answered(waiting, 3, meanwhile=0)
     while waiting.is_batching:
@@ -120,7 +120,7 @@ async def test_once_nobody_came_the_next_goes_at_once() -> None:
     assert waiting.should_flush
 
 
-async def test_when_leadership_is_lost_nothing_is_held_back_for_what_was_on_its_way() -> None:
+async def test_failing_inflight_proposals_releases_the_queued_batch() -> None:
     waiting = proposals()
     lost = waiting.enqueue(b"a")
     sent(waiting, first=1)
@@ -130,7 +130,7 @@ async def test_when_leadership_is_lost_nothing_is_held_back_for_what_was_on_its_
     assert sent(waiting, first=1) == 1
 
 
-async def test_what_is_refused_makes_room_again() -> None:
+async def test_rejected_proposals_no_longer_count_as_pending() -> None:
     waiting = proposals()
     refused = [asyncio.ensure_future(waiting.enqueue(b"a")) for _ in range(3)]
     waiting.reject_queued(lambda: RuntimeError("no"))

@@ -1,4 +1,4 @@
-"""Reads on members that do not lead: a leader that is slow makes them late, but does not make them fail."""
+"""Read barriers on followers: a slow leader delays reads, but does not make them fail."""
 
 import asyncio
 
@@ -22,7 +22,7 @@ def wait_long(asked: ReadBarriers) -> list[ReadIndex]:
     return asked.take_requests()
 
 
-async def test_a_late_answer_counts_though_the_question_was_asked_again() -> None:
+async def test_late_reply_completes_a_read_that_was_retried() -> None:
     asked = barriers()
     waiter = asked.enqueue()
     assert asked.take_requests() == [ReadIndex(request=1)]
@@ -31,7 +31,7 @@ async def test_a_late_answer_counts_though_the_question_was_asked_again() -> Non
     assert waiter.result() == 7
 
 
-async def test_the_answer_to_the_second_question_counts_if_the_first_was_lost() -> None:
+async def test_retry_completes_a_read_whose_first_request_was_lost() -> None:
     asked = barriers()
     waiter = asked.enqueue()
     asked.take_requests()
@@ -40,7 +40,7 @@ async def test_the_answer_to_the_second_question_counts_if_the_first_was_lost() 
     assert waiter.result() == 8
 
 
-async def test_what_was_answered_or_given_up_is_not_asked_again() -> None:
+async def test_confirmed_or_canceled_read_is_not_retried() -> None:
     asked = barriers()
     answered, given_up = asked.enqueue(), asked.enqueue()
     asked.take_requests()
@@ -55,7 +55,7 @@ async def test_what_was_answered_or_given_up_is_not_asked_again() -> None:
     assert wait_long(asked) == []
 
 
-async def test_another_leader_is_asked_anew_and_what_the_former_one_said_counts_no_more() -> None:
+async def test_leader_change_retries_reads_and_ignores_earlier_replies() -> None:
     asked = barriers()
     waiter = asked.enqueue()
     asked.take_requests()
@@ -69,7 +69,7 @@ async def test_another_leader_is_asked_anew_and_what_the_former_one_said_counts_
     assert waiter.result() == 9
 
 
-def test_a_follower_reads_over_a_link_that_is_slower_than_its_patience() -> None:
+def test_follower_read_completes_when_latency_exceeds_the_retry_timeout() -> None:
     """The way there and back takes longer than a question is waited for: each would be given up just before
     its answer.
     """

@@ -1,6 +1,4 @@
-"""A member that continues alone keeps all that it has, is its own majority at once, and is bound by no older
-promise.
-"""
+"""Forced quorum recovery: the member keeps its whole log, and becomes the only voter in a new term."""
 
 from random import Random
 
@@ -61,7 +59,7 @@ def applied_when_leading(stored: StoredState) -> list[bytes]:
     return found
 
 
-def test_nothing_is_cut_off_and_all_of_it_counts() -> None:
+def test_recovery_commits_the_whole_log() -> None:
     first: Entry = ConfigurationEntry(index=1, term=1, configuration=THREE)
     storage = log(
         first,
@@ -76,7 +74,7 @@ def test_nothing_is_cut_off_and_all_of_it_counts() -> None:
     assert applied_when_leading(stored) == [b"acknowledged", b"unknown", b"recovery"]
 
 
-def test_the_term_is_past_every_promise_and_the_vote_is_free() -> None:
+def test_recovery_starts_a_new_term_with_no_vote_and_a_single_member() -> None:
     stored = recovered(
         log(ConfigurationEntry(index=1, term=1, configuration=THREE), Noop(index=2, term=3), term=9, commit=1)
     )
@@ -86,7 +84,7 @@ def test_the_term_is_past_every_promise_and_the_vote_is_free() -> None:
     )
 
 
-def test_it_follows_a_snapshot_that_took_the_whole_log() -> None:
+def test_recovery_appends_after_the_snapshot_of_a_fully_compacted_log() -> None:
     stored = StoredState(
         hard=HardState(term=3),
         snapshot=SnapshotMeta(index=40, term=3, configuration=THREE),
@@ -100,7 +98,7 @@ def test_it_follows_a_snapshot_that_took_the_whole_log() -> None:
     assert addition.commit == 42
 
 
-def test_doing_it_twice_is_as_good_as_once() -> None:
+def test_recovery_can_be_repeated() -> None:
     storage = log(ConfigurationEntry(index=1, term=1, configuration=THREE), term=1, commit=1)
     recovered(storage, b"first")
     stored = recovered(storage, b"second")

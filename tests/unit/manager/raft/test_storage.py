@@ -1,4 +1,4 @@
-"""One contract, two disks: the LMDB storage and its in-memory fake keep the same promises."""
+"""The Raft storage contract for LMDB and its in-memory fake, and the behavior of LMDB storage on disk."""
 
 import shutil
 from collections.abc import Callable, Iterator
@@ -76,7 +76,7 @@ def test_a_new_storage_is_empty(disk: Disk) -> None:
     assert disk.storage.load().is_empty
 
 
-def test_what_was_synced_survives_a_crash_and_nothing_else(disk: Disk) -> None:
+def test_only_synced_writes_survive_a_crash(disk: Disk) -> None:
     disk.storage.write(HardState(term=1, vote=MemberId("a")), entries(1, 3), 2)
     disk.storage.sync()
     disk.storage.write(HardState(term=2), entries(4, 5), 4)
@@ -86,14 +86,14 @@ def test_what_was_synced_survives_a_crash_and_nothing_else(disk: Disk) -> None:
     assert stored.commit == 2
 
 
-def test_every_kind_of_entry_comes_back_as_it_was(disk: Disk) -> None:
+def test_configuration_and_command_entries_round_trip(disk: Disk) -> None:
     written: list[Entry] = [ConfigurationEntry(index=1, term=1, configuration=MEMBERS), *entries(2, 2)]
     disk.storage.write(HardState(term=1), written, 1)
     disk.storage.sync()
     assert list(disk.crash().load().entries) == written
 
 
-def test_new_entries_replace_all_from_their_first_one_on(disk: Disk) -> None:
+def test_overwriting_an_entry_truncates_the_rest_of_the_log(disk: Disk) -> None:
     disk.storage.write(HardState(term=1), entries(1, 9), 3)
     disk.storage.sync()
     disk.storage.write(HardState(term=2), entries(5, 6, term=2), 3)
@@ -101,7 +101,7 @@ def test_new_entries_replace_all_from_their_first_one_on(disk: Disk) -> None:
     assert list(disk.crash().load().entries) == entries(1, 4) + entries(5, 6, term=2)
 
 
-def test_a_batch_may_replace_what_it_brought_itself(disk: Disk) -> None:
+def test_batch_can_overwrite_its_own_unsynced_entries(disk: Disk) -> None:
     disk.storage.write(HardState(term=1), entries(1, 9), 0)
     disk.storage.write(None, entries(3, 4, term=2), 0)
     disk.storage.write(None, entries(5, 5, term=3), 0)
@@ -133,7 +133,7 @@ def chunks_of(storage: Storage) -> list[bytes]:
         reader.close()
 
 
-def test_a_saved_snapshot_replaces_the_log_before_what_is_kept(disk: Disk) -> None:
+def test_saving_a_snapshot_compacts_the_log_up_to_the_retained_tail(disk: Disk) -> None:
     disk.storage.write(HardState(term=1), entries(1, 20), 20)
     disk.storage.sync()
     save(disk.storage, 15, keep_from=11)
@@ -148,7 +148,7 @@ def test_a_saved_snapshot_replaces_the_log_before_what_is_kept(disk: Disk) -> No
     assert chunks_of(disk.storage) == [b"one", b"two"]
 
 
-def test_a_snapshot_that_is_not_saved_counts_for_nothing(disk: Disk) -> None:
+def test_unsaved_snapshot_is_discarded_after_a_crash(disk: Disk) -> None:
     disk.storage.write(HardState(term=1), entries(1, 5), 5)
     disk.storage.sync()
     disk.storage.begin_snapshot(SnapshotMeta(index=5, term=1)).add(b"half")
@@ -227,7 +227,7 @@ def test_a_full_log_has_room_again_after_a_snapshot(storage: LmdbStorage) -> Non
     assert [entry.index for entry in storage.load().entries] == [last, last + 1]
 
 
-def test_nothing_readable_is_on_the_disk(storage: LmdbStorage) -> None:
+def test_log_and_snapshots_contain_no_plaintext(storage: LmdbStorage) -> None:
     storage.write(HardState(term=1), [Command(index=1, term=1, payload=b"a secret that must not be seen")], 1)
     storage.sync()
     save(storage, 1, keep_from=1, chunks=(b"another secret",))
@@ -235,7 +235,7 @@ def test_nothing_readable_is_on_the_disk(storage: LmdbStorage) -> None:
     assert b"secret" not in written
 
 
-def test_only_its_owner_may_read_it(storage: LmdbStorage) -> None:
+def test_storage_directories_are_accessible_only_to_their_owner(storage: LmdbStorage) -> None:
     assert {
         folder.stat().st_mode & 0o777
         for folder in (storage.path, storage.path / "log", storage.path / "snapshots")
@@ -243,7 +243,9 @@ def test_only_its_owner_may_read_it(storage: LmdbStorage) -> None:
 
 
 @pytest.mark.parametrize(("key", "cluster"), [(bytes(32), "c"), (KEY, "another")], ids=["key", "cluster"])
-def test_a_wrong_key_or_cluster_is_told_from_damage(tmp_path: Path, key: bytes, cluster: str) -> None:
+def test_wrong_key_or_cluster_is_distinguished_from_corruption(
+    tmp_path: Path, key: bytes, cluster: str
+) -> None:
     first = LmdbStorage(tmp_path / "raft", key=KEY, cluster="c")
     first.write(HardState(term=1), entries(1, 3), 3)
     first.sync()
@@ -252,7 +254,7 @@ def test_a_wrong_key_or_cluster_is_told_from_damage(tmp_path: Path, key: bytes, 
         LmdbStorage(tmp_path / "raft", key=key, cluster=cluster)
 
 
-def test_what_a_crash_left_unfinished_is_removed(tmp_path: Path) -> None:
+def test_unfinished_snapshot_is_removed_on_open(tmp_path: Path) -> None:
     first = LmdbStorage(tmp_path / "raft", key=KEY, cluster="c")
     first.write(HardState(term=1), entries(1, 5), 5)
     first.sync()
@@ -265,7 +267,7 @@ def test_what_a_crash_left_unfinished_is_removed(tmp_path: Path) -> None:
     second.close()
 
 
-def test_a_missing_snapshot_file_is_damage(tmp_path: Path) -> None:
+def test_missing_snapshot_file_is_reported_as_corruption(tmp_path: Path) -> None:
     first = LmdbStorage(tmp_path / "raft", key=KEY, cluster="c")
     first.write(HardState(term=1), entries(1, 5), 5)
     first.sync()
@@ -279,7 +281,7 @@ def test_a_missing_snapshot_file_is_damage(tmp_path: Path) -> None:
     first.close()
 
 
-def test_a_snapshot_cannot_be_shortened_by_a_chunk(storage: LmdbStorage) -> None:
+def test_truncated_snapshot_is_reported_as_corruption(storage: LmdbStorage) -> None:
     storage.write(HardState(term=1), entries(1, 5), 5)
     storage.sync()
     save(storage, 3, keep_from=2, chunks=(b"1", b"2", b"3"))
@@ -290,7 +292,7 @@ def test_a_snapshot_cannot_be_shortened_by_a_chunk(storage: LmdbStorage) -> None
         storage.open_snapshot()
 
 
-def test_a_chunk_that_a_full_disk_cut_short_is_written_again(storage: LmdbStorage) -> None:
+def test_partially_written_chunk_is_dropped_from_the_installed_snapshot(storage: LmdbStorage) -> None:
     sink = storage.begin_snapshot(SnapshotMeta(index=5, term=1))
     assert isinstance(sink, FileSink)
     sink.add(b"one")
@@ -301,7 +303,7 @@ def test_a_chunk_that_a_full_disk_cut_short_is_written_again(storage: LmdbStorag
     assert chunks_of(storage) == [b"one", b"two"]
 
 
-def test_a_snapshot_that_was_written_before_there_was_room_in_the_log_is_installed_as_it_is(
+def test_already_finished_snapshot_can_be_installed(
     storage: LmdbStorage,
 ) -> None:
     sink = storage.begin_snapshot(SnapshotMeta(index=5, term=1))
@@ -312,7 +314,7 @@ def test_a_snapshot_that_was_written_before_there_was_room_in_the_log_is_install
     assert chunks_of(storage) == [b"one"]
 
 
-def test_a_sink_is_a_file_of_the_storage(storage: LmdbStorage) -> None:
+def test_discarding_a_snapshot_sink_removes_its_file(storage: LmdbStorage) -> None:
     sink = storage.begin_snapshot(SnapshotMeta(index=1, term=1))
     assert isinstance(sink, FileSink)
     sink.discard()

@@ -1,7 +1,4 @@
-"""Time is counted when a member takes a turn; what a loop was late never is.
-
-A member sleeps until time changes something, no longer.
-"""
+"""Tick counting: event loop lag does not count, and a member sleeps until its next timer is due."""
 
 from manager.raft.core.configuration import Configuration, Member, MemberId
 from manager.raft.core.core import Core
@@ -14,20 +11,20 @@ from manager.raft.ticks import TickCounter
 A, B = MemberId("a"), MemberId("b")
 
 
-def test_ticks_are_counted_whenever_a_turn_is_made_and_none_twice() -> None:
+def test_elapsed_ticks_are_counted_exactly_once() -> None:
     ticks = TickCounter(interval=0.05, start=10.0)
     ticks.schedule(12)
     assert [ticks.take_elapsed(now) for now in (10.04, 10.06, 10.09, 10.25, 10.251)] == [0, 1, 0, 4, 0]
 
 
-def test_a_turn_is_due_so_many_ticks_after_the_last_one_that_was_counted() -> None:
+def test_wakeup_is_scheduled_from_the_last_counted_tick() -> None:
     ticks = TickCounter(interval=0.05, start=10.0)
     assert round(ticks.schedule(2), 3) == 10.1
     assert ticks.take_elapsed(10.06) == 1
     assert round(ticks.schedule(2), 3) == 10.15
 
 
-def test_a_loop_that_stood_still_has_counted_what_it_waited_for_and_no_more() -> None:
+def test_stalled_event_loop_counts_only_the_scheduled_ticks() -> None:
     ticks = TickCounter(interval=0.05, start=10.0)
     ticks.schedule(3)
     assert round(ticks.measure_lag(12.0), 3) == 1.85
@@ -36,7 +33,7 @@ def test_a_loop_that_stood_still_has_counted_what_it_waited_for_and_no_more() ->
     assert ticks.measure_lag(12.04) == 0
 
 
-def test_an_alarm_that_comes_a_little_early_is_the_alarm() -> None:
+def test_slightly_early_wakeup_counts_all_scheduled_ticks() -> None:
     ticks = TickCounter(interval=0.05, start=10.0)
     ticks.schedule(2)
     assert ticks.take_elapsed(10.0995) == 2
@@ -60,7 +57,7 @@ def member(*, elected: bool) -> Core:
     return core
 
 
-def test_a_follower_sleeps_longer_than_its_leader_is_silent_and_stands_on_time() -> None:
+def test_follower_sleeps_longer_than_a_heartbeat_and_starts_its_election_on_time() -> None:
     core = member(elected=False)
     assert core.max_idle_ticks > core.state.settings.heartbeat_ticks
     passed = 0
@@ -74,7 +71,7 @@ def test_a_member_with_peers_is_never_a_sole_leader() -> None:
     assert not member(elected=True).is_sole_leader
 
 
-def test_a_leader_wakes_for_each_heartbeat_and_for_nothing_between() -> None:
+def test_leader_wakes_only_for_heartbeats() -> None:
     core = member(elected=True)
     for round_ in range(1, 20):
         quiet = core.max_idle_ticks

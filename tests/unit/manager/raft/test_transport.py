@@ -1,4 +1,4 @@
-"""One stream a peer: in order while it lasts, made again when it breaks, and never a queue without end."""
+"""The Raft transport: one ordered stream for each peer, with reconnection and a bounded queue."""
 
 import asyncio
 import logging
@@ -75,7 +75,7 @@ def test_frames_arrive_in_order_on_one_connection() -> None:
     with_streams(check)
 
 
-def test_what_was_sent_before_it_runs_is_not_forgotten() -> None:
+def test_frames_queued_before_startup_are_delivered() -> None:
     async def main() -> None:
         wire = Wire()
         streams = PeerStreams(wire.dial, rng=Random(1))
@@ -87,7 +87,7 @@ def test_what_was_sent_before_it_runs_is_not_forgotten() -> None:
     run(main())
 
 
-def test_a_broken_connection_is_made_again_and_the_loss_is_reported() -> None:
+def test_broken_connection_is_reopened_and_dropped_frames_are_reported() -> None:
     async def check(wire: Wire, streams: PeerStreams) -> None:
         dropped: list[MemberId] = []
         streams.set_drop_handler(dropped.append)
@@ -106,7 +106,7 @@ def test_a_broken_connection_is_made_again_and_the_loss_is_reported() -> None:
     with_streams(check)
 
 
-def test_an_unreachable_peer_is_tried_again_and_again_with_pauses() -> None:
+def test_unreachable_peer_is_redialed_with_backoff() -> None:
     async def check(wire: Wire, streams: PeerStreams) -> None:
         wire.broken = True
         for _ in range(200):
@@ -117,7 +117,7 @@ def test_an_unreachable_peer_is_tried_again_and_again_with_pauses() -> None:
     with_streams(check)
 
 
-def test_what_waits_for_a_peer_that_takes_nothing_is_bounded() -> None:
+def test_queue_for_a_blocked_peer_is_bounded() -> None:
     async def check(wire: Wire, streams: PeerStreams) -> None:
         dropped: list[MemberId] = []
         streams.set_drop_handler(dropped.append)
@@ -145,7 +145,7 @@ def test_a_peer_that_moved_is_found_at_its_new_address() -> None:
     with_streams(check)
 
 
-def test_a_connection_that_nobody_uses_is_closed_and_opened_when_needed() -> None:
+def test_idle_connection_is_closed_and_reopened_on_demand() -> None:
     async def check(wire: Wire, streams: PeerStreams) -> None:
         streams.send(B, "here", [b"1"])
         await asyncio.sleep(20)
@@ -157,7 +157,7 @@ def test_a_connection_that_nobody_uses_is_closed_and_opened_when_needed() -> Non
     with_streams(check, idle_seconds=10.0)
 
 
-def test_a_connection_that_ended_while_there_was_nothing_to_say_loses_nothing() -> None:
+def test_idle_connection_closed_by_the_peer_loses_no_frame() -> None:
     """A peer that was restarted must hear the first request for its vote."""
 
     async def check(wire: Wire, streams: PeerStreams) -> None:
@@ -176,7 +176,7 @@ def test_a_connection_that_ended_while_there_was_nothing_to_say_loses_nothing() 
     with_streams(check)
 
 
-def test_the_log_has_a_lost_peer_once_and_its_return_once_that_lasts(
+def test_flapping_peer_is_logged_once_as_down_and_once_as_recovered(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)

@@ -1,6 +1,4 @@
-"""What is written ahead of LMDB lasts through crashes at any moment, writes that were cut short, and damage
-that is found.
-"""
+"""The write-ahead file in front of LMDB: crash recovery, torn writes and corruption detection."""
 
 import os
 import shutil
@@ -55,14 +53,14 @@ def end_of(written: bytes) -> int:
     return len(written.rstrip(b"\0"))
 
 
-def test_a_batch_leaves_the_file_of_lmdb_as_it_is(storage: LmdbStorage) -> None:
+def test_small_batch_does_not_modify_the_lmdb_file(storage: LmdbStorage) -> None:
     before = (storage.path / "log" / "data.mdb").read_bytes()
     storage.write(None, entries(9, 10), 0)
     storage.sync()
     assert (storage.path / "log" / "data.mdb").read_bytes() == before
 
 
-def test_a_write_that_was_cut_short_never_was(storage: LmdbStorage) -> None:
+def test_torn_write_is_discarded(storage: LmdbStorage) -> None:
     old = (storage.path / "log" / "write-ahead").read_bytes()
     before = end_of(old)
     storage.write(HardState(term=5), entries(9, 9, size=5000), 0)
@@ -83,7 +81,7 @@ def test_a_write_that_was_cut_short_never_was(storage: LmdbStorage) -> None:
         again.close()
 
 
-def test_a_record_that_was_acknowledged_and_changed_is_damage(storage: LmdbStorage) -> None:
+def test_bit_flip_in_a_synced_record_is_reported_as_corruption(storage: LmdbStorage) -> None:
     written = (storage.path / "log" / "write-ahead").read_bytes()
     marked = 16  # the place of the next record, which holds nothing yet
     for place in range(0, end_of(written) - marked, 7):
@@ -95,7 +93,7 @@ def test_a_record_that_was_acknowledged_and_changed_is_damage(storage: LmdbStora
             opened(path)
 
 
-def test_damage_of_several_records_is_no_crash(storage: LmdbStorage) -> None:
+def test_zeroed_records_are_reported_as_corruption(storage: LmdbStorage) -> None:
     """As when a disk returns zeros for a page."""
     for number in range(9, 60):
         storage.write(None, entries(number, number), 0)
@@ -144,7 +142,7 @@ def test_an_unused_file_of_an_older_version_is_accepted_unless_it_was_overwritte
 
 
 @pytest.mark.parametrize("left", [None, 0, 100, WAL_SIZE - 1])
-def test_a_file_that_is_gone_or_was_cut_off_is_damage(storage: LmdbStorage, left: int | None) -> None:
+def test_missing_or_truncated_file_is_reported_as_corruption(storage: LmdbStorage, left: int | None) -> None:
     path = left_by(storage, "left")
     file = path / "log" / "write-ahead"
     if left is None:
@@ -156,7 +154,7 @@ def test_a_file_that_is_gone_or_was_cut_off_is_damage(storage: LmdbStorage, left
     assert mentions(str(caught.value), left or 0, WAL_SIZE)
 
 
-def test_with_little_room_it_takes_what_fits(tmp_path: Path) -> None:
+def test_append_rejects_records_that_do_not_fit_until_the_file_is_reused(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
     ahead = WriteAheadFile(tmp_path, RecordCipher(KEY, "c"))
     ahead.open()
@@ -202,7 +200,7 @@ def act(storage: Storage, seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(6, quick=2))
-def test_whatever_is_written_and_whenever_it_crashes_it_holds_what_a_plain_list_holds(
+def test_storage_matches_the_in_memory_model_after_random_writes_and_crashes(
     tmp_path: Path, seed: int
 ) -> None:
     rng = Random(seed)

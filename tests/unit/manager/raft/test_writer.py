@@ -1,6 +1,4 @@
-"""Orders are written in order, many with one sync; a full disk is waited out, any other failure is told at
-once. Both writers.
-"""
+"""Both storage writers keep writes in order, batch syncs, retry on a full disk and report other errors."""
 
 import asyncio
 from collections.abc import Callable
@@ -79,7 +77,9 @@ def make(request: pytest.FixtureRequest) -> Callable[[Storage], Writer]:
     return maker
 
 
-async def test_orders_are_reported_in_order_once_they_are_durable(make: Callable[[Storage], Writer]) -> None:
+async def test_writes_are_batched_and_reported_in_order_once_durable(
+    make: Callable[[Storage], Writer],
+) -> None:
     storage, told = CountingStorage(), Told()
     writer = make(storage)
     writer.start(told)
@@ -92,7 +92,7 @@ async def test_orders_are_reported_in_order_once_they_are_durable(make: Callable
     writer.stop()
 
 
-async def test_other_work_comes_after_what_was_ordered_before_it(make: Callable[[Storage], Writer]) -> None:
+async def test_submitted_work_runs_after_earlier_writes(make: Callable[[Storage], Writer]) -> None:
     storage, told = MemoryStorage(), Told()
     writer = make(storage)
     writer.start(told)
@@ -102,7 +102,7 @@ async def test_other_work_comes_after_what_was_ordered_before_it(make: Callable[
     writer.stop()
 
 
-async def test_work_that_fails_tells_whoever_submitted_it(make: Callable[[Storage], Writer]) -> None:
+async def test_error_in_submitted_work_is_raised_to_the_caller(make: Callable[[Storage], Writer]) -> None:
     def fail() -> None:
         raise ValueError("no")
 
@@ -113,7 +113,7 @@ async def test_work_that_fails_tells_whoever_submitted_it(make: Callable[[Storag
     writer.stop()
 
 
-async def test_a_snapshot_is_installed_in_its_place_among_the_orders(
+async def test_snapshot_is_installed_in_order_with_writes(
     make: Callable[[Storage], Writer],
 ) -> None:
     storage, told = MemoryStorage(), Told()
@@ -133,7 +133,7 @@ async def test_a_snapshot_is_installed_in_its_place_among_the_orders(
     writer.stop()
 
 
-async def test_a_full_disk_is_told_once_and_writing_goes_on_when_there_is_room(
+async def test_full_disk_is_reported_once_and_writes_resume_when_space_is_free(
     make: Callable[[Storage], Writer],
 ) -> None:
     storage, told = MemoryStorage(max_entries=2), Told()
@@ -154,7 +154,9 @@ async def test_a_full_disk_is_told_once_and_writing_goes_on_when_there_is_room(
     writer.stop()
 
 
-async def test_any_other_failure_ends_the_writing_and_is_told(make: Callable[[Storage], Writer]) -> None:
+async def test_io_error_is_reported_and_the_write_is_not_acknowledged(
+    make: Callable[[Storage], Writer],
+) -> None:
     class Dying(MemoryStorage):
         def sync(self) -> None:
             raise OSError("input/output error")
@@ -168,7 +170,7 @@ async def test_any_other_failure_ends_the_writing_and_is_told(make: Callable[[St
     writer.stop()
 
 
-async def test_what_was_ordered_before_the_end_is_written() -> None:
+async def test_stop_flushes_pending_writes() -> None:
     storage = MemoryStorage()
     writer = ThreadWriter(storage)
     writer.start(Told())

@@ -1,4 +1,4 @@
-"""One core with a disk as fast as asked: events in, effects out."""
+"""A test harness that feeds events to one Raft core, collects its effects, and controls disk writes."""
 
 from typing import TypeVar
 

@@ -50,7 +50,7 @@ def test_closed_connection_starts_an_election_despite_the_backoff() -> None:
 
 
 @pytest.mark.parametrize(("silence", "factor"), [(BASE - 1, 1), (BASE, 8)])
-def test_backoff_ends_only_if_the_leader_is_punctual(silence: int, factor: int) -> None:
+def test_backoff_resets_only_after_a_period_of_timely_heartbeats(silence: int, factor: int) -> None:
     member = Bench()
     replace_leaders(member, are_alive=True)
     for _ in range(2 * CALM_TIMEOUTS):

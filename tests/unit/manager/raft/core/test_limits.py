@@ -1,6 +1,4 @@
-"""The core's rules beyond the paper: what Ongaro's thesis adds, limits, and when the news of a commit is
-told.
-"""
+"""Raft rules beyond the paper: extensions from Ongaro's thesis, size limits and commit notifications."""
 
 from collections.abc import Sequence
 
@@ -43,7 +41,7 @@ from tests.unit.manager.raft.core.single_core import B, Bench, C, commands
 # Thesis
 
 
-def test_thesis_9_6_asking_first_changes_neither_term_nor_vote() -> None:
+def test_thesis_9_6_pre_vote_changes_neither_term_nor_vote() -> None:
     bench = Bench()
     for _ in range(4):
         bench.step(Tick())
@@ -51,7 +49,7 @@ def test_thesis_9_6_asking_first_changes_neither_term_nor_vote() -> None:
     assert bench.of(Persist) == []
 
 
-def test_thesis_4_2_3_who_hears_a_leader_helps_nobody_to_replace_it() -> None:
+def test_thesis_4_2_3_follower_with_a_live_leader_votes_only_for_a_transfer() -> None:
     bench = Bench()
     bench.hear(B, Heartbeat(term=1, commit=1, round=1))
     assert bench.hear(C, PreVote(term=2, last_index=9, last_term=1)) == []
@@ -60,7 +58,7 @@ def test_thesis_4_2_3_who_hears_a_leader_helps_nobody_to_replace_it() -> None:
     assert bench.held() == [VoteReply(term=2, granted=True)]
 
 
-def test_thesis_4_2_3_a_leader_that_asks_for_votes_leads_no_more_and_is_answered() -> None:
+def test_thesis_4_2_3_pre_vote_from_the_current_leader_is_granted() -> None:
     bench = Bench()
     bench.hear(B, Heartbeat(term=1, commit=1, round=1))
     bench.hear(B, PreVote(term=2, last_index=1, last_term=1))
@@ -74,7 +72,7 @@ def test_thesis_6_2_a_leader_without_a_majority_steps_down() -> None:
     assert isinstance(bench.core.state.role, Follower)
 
 
-def test_thesis_6_4_a_read_needs_a_majority_that_was_asked_after_it() -> None:
+def test_thesis_6_4_read_needs_a_quorum_from_a_later_heartbeat_round() -> None:
     bench = Bench().elected()
     bench.step(Tick())
     bench.step(ReadIndex(request=1))
@@ -84,7 +82,7 @@ def test_thesis_6_4_a_read_needs_a_majority_that_was_asked_after_it() -> None:
     assert bench.of(ReadReady) == [ReadReady(request=1, index=2)]
 
 
-def test_thesis_6_4_reads_that_come_together_share_a_round() -> None:
+def test_thesis_6_4_concurrent_reads_share_a_heartbeat_round() -> None:
     bench = Bench().elected()
     bench.step(
         ReadIndex(request=1), ReadIndex(request=2), Received(sender=C, message=ReadRequest(term=2, request=3))
@@ -92,12 +90,12 @@ def test_thesis_6_4_reads_that_come_together_share_a_round() -> None:
     assert len([message for message in bench.said() if isinstance(message, Heartbeat)]) == 2
 
 
-def test_thesis_6_4_without_a_leader_a_read_fails_and_may_be_asked_again() -> None:
+def test_thesis_6_4_read_fails_without_a_leader() -> None:
     bench = Bench()
     assert bench.step(ReadIndex(request=1)) == [ReadFailed(request=1)]
 
 
-def test_thesis_10_2_1_appends_on_their_way_are_limited() -> None:
+def test_thesis_10_2_1_inflight_appends_are_limited() -> None:
     bench = Bench().elected()
     for _ in range(5):
         bench.step(Propose(request=1, payloads=(bytes(90),)))
@@ -105,7 +103,7 @@ def test_thesis_10_2_1_appends_on_their_way_are_limited() -> None:
     assert max(len(getattr(mode, "inflight", ())) for mode in flights) == 2
 
 
-def test_messages_that_were_dropped_are_asked_about_and_sent_again() -> None:
+def test_unreachable_peer_is_probed_from_its_match_index() -> None:
     bench = Bench().elected()
     bench.step(Propose(request=1, payloads=(b"x",)))
     bench.step(Unreachable(member=B))
@@ -120,13 +118,15 @@ def test_messages_that_were_dropped_are_asked_about_and_sent_again() -> None:
     [((bytes(101),), RejectionReason.TOO_LARGE), ((bytes(90),) * 5, None)],
     ids=["too large", "the first may be as large as it is"],
 )
-def test_proposals_are_bounded(payloads: Sequence[bytes], why: RejectionReason | None) -> None:
+def test_oversized_entry_is_rejected_but_a_large_first_batch_is_accepted(
+    payloads: Sequence[bytes], why: RejectionReason | None
+) -> None:
     bench = Bench().elected()
     bench.step(Propose(request=1, payloads=tuple(payloads)))
     assert [refused.reason for refused in bench.of(ProposalRejected)] == ([why] if why else [])
 
 
-def test_what_waits_for_a_quorum_is_bounded_and_has_room_again_after_it() -> None:
+def test_uncommitted_size_limit_rejects_proposals_until_entries_commit() -> None:
     bench = Bench().elected()
     bench.step(Propose(request=1, payloads=(bytes(90),) * 3))
     bench.step(Propose(request=2, payloads=(bytes(90),) * 3))
@@ -139,7 +139,7 @@ def test_what_waits_for_a_quorum_is_bounded_and_has_room_again_after_it() -> Non
     assert bench.of(ProposalRejected) == []
 
 
-def test_only_a_leader_takes_proposals() -> None:
+def test_follower_rejects_proposals() -> None:
     bench = Bench()
     bench.step(Propose(request=1, payloads=(b"x",)))
     assert bench.effects == [ProposalRejected(request=1, reason=RejectionReason.NOT_LEADER)]
@@ -148,7 +148,7 @@ def test_only_a_leader_takes_proposals() -> None:
 # The news of a commit
 
 
-def test_a_commit_rides_with_the_next_entries() -> None:
+def test_commit_index_is_piggybacked_on_the_next_append() -> None:
     bench = Bench().elected()
     assert Linger() in bench.effects
     bench.step(Propose(request=1, payloads=(b"x",)))
@@ -156,13 +156,13 @@ def test_a_commit_rides_with_the_next_entries() -> None:
     assert bench.said() == []
 
 
-def test_a_commit_that_nothing_follows_is_told_in_a_moment_and_as_far_as_it_is_shared() -> None:
+def test_commit_is_broadcast_only_to_peers_that_have_the_entries() -> None:
     bench = Bench().elected()
     bench.step(BroadcastCommit())
     assert bench.effects == [Send(to=B, message=Committed(term=2, commit=2))]
 
 
-def test_a_commit_that_somebody_waits_for_is_told_at_once() -> None:
+def test_expedited_commit_is_sent_immediately_and_only_once() -> None:
     bench = Bench().elected()
     bench.step(ExpediteCommit(member=B))
     assert bench.said() == [Committed(term=2, commit=2)]
@@ -170,7 +170,7 @@ def test_a_commit_that_somebody_waits_for_is_told_at_once() -> None:
     assert bench.said() == [], "it is no news any more"
 
 
-def test_a_commit_of_what_is_proposed_next_is_told_at_once_where_somebody_waits_for_it() -> None:
+def test_expedite_request_applies_to_the_next_proposal() -> None:
     bench = Bench().elected()
     bench.step(BroadcastCommit())
     bench.step(ExpediteCommit(member=B), Propose(request=1, payloads=(b"x",)))
@@ -179,13 +179,13 @@ def test_a_commit_of_what_is_proposed_next_is_told_at_once_where_somebody_waits_
     assert bench.said() == [Committed(term=2, commit=3)]
 
 
-def test_a_commit_that_somebody_waits_for_rides_with_entries_that_leave_now() -> None:
+def test_expedited_commit_is_piggybacked_on_an_outgoing_append() -> None:
     bench = Bench().elected()
     bench.step(ExpediteCommit(member=B), Propose(request=1, payloads=(b"x",)))
     assert [(type(message), message.commit) for message in bench.said()] == [(Append, 2)]
 
 
-def test_a_follower_that_is_told_of_a_commit_applies_and_does_not_answer() -> None:
+def test_follower_applies_a_commit_notification_without_replying() -> None:
     bench = Bench(*commands(2, 1))
     bench.hear(B, Committed(term=1, commit=2))
     assert bench.said() == []

@@ -1,6 +1,4 @@
-"""A log only grows, but for a tail that was not committed; what is handed out was durable and committed
-before.
-"""
+"""The Raft log: only uncommitted entries are replaced, and only durable, committed entries are applied."""
 
 import pytest
 
@@ -28,18 +26,18 @@ def shown(log: Log) -> list[int]:
     return [entry.term for entry in log.entries_between(log.base_index, log.last_index)]
 
 
-def test_a_new_log_is_empty_and_matches_the_beginning_of_any_other() -> None:
+def test_new_log_is_empty_with_term_zero_at_index_zero() -> None:
     log = log_of()
     assert (log.last_index, log.last_term, log.term_at(0), log.term_at(1)) == (0, 0, 0, None)
 
 
-def test_entries_that_are_there_already_are_skipped() -> None:
+def test_merge_skips_existing_entries() -> None:
     log = log_of(1, 1, 2)
     log.merge(entries(2, 1, 2))
     assert shown(log) == [1, 1, 2]
 
 
-def test_an_old_append_that_comes_late_takes_nothing_away() -> None:
+def test_delayed_append_does_not_truncate_the_log() -> None:
     log = log_of(1, 1, 2, 2, 2)
     log.merge(entries(2, 1))
     assert shown(log) == [1, 1, 2, 2, 2]
@@ -78,26 +76,26 @@ def test_the_commit_index_never_goes_back() -> None:
         ((1, 1, 1), (2, 1), False),
     ],
 )
-def test_the_later_term_is_more_up_to_date_then_the_longer_log(
+def test_logs_are_compared_by_last_term_and_then_by_length(
     mine: tuple[int, ...], last: tuple[int, int], is_current: bool
 ) -> None:
     assert log_of(*mine).is_current(*last) is is_current
 
 
-def test_the_hint_skips_a_whole_term_at_once() -> None:
+def test_conflict_hint_skips_a_whole_term() -> None:
     log = log_of(1, 2, 5, 5, 5, 5)
     assert log.find_conflict_hint(6, 3) == (2, 2)
     assert log.find_conflict_hint(99, 9) == (6, 5)
 
 
-def test_entries_are_cut_into_messages_of_the_size_allowed_but_never_of_none() -> None:
+def test_batch_respects_the_size_limit_but_has_at_least_one_entry() -> None:
     log = log_of(1, 1, 1, 1)
     assert len(log.entries_from(1, max_bytes=100)) == 2
     assert len(log.entries_from(1, max_bytes=1)) == 1
     assert log.entries_from(5, max_bytes=100) == ()
 
 
-def test_only_what_is_committed_and_durable_is_handed_out_and_only_once() -> None:
+def test_entries_are_applied_once_and_only_when_committed_and_durable() -> None:
     log = log_of(1)
     log.append(entries(2, 1, 1))
     assert [entry.index for entry in log.take_unwritten()] == [2, 3]
@@ -109,7 +107,7 @@ def test_only_what_is_committed_and_durable_is_handed_out_and_only_once() -> Non
     assert log.take_applicable() == ()
 
 
-def test_a_write_that_was_overtaken_by_a_conflict_makes_nothing_durable() -> None:
+def test_write_of_a_replaced_entry_does_not_advance_the_durable_index() -> None:
     """Entry 2 of term 1 is being written, is replaced, and comes again by a later leader: the first write is
     not its proof.
     """
@@ -129,7 +127,7 @@ def test_a_write_that_was_overtaken_by_a_conflict_makes_nothing_durable() -> Non
     assert log.durable == 2
 
 
-def test_the_newest_membership_holds_until_it_is_replaced_or_taken_back() -> None:
+def test_latest_configuration_applies_until_its_entry_is_truncated() -> None:
     log = log_of(1)
     log.append(
         [
@@ -153,12 +151,12 @@ def test_compaction_keeps_a_tail_and_its_terms_and_memberships() -> None:
     assert log.configuration == members("a", "b")
 
 
-def test_a_snapshot_of_what_was_not_applied_is_impossible() -> None:
+def test_compaction_beyond_the_applied_index_is_rejected() -> None:
     with pytest.raises(InvariantViolation):
         log_of(1, 1, commit=1).compact(SnapshotMeta(index=2, term=1), keep_from=1)
 
 
-def test_a_restored_log_counts_as_durable_only_when_the_snapshot_is_in_force() -> None:
+def test_restored_log_is_durable_only_after_the_snapshot_is_written() -> None:
     log = log_of(1, 1)
     log.restore(SnapshotMeta(index=50, term=4, configuration=members("a")))
     log.track_write(7)
@@ -167,12 +165,12 @@ def test_a_restored_log_counts_as_durable_only_when_the_snapshot_is_in_force() -
     assert log.durable == 50
 
 
-def test_a_snapshot_never_undoes_a_commit() -> None:
+def test_restoring_an_already_committed_snapshot_is_rejected() -> None:
     with pytest.raises(InvariantViolation):
         log_of(1, 1, commit=2).restore(SnapshotMeta(index=2, term=1))
 
 
-def test_a_restart_finds_the_log_and_its_memberships_as_they_were() -> None:
+def test_log_and_configurations_are_loaded_from_stored_state() -> None:
     stored = StoredState(
         hard=HardState(term=3),
         snapshot=SnapshotMeta(index=4, term=2, configuration=members("a")),

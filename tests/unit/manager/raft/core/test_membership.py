@@ -33,7 +33,7 @@ def membership(**standings: Suffrage) -> Configuration:
 TWO = membership(a=Suffrage.VOTER, b=Suffrage.VOTER)
 
 
-def test_a_new_member_never_votes_at_once() -> None:
+def test_new_member_does_not_start_as_a_voter() -> None:
     assert apply_change(TWO, Add(id=C, address="c"), caught_up=True).voters == (A, B)
     assert apply_change(TWO, Add(id=C, address="c", promote=True), caught_up=True).voters == (A, B)
 
@@ -43,7 +43,7 @@ def test_members_are_kept_in_the_order_of_their_ids() -> None:
     assert [member.id for member in grown.members] == ["0", "a", "b"]
 
 
-def test_a_learner_is_promoted_once_it_has_caught_up_and_is_marked_to_be_before() -> None:
+def test_promoted_learner_is_joining_until_it_has_caught_up() -> None:
     now = apply_change(TWO, Add(id=C, address="c"), caught_up=False)
     assert apply_change(now, Promote(id=C), caught_up=True).voters == (A, B, C)
     marked = apply_change(now, Promote(id=C), caught_up=False).find(C)
@@ -51,7 +51,7 @@ def test_a_learner_is_promoted_once_it_has_caught_up_and_is_marked_to_be_before(
     assert marked.suffrage is Suffrage.JOINING
 
 
-def test_a_voter_can_be_promoted_without_harm() -> None:
+def test_promoting_a_voter_changes_nothing() -> None:
     assert apply_change(TWO, Promote(id=B), caught_up=False) == TWO
 
 
@@ -63,7 +63,7 @@ def test_no_step_changes_more_than_one_voter(change: Change) -> None:
     assert len(set(TWO.voters) ^ set(apply_change(TWO, change, caught_up=True).voters)) <= 1
 
 
-def test_an_address_can_change_without_a_change_of_standing() -> None:
+def test_address_change_keeps_the_suffrage() -> None:
     moved = apply_change(TWO, UpdateAddress(id=B, address="elsewhere"), caught_up=False).find(B)
     assert moved is not None
     assert (moved.address, moved.suffrage) == ("elsewhere", Suffrage.VOTER)
@@ -74,13 +74,13 @@ def test_an_address_can_change_without_a_change_of_standing() -> None:
     [Add(id=A, address="a"), Promote(id=C), Demote(id=C), Remove(id=C), UpdateAddress(id=C, address="x")],
     ids=lambda it: type(it).__name__,
 )
-def test_what_makes_no_sense_is_refused_with_the_member_named(change: Change) -> None:
+def test_invalid_change_is_rejected_and_names_the_member(change: Change) -> None:
     with pytest.raises(InvalidChange, match=f"member {change.id}"):
         apply_change(TWO, change, caught_up=True)
 
 
 @pytest.mark.parametrize("change", [Demote(id=A), Remove(id=A)])
-def test_the_last_voter_stays(change: Change) -> None:
+def test_last_voter_cannot_be_demoted_or_removed(change: Change) -> None:
     alone = membership(a=Suffrage.VOTER, b=Suffrage.LEARNER)
     with GOLDEN.raises(InvalidChange, "removing the last voter"):
         apply_change(alone, change, caught_up=True)

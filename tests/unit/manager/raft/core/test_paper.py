@@ -1,7 +1,6 @@
-"""The core's rules one by one, each test named after what the paper or the thesis demands; events in, effects
-out.
+"""Individual rules of the Raft core. Each test name starts with a section of the paper or the thesis.
 
-Whole stories are in tests/scripts/raft; these are the single steps.
+Longer scenarios are in tests/scripts/raft.
 """
 
 import pytest
@@ -48,7 +47,7 @@ def test_5_1_a_newer_term_makes_any_member_a_follower_of_that_term() -> None:
     assert (bench.core.state.term, bench.core.state.leader) == (9, C)
 
 
-def test_5_1_an_older_term_is_told_that_it_is_over() -> None:
+def test_5_1_message_from_an_older_term_gets_a_stale_reply() -> None:
     bench = Bench(term=5)
     bench.hear(B, Heartbeat(term=4, commit=0, round=1))
     assert bench.said() == [Stale(term=5)]
@@ -64,7 +63,7 @@ def test_5_2_a_member_votes_once_a_term_first_come_first_served() -> None:
     assert bench.held() == [VoteReply(term=2, granted=True)]
 
 
-def test_5_2_a_vote_leaves_only_with_the_write_that_remembers_it() -> None:
+def test_5_2_vote_is_sent_only_after_it_is_persisted() -> None:
     bench = Bench()
     bench.hear(B, Vote(term=2, last_index=1, last_term=1))
     (persist,) = bench.of(Persist)
@@ -84,7 +83,7 @@ def test_5_2_a_candidate_counts_its_own_vote_when_that_is_durable() -> None:
     assert isinstance(bench.core.state.role, Leader)
 
 
-def test_5_2_a_candidate_follows_whoever_leads_its_term() -> None:
+def test_5_2_candidate_follows_the_leader_of_its_term() -> None:
     bench = Bench()
     for _ in range(4):
         bench.step(Tick())
@@ -99,7 +98,7 @@ def test_5_2_two_leaders_of_one_term_stop_the_member() -> None:
         bench.hear(B, Heartbeat(term=2, commit=0, round=1))
 
 
-def test_5_2_who_hears_nothing_stands_after_its_timeout_and_not_before() -> None:
+def test_5_2_follower_starts_a_pre_vote_only_after_the_election_timeout() -> None:
     bench = Bench()
     for _ in range(3):
         bench.step(Tick())
@@ -111,7 +110,7 @@ def test_5_2_who_hears_nothing_stands_after_its_timeout_and_not_before() -> None
 # Paper 5.3
 
 
-def test_5_3_entries_leave_at_once_and_are_written_meanwhile() -> None:
+def test_5_3_leader_replicates_entries_while_persisting_them() -> None:
     bench = Bench().elected()
     bench.step(Propose(request=7, payloads=(b"x", b"y")))
     assert [type(effect) for effect in bench.effects if not isinstance(effect, Send)] == [Proposed, Persist]
@@ -128,7 +127,7 @@ def test_5_3_an_append_is_answered_once_its_entries_are_durable() -> None:
     assert bench.said() == []
 
 
-def test_5_3_an_answer_that_depends_on_a_write_under_way_waits_for_it() -> None:
+def test_5_3_reply_to_a_duplicate_append_waits_for_the_pending_write() -> None:
     bench = Bench()
     bench.hear(B, Append(term=1, prev_index=1, prev_term=1, commit=1, entries=commands(2, 1)))
     bench.hear(B, Append(term=1, prev_index=1, prev_term=1, commit=1, entries=commands(2, 1)))
@@ -136,13 +135,13 @@ def test_5_3_an_answer_that_depends_on_a_write_under_way_waits_for_it() -> None:
     assert bench.held() == [Appended(term=1, match=2)]
 
 
-def test_5_3_an_append_that_does_not_fit_is_refused_with_a_hint() -> None:
+def test_5_3_mismatched_append_is_rejected_with_a_conflict_hint() -> None:
     bench = Bench(*commands(2, 1, 3, 3, 3), term=3)
     bench.hear(B, Append(term=4, prev_index=5, prev_term=2, commit=1))
     assert Rejected(term=4, prev_index=5, hint_index=2, hint_term=1) in bench.held()
 
 
-def test_5_3_a_match_counts_only_as_far_as_the_append_went() -> None:
+def test_5_3_match_and_commit_indexes_stop_at_the_last_appended_entry() -> None:
     """What lies beyond may be another leader's, and is not confirmed."""
     bench = Bench(*commands(2, 1, 1, 1))
     bench.hear(B, Append(term=2, prev_index=1, prev_term=1, commit=9, entries=commands(2, 1)))
@@ -150,7 +149,7 @@ def test_5_3_a_match_counts_only_as_far_as_the_append_went() -> None:
     assert bench.core.state.log.commit == 2
 
 
-def test_6_4_a_heartbeat_is_answered_without_waiting_for_entries_under_way() -> None:
+def test_6_4_heartbeat_reply_does_not_wait_for_pending_entry_writes() -> None:
     bench = Bench()
     bench.hear(B, Append(term=1, prev_index=1, prev_term=1, commit=1, entries=commands(2, 1)))
     bench.hear(B, Heartbeat(term=1, commit=1, round=7))
@@ -195,7 +194,7 @@ def test_5_4_2_an_entry_of_an_earlier_term_is_committed_with_one_of_the_leaders_
     assert [entry.index for apply in bench.of(Apply) for entry in apply.entries] == [2, 3, 4]
 
 
-def test_8_a_new_leader_begins_with_an_entry_of_its_own() -> None:
+def test_8_new_leader_appends_a_noop_entry() -> None:
     bench = Bench().elected()
     assert bench.core.state.log.entries_between(1, 2) == (Noop(index=2, term=2),)
 
@@ -223,7 +222,7 @@ def test_7_a_peer_behind_the_log_is_sent_a_snapshot_once() -> None:
     assert [message.prev_index for message in bench.said() if isinstance(message, Append)] == [50]
 
 
-def test_7_a_peer_that_needs_a_newer_snapshot_while_one_is_on_its_way_is_offered_it_after_that() -> None:
+def test_7_newer_snapshot_is_offered_again_after_the_current_transfer() -> None:
     stored = StoredState(
         hard=HardState(term=1),
         snapshot=SnapshotMeta(index=50, term=1, configuration=THREE),
@@ -247,7 +246,7 @@ def test_7_a_peer_that_needs_a_newer_snapshot_while_one_is_on_its_way_is_offered
     assert bench.of(SendSnapshot) == [SendSnapshot(to=C, snapshot=newer)]
 
 
-def test_7_a_snapshot_of_what_is_there_already_is_not_installed() -> None:
+def test_7_snapshot_already_covered_by_the_log_is_not_installed() -> None:
     bench = Bench(*commands(2, 1, 1, 1))
     bench.step(SnapshotArrived(sender=B, term=1, snapshot=SnapshotMeta(index=3, term=1, configuration=THREE)))
     assert bench.core.state.log.last_index == 4
@@ -280,7 +279,7 @@ def grants(bench: Bench, term: int) -> bool:
     return reply.granted
 
 
-def test_4_1_who_begins_with_an_empty_log_votes_only_once_it_has_what_was_committed_by_then() -> None:
+def test_4_1_member_that_starts_empty_votes_only_after_catching_up() -> None:
     """It may be a member that lost its log: what it had voted, and acknowledged, it does not know any
     more.
     """
@@ -296,7 +295,7 @@ def test_4_1_who_begins_with_an_empty_log_votes_only_once_it_has_what_was_commit
     assert grants(again, term=10)
 
 
-def test_4_1_before_that_it_does_not_stand_either_though_its_log_says_that_it_is_a_voter() -> None:
+def test_4_1_member_that_starts_empty_campaigns_only_after_catching_up() -> None:
     bench = began_empty()
     bench.hear(C, Append(term=6, prev_index=0, prev_term=0, commit=3, entries=(FOUNDING, *commands(2, 1))))
     for _ in range(4 * SETTINGS.election_ticks):

@@ -1,6 +1,4 @@
-"""What a leader thinks of a peer: one question while it guesses, many messages while it knows, none during a
-snapshot.
-"""
+"""The leader's replication progress for each peer: probing, pipelined replication and snapshot transfer."""
 
 from manager.raft.core.progress import Probe, Progress, Replicate, SendingSnapshot
 
@@ -13,7 +11,7 @@ def following() -> Progress:
     return progress
 
 
-def test_it_begins_by_asking_once() -> None:
+def test_new_peer_gets_one_probe_at_a_time() -> None:
     progress = Progress(last_index=10)
     assert progress.next == 11
     progress.record_sent(count=1, size=10, commit=0)
@@ -22,7 +20,7 @@ def test_it_begins_by_asking_once() -> None:
     assert not progress.is_paused(**LIMITS)
 
 
-def test_after_the_first_answer_messages_go_out_ahead_of_the_answers() -> None:
+def test_appends_are_pipelined_up_to_the_inflight_limit() -> None:
     progress = following()
     for _ in range(3):
         assert not progress.is_paused(**LIMITS)
@@ -33,13 +31,13 @@ def test_after_the_first_answer_messages_go_out_ahead_of_the_answers() -> None:
     assert not progress.is_paused(**LIMITS)
 
 
-def test_bytes_on_their_way_are_limited_too() -> None:
+def test_inflight_bytes_are_limited() -> None:
     progress = following()
     progress.record_sent(count=1, size=1000, commit=0)
     assert progress.is_paused(**LIMITS)
 
 
-def test_a_refusal_while_following_means_a_loss_so_it_asks_again_from_what_is_certain() -> None:
+def test_rejection_during_replication_probes_from_the_match_index() -> None:
     progress = following()
     progress.record_sent(count=5, size=10, commit=0)
     progress.record_rejection(15, 12)
@@ -47,13 +45,13 @@ def test_a_refusal_while_following_means_a_loss_so_it_asks_again_from_what_is_ce
     assert progress.next == 11
 
 
-def test_a_refusal_while_asking_skips_to_the_hint() -> None:
+def test_rejected_probe_skips_to_the_hint() -> None:
     progress = Progress(last_index=100)
     progress.record_rejection(100, 40)
     assert progress.next == 41
 
 
-def test_an_old_refusal_changes_nothing() -> None:
+def test_stale_rejection_is_ignored() -> None:
     progress = following()
     progress.record_rejection(7, 3)
     assert isinstance(progress.mode, Replicate)
@@ -62,7 +60,7 @@ def test_an_old_refusal_changes_nothing() -> None:
     assert asking.next == 101
 
 
-def test_nothing_is_sent_during_a_snapshot_and_asking_begins_after_it() -> None:
+def test_replication_pauses_during_a_snapshot_and_probes_from_its_index() -> None:
     progress = following()
     progress.start_snapshot(50)
     assert progress.is_paused(**LIMITS)
@@ -71,14 +69,14 @@ def test_nothing_is_sent_during_a_snapshot_and_asking_begins_after_it() -> None:
     assert progress.is_paused(**LIMITS)  # until it is heard of again
 
 
-def test_a_snapshot_that_failed_is_offered_again_from_what_is_certain() -> None:
+def test_failed_snapshot_resumes_from_the_match_index() -> None:
     progress = following()
     progress.start_snapshot(50)
     progress.finish_snapshot(50, delivered=False)
     assert progress.next == 11
 
 
-def test_a_newer_snapshot_is_offered_again_once_the_one_under_way_has_ended() -> None:
+def test_end_of_a_superseded_snapshot_transfer_resumes_probing() -> None:
     progress = following()
     progress.start_snapshot(50)
     progress.record_ack(50)
@@ -90,7 +88,7 @@ def test_a_newer_snapshot_is_offered_again_once_the_one_under_way_has_ended() ->
     assert progress.next == 51
 
 
-def test_an_answer_past_the_snapshot_ends_it() -> None:
+def test_acknowledging_the_snapshot_index_resumes_replication() -> None:
     progress = following()
     progress.start_snapshot(50)
     progress.record_ack(49)
@@ -99,7 +97,7 @@ def test_an_answer_past_the_snapshot_ends_it() -> None:
     assert isinstance(progress.mode, Replicate)
 
 
-def test_dropped_messages_end_the_optimism() -> None:
+def test_unreachable_peer_returns_to_probing() -> None:
     progress = following()
     progress.record_sent(count=5, size=10, commit=0)
     progress.record_unreachable()
@@ -116,14 +114,14 @@ def test_a_learner_has_caught_up_when_a_round_takes_less_than_an_election_timeou
     assert slow.caught_up
 
 
-def test_a_learner_that_lacks_nothing_has_caught_up_however_long_it_took() -> None:
+def test_learner_with_the_whole_log_has_caught_up_regardless_of_duration() -> None:
     slow = Progress(last_index=100)
     slow.record_ack(100)
     slow.update_catch_up(now=5000, last_index=100, max_ticks=10)
     assert slow.caught_up
 
 
-def test_who_answered_in_the_last_two_periods_is_reachable() -> None:
+def test_peer_is_reachable_if_it_replied_in_the_last_two_periods() -> None:
     progress = following()
     progress.record_heartbeat_reply(round_=1)
     progress.start_check_period(0)
@@ -132,7 +130,7 @@ def test_who_answered_in_the_last_two_periods_is_reachable() -> None:
     assert not progress.is_reachable
 
 
-def test_a_peer_that_answers_and_keeps_nothing_stands_still() -> None:
+def test_lagging_peer_without_progress_is_stalled_unless_it_is_receiving_a_snapshot() -> None:
     """Its disk is full.
 
     One that has had no time to keep what is new does not, nor one that gets a snapshot.

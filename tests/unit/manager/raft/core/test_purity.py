@@ -1,6 +1,4 @@
-"""What decides knows of no time, thread, socket, disk or chance; nor does anything that it imports from this
-project.
-"""
+"""The Raft core imports nothing that provides time, threads, I/O or randomness."""
 
 import ast
 from pathlib import Path
@@ -24,6 +22,6 @@ def imports_of(module: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("module", sorted(CORE.glob("*.py")), ids=lambda path: path.stem)
-def test_the_core_imports_itself_and_what_cannot_act(module: Path) -> None:
+def test_core_imports_only_its_own_modules_and_pure_libraries(module: Path) -> None:
     foreign = {name for name in imports_of(module) if not name.startswith("manager.raft.core")}
     assert {name.partition(".")[0] for name in foreign} <= ALLOWED
