@@ -1,6 +1,4 @@
-"""What apply owns: versions, times, names, states that only go forward, and that a set is applied whole or
-not at all.
-"""
+"""Applying change sets: atomicity, versions, timestamps, unique names and task state transitions."""
 
 import pytest
 
@@ -80,7 +78,7 @@ def task(**fields: object) -> Task:
     return Task(**{"id": "t1", "service_id": "s1", "template_version": 1, "slot": 1, **fields})
 
 
-def test_versions_and_times_are_those_of_the_entry() -> None:
+def test_versions_and_timestamps_come_from_the_log_entry() -> None:
     snapshot = after((Put(object=service(web())),), (Put(object=service(web("nginx:2")), base=1),))
     kept = snapshot.services["s1"]
     assert (kept.version, kept.created_at, kept.updated_at, kept.spec_version, snapshot.version) == (
@@ -101,7 +99,7 @@ def test_the_spec_version_moves_only_with_the_spec() -> None:
 
 
 @pytest.mark.parametrize(("level", "kept"), [(8, ["", "a", "b"]), (7, [""])])
-def test_each_change_of_options_is_kept_once_all_managers_know_how(level: int, kept: list[str]) -> None:
+def test_option_changes_enter_the_history_once_all_managers_support_it(level: int, kept: list[str]) -> None:
     """They are parts of the state that all managers must have in common."""
     snapshot = after((Put(object=Cluster(id="c", feature_level=level)),), (Put(object=service(web())),))
     for base, keep in enumerate(("a", "b", "c"), 2):
@@ -114,7 +112,7 @@ def test_each_change_of_options_is_kept_once_all_managers_know_how(level: int, k
     assert len({found.state_version, *(past.version for past in found.history)}) == len(kept) + (level > 7)
 
 
-def test_only_a_replicated_service_at_its_version_is_scaled() -> None:
+def test_scale_requires_a_replicated_service_at_the_expected_version() -> None:
     snapshot = after((Put(object=service(web())),))
     assert_refused(snapshot, Scale(service_id="s1", base=1, replicas=2), code="not_replicated", naming="s1")
     one = ServiceSpec(name="web", mode=ServiceMode(replicated=ReplicatedMode(replicas=1)))
@@ -143,7 +141,7 @@ def test_an_equal_template_keeps_its_version_even_after_a_rollback() -> None:
     assert snapshot.template_of(snapshot.tasks["t1"]).spec == first.task_template
 
 
-def test_a_template_goes_with_its_last_user() -> None:
+def test_template_is_deleted_with_its_last_reference() -> None:
     snapshot = after((Put(object=service(web("a"))),), (Put(object=task()),))
     snapshot = after((Put(object=service(web("b")), base=1),), snapshot=snapshot)
     assert set(snapshot.templates) == {("s1", 1), ("s1", 3)}
@@ -153,7 +151,7 @@ def test_a_template_goes_with_its_last_user() -> None:
     assert set(snapshot.templates) == set()
 
 
-def test_a_stale_base_refuses_the_whole_set() -> None:
+def test_stale_base_version_rejects_the_whole_change_set() -> None:
     snapshot = after((Put(object=service(web())),))
     refusal = refusal_of(
         snapshot, Put(object=Secret(id="x", spec=SecretSpec(name="x"))), Put(object=service(web("b")), base=7)
@@ -164,7 +162,7 @@ def test_a_stale_base_refuses_the_whole_set() -> None:
     assert_refused(snapshot, Put(object=service(web("b"))), code="version_conflict", naming="version 1")
 
 
-def test_names_are_unique_in_whatever_case() -> None:
+def test_names_are_unique_regardless_of_case() -> None:
     snapshot = after((Put(object=service(web())),))
     assert_refused(
         snapshot, Put(object=Service(id="s2", spec=web(name="WEB"))), code="name_conflict", naming="s1"
@@ -172,7 +170,7 @@ def test_names_are_unique_in_whatever_case() -> None:
     assert snapshot.get_by_name(Kind.SERVICE, "Web") == snapshot.services["s1"]
 
 
-def test_a_name_is_free_again_within_the_same_set() -> None:
+def test_removed_name_can_be_reused_in_the_same_change_set() -> None:
     snapshot = after(
         (Put(object=service(web())),),
         (Remove(kind=Kind.SERVICE, id="s1"), Put(object=Service(id="s2", spec=web()))),
@@ -180,7 +178,7 @@ def test_a_name_is_free_again_within_the_same_set() -> None:
     assert snapshot.get_by_name(Kind.SERVICE, "web") == snapshot.services["s2"]
 
 
-def test_a_task_only_goes_forward() -> None:
+def test_task_cannot_return_to_an_earlier_state_or_change_its_node() -> None:
     running = TaskStatus(state=TaskState.RUNNING)
     snapshot = after(
         (Put(object=service(web())),),
@@ -202,12 +200,12 @@ def test_a_task_only_goes_forward() -> None:
     assert_refused(snapshot, TaskChange(id="t9", node_id="n2"), code="not_found")
 
 
-def test_a_task_needs_a_template_that_is_kept() -> None:
+def test_task_with_an_unknown_template_is_rejected() -> None:
     snapshot = after((Put(object=service(web())),))
     assert_refused(snapshot, Put(object=task(template_version=5)), code="template_not_found")
 
 
-def test_what_is_in_use_cannot_be_removed() -> None:
+def test_secret_or_network_in_use_cannot_be_removed() -> None:
     spec = web(secrets=("x",))
     spec = ServiceSpec(
         name="web",
@@ -230,7 +228,7 @@ def test_what_is_in_use_cannot_be_removed() -> None:
 NETWORK = NetworkAttachmentConfig(target="n")
 
 
-def test_what_a_set_refers_to_must_still_exist() -> None:
+def test_expect_rejects_a_missing_or_changed_object() -> None:
     snapshot = after((Put(object=Secret(id="x", spec=SecretSpec(name="x"))),))
     assert_refused(snapshot, Expect(kind=Kind.SECRET, id="y"), Put(object=service(web())), code="not_found")
     assert_refused(
@@ -239,7 +237,7 @@ def test_what_a_set_refers_to_must_still_exist() -> None:
     after((Expect(kind=Kind.SECRET, id="x"), Put(object=service(web(secrets=("x",))))), snapshot=snapshot)
 
 
-def test_two_sets_cannot_both_take_a_port() -> None:
+def test_ingress_port_cannot_be_claimed_by_a_second_service() -> None:
     port, host = (
         PortConfig(protocol="tcp", published_port=80),
         PortConfig(protocol="tcp", published_port=80, publish_mode="host"),
@@ -261,7 +259,7 @@ def test_host_ports_may_be_shared_but_not_with_ingress() -> None:
     assert_refused(snapshot, ExpectPorts(service_id="s2", ports=(port,)), code="port_conflict")
 
 
-def test_a_volume_keeps_its_home_in_a_snapshot_and_two_sets_cannot_both_move_it() -> None:
+def test_volume_round_trips_through_a_snapshot_and_rejects_a_stale_update() -> None:
     snapshot = after((Put(object=Volume(id="data", primary_node="n1")),))
     fenced = StaleCopy(node_id="n1", since=5, name="data-old")
     move = VolumeMove(id="v1", target="n3", phase=MovePhase.SWITCHING)
@@ -294,7 +292,7 @@ def test_a_volume_keeps_its_home_in_a_snapshot_and_two_sets_cannot_both_move_it(
     assert not after((Remove(kind=Kind.VOLUME, id="data", base=2),), snapshot=snapshot).volumes
 
 
-def test_there_is_one_cluster_object() -> None:
+def test_cluster_object_can_be_updated_but_not_replaced_or_removed() -> None:
     snapshot = after((Put(object=Cluster(id="c1")),))
     assert_refused(snapshot, Put(object=Cluster(id="c2"), base=1), code="cluster_mismatch", naming="c2")
     assert_refused(snapshot, Remove(kind=Kind.CLUSTER, id="c1"), code="not_removable")
@@ -308,7 +306,7 @@ def test_there_is_one_cluster_object() -> None:
     assert snapshot.cluster.spec_version == 3
 
 
-def test_a_job_is_executed_when_its_iteration_is_put() -> None:
+def test_new_job_iteration_sets_the_last_execution_time() -> None:
     snapshot = after((Put(object=service(web(), job_status=JobStatus())),))
     snapshot = after(
         (
@@ -329,7 +327,7 @@ def test_a_job_is_executed_when_its_iteration_is_put() -> None:
     assert snapshot.services["s1"].job_status == JobStatus(job_iteration=1, last_execution=3000)
 
 
-def test_the_last_requests_are_remembered() -> None:
+def test_recent_request_ids_are_tracked_up_to_a_limit() -> None:
     snapshot = after(
         (RecordRequest(request_id="r1", object_id="s1"), RecordRequest(request_id="r1", object_id="s2"))
     )
@@ -345,7 +343,7 @@ def test_the_last_requests_are_remembered() -> None:
     assert len(snapshot.requests) == MAX_TRACKED_REQUESTS == len(snapshot.request_order)
 
 
-def test_changes_since_names_what_differs_and_admits_what_it_forgot() -> None:
+def test_changes_since_lists_changed_objects_or_returns_none_beyond_its_history() -> None:
     first = after((Put(object=service(web())),))
     second = after(
         (Put(object=task()), Put(object=Secret(id="x", spec=SecretSpec(name="x")))),

@@ -1,4 +1,4 @@
-"""The store keeps who asked for what, within a limit, also through a snapshot."""
+"""The audit log records who ran each command. It is bounded, and is included in snapshots."""
 
 from manager.controlapi.control import admit
 from manager.store.apply import apply_change_set
@@ -12,7 +12,7 @@ from shoal_common.api.specs import SecretSpec
 from testkit.snapshots import apply_changes, snapshot_with
 
 
-def test_the_last_ones_are_kept() -> None:
+def test_audit_log_keeps_the_latest_entries_and_survives_a_snapshot() -> None:
     snapshot = EMPTY_SNAPSHOT
     for number in range(MAX_AUDIT_RECORDS + 3):
         snapshot, _ = apply_change_set(
@@ -35,7 +35,7 @@ def test_the_last_ones_are_kept() -> None:
     assert (after.audit_log, after.audit_log_end) == (snapshot.audit_log, snapshot.audit_log_end)
 
 
-def test_a_signed_command_leaves_its_record_with_its_changes() -> None:
+def test_attributed_command_adds_one_audit_entry_to_its_change_set() -> None:
     team = Team(name="shop", stacks=("shop",), members={"ann": TeamRole.DEPLOY})
     snapshot = snapshot_with(
         Cluster(id="c", teams=Teams(teams=(team,))),

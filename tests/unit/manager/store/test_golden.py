@@ -1,4 +1,4 @@
-"""Logs and snapshots of every release are read by each later one, and mean the same."""
+"""Golden logs and snapshots from earlier releases still load to the same state."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""After any changes, the indexes say what a reading of all tables says."""
+"""Property tests of the store's indexes, templates and snapshots after random changes."""
 
 from collections import Counter
 from random import Random
@@ -367,7 +367,7 @@ def test_indexes_equal_a_rebuild_from_the_tables(now: Snapshot) -> None:
 
 
 @given(histories)
-def test_templates_are_kept_exactly_for_those_who_refer_to_them(now: Snapshot) -> None:
+def test_templates_are_retained_only_while_referenced(now: Snapshot) -> None:
     needed = {(task.service_id, task.template_version) for task in now.tasks.values()}
     needed |= {(one.id, one.template_version) for one in now.services.values()}
     assert needed <= set(now.templates)
@@ -381,7 +381,7 @@ def test_templates_are_kept_exactly_for_those_who_refer_to_them(now: Snapshot) -
 
 
 @given(histories)
-def test_a_snapshot_survives_its_bytes(now: Snapshot) -> None:
+def test_snapshot_round_trips_through_its_encoding(now: Snapshot) -> None:
     restoration = SnapshotRestorer()
     for frame in encode(now):
         restoration.feed(frame)
@@ -395,7 +395,7 @@ def test_a_snapshot_survives_its_bytes(now: Snapshot) -> None:
 
 
 @given(histories, SEEDS)
-def test_a_refused_set_leaves_no_trace_but_the_version(now: Snapshot, seed: int) -> None:
+def test_rejected_change_set_only_advances_the_version(now: Snapshot, seed: int) -> None:
     entry = ChangeSet(at=99, changes=(some_change(seed, now), Remove(kind=Kind.SECRET, id="nobody")))
     after, refusal = apply_change_set(now, now.version + 1, entry)
     assert refusal is not None

@@ -1,6 +1,4 @@
-"""What a service would miss if it went back to another spec is named: what is gone, and what belongs to
-others by now.
-"""
+"""References that block a rollback: removed objects, and ports that another service now uses."""
 
 from manager.store.references import find_unusable_references
 from manager.store.snapshot import EMPTY_SNAPSHOT
@@ -34,7 +32,7 @@ SPEC = ServiceSpec(
 )
 
 
-def test_nothing_is_lacking_while_everything_is_there() -> None:
+def test_spec_with_existing_objects_has_no_unusable_references() -> None:
     snapshot = apply_changes(
         EMPTY_SNAPSHOT,
         Put(object=Secret(id="x1", spec=SecretSpec(name="pw"))),
@@ -45,7 +43,7 @@ def test_nothing_is_lacking_while_everything_is_there() -> None:
     assert list(find_unusable_references(snapshot, "s1", SPEC)) == []
 
 
-def test_what_is_gone_and_what_has_another_owner_is_named() -> None:
+def test_removed_objects_and_taken_ports_are_reported() -> None:
     snapshot = apply_changes(
         EMPTY_SNAPSHOT,
         Put(object=Service(id="s2", spec=ServiceSpec(name="api", endpoint_spec=EndpointSpec(ports=PORTS)))),

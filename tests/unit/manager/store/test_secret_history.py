@@ -1,4 +1,4 @@
-"""What secrets and configs had before is kept beside them, through snapshots too, until it is forgotten."""
+"""Earlier versions of secrets and configs are retained, also in snapshots, until they are pruned."""
 
 import pytest
 from msgspec.structs import replace
@@ -37,7 +37,7 @@ def present(snapshot: Snapshot) -> Secret | Config:
 
 
 @pytest.mark.parametrize("first", FIRST, ids=["secret", "config"])
-def test_each_version_keeps_its_data_and_the_time_when_it_came(first: Secret | Config) -> None:
+def test_each_version_keeps_its_data_and_timestamp(first: Secret | Config) -> None:
     snapshot = renewed(first, b"2", b"2", b"3")
     file = present(snapshot)
     assert (file.versions.number, file.versions.at) == (3, 4)
@@ -46,7 +46,7 @@ def test_each_version_keeps_its_data_and_the_time_when_it_came(first: Secret | C
 
 
 @pytest.mark.parametrize("first", FIRST, ids=["secret", "config"])
-def test_a_snapshot_carries_it(first: Secret | Config) -> None:
+def test_history_round_trips_through_a_snapshot(first: Secret | Config) -> None:
     snapshot = renewed(first, b"2", b"x" * 400_000, b"4")
     restoration = SnapshotRestorer()
     for frame in encode(snapshot):
@@ -57,9 +57,7 @@ def test_a_snapshot_carries_it(first: Secret | Config) -> None:
 @pytest.mark.parametrize(
     ("first", "kind"), [(FIRST[0], Kind.SECRET), (FIRST[1], Kind.CONFIG)], ids=["secret", "config"]
 )
-def test_what_is_forgotten_is_gone_and_forgetting_it_twice_is_fine(
-    first: Secret | Config, kind: Kind
-) -> None:
+def test_pruning_deletes_versions_and_is_idempotent(first: Secret | Config, kind: Kind) -> None:
     snapshot = renewed(first, b"2", b"3")
     version = present(snapshot).version
     for _ in range(2):

@@ -94,7 +94,7 @@ def test_an_abandoned_change_set_expires():
     ],
     ids=["older managers", "one object", "total"],
 )
-def test_size_limits(sizes, level, limit):
+def test_oversized_change_set_is_rejected_with_the_applicable_limit(sizes, level, limit):
     with pytest.raises(TooLarge) as error:
         chunks(*(config(f"c{number}", size) for number, size in enumerate(sizes)), level=level)
     assert error.value.details["limit"] == limit

@@ -11,7 +11,7 @@ from shoal_common.api.stacks.project_data import STOPPED_REPLICAS, build_stopped
 
 @pytest.mark.parametrize("labels", [{}, {STOPPED_REPLICAS: "1"}, {STOPPED_REPLICAS: "global"}])
 @pytest.mark.parametrize("mode", [{"Replicated": {"Replicas": 3}}, {"Global": {}}])
-def test_stopping_and_starting_keeps_what_ran(mode, labels):
+def test_stopping_and_starting_restores_the_original_spec(mode, labels):
     template = {"ContainerSpec": {"Image": "web"}, "Placement": {"Constraints": ["node.role==worker"]}}
     clean = {"Name": "web", "Labels": {}, "Mode": mode, "TaskTemplate": template}
     running = {**clean, "Labels": labels}

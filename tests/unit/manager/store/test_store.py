@@ -1,4 +1,4 @@
-"""The store wakes its watchers, and moves whole between managers."""
+"""The store notifies its watchers, and can be captured and restored on another manager."""
 
 import asyncio
 
@@ -38,7 +38,7 @@ async def test_watchers_see_the_latest_snapshot_only(store: Store, proposer: Mem
     await snapshots.aclose()
 
 
-async def test_who_asked_for_a_change_goes_on_before_those_who_watch(store: Store) -> None:
+async def test_proposer_resumes_before_watchers(store: Store) -> None:
     heard: list[str] = []
     applied = asyncio.get_running_loop().create_future()
 
@@ -61,7 +61,7 @@ async def test_who_asked_for_a_change_goes_on_before_those_who_watch(store: Stor
     assert heard == ["asker", "watcher"]
 
 
-async def test_a_refused_set_is_stale_to_its_proposer_and_the_version_moves_on(
+async def test_rejected_change_set_raises_stale_snapshot_and_advances_the_version(
     store: Store, proposer: MemoryProposer
 ) -> None:
     with pytest.raises(StaleSnapshot, match=r"task t\b"):
@@ -71,7 +71,7 @@ async def test_a_refused_set_is_stale_to_its_proposer_and_the_version_moves_on(
     assert await proposer.propose([secret(1)]) == 2
 
 
-async def test_a_captured_store_is_the_same_elsewhere(store: Store, proposer: MemoryProposer) -> None:
+async def test_restored_store_equals_the_captured_store(store: Store, proposer: MemoryProposer) -> None:
     await proposer.propose(
         [Put(object=Cluster(id="c")), Put(object=Node(id="n")), RecordRequest(request_id="r", object_id="o")]
     )
@@ -90,7 +90,9 @@ async def test_a_captured_store_is_the_same_elsewhere(store: Store, proposer: Me
     assert store.snapshot.secrets == other.snapshot.secrets
 
 
-async def test_a_capture_is_of_its_moment_and_in_slices(store: Store, proposer: MemoryProposer) -> None:
+async def test_capture_excludes_later_changes_and_has_bounded_frames(
+    store: Store, proposer: MemoryProposer
+) -> None:
     await proposer.propose([secret(number, 100_000) for number in range(6)])
     frames = store.capture()
     first = next(frames)
@@ -104,7 +106,9 @@ async def test_a_capture_is_of_its_moment_and_in_slices(store: Store, proposer: 
     assert len(other.snapshot.secrets) == 6
 
 
-async def test_a_damaged_capture_changes_nothing(store: Store, proposer: MemoryProposer) -> None:
+async def test_corrupt_capture_is_rejected_and_leaves_the_store_unchanged(
+    store: Store, proposer: MemoryProposer
+) -> None:
     await proposer.propose([secret(1)])
     whole = list(store.capture())
     before = store.snapshot
