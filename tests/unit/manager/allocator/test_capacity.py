@@ -1,4 +1,4 @@
-"""How full networks are said to be, before anything waits."""
+"""Address usage of networks, and warnings before they run out of addresses."""
 
 from msgspec.structs import replace
 
@@ -25,7 +25,7 @@ def asking(snapshot: Snapshot, replicas: int, name: str = "web") -> ServiceSpec:
     )
 
 
-def test_a_network_is_crowded_from_four_fifths_on_and_no_more_once_tasks_have_ended() -> None:
+def test_utilization_warning_starts_at_80_percent_and_clears_when_tasks_end() -> None:
     nine = equipped(tasks(small(), 9, "web"))
     assert list(iter_utilization_warnings(nine)) == []
     ten = equipped(tasks(nine, 1, "web", first=10))
@@ -34,14 +34,14 @@ def test_a_network_is_crowded_from_four_fifths_on_and_no_more_once_tasks_have_en
     assert list(iter_utilization_warnings(fewer)) == []
 
 
-def test_addresses_in_use_are_those_of_services_and_of_tasks_that_have_not_ended() -> None:
+def test_address_usage_counts_vips_and_live_tasks() -> None:
     nine = equipped(tasks(small(), 9, "web"))
     assert get_address_usage(nine, nine.networks["front"]) == (10, 13)
     ended = after(TaskChange(id="web-t0001", status=TaskStatus(state=TaskState.FAILED)), snapshot=nine)
     assert get_address_usage(ended, ended.networks["front"]) == (9, 13)
 
 
-def test_a_service_that_wants_more_than_is_left_is_told_before_it_waits() -> None:
+def test_service_that_needs_more_addresses_than_are_free_gets_a_warning() -> None:
     snapshot = equipped(tasks(small(), 4, "web"))
     assert list(iter_shortage_warnings(snapshot, asking(snapshot, 12))) == []
     assert_wording(
@@ -55,7 +55,7 @@ def test_a_service_that_wants_more_than_is_left_is_told_before_it_waits() -> Non
     assert len(list(iter_shortage_warnings(snapshot, asking(snapshot, 8, name="other")))) == 1
 
 
-def test_a_network_without_a_subnet_is_another_matter() -> None:
+def test_network_without_a_subnet_gets_no_warning() -> None:
     bare = after(cluster(), network("front"), service("web", "front"))
     assert list(iter_shortage_warnings(bare, asking(bare, 500))) == []
     assert list(iter_utilization_warnings(bare)) == []

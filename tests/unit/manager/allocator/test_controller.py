@@ -1,4 +1,4 @@
-"""The allocator's loop: it hears of what is new, and tries what had to wait again when something is freed."""
+"""The allocator controller handles new objects, and retries waiting ones when resources are released."""
 
 from manager.allocator.controller import Allocator
 from manager.loops.leader_loop import LeaderLoop
@@ -22,7 +22,7 @@ from testkit.memory_proposer import MemoryProposer
 SMALL = IPAM(config=(IPAMConfig(subnet="10.9.0.0/29"),))
 
 
-async def test_what_is_new_is_equipped_and_what_waits_gets_what_is_freed() -> None:
+async def test_new_objects_are_allocated_and_a_waiting_task_gets_a_released_address() -> None:
     clock = ManualClock()
     store = Store()
     proposer = MemoryProposer(store, clock)

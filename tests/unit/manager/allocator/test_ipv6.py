@@ -26,7 +26,7 @@ def wanted(name: str = "front", subnet: str = "") -> NetworkSpec:
     return NetworkSpec(name=name, enable_ipv6=True, ipam=ipam)
 
 
-def test_a_network_gets_a_subnet_of_the_swarms_own_range_or_the_users() -> None:
+def test_ipv6_network_gets_the_requested_subnet_or_one_from_the_cluster_prefix() -> None:
     specs = [NetworkSpec(name="plain"), wanted("own", "2001:db8:5::/64"), wanted("one"), wanted("two")]
     snapshot = put(*(Put(object=Network(id=spec.name, spec=spec)) for spec in specs))
     found = {
@@ -46,7 +46,7 @@ def test_the_range_is_private_and_differs_between_swarms() -> None:
     assert one.supernet(new_prefix=48) != other.supernet(new_prefix=48)
 
 
-def test_a_network_that_cannot_have_ipv6_on_every_node_has_ipv4_only() -> None:
+def test_ipv6_is_blocked_by_an_outdated_node_or_an_overlapping_subnet() -> None:
     old = Node(id="n", description=NodeDescription(hostname="w3", feature_level=IPV6.level - 1))
     assert find_ipv6_blocker(put(), wanted()) == ""
     assert_wording("allocation", "ipv6, node too old", find_ipv6_blocker(put(Put(object=old)), wanted()))

@@ -1,6 +1,4 @@
-"""A network removed with its last tasks still ending keeps their addresses taken, gives its name back at
-once, and goes with them.
-"""
+"""A removed network releases its name immediately, and its subnet once its last task has stopped."""
 
 import pytest
 from msgspec.structs import replace
@@ -56,16 +54,16 @@ def ending(desired: TaskState, *, service_stays: bool = False) -> Snapshot:
     return apply_changes(snapshot, Remove(kind=Kind.SERVICE, id="s1"))
 
 
-def test_a_task_that_is_to_go_on_keeps_its_network() -> None:
+def test_network_with_a_desired_task_cannot_be_removed() -> None:
     with raises_code(FailedPrecondition, "in_use", name="front", user_kind="task", users=["t1"]):
         remove(ending(TaskState.RUNNING, service_stays=True), RemoveNetwork(id="front"))
 
 
-def test_a_task_whose_service_is_gone_is_ending_before_it_was_told_so() -> None:
+def test_task_of_a_removed_service_does_not_block_network_removal() -> None:
     assert remove(ending(TaskState.RUNNING), RemoveNetwork(id="front")).id == "front"
 
 
-def test_the_name_is_free_at_once_and_the_subnet_only_with_the_last_task() -> None:
+def test_name_is_released_immediately_and_the_subnet_after_the_last_task_stops() -> None:
     snapshot = ending(TaskState.REMOVE)
     snapshot = apply_changes(snapshot, *remove(snapshot, RemoveNetwork(id="front")).changes)
     assert snapshot.networks["front"].pending_delete
@@ -82,14 +80,14 @@ def test_the_name_is_free_at_once_and_the_subnet_only_with_the_last_task() -> No
     assert set(snapshot.networks) == {"new"}
 
 
-def test_one_without_tasks_goes_at_once() -> None:
+def test_network_without_tasks_is_removed_immediately() -> None:
     snapshot = apply_changes(EMPTY_SNAPSHOT, Put(object=FRONT))
     assert (
         set(apply_changes(snapshot, *remove(snapshot, RemoveNetwork(id="front")).changes).networks) == set()
     )
 
 
-async def test_a_log_that_takes_nothing_just_now_delays_it_and_ends_no_leadership() -> None:
+async def test_network_deletion_is_retried_while_the_log_is_unavailable() -> None:
     snapshot = ending(TaskState.REMOVE)
     snapshot = apply_changes(snapshot, *remove(snapshot, RemoveNetwork(id="front")).changes)
     store, clock = Store(apply_changes(snapshot, Remove(kind=Kind.TASK, id="t1"))), ManualClock()

@@ -1,6 +1,4 @@
-"""Equipping: numbers, subnets, addresses and ports, each given once, kept while asked for, and said when
-there is none.
-"""
+"""Allocation of node numbers, subnets, addresses and ports: uniqueness, stability and exhaustion."""
 
 from ipaddress import ip_interface, ip_network
 
@@ -114,7 +112,7 @@ def test_nodes_get_the_lowest_free_numbers_and_keep_them() -> None:
 @pytest.mark.parametrize(
     ("asked", "given"), [(("fd00::/64",), "10.0.0.0/24"), (("fd00::/64", "10.7.0.0/24"), "10.7.0.0/24")]
 )
-def test_a_subnet_of_ipv6_is_passed_over(asked: tuple[str, ...], given: str) -> None:
+def test_ipv4_allocation_ignores_ipv6_subnets(asked: tuple[str, ...], given: str) -> None:
     ipam = IPAM(
         config=tuple(IPAMConfig(subnet=one, gateway="fd00::1" if ":" in one else "") for one in asked)
     )
@@ -131,13 +129,13 @@ def test_networks_get_subnets_of_the_pool_a_gateway_and_a_vni() -> None:
     assert (two.subnet, two.gateway, two.vni) == ("10.0.1.0/24", "10.0.1.1", 4098)
 
 
-def test_the_node_link_has_room_for_every_node_number() -> None:
+def test_ingress_subnet_is_large_enough_for_every_node_number() -> None:
     snapshot = equipped(after(cluster(), network("net1"), network("ing", ingress=True)))
     assert snapshot.networks["ing"].subnet == "10.0.0.0/20"
     assert snapshot.networks["net1"].subnet == "10.0.16.0/24"
 
 
-def test_a_subnet_that_meets_what_a_node_reaches_is_skipped() -> None:
+def test_subnet_that_overlaps_a_host_network_is_skipped() -> None:
     nodes = (
         node("a", "10.0.0.0/23", "172.16.0.0/12", "0.0.0.0/0"),
         node("b", addr="10.0.2.7"),
@@ -149,7 +147,7 @@ def test_a_subnet_that_meets_what_a_node_reaches_is_skipped() -> None:
     assert snapshot.networks["net1"].subnet == "10.0.5.0/24"
 
 
-def test_pools_are_used_in_their_order_and_a_full_one_is_said() -> None:
+def test_pools_are_used_in_order_and_exhaustion_is_reported() -> None:
     snapshot = equipped(
         after(
             cluster(default_addr_pool=("10.1.0.0/24", "10.2.0.0/24")),
@@ -164,7 +162,7 @@ def test_pools_are_used_in_their_order_and_a_full_one_is_said() -> None:
     assert (snapshot.networks["c"].subnet, snapshot.networks["c"].pending_reason) == ("10.1.0.0/24", "")
 
 
-def test_the_users_own_subnet_gateway_and_range_hold() -> None:
+def test_requested_subnet_gateway_and_ip_range_are_used() -> None:
     snapshot = equipped(
         after(
             cluster(),
@@ -180,7 +178,7 @@ def test_the_users_own_subnet_gateway_and_range_hold() -> None:
     assert sorted(given) == [f"192.168.7.{last}/24" for last in (128, 129, 130, 131)]
 
 
-def test_the_users_own_subnet_is_refused_where_it_meets_another() -> None:
+def test_requested_subnet_that_overlaps_a_host_network_is_rejected() -> None:
     snapshot = equipped(
         after(cluster(), node("a", "192.168.0.0/16"), network("net1", subnet="192.168.7.0/24"))
     )
@@ -199,14 +197,14 @@ def test_a_service_gets_a_virtual_address_on_each_of_its_networks() -> None:
     ]
 
 
-def test_round_robin_names_have_a_place_but_no_address() -> None:
+def test_dnsrr_service_has_a_network_entry_without_a_vip() -> None:
     snapshot = equipped(after(cluster(), network("net1"), service("s1", "net1", mode="dnsrr")))
     endpoint = snapshot.services["s1"].endpoint
     assert endpoint is not None
     assert [(vip.network_id, vip.addr) for vip in endpoint.virtual_ips] == [("net1", "")]
 
 
-def test_ports_asked_for_are_given_and_others_come_from_the_dynamic_range() -> None:
+def test_requested_ports_are_allocated_and_others_come_from_the_dynamic_range() -> None:
     snapshot = equipped(
         after(
             cluster(),
@@ -222,7 +220,7 @@ def test_ports_asked_for_are_given_and_others_come_from_the_dynamic_range() -> N
     ]
 
 
-def test_a_port_that_another_service_has_is_said_and_given_once_it_is_free() -> None:
+def test_port_conflict_is_reported_until_the_port_is_released() -> None:
     snapshot = equipped(after(cluster(), service("s1", ports=(published(80, 8080),))))
     snapshot = equipped(tasks(after(service("s2", ports=(published(80, 8080),)), snapshot=snapshot), 1, "s2"))
     reason = "port '8080/tcp' is already in use by service 's1' (s1) as an ingress port"
@@ -247,7 +245,7 @@ def test_two_services_that_ask_for_one_port_at_the_same_time_do_not_both_get_it(
     assert [bool(snapshot.services[name].endpoint) for name in ("s1", "s2")] == [True, False]
 
 
-def test_what_stays_asked_for_stays_given() -> None:
+def test_service_update_keeps_existing_vips_and_dynamic_ports() -> None:
     snapshot = equipped(
         after(
             cluster(),
@@ -269,7 +267,7 @@ def test_what_stays_asked_for_stays_given() -> None:
     assert len({port.published_port for port in endpoint.ports}) == 2
 
 
-def test_host_ports_are_left_to_the_tasks() -> None:
+def test_host_mode_ports_are_not_allocated_to_the_service() -> None:
     port = published(80, 8080, mode="host")
     snapshot = equipped(
         after(cluster(), service("s1", ports=(port,)), service("s2", ports=(port, published(81))))
@@ -280,7 +278,7 @@ def test_host_ports_are_left_to_the_tasks() -> None:
     assert [one.published_port for one in endpoint.ports] == [30000]
 
 
-def test_a_service_without_networks_and_ports_needs_nothing() -> None:
+def test_service_without_networks_or_ports_gets_no_endpoint() -> None:
     snapshot = equipped(after(cluster(), service("s1")))
     assert snapshot.services["s1"].endpoint is None
     snapshot = equipped(tasks(snapshot, 1))
@@ -288,7 +286,7 @@ def test_a_service_without_networks_and_ports_needs_nothing() -> None:
 
 
 # -- tasks ---------------------------------------------------------------------------------------------------
-def test_a_task_gets_an_address_on_each_network_of_its_template_and_goes_on() -> None:
+def test_task_gets_an_address_on_each_network_and_becomes_pending() -> None:
     snapshot = equipped(
         tasks(after(cluster(), network("net1"), network("net2"), service("s1", "net1", "net2")), 2)
     )
@@ -301,7 +299,7 @@ def test_a_task_gets_an_address_on_each_network_of_its_template_and_goes_on() ->
     assert [place.address for place in two.attachments] == ["10.0.0.4/24", "10.0.1.4/24"]
 
 
-def test_networks_of_the_engine_itself_need_no_address() -> None:
+def test_task_on_the_host_network_gets_no_address() -> None:
     snapshot = equipped(tasks(after(cluster(), service("s1", "host")), 1))
     assert (snapshot.tasks["s1-t0001"].state, snapshot.tasks["s1-t0001"].attachments) == (
         TaskState.PENDING,
@@ -309,7 +307,7 @@ def test_networks_of_the_engine_itself_need_no_address() -> None:
     )
 
 
-def test_a_full_network_is_said_and_an_ended_task_makes_room() -> None:
+def test_full_network_is_reported_until_a_task_releases_its_address() -> None:
     small = network("net1", name="front", subnet="10.9.0.0/29")
     snapshot = equipped(tasks(after(cluster(), small, service("s1", "net1")), 5))
     states = {task.id: task.state for task in snapshot.tasks.values()}
@@ -327,19 +325,19 @@ def test_a_full_network_is_said_and_an_ended_task_makes_room() -> None:
     assert snapshot.tasks[waiting.id].attachments[0].address == snapshot.tasks[ended].attachments[0].address
 
 
-def test_a_task_on_a_network_that_is_gone_says_so() -> None:
+def test_missing_network_is_reported_on_the_service_and_its_task() -> None:
     snapshot = equipped(tasks(after(cluster(), service("s1", "net9")), 1))
     assert_wording("allocation", "network missing, service", snapshot.services["s1"].pending_reason)
     assert_wording("allocation", "network missing, task", snapshot.tasks["s1-t0001"].status.err)
 
 
-def test_tasks_that_shall_not_run_are_passed_over() -> None:
+def test_task_with_desired_state_shutdown_gets_no_address() -> None:
     snapshot = tasks(after(cluster(), network("net1"), service("s1", "net1")), 1)
     snapshot = equipped(after(TaskChange(id="s1-t0001", desired_state=TaskState.SHUTDOWN), snapshot=snapshot))
     assert snapshot.tasks["s1-t0001"].attachments == ()
 
 
-def test_an_address_just_freed_rests_before_it_is_given_again() -> None:
+def test_released_address_is_not_reused_immediately() -> None:
     snapshot = tasks(after(cluster(), network("net1"), service("s1", "net1")), 2)
     first = plan(snapshot)
     snapshot = apply_changes(snapshot, *first.changes)
@@ -350,7 +348,7 @@ def test_an_address_just_freed_rests_before_it_is_given_again() -> None:
     assert change.attachments[0].address == "10.0.0.5/24"
 
 
-def test_a_round_is_bounded_and_names_what_it_left() -> None:
+def test_pass_is_bounded_and_defers_the_remaining_tasks() -> None:
     snapshot = tasks(after(cluster(), network("net1"), service("s1", "net1")), 20)
     done = plan(snapshot, limit=10)
     assert len(done.changes) == 10
@@ -430,7 +428,7 @@ def _distinct(snapshot: Snapshot) -> None:
 
 
 @pytest.mark.parametrize(("text", "expected"), [("10.0.0.0/8", 16), ("10.0.0.0/30", 0)])
-def test_a_pool_smaller_than_a_subnet_has_none(text: str, expected: int) -> None:
+def test_pool_smaller_than_the_subnet_size_yields_no_subnet(text: str, expected: int) -> None:
     names = [f"x{number}" for number in range(16)]
     snapshot = equipped(after(cluster(default_addr_pool=(text,)), *(network(name) for name in names)))
     assert sum(bool(one.subnet) for one in snapshot.networks.values()) == expected
@@ -443,7 +441,7 @@ def at(address: str, service_id: str = "dns") -> Put:
     return Put(object=replace(put.object, extensions=Extensions(network_ip={"net1": address})))
 
 
-def test_a_service_has_the_address_that_it_asks_for_also_if_others_are_first() -> None:
+def test_static_vip_takes_precedence_over_dynamic_allocation() -> None:
     snapshot = after(cluster(), network(subnet="172.20.0.0/24"), service("a", "net1"), at("172.20.0.2"))
     snapshot = equipped(tasks(snapshot, 3, "a"))
     assert [vip.addr for vip in snapshot.services["dns"].endpoint.virtual_ips] == ["172.20.0.2/24"]
@@ -455,7 +453,7 @@ def test_a_service_has_the_address_that_it_asks_for_also_if_others_are_first() -
 
 
 @pytest.mark.parametrize("address", ["172.20.0.2", "172.20.0.1", "172.21.0.2"])
-def test_an_address_that_a_service_cannot_have_is_named(address: str) -> None:
+def test_unavailable_static_vip_is_reported(address: str) -> None:
     before = equipped(after(cluster(), network(subnet="172.20.0.0/24"), service("a", "net1")))
     snapshot = equipped(after(at(address), snapshot=before))
     assert_wording("allocation", f"fixed address {address}", snapshot.services["dns"].pending_reason)
