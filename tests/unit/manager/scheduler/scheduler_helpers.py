@@ -1,4 +1,4 @@
-"""Nodes, services and waiting tasks, and the scheduler run over them."""
+"""Helpers that build nodes, services and pending tasks, and run the scheduler on them."""
 
 from collections import Counter
 

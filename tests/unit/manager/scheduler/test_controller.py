@@ -1,4 +1,4 @@
-"""The scheduler's loop: it hears of what waits, and tries again when there is room."""
+"""The scheduler controller assigns pending tasks, and retries when a suitable node appears."""
 
 from manager.loops.leader_loop import LeaderLoop
 from manager.scheduler.controller import Scheduler
@@ -39,7 +39,7 @@ class Stage:
         return self.store.snapshot.tasks[task_id].node_id
 
 
-async def test_a_task_that_comes_to_wait_is_placed() -> None:
+async def test_new_pending_task_is_assigned() -> None:
     stage = Stage()
     async with background(stage.scheduler.run):
         await stage.proposer.propose([Put(object=Node(id="n", status=READY))])
@@ -50,7 +50,7 @@ async def test_a_task_that_comes_to_wait_is_placed() -> None:
         assert stage.node_of("t1") == "n"
 
 
-async def test_a_task_that_found_no_node_is_placed_when_one_comes() -> None:
+async def test_unschedulable_task_is_assigned_when_a_suitable_node_joins() -> None:
     stage = Stage()
     await stage.service("node.id==b")
     await stage.waiting("t1")
@@ -66,7 +66,7 @@ async def test_a_task_that_found_no_node_is_placed_when_one_comes() -> None:
         assert stage.node_of("t1") == "b"
 
 
-async def test_a_task_that_was_removed_meanwhile_is_no_conflict() -> None:
+async def test_removed_pending_task_causes_no_conflict() -> None:
     stage = Stage()
     await stage.service()
     await stage.waiting("t1")

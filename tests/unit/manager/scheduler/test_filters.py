@@ -1,4 +1,4 @@
-"""Which nodes may take a task, and what is said of those that may not."""
+"""Scheduler filters: which nodes can run a task, and the reasons reported for the others."""
 
 import pytest
 from msgspec.structs import replace
@@ -54,7 +54,7 @@ def test_only_ready_and_active_nodes_take_tasks() -> None:
     assert snapshot.tasks["s1-00001"].status.err == ""
 
 
-def test_without_nodes_it_just_says_so() -> None:
+def test_task_reports_no_suitable_node_in_an_empty_cluster() -> None:
     assert why(placed(waiting(after(service()), 1))) == "no suitable node"
 
 
@@ -91,7 +91,7 @@ def test_constraints_choose_nodes(constraint: str, expected: str) -> None:
 @pytest.mark.parametrize(
     "wishes", [Extensions(run=RunOptions(privileged=True)), Extensions(image_from="nodes")]
 )
-def test_a_node_that_would_pass_over_a_wish_gets_no_task_with_it(wishes: Extensions) -> None:
+def test_task_is_not_assigned_to_a_node_too_old_for_its_options(wishes: Extensions) -> None:
     wanted = replace(service().object, extensions=wishes)
     newer = replace(node("b").object, description=NodeDescription(feature_level=RUN_OPTIONS.level))
     snapshot = placed(waiting(after(node("a"), Put(object=wanted)), 1))
@@ -102,7 +102,7 @@ def test_a_node_that_would_pass_over_a_wish_gets_no_task_with_it(wishes: Extensi
     assert places(placed(after(Put(object=newer), snapshot=snapshot))) == {"b": 1}
 
 
-def test_every_filter_explains_itself_the_one_that_refused_most_first() -> None:
+def test_rejection_reasons_are_ordered_by_node_count() -> None:
     nodes = [
         node("a", disk="hdd"), node("b", disk="hdd"), node("c", disk="hdd"),
         node("d", disk="ssd", cpus=1), node("e", disk="ssd", cpus=1), node("f", state=NodeState.DOWN),
@@ -115,7 +115,7 @@ def test_every_filter_explains_itself_the_one_that_refused_most_first() -> None:
     assert why(snapshot) == f"no suitable node ({expected})"
 
 
-def test_reservations_are_counted_and_never_overdrawn() -> None:
+def test_reservations_never_exceed_node_capacity() -> None:
     snapshot = placed(
         waiting(after(node("a", memory=4 * GIB), node("b", memory=3 * GIB), service(memory=GIB)), 9)
     )
@@ -123,7 +123,7 @@ def test_reservations_are_counted_and_never_overdrawn() -> None:
     assert why(snapshot) == "no suitable node (insufficient resources on 2 nodes)"
 
 
-def test_room_is_there_again_when_a_task_has_ended() -> None:
+def test_reservation_is_released_only_when_the_task_has_stopped() -> None:
     snapshot = placed(waiting(after(node("a", memory=GIB), service(memory=GIB)), 2))
     held = next(task.id for task in snapshot.tasks.values() if task.node_id)
     snapshot = placed(after(TaskChange(id=held, desired_state=TaskState.SHUTDOWN), snapshot=snapshot))
@@ -142,7 +142,7 @@ def test_a_node_whose_memory_shrank_still_takes_tasks_that_reserve_none() -> Non
     assert places(snapshot, "s2") == {"a": 1}
 
 
-def test_empty_members_of_a_request_cost_nothing() -> None:
+def test_empty_placement_and_resources_add_no_requirements() -> None:
     asked = TaskSpec(
         container_spec=ContainerSpec(image="x"),
         placement=Placement(),
@@ -163,7 +163,7 @@ def test_generic_resources_are_counted_whether_named_or_not() -> None:
     assert why(snapshot) == "no suitable node (insufficient resources on 3 nodes)"
 
 
-def test_a_host_port_is_given_once_a_node() -> None:
+def test_host_port_is_assigned_once_per_node() -> None:
     port = PortConfig(protocol="tcp", target_port=80, published_port=8080, publish_mode="host")
     snapshot = placed(
         waiting(after(node("a"), node("b"), service("s1", ports=(port,)), service("s2", ports=(port,))), 2)
@@ -173,7 +173,7 @@ def test_a_host_port_is_given_once_a_node() -> None:
     assert why(snapshot, "s2") == "no suitable node (host-mode port already in use on 2 nodes)"
 
 
-def test_a_host_port_on_one_address_meets_the_same_on_all_but_not_on_another() -> None:
+def test_host_port_conflicts_with_the_wildcard_address_but_not_with_another_address() -> None:
     def on(address: str) -> PortConfig:
         return PortConfig(
             protocol="tcp", target_port=80, published_port=8080, publish_mode="host", host_ip=address
@@ -200,7 +200,7 @@ def test_max_replicas_per_node_hold_on_every_node() -> None:
     assert why(snapshot) == "no suitable node (max replicas per node limit exceed)"
 
 
-def test_the_platform_must_be_one_of_the_images() -> None:
+def test_node_must_match_a_platform_of_the_image() -> None:
     arm = node("arm", platform=Platform(os="linux", architecture="aarch64"))
     snapshot = placed(
         waiting(after(node("amd"), arm, service(platforms=(Platform(os="linux", architecture="arm64"),))), 1)
@@ -233,7 +233,7 @@ def test_a_node_needs_the_plugins_that_a_task_names() -> None:
     assert why(snapshot, "s3") == "no suitable node (missing plugin on 2 nodes)"
 
 
-def test_a_task_on_an_overlay_needs_a_node_whose_kernel_balances_and_others_do_not() -> None:
+def test_only_tasks_on_an_overlay_need_a_node_in_the_routing_mesh() -> None:
     user = replace(node("a").object, description=NodeDescription(hostname="host-a", in_routing_mesh=False))
     snapshot = after(
         Put(object=user),
@@ -251,7 +251,7 @@ def test_a_task_on_an_overlay_needs_a_node_whose_kernel_balances_and_others_do_n
     assert_wording("explanations", "no overlay support", refusal.reasons)
 
 
-def test_a_constraint_that_cannot_be_read_suits_no_node() -> None:
+def test_malformed_constraint_matches_no_node() -> None:
     snapshot = placed(waiting(after(node("a"), service(constraints=("what",))), 1))
     assert why(snapshot) == "no suitable node (scheduling constraints not satisfied on 1 node)"
 

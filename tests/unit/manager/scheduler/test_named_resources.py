@@ -1,6 +1,4 @@
-"""A named generic resource is one task's own: given by the scheduler, remembered, and free again when the
-task has ended.
-"""
+"""A named generic resource is assigned to one task at a time, and is released when the task ends."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -67,7 +65,7 @@ def placed(snapshot: Snapshot) -> Snapshot:
     return apply_changes(snapshot, *done.changes) if done.changes else snapshot
 
 
-def test_a_task_gets_names_of_its_own_and_they_are_free_after_its_end() -> None:
+def test_task_holds_its_named_resources_until_it_ends() -> None:
     snapshot = placed(waiting(world(1, 3, 2), "t1", "t2"))
     assert [one.value for one in snapshot.tasks["t1"].resources] == ["u0", "u1"]
     assert snapshot.tasks["t2"].node_id == ""
@@ -82,7 +80,7 @@ def test_a_task_gets_names_of_its_own_and_they_are_free_after_its_end() -> None:
     st.integers(1, 3),
     st.lists(st.tuples(st.booleans(), st.integers(0, 9)), max_size=12),
 )
-def test_no_name_is_ever_given_twice(
+def test_named_resource_is_never_assigned_to_two_live_tasks(
     nodes: int, names: int, each: int, story: list[tuple[bool, int]]
 ) -> None:
     snapshot = world(nodes, names, each)

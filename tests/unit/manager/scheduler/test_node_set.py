@@ -1,4 +1,4 @@
-"""Placing by load, with nodes that take no other tasks."""
+"""Ordering nodes by load when a pinned task needs a node that accepts no other tasks."""
 
 from msgspec.structs import replace
 
@@ -11,7 +11,7 @@ from shoal_common.api.storage.volumes import DRAIN_VOLUMES, STICKY_LABEL
 from tests.unit.manager.scheduler.scheduler_helpers import after, node, placed, places, service, waiting
 
 
-def test_a_task_follows_its_volume_to_a_drained_node_beside_others_that_are_placed() -> None:
+def test_pinned_task_is_assigned_to_its_drained_node_in_a_pass_with_other_tasks() -> None:
     volume = Mount(type="volume", source="data", volume_options=VolumeOptions(labels={STICKY_LABEL: "true"}))
     follows = service("second", volume_driver="local")
     assert isinstance(follows.object, Service)

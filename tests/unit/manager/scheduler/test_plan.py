@@ -1,4 +1,4 @@
-"""Placing: filters that explain themselves, preferences, even spread, and nothing given twice."""
+"""Task placement: spreading, preferences, failure penalties, capacity and bounded passes."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -36,7 +36,7 @@ def test_tasks_of_a_service_are_spread_evenly() -> None:
     )
 
 
-def test_among_nodes_with_as_many_of_the_service_the_emptier_is_taken() -> None:
+def test_spread_ties_are_broken_by_total_task_count() -> None:
     snapshot = placed(
         waiting(
             after(node("a"), node("b"), service("s1"), service("s2", constraints=("node.id==a",))), 4, "s2"
@@ -48,7 +48,7 @@ def test_among_nodes_with_as_many_of_the_service_the_emptier_is_taken() -> None:
     assert places(snapshot) == {"a": 1, "b": 1}
 
 
-def test_a_replacement_goes_where_the_service_has_fewest() -> None:
+def test_replacement_goes_to_the_node_with_the_fewest_replicas() -> None:
     snapshot = placed(waiting(after(node("a"), node("b"), node("c"), service()), 6))
     gone = min(task.id for task in snapshot.tasks.values() if task.node_id == "b")
     snapshot = after(TaskChange(id=gone, desired_state=TaskState.SHUTDOWN), snapshot=snapshot)
@@ -86,13 +86,13 @@ def test_nested_preferences_spread_level_by_level() -> None:
     assert places(snapshot) == {"a1": 2, "a2": 1, "a3": 1, "b1": 4}
 
 
-def test_nodes_without_the_attribute_are_a_part_of_their_own() -> None:
+def test_nodes_without_the_preference_label_form_their_own_group() -> None:
     nodes = [node("a1", zone="a"), node("x1"), node("x2")]
     snapshot = placed(waiting(after(*nodes, service(preferences=("node.labels.zone",))), 4))
     assert places(snapshot) == {"a1": 2, "x1": 1, "x2": 1}
 
 
-def test_a_part_that_is_full_leaves_the_rest_to_the_others() -> None:
+def test_full_preference_group_overflows_to_the_others() -> None:
     nodes = [node("a1", zone="a", cpus=1), node("b1", zone="b", cpus=8)]
     snapshot = placed(waiting(after(*nodes, service(preferences=("node.labels.zone",), cpus=1)), 6))
     assert places(snapshot) == {"a1": 1, "b1": 5}
@@ -107,7 +107,7 @@ def test_a_node_where_the_service_keeps_failing_comes_last() -> None:
     assert places(snapshot) == {"a": 1, "b": 2}
 
 
-def test_where_it_fails_everywhere_the_node_with_the_fewest_failures_is_next() -> None:
+def test_node_with_the_fewest_failures_is_chosen_if_the_service_fails_everywhere() -> None:
     snapshot = waiting(after(node("a"), node("b"), node("c"), service()), 1)
     template = snapshot.services["s1"].template_version
     assert places(placed(snapshot, failures={("s1", template): {"a": 15, "b": 10, "c": 10}})) == {"b": 1}
@@ -117,7 +117,7 @@ def test_where_it_fails_everywhere_the_node_with_the_fewest_failures_is_next() -
 
 
 # -- tasks that belong to a node -----------------------------------------------------------------------------
-def test_a_task_of_a_global_service_is_only_checked() -> None:
+def test_global_task_is_confirmed_on_its_preassigned_node() -> None:
     snapshot = placed(waiting(after(node("a"), node("b"), service(memory=GIB)), 1, node_id="b"))
     task = snapshot.tasks["s1-00001"]
     assert (task.node_id, task.state, task.status.message) == (
@@ -125,7 +125,7 @@ def test_a_task_of_a_global_service_is_only_checked() -> None:
     )  # fmt: skip
 
 
-def test_two_global_services_that_want_the_last_room_do_not_block_each_other() -> None:
+def test_one_of_two_competing_global_tasks_gets_the_remaining_capacity() -> None:
     snapshot = after(node("a", memory=GIB), service("s1", memory=GIB), service("s2", memory=GIB))
     snapshot = placed(waiting(waiting(snapshot, 1, "s1", node_id="a"), 1, "s2", node_id="a"))
     assert [snapshot.tasks[task_id].state for task_id in ("s1-00001", "s2-00001")] == [
@@ -135,19 +135,19 @@ def test_two_global_services_that_want_the_last_room_do_not_block_each_other() -
     assert why(snapshot, "s2") == "no suitable node (insufficient resources on 1 node)"
 
 
-def test_its_node_being_drained_is_said() -> None:
+def test_task_preassigned_to_a_drained_node_reports_it_as_unavailable() -> None:
     snapshot = placed(waiting(after(node("a", availability=Availability.DRAIN), service()), 1, node_id="a"))
     assert why(snapshot) == "no suitable node (1 node not available for new tasks)"
 
 
 # -- rounds --------------------------------------------------------------------------------------------------
-def test_a_round_is_bounded_and_names_what_it_left() -> None:
+def test_pass_is_bounded_and_defers_the_remaining_tasks() -> None:
     snapshot = waiting(after(node("a"), service()), 30)
     done = schedule_tasks(snapshot, limit=10)
     assert (len(done.changes), len(done.deferred)) == (10, 20)
 
 
-def test_a_round_looks_at_a_bounded_number_of_nodes() -> None:
+def test_pass_visits_a_bounded_number_of_nodes() -> None:
     nodes = [node(f"n{number:02}", memory=1) for number in range(20)]
     snapshot = after(*nodes, *(service(f"s{number}", memory=GIB) for number in range(10)))
     for number in range(10):
@@ -156,19 +156,19 @@ def test_a_round_looks_at_a_bounded_number_of_nodes() -> None:
     assert (len(done.unschedulable), len(done.deferred)) == (3, 7)
 
 
-def test_the_same_refusal_is_not_written_again() -> None:
+def test_unchanged_scheduling_error_is_not_written_again() -> None:
     snapshot = placed(waiting(after(service()), 3))
     done = schedule_tasks(snapshot)
     assert (done.changes, len(done.unschedulable)) == ([], 3)
 
 
-def test_tasks_that_shall_not_run_are_not_placed() -> None:
+def test_task_with_desired_state_shutdown_is_not_scheduled() -> None:
     snapshot = waiting(after(node("a"), service()), 1)
     snapshot = after(TaskChange(id="s1-00001", desired_state=TaskState.SHUTDOWN), snapshot=snapshot)
     assert schedule_tasks(snapshot) == SchedulingResult(changes=[], unschedulable=[], deferred=[])
 
 
-def test_a_roster_is_kept_as_long_as_no_node_changes() -> None:
+def test_feasibility_cache_is_reused_until_a_node_changes() -> None:
     snapshot = waiting(after(node("a"), service()), 1)
     roster = FeasibilityCache.for_snapshot(snapshot)
     assert FeasibilityCache.for_snapshot(placed(snapshot), roster) is roster
@@ -202,7 +202,7 @@ machine = st.fixed_dictionaries(
     st.lists(st.tuples(case, st.integers(1, 12)), min_size=1, max_size=4),
     st.integers(1, 7),
 )
-def test_nothing_is_overdrawn_and_nobody_waits_who_could_run(
+def test_no_node_is_overcommitted_and_no_schedulable_task_stays_pending(
     machines: list, cases: list, slice_: int
 ) -> None:
     snapshot = EMPTY_SNAPSHOT
@@ -244,7 +244,7 @@ def _fits(snapshot: Snapshot, service_id: str, wishes: dict) -> None:
 
 
 @given(st.integers(1, 9), st.lists(st.integers(1, 15), min_size=1, max_size=5))
-def test_the_spread_of_a_service_differs_by_one_at_most(nodes: int, batches: list[int]) -> None:
+def test_replica_counts_of_nodes_differ_by_at_most_one(nodes: int, batches: list[int]) -> None:
     snapshot = after(service(), *(node(f"n{number}") for number in range(nodes)))
     for count in batches:
         snapshot = placed(waiting(snapshot, count))

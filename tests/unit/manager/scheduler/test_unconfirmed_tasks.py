@@ -1,6 +1,4 @@
-"""A recovered swarm starts no task with data while the one that replaced it may run on a node that has not
-come back.
-"""
+"""After a forced recovery, a task that writes data waits for nodes that may still be running its slot."""
 
 from msgspec.structs import replace
 
@@ -72,7 +70,7 @@ def heard(snapshot: Snapshot, state: NodeState) -> Snapshot:
     )
 
 
-def test_it_waits_for_the_node_and_says_so() -> None:
+def test_task_waits_for_an_unconfirmed_node_and_reports_the_reason() -> None:
     snapshot = with_next(recovered())
     assert snapshot.tasks["next"].node_id == ""
     assert why(snapshot) == (
@@ -82,7 +80,7 @@ def test_it_waits_for_the_node_and_says_so() -> None:
         assert placed(heard(snapshot, state)).tasks["next"].node_id
 
 
-def test_what_cannot_run_there_or_harm_anything_starts_at_once() -> None:
+def test_task_does_not_wait_if_it_writes_no_data_or_cannot_run_on_the_unconfirmed_node() -> None:
     read_only = replace(DATA, read_only=True)
     for snapshot in (
         recovered(mount=read_only),
@@ -92,7 +90,7 @@ def test_what_cannot_run_there_or_harm_anything_starts_at_once() -> None:
         assert with_next(snapshot).tasks["next"].node_id
 
 
-def test_a_task_that_ran_since_then_is_replaced_at_once() -> None:
+def test_task_that_ran_after_the_recovery_is_replaced_immediately() -> None:
     """An update, or a move to another node, does not interrupt a service."""
     snapshot = recovered()
     alive = apply_changes(snapshot, Put(object=task(snapshot, "alive", TaskState.RUNNING, "m")), at=6)
@@ -100,7 +98,7 @@ def test_a_task_that_ran_since_then_is_replaced_at_once() -> None:
     assert with_next(ended(alive, "alive", TaskState.SHUTDOWN)).tasks["next"].node_id
 
 
-def test_a_service_that_was_made_since_then_starts_at_once() -> None:
+def test_service_created_after_the_recovery_starts_immediately() -> None:
     snapshot = recovered()
     made = Service(
         id="s2", spec=ServiceSpec(name="s2", task_template=snapshot.services["s1"].spec.task_template)
@@ -109,7 +107,7 @@ def test_a_service_that_was_made_since_then_starts_at_once() -> None:
     assert sum(places(placed(waiting(snapshot, 2, "s2")), "s2").values()) == 2
 
 
-def test_a_swarm_that_was_never_recovered_waits_for_nobody() -> None:
+def test_task_does_not_wait_in_a_cluster_that_was_never_recovered() -> None:
     snapshot = recovered()
     assert snapshot.cluster is not None
     assert snapshot.cluster.recoveries == (
