@@ -29,7 +29,7 @@ from testkit.engine_choice import skip_without_dockerd
 from testkit.git_server import Repository, serve_repository
 from testkit.images import busybox_archive, saved_image, shared_libraries
 from testkit.netlab import Host, terminate_process
-from testkit.registry import REGISTRY, log_in, push, serve_registry
+from testkit.registry import PASSWORD, REGISTRY, log_in, push, serve_registry
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -165,6 +165,11 @@ def test_private_images_are_found_wherever_the_dockerfile_names_them(shoal):
         f"FROM base-${{TARGETARCH}}\nCOPY --from={PUBLIC} /bin/busybox /copy\nRUN echo $NAME > /out\n"
     )
     shoal.write({"Dockerfile": dockerfile})
+    if not shoal.has_buildx:  # the three entries of Docker's browser login
+        key = f"https://{REGISTRY}/v1/"
+        log_in(
+            shoal.directory / "config", {f"{key}access-token": "a", key: PASSWORD, f"{key}refresh-token": "r"}
+        )
     assert shoal.output_of(shoal("build", "-q", ".")) == ["private/base:1"]
 
 

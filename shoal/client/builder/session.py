@@ -54,9 +54,7 @@ class SessionServices:
         agents: Mapping[str, str],
     ) -> None:
         """`credentials` is keyed by registry. `secrets` and `agents` (socket paths) are keyed by ID."""
-        self._credentials = {
-            registry_auth.normalize_server(server): login for server, login in credentials.items()
-        }
+        self._credentials = credentials
         self._secrets, self._agents = secrets, agents
 
     def service(self, call: Any) -> Any:
@@ -86,7 +84,7 @@ class SessionServices:
 
     def credentials(self, host: str) -> bytes:
         """Return the credentials for a registry. Empty credentials mean anonymous access."""
-        login = self._credentials.get(registry_auth.normalize_server(host), {})
+        login = registry_auth.find_login(self._credentials, registry_auth.normalize_server(host))
         if token := login.get("identitytoken"):
             return pack_message([(2, token.encode())])
         return pack_message(

@@ -56,7 +56,7 @@ def erase_credentials(config_dir: str | PathLike[str], server: str) -> bool:
     entries = {
         name: entry
         for name, entry in (config.get("auths") or {}).items()
-        if registry_auth.extract_host(name) != registry_auth.extract_host(server)
+        if registry_auth.normalize_server(name) != registry_auth.normalize_server(server)
     }
     if entries != (config.get("auths") or {}):
         _write_config(config_dir, {**config, "auths": entries})

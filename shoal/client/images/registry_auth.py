@@ -80,14 +80,21 @@ def load_stored_credentials(config: Mapping[str, Any], server: str) -> dict[str,
 
 def _find_in_auths(config: Mapping[str, Any], server: str) -> dict[str, str]:
     """Look up a server in the config's `auths`, whose keys can be hostnames or URLs."""
-    entries = config.get("auths") or {}
-    if entry := entries.get(server):
-        return _decode_auth_entry(entry, server)
-    for name, entry in entries.items():
-        # The Docker CLI leaves an empty entry when a helper holds the credentials.
-        if extract_host(name) == extract_host(server):
-            return _decode_auth_entry(entry, server) if entry else {}
-    return {}
+    entry = find_login(config.get("auths") or {}, server)
+    return _decode_auth_entry(entry, server) if entry else {}
+
+
+def find_login(logins: Mapping[str, Mapping[str, str]], server: str) -> Mapping[str, str]:
+    """Return the entry with the exact key, or else the first one for the same registry."""
+    registry = normalize_server(server)
+    others = (key for key in logins if _is_login_key(key) and normalize_server(key) == registry)
+    # The Docker CLI leaves an empty entry when a helper holds the credentials.
+    return next(filter(None, map(logins.get, (server, registry, *others))), {})
+
+
+def _is_login_key(key: str) -> bool:
+    """Docker's browser login also stores the account's OAuth tokens, which no registry may receive."""
+    return bool(extract_host(key)) and not key.endswith(("/access-token", "/refresh-token"))
 
 
 def load_all_credentials(session: ClientContext) -> dict[str, dict[str, str]]:
@@ -107,8 +114,10 @@ def load_all_credentials(session: ClientContext) -> dict[str, dict[str, str]]:
             servers |= json.loads(run_credential_helper(str(store), "list", "", "all servers") or "{}").keys()
         except (CliError, ValueError, AttributeError) as error:
             session.warn(f"WARNING: continuing without credentials from store {store}: {error}")
+    servers = set(filter(_is_login_key, servers))
     by_server = {}
-    for server in sorted(servers):
+    # Builders prefer a registry's usual key, so it must have the login that a pull would use.
+    for server in sorted({*servers, *map(normalize_server, servers)}):
         try:
             if auth := load_credentials(session, server):
                 by_server[server] = auth

@@ -22,10 +22,12 @@ from shoal.cli.commands.volumes import volume
 from shoal.cli.formatting.render import QUIET, make_format_flag
 from shoal.cli.framework.command import Command
 from shoal.cli.session import Session
+from shoal.client.builder.session import SessionServices
 from shoal.client.connection.docker_config import build_proxy_env, resolve_custom_headers
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import ParsedArguments
 from shoal.client.images import registry_auth
+from shoal_common.formats.protobuf import unpack_message
 from testkit.assertions import GoldenTable
 
 GOLDEN = GoldenTable("cli_messages")
@@ -272,3 +274,23 @@ def test_headers_are_sent_as_by_dockers_client(env: dict[str, str], sent: object
 def test_a_variable_for_headers_without_a_value_is_refused() -> None:
     with pytest.raises(CliError, match="NAME=VALUE"):
         resolve_custom_headers({}, {"DOCKER_CUSTOM_HEADERS": "Authorization"})
+
+
+@pytest.mark.parametrize(
+    ("host", "users", "expected"),
+    [
+        ("registry-1.docker.io", {"docker.io": "old", "https://index.docker.io/v1/": "me"}, "me"),
+        ("registry-1.docker.io", {"docker.io": "me"}, "me"),
+        ("registry-1.docker.io", {}, ""),
+        ("a.test", {"https://a.test/v2/": "old", "a.test": "me"}, "me"),
+        ("a.test", {"https://a.test/v2/": "me", "http://a.test": "old"}, "me"),
+    ],
+)
+def test_builds_and_pulls_use_the_same_login_and_no_oauth_token(tmp_path, host, users, expected):
+    tokens = {f"https://index.docker.io/v1/{kind}-token": "token" for kind in ("access", "refresh")}
+    session = session_with(tmp_path, {"auths": {key: entry(user) for key, user in (tokens | users).items()}})
+    logins = registry_auth.load_all_credentials(session)
+    assert "token" not in str(logins)
+    assert unpack_message(SessionServices(logins, {}, {}).credentials(host))[1] == [expected.encode()]
+    pulled = registry_auth.load_credentials(session, registry_auth.get_auth_server(f"{host}/app"))
+    assert pulled.get("username", "") == expected
