@@ -305,7 +305,9 @@ class Inventory:
         self._refresh_requests.set(self._refresh_requests.value + 1)
 
     async def watch_volumes(self, watch_created: Callable[[], AsyncGenerator[None, None]]) -> None:
-        """Refresh when a volume is created, because its label decides who may mount it. Never returns."""
+        """Refresh when a volume is created, because its label decides who may mount it, and when a plugin is
+        enabled or disabled. Never returns.
+        """
         while True:
             try:
                 async with aclosing(watch_created()) as creations:

@@ -123,7 +123,9 @@ class DockerEngine:
         version = await self._client.get_version_response()
         if is_shoal_daemon(version):
             raise EngineAddressIsShoal(self.address.text)
-        info = parse_engine_info((await self._client.request_checked("GET", "/info")).json(), version)
+        details = (await self._client.request_checked("GET", "/info")).json()
+        plugins = await self._client.request("GET", "/plugins")  # Podman has no such route
+        info = parse_engine_info(details, version, (plugins.ok and plugins.json()) or ())
         self._selinux_enabled = info.enforces_selinux_labels
         return info
 

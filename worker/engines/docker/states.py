@@ -133,7 +133,9 @@ def parse_container_summary(container: JsonObject) -> ContainerState:
 
 
 # -- engine info ---------------------------------------------------------------------------------------------
-def parse_engine_info(info: JsonObject, version: JsonObject) -> EngineInfo:
+def parse_engine_info(
+    info: JsonObject, version: JsonObject, managed_plugins: Sequence[Mapping[str, Any]] = ()
+) -> EngineInfo:
     """Parse the `GET /info` and `GET /version` responses."""
     name = "podman" if is_podman_response(version) else "docker"
     architecture = str(info.get("Architecture") or "")
@@ -151,7 +153,7 @@ def parse_engine_info(info: JsonObject, version: JsonObject) -> EngineInfo:
         cpus=int(info.get("NCPU") or 0),
         memory_bytes=int(info.get("MemTotal") or 0),
         labels=dict(str(label).partition("=")[::2] for label in info.get("Labels") or ()),
-        plugins=tuple(_iter_plugins(info.get("Plugins") or {})),
+        plugins=tuple(_iter_plugins(info.get("Plugins") or {}, managed_plugins)),
         in_swarm_mode=not is_shoal_daemon(version) and swarm not in ("inactive", ""),
         container_root=parse_remapped_root(data_root) if "name=userns" in security else (0, 0),
         enforces_selinux_labels="name=selinux" in security,
@@ -160,9 +162,19 @@ def parse_engine_info(info: JsonObject, version: JsonObject) -> EngineInfo:
     )
 
 
-def _iter_plugins(names: Mapping[str, Sequence[str] | None]) -> Iterator[Mapping[str, str]]:
+def _iter_plugins(
+    names: Mapping[str, Sequence[str] | None], managed: Sequence[Mapping[str, Any]]
+) -> Iterator[Mapping[str, str]]:
+    """`/info` omits managed volume and log plugins. As in Swarm, add the enabled entries of `/plugins`."""
     for kind in ("Volume", "Network", "Authorization", "Log"):
-        for name in sorted(names.get(kind) or ()):
+        enabled = (
+            plugin["Name"]
+            for plugin in managed
+            if plugin.get("Enabled")
+            for interface in plugin["Config"]["Interface"].get("Types") or ()
+            if interface.startswith(f"docker.{kind.lower()}driver/")
+        )
+        for name in sorted({*(names.get(kind) or ()), *enabled}):
             yield {"Type": kind, "Name": str(name)}
 
 

@@ -49,8 +49,11 @@ class DockerVolumes:
         return [_parse_volume(volume) for volume in body.get("Volumes") or ()]
 
     async def watch_created(self) -> AsyncGenerator[None, None]:
-        """Yield whenever the engine has created volumes, until it closes the stream."""
-        query = {"filters": json.dumps({"type": ["volume"], "event": ["create"]})}
+        """Yield whenever the engine has created volumes or switched a plugin, until it closes the stream."""
+        filters = {"type": ["volume"], "event": ["create"]}
+        if not (await self._client.get_versions()).is_podman:
+            filters = {"type": ["volume", "plugin"], "event": ["create", "enable", "disable", "remove"]}
+        query = {"filters": json.dumps(filters)}
         async with self._client.stream("GET", "/events", query=query) as response:
             while await response.read_chunk():
                 yield
