@@ -1,5 +1,6 @@
 """Preflight checks that block a migration, each with a suggested fix. Performs no I/O."""
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Network
 
@@ -7,8 +8,10 @@ from msgspec.structs import replace
 
 from manager.ca.authority import CAKeyPair
 from manager.ca.bootstrap import BootstrapConfig
+from manager.scheduler.filters import check_node_filters, format_scheduling_error
+from manager.scheduler.requirements import build_requirements
 from node_agent.host_tools.adoption.hosts import COMMAND_NOT_FOUND, HostStepError
-from node_agent.host_tools.adoption.initial_state import Rejection, build_imported_state
+from node_agent.host_tools.adoption.initial_state import ImportedState, build_imported_state
 from node_agent.host_tools.adoption.inspect_host import EngineReport, HostReport
 from node_agent.host_tools.adoption.inventory import NodeRow
 from node_agent.host_tools.adoption.old_swarm import Json, OldSwarm
@@ -202,7 +205,7 @@ def check_admission(context: PlanContext) -> Iterator[PlanEntry]:
         for entry in rule(context)
         for name in entry.names
     }
-    rejections = _find_rejections(context.old)
+    rejections = _import_state(context.old).rejections
     only_services = all(kind == "service" for kind, _, _ in rejections)
     for kind, name, error in rejections:
         if name in reported:
@@ -214,8 +217,31 @@ def check_admission(context: PlanContext) -> Iterator[PlanEntry]:
         yield PlanEntry(kind=kind, names=(name,), text=str(error), remediation=remediation)
 
 
-def _find_rejections(old_swarm: OldSwarm) -> Sequence[Rejection]:
-    """Build the initial state with placeholder secrets and keys, and return the rejected objects."""
+def check_scheduling(context: PlanContext) -> Iterator[PlanEntry]:
+    """Find running services whose next task no node would accept.
+
+    Free capacity is not checked, because a replacement gets that of its predecessor.
+    """
+    snapshot = _import_state(context.old).snapshot
+    running = {task.get("ServiceID") for task in context.old.tasks if task["Status"]["State"] == "running"}
+    # As in `is_update_active`, a service that already waits for a node on Swarm is no blocker.
+    running -= {task.get("ServiceID") for task in context.old.tasks if task["Status"]["State"] == "pending"}
+    for service in sorted(snapshot.services.values(), key=lambda service: service.spec.name):
+        requirements = build_requirements(snapshot.templates[service.id, service.template_version])
+        failed = [
+            check_node_filters(requirements.node_requirements, node) for node in snapshot.nodes.values()
+        ]
+        if service.id in running and all(failed):
+            reason = format_scheduling_error(Counter(filter(None, failed)))
+            yield _service_blocker(
+                service.spec.name,
+                f"its running tasks could not be replaced: {reason}",
+                "give a node the plugins, labels and platform that the service requires, or update it",
+            )
+
+
+def _import_state(old_swarm: OldSwarm) -> ImportedState:
+    """Build the initial state with placeholder secrets and keys."""
     bootstrap_config = BootstrapConfig(
         cluster_id=old_swarm.swarm["ID"],
         node_id=old_swarm.info["Swarm"]["NodeID"],
@@ -231,7 +257,7 @@ def _find_rejections(old_swarm: OldSwarm) -> Sequence[Rejection]:
     with_data = replace(
         old_swarm, secrets_data={secret["ID"]: b"?" for secret in old_swarm.secrets}, tasks=()
     )
-    return build_imported_state(with_data, bootstrap_config).rejections
+    return build_imported_state(with_data, bootstrap_config)
 
 
 def check_ingress_encryption(context: PlanContext) -> Iterator[PlanEntry]:
@@ -293,6 +319,7 @@ RULES: Sequence[PlanRule] = (
     check_unsupported_services,
     check_secret_drivers,
     check_admission,
+    check_scheduling,
     check_ingress_encryption,
     check_active_updates,
 )

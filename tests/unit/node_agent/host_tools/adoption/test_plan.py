@@ -286,3 +286,15 @@ def test_plan_lists_the_fields_that_are_dropped() -> None:
     text = str(make_plan(old, WELL))
     assert "TaskTemplate.Resources.HugePages" in text
     assert "Resources.MemorySwappiness" not in text
+
+
+def test_running_service_that_no_node_would_accept_again_is_a_blocker() -> None:
+    old = altered("services/shop_api/Spec/TaskTemplate/LogDriver", {"Name": "loki"})
+    for node in old.nodes:
+        node["Description"]["Engine"]["Plugins"] = [{"Type": "Log", "Name": "json-file"}]
+    (blocker,) = said(old, "blockers")
+    assert "shop_api" in blocker
+    assert "missing plugin" in blocker
+    assert said(replace(old, tasks=()), "blockers") == []
+    old.nodes[0]["Description"]["Engine"]["Plugins"].append({"Type": "Log", "Name": "loki:latest"})
+    assert said(old, "blockers") == []
