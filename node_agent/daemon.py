@@ -47,8 +47,10 @@ from node_agent.snapshots.status import SnapshotStatus
 from node_agent.startup import StartupTasks
 from node_agent.state.directory import StateDirectory
 from shoal_common.aio.clock import SystemClock
-from shoal_common.aio.supervise import background, wait_first
+from shoal_common.aio.loop_supervisor import Auxiliary, Critical, Supervisor
+from shoal_common.aio.supervise import wait_first
 from shoal_common.api.errors import ShoalError
+from shoal_common.api.reports import NODE_LOOP_FAILURE
 from shoal_common.version import VERSION
 from worker.data_plane.crypt.driver import (
     UnavailableDriver,
@@ -129,6 +131,7 @@ async def _serve(
     inventory = Inventory(engine.engine, volumes, config, clock, mesh_attached=not data_plane.reason)
     # The node description must be ready before the first session with a manager.
     await inventory.refresh()
+    supervisor = Supervisor(clock, rng, template=NODE_LOOP_FAILURE, on_change=inventory.report_loop_failures)
 
     # Node lifecycle, restored from the state directory
     freezes, start_gate = FreezeTracker(clock), StartGate()
@@ -152,6 +155,7 @@ async def _serve(
         start_gate=start_gate,
         data_plane=data_plane,
         inventory=inventory,
+        supervisor=supervisor,
         open_registries=partial(_open_registries, client, config),
         snapshot_status=SnapshotStatus(),
         reboot_host=partial(reboot_host, config.reboot_command),
@@ -195,22 +199,33 @@ async def _serve(
 
     errors = RecurringErrorHandler(clock, partial(inventory.report_cluster_problem, DAEMON_ERRORS))
     loops = (
-        Watchdog().run,
-        partial(memory.release_periodically, clock),
-        errors.run,
-        inventory.run,
-        partial(inventory.watch_volumes, volumes.watch_created),
-        lifecycle.run,
-        DockerSocketController(config, clock).run,
+        Critical(Watchdog().run),
+        Auxiliary(partial(memory.release_periodically, clock), "memory trimmer", "it uses more memory"),
+        Auxiliary(errors.run, "error counter", "recurring errors are only logged"),
+        Auxiliary(inventory.run, "inventory", "the node's description is out of date"),
+        Auxiliary(
+            partial(inventory.watch_volumes, volumes.watch_created),
+            "volume watcher",
+            "new volumes are noticed late",
+        ),
+        Critical(lifecycle.run),
+        Auxiliary(
+            DockerSocketController(config, clock).run,
+            "Docker socket watcher",
+            "the engine can take its socket back",
+        ),
     )
-    async with background(*loops), _handle_signals(partial(_reload, reload, inventory)) as shutdown_signal:
+    async with (
+        supervisor.start(*loops),
+        _handle_signals(partial(_reload, reload, inventory)) as shutdown_signal,
+    ):
         if machine.is_supervised():
             startup.manager_loader.request_restart = partial(signal.raise_signal, signal.SIGTERM)
         # Meanwhile, client connections queue in the listen backlog.
         await wait_first(lifecycle.wait_started, partial(asyncio.wait, [shutdown_signal]))
         if startup.verifier is not None:
             startup.verifier.close()  # unused if the manager is locked or failed to start
-        async with background(*api_loops):
+        async with supervisor.start(*api_loops):
             # All long-lived objects have been allocated by now.
             machine.tune_gc()
             machine.sd_notify("READY=1")

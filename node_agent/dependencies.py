@@ -16,6 +16,7 @@ from node_agent.manager_types import RegistriesFactory, StorageVerifier
 from node_agent.snapshots.status import SnapshotStatus
 from node_agent.state.directory import StateDirectory
 from shoal_common.aio.clock import Clock
+from shoal_common.aio.loop_supervisor import Supervisor
 from shoal_common.api.features import FEATURE_LEVEL
 from worker.data_plane.datapath_factory import DatapathChoice
 from worker.engine_proxy import OpenEngineApi
@@ -44,6 +45,7 @@ class NodeDependencies(Struct, frozen=True, kw_only=True):
     start_gate: StartGate
     data_plane: DatapathChoice
     inventory: Inventory
+    supervisor: Supervisor
     open_registries: RegistriesFactory
     """Creates a manager's image registry client."""
     snapshot_status: SnapshotStatus

@@ -134,6 +134,7 @@ class Inventory:
         self._refresh_requests = WatchedValue(0)
         """Incremented to request an early refresh."""
         self._host_problems: tuple[str, ...] = ()
+        self._loop_failures: tuple[str, ...] = ()
         self._cluster_problems: dict[str, str] = {}
         """Keyed by subject."""
         self.disks: tuple[DiskUsage, ...] = ()
@@ -168,6 +169,7 @@ class Inventory:
                     *self._cluster_problems.values(),
                 ),
             ),
+            *self._loop_failures,
             *self._check_disks(),
             *self._host_problems,
         )
@@ -239,6 +241,10 @@ class Inventory:
         `firewalled` means that the host firewall drops traffic from other nodes.
         """
         self._host_problems, self._firewalled = problems, firewalled
+        self._publish()
+
+    def report_loop_failures(self, messages: tuple[str, ...]) -> None:
+        self._loop_failures = messages
         self._publish()
 
     def report_unreachable(self, nodes: Iterable[Id]) -> None:

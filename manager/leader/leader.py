@@ -9,7 +9,7 @@ from manager.controlapi.control import Control
 from manager.dispatcher.dispatcher import LeaderDispatcher
 from manager.leader.membership import MembershipController
 from manager.leader.network_attachments import AttachmentService
-from manager.loops.supervisor import CriticalLoop, RestartableLoop
+from shoal_common.aio.loop_supervisor import CriticalLoop, RestartableLoop
 from shoal_common.api.contracts import AutoscaleReport
 
 

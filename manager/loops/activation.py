@@ -1,7 +1,7 @@
 """Holds back the controllers that act on the outside world until a restored cluster is activated."""
 
-from manager.loops.supervisor import Loop
 from manager.store.store import Store
+from shoal_common.aio.loop_supervisor import Loop
 from shoal_common.aio.stall_detector import StallDetector
 
 

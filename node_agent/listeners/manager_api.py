@@ -52,14 +52,15 @@ from node_agent.docker_api.teams.handlers import SharedDependencies, build_team_
 from node_agent.docker_api.teams.sessions import SessionManager
 from node_agent.gitops.on_demand import OnDemandGitOps
 from node_agent.listeners.manager_requests import LocalManagerRequests
-from node_agent.listeners.node_api import Loop, NodeApi
+from node_agent.listeners.node_api import NodeApi
 from node_agent.process import system as machine
 from node_agent.upgrade.snapshots import ManagerUpgradeStorage
+from shoal_common.aio.loop_supervisor import Auxiliary, NodeLoop
 from shoal_common.api.states import Kind
 from shoal_common.version import VERSION
 
 
-def install_manager_api(api: NodeApi) -> tuple[Loop, ...]:
+def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
     """Add the manager's handlers to the API's servers, and return their background loops."""
     config, swarm, client, dependencies = api.config, api.swarm, api.client, api.dependencies
     clock, events = api.clock, dependencies.events
@@ -158,8 +159,12 @@ def install_manager_api(api: NodeApi) -> tuple[Loop, ...]:
         swarm, clock, passwords=passwords, sessions=sessions, team_gateway=gateway
     )
     return (
-        problems.run,
-        sessions.run,
-        passwords.failed_sign_ins.run,
-        partial(gitops.run, swarm.wait_for_local_snapshot, deployer, machine.new_rng()),
+        Auxiliary(problems.run, "problem watcher", "problems cause no events"),
+        Auxiliary(sessions.run, "session recorder", "active console sessions can expire"),
+        Auxiliary(passwords.failed_sign_ins.run, "sign-in audit", "failed sign-ins are not recorded"),
+        Auxiliary(
+            partial(gitops.run, swarm.wait_for_local_snapshot, deployer, machine.new_rng()),
+            "Git sync",
+            "stacks are not deployed from Git",
+        ),
     )

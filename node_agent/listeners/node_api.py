@@ -1,12 +1,14 @@
 """The daemon's HTTP servers, with the handlers that every node has. `manager_api` adds the rest."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 from node_agent.config import Config, parse_host
 from node_agent.dependencies import NodeDependencies
+from node_agent.docker_api.http.listeners import ApiListener
 from node_agent.docker_api.http.origin_guard import OriginGuard
 from node_agent.docker_api.http.server import ApiServer
 from node_agent.docker_api.passthrough.container_names import ContainerNames, NamedContainers
@@ -31,20 +33,19 @@ from node_agent.listeners.team_listener import list_client_hosts
 from node_agent.membership.lifecycle import NodeLifecycle
 from node_agent.membership.swarm_node import MemberRole
 from shoal_common.aio.clock import Clock
-from shoal_common.aio.supervise import background
+from shoal_common.aio.loop_supervisor import Auxiliary, Critical, NodeLoop
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.version import VERSION
 from worker.engines.docker.client import EngineClient
 
 METRICS_IDLE_TIMEOUT = 300.0
 """Seconds that a metrics connection may stay idle between scrapes."""
-Loop = Callable[[], Coroutine[Any, Any, None]]
 
 
 class ManagerRole(MemberRole, Protocol):
     """The interface of `node_agent.manager_role`, which workers don't load."""
 
-    def install_api(self, api: "NodeApi") -> tuple[Loop, ...]: ...
+    def install_api(self, api: "NodeApi") -> tuple[NodeLoop, ...]: ...
 
 
 class NodeApi:
@@ -102,7 +103,7 @@ class NodeApi:
         self.team_gateway, self.console_gateway = ManagerGateway(lifecycle), ManagerGateway(lifecycle)
         self.server.token_gateway = AdminTokenGateway(swarm, self.team_gateway)
 
-        self._manager_loops = WatchedValue[tuple[Loop, ...]](())
+        self._manager_loops = WatchedValue[tuple[NodeLoop, ...]](())
         loader = dependencies.manager_loader
         stand_ins = StandIns(self.server, lifecycle, loader)
         self.server.fallback = stand_ins.require_manager
@@ -120,10 +121,10 @@ class NodeApi:
     async def _run_manager_loops(self) -> None:
         async for loops in self._manager_loops.values():
             if loops:
-                async with background(*loops):
+                async with self.dependencies.supervisor.start(*loops):
                     await asyncio.get_running_loop().create_future()
 
-    def build_loops(self, sockets: DaemonSockets) -> tuple[Loop, ...]:
+    def build_loops(self, sockets: DaemonSockets) -> tuple[NodeLoop, ...]:
         """Return the loops that serve the API on the bound sockets."""
         swarm, product = self.swarm, self._product.server
         team_server = ApiServer(
@@ -151,12 +152,26 @@ class NodeApi:
             idle_timeout=METRICS_IDLE_TIMEOUT,
         )
         return (
-            partial(swarm.wake_event_watchers, self.dependencies.events),
-            partial(self.server.run, sockets.api),
-            partial(metrics_server.run, sockets.metrics),
-            partial(self.webhook_server.run, sockets.webhooks),
-            partial(team_server.run, team_listeners),
-            partial(console_server.run, sockets.console),
-            self._run_manager_loops,
-            self._builds.run,
+            Auxiliary(
+                partial(swarm.wake_event_watchers, self.dependencies.events),
+                "event notifier",
+                "event streams are delayed",
+            ),
+            Critical(partial(self.server.run, sockets.api)),
+            Auxiliary(partial(_serve, metrics_server, sockets.metrics), "metrics server", "scrapes fail"),
+            Auxiliary(
+                partial(_serve, self.webhook_server, sockets.webhooks), "webhook server", "webhooks fail"
+            ),
+            Auxiliary(
+                partial(_serve, team_server, team_listeners), "team API", "team members cannot connect"
+            ),
+            Auxiliary(partial(_serve, console_server, sockets.console), "console API", "the console fails"),
+            Critical(self._run_manager_loops),
+            Auxiliary(self._builds.run, "build monitor", "builds compete with tasks"),
         )
+
+
+async def _serve(server: ApiServer, listeners: Sequence[ApiListener]) -> None:
+    """Serve on copies of the sockets. A server closes its own, and could then not be restarted."""
+    with ExitStack() as stack:
+        await server.run([item._replace(sock=stack.enter_context(item.sock.dup())) for item in listeners])

@@ -53,7 +53,7 @@ from node_agent.state.durable import AsyncFile
 from node_agent.state.event_journal import EventJournal
 from node_agent.upgrade.storage import UpgradeStorage
 from shoal_common.aio.clock import align_interval
-from shoal_common.aio.supervise import background
+from shoal_common.aio.loop_supervisor import Auxiliary, Critical
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import ManagerAddr
 from shoal_common.api.contracts import (
@@ -156,7 +156,10 @@ async def run_manager(
         deps.events, deps.state.events_file, RecordCipher(key, node.cluster_id), deps.clock
     )
     try:
-        async with journal.record(store), _serve_rpc(deps, node, manager, identity, pool) as bootstrap:
+        async with (
+            journal.record(store, deps.supervisor),
+            _serve_rpc(deps, node, manager, identity, pool) as bootstrap,
+        ):
             if not raft.status().last_index:
                 rejoiner.seeds.clear()  # a manager with an empty log cannot be fenced
             check_fencing = partial(
@@ -167,19 +170,33 @@ async def run_manager(
                 report_ca_mismatch=partial(deps.inventory.report_cluster_problem, "rejoin"),
                 clock=deps.clock,
             )
-            loops = (
-                manager.run,
-                bootstrap.run,
-                registration.run,
-                discovery.run,
-                autolock.run,
-                check_fencing,
-                _build_snapshot_controller(deps, node, manager).run,
-                _build_console_server(deps, store).run,
-                _build_split_brain_detector(deps, node, manager, identity).run,
-                partial(_report_problems, deps, manager, node.advertise_addr),
-            )
-            async with background(*loops, lambda: _reload_certificate_on_change(bootstrap, identity)):
+            async with deps.supervisor.start(
+                *manager.loops,
+                Critical(bootstrap.run),
+                Critical(registration.run),
+                Critical(discovery.run),
+                Critical(autolock.run),
+                Critical(check_fencing),
+                Auxiliary(
+                    _build_snapshot_controller(deps, node, manager).run,
+                    "snapshot controller",
+                    "no automatic snapshots are saved",
+                ),
+                Auxiliary(
+                    _build_console_server(deps, store).run, "console server", "this manager serves no console"
+                ),
+                Auxiliary(
+                    _build_split_brain_detector(deps, node, manager, identity).run,
+                    "split-brain detector",
+                    "a second cluster is not reported",
+                ),
+                Auxiliary(
+                    partial(_report_problems, deps, manager, node.advertise_addr),
+                    "manager report",
+                    "this manager's problems are not reported",
+                ),
+                Critical(partial(_reload_certificate_on_change, bootstrap, identity)),
+            ):
                 yield manager
     finally:
         # close() blocks on disk I/O.

@@ -7,11 +7,11 @@ running containers, as after any restart, so they are unaffected.
 import asyncio
 import enum
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -29,6 +29,7 @@ from node_agent.membership.wireguard import NodeWireGuard, apply_wireguard_assig
 from node_agent.membership.worker_component import WorkerSide, run_worker
 from node_agent.state.directory import NodeMetadata
 from node_agent.state.key_files import KeyFiles
+from shoal_common.aio.loop_supervisor import Auxiliary, Critical, NodeLoop
 from shoal_common.aio.supervise import background, wait_first
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import (
@@ -313,7 +314,7 @@ class SwarmNode:
                 self._wireguard.running(),
                 self._run_manager(),
                 self._run_worker(),
-                background(*self._loops),
+                self._deps.supervisor.start(*self._loops),
             ):
                 # first_of returns the index of the function that finished.
                 if await wait_first(self._exit_requested.wait, wait_stopped) == 1:
@@ -329,13 +330,13 @@ class SwarmNode:
             await self._pool.close()
 
     @property
-    def _loops(self) -> tuple[Callable[[], Coroutine[Any, Any, None]], ...]:
+    def _loops(self) -> tuple[NodeLoop, ...]:
         return (
-            self._renewer.run,
-            self._watch_role,
-            self._apply_endpoints,
-            self._rejoiner.run,
-            self._diagnostics.run,
+            Critical(self._renewer.run),
+            Critical(self._watch_role),
+            Critical(self._apply_endpoints),
+            Critical(self._rejoiner.run),
+            Auxiliary(self._diagnostics.run, "session check", "connection failures are not explained"),
         )
 
     def _on_wireguard_assignment(self, assignment: WireGuardAssignment) -> None:

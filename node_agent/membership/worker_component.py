@@ -36,6 +36,7 @@ from node_agent.process import system
 from node_agent.state.directory import NodeMetadata
 from node_agent.upgrade.handler import UpgradeHandler
 from node_agent.upgrade.storage import UpgradeStorage
+from shoal_common.aio.loop_supervisor import Auxiliary, Critical
 from shoal_common.aio.supervise import background
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import NodeUsage
@@ -223,31 +224,43 @@ async def run_worker(
                 report=deps.inventory.report_unreachable,
             )
             report_engine_status = partial(deps.inventory.watch_engine, worker.engine_reachable)
-            loops = (
-                worker.run,
-                worker_side.serve_streams,
-                worker_side.attachments.run,
-                worker_side.reboots.run,
-                worker_side.upgrades.run,
-                peer_monitor.run,
-                partial(
-                    monitor_path_mtu,
-                    lambda: plane.state,
-                    node.node_id,
-                    deps.clock,
-                    deps.inventory.report_path_mtus,
-                ),
-                meter.run,
-                traffic.run,
-                load.run,
-                retained_logs.run,
-                partial(request_logs.run, plane.read_requests),
-                partial(_collect_images, deps, worker_side),
-                session.run,
-            )
             report_orphans = partial(_report_orphaned_containers, deps.inventory, worker.preserved_containers)
-            async with background(
-                report_engine_status, report_orphans, description_tracker.run, plane.run, *loops
+            measure_paths = partial(
+                monitor_path_mtu,
+                lambda: plane.state,
+                node.node_id,
+                deps.clock,
+                deps.inventory.report_path_mtus,
+            )
+            async with deps.supervisor.start(
+                Auxiliary(report_engine_status, "engine monitor", "engine outages are not reported"),
+                Auxiliary(report_orphans, "container report", "unknown containers are not reported"),
+                Critical(description_tracker.run),
+                *plane.loops,
+                Critical(worker.run),
+                Auxiliary(worker_side.serve_streams, "stream server", "logs, exec and transfers fail"),
+                Auxiliary(
+                    worker_side.attachments.run,
+                    "attachment controller",
+                    "standalone containers cannot join networks",
+                ),
+                Auxiliary(worker_side.reboots.run, "reboot handler", "the node ignores reboot orders"),
+                Auxiliary(worker_side.upgrades.run, "upgrade handler", "the node cannot be upgraded"),
+                Auxiliary(peer_monitor.run, "peer monitor", "traffic does not avoid unreachable nodes"),
+                Auxiliary(measure_paths, "path MTU monitor", "MTU problems are not reported"),
+                Auxiliary(meter.run, "usage meter", "resource usage is out of date"),
+                Auxiliary(traffic.run, "traffic meter", "requests are not counted"),
+                Auxiliary(load.run, "load meter", "autoscaling lacks this node's load"),
+                Auxiliary(retained_logs.run, "log pruner", "old logs are not deleted"),
+                Auxiliary(
+                    partial(request_logs.run, plane.read_requests), "request log", "requests are not logged"
+                ),
+                Auxiliary(
+                    partial(_collect_images, deps, worker_side),
+                    "image collector",
+                    "unused images are not deleted",
+                ),
+                Critical(session.run),
             ):
                 yield worker_side
     finally:
@@ -357,13 +370,16 @@ def _build_upgrade_handler(
         addresses = [manager.addr for manager in session.managers]
         await storage.download(sha256, deps.rng.sample(addresses, len(addresses)), read_chunk)
 
+    async def find_fault() -> str:
+        return next(iter(deps.supervisor.failing_loops.values()), "") or await plane.find_fault()
+
     return UpgradeHandler(
         storage,
         deps.inventory.description.value.installation,
         prefix=Path(sys.prefix),
         download=download,
         report=deps.inventory.report_installation,
-        find_fault=plane.find_fault,
+        find_fault=find_fault,
         clock=deps.clock,
     )
 

@@ -20,7 +20,7 @@ RECURRENCE_THRESHOLD = 3
 QUIET_PERIOD = 180.0
 """Seconds without an occurrence after which an error expires. Longer than any retry delay."""
 _REPORT_INTERVAL = 2.0
-_REPORTED_ELSEWHERE = ("manager.loops.supervisor", "manager.web.certificates")
+_REPORTED_ELSEWHERE = ("shoal_common.aio.loop_supervisor", "manager.web.certificates")
 """Loggers whose failures have their own entries in `shoal status`."""
 
 

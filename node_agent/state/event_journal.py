@@ -22,7 +22,8 @@ from node_agent.docker_api.resources.event_log import EventLog, SavedEvents
 from node_agent.docker_api.resources.event_merge import Event
 from node_agent.state.durable import write_file
 from shoal_common.aio.clock import Clock, align_interval
-from shoal_common.aio.supervise import background, run_shielded
+from shoal_common.aio.loop_supervisor import Auxiliary, Supervisor
+from shoal_common.aio.supervise import run_shielded
 
 log = logging.getLogger(__name__)
 
@@ -44,12 +45,17 @@ class EventJournal:
         """The next write replaces the file unless its size is below the maximum."""
 
     @asynccontextmanager
-    async def record(self, store: Store) -> AsyncIterator[None]:
+    async def record(self, store: Store, supervisor: Supervisor) -> AsyncIterator[None]:
         """Restore the history, and record the store's events for the duration of the block."""
         self._events.restore(await asyncio.to_thread(self._read), now=self._clock.wall())
         try:
-            async with background(
-                lambda: self._events.watch_store(store.watch_all(), self._clock.wall), self._save_periodically
+            async with supervisor.start(
+                Auxiliary(
+                    lambda: self._events.watch_store(store.watch_all(), self._clock.wall),
+                    "event recorder",
+                    "cluster events are missing",
+                ),
+                Auxiliary(self._save_periodically, "event journal", "events are not saved"),
             ):
                 yield
         finally:

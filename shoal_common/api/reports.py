@@ -33,6 +33,11 @@ DISK_PROBLEM = "the disk of {path} is "
 LOOP_FAILURE_PREFIX = "the leader's "
 LOOP_FAILURE = LOOP_FAILURE_PREFIX + "{name} fails, so {impact}: {reason}"
 """Template of the problem reported when a control loop of the leader fails."""
+NODE_LOOP_FAILURE = (
+    "the daemon's {name} failed and restarts automatically. Until it recovers, {impact} ({reason}). "
+    "Run `journalctl -u shoald` on the node for details"
+)
+"""Template of the problem reported when an auxiliary loop of a node fails."""
 
 
 class EngineDescription(Value, frozen=True, kw_only=True):

@@ -21,6 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from shoal_common.aio.clock import Clock
+from shoal_common.aio.loop_supervisor import Auxiliary, NodeLoop
 from shoal_common.aio.supervise import background, run_shielded, wait_first
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.ids import Id
@@ -93,7 +94,7 @@ class _WebPass(NamedTuple):
 class DataPlane:
     """Implements `worker.interfaces.Sandbox`.
 
-    Use as an async context manager, with `run` in the background. `clear` and `close` need neither.
+    Use as an async context manager, with `loops` in the background. `clear` and `close` need neither.
     """
 
     def __init__(
@@ -214,9 +215,18 @@ class DataPlane:
             else:
                 self._state_file.remove()
 
+    @property
+    def loops(self) -> tuple[NodeLoop, ...]:
+        return (
+            Auxiliary(self._datapath.run, "port relay", "relayed connections to published ports fail"),
+            Auxiliary(self._ingress.run, "console forwarder", "the console is unreachable through this node"),
+            Auxiliary(self._repair_loop, "network repair", "changes by other programs are not repaired"),
+            Auxiliary(self._reset_loop, "connection reset", "connections to lost tasks stay open"),
+        )
+
     async def run(self) -> None:
-        """Run the datapath, HTTP ingress and the repair and reset loops until canceled."""
-        async with background(self._datapath.run, self._ingress.run, self._repair_loop, self._reset_loop):
+        """Run `loops` without a supervisor, until canceled or until any of them fails."""
+        async with background(*(loop.run for loop in self.loops)):
             await asyncio.get_running_loop().create_future()
 
     async def _reset_loop(self) -> None:

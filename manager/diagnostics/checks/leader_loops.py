@@ -15,7 +15,7 @@ from shoal_common.api.states import Kind, NodeState
 _FAILURE_PATTERN = re.compile(
     LOOP_FAILURE.format(name="(?P<name>.+?)", impact="(?P<without>.+?)", reason="(?P<reason>.+)"), re.DOTALL
 )
-"""Matches the failure message of `manager.loops.supervisor`."""
+"""Matches the failure message of `shoal_common.aio.loop_supervisor`."""
 
 
 def check_leader_controllers(snapshot: Snapshot) -> Iterator[Problem]:

@@ -11,7 +11,9 @@ import pytest
 
 from manager.allocator.controller import Allocator
 from manager.loops.leader_loop import LeaderLoop
-from manager.loops.supervisor import (
+from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.loop_supervisor import (
     HEALTHY_UPTIME,
     MAX_RESTART_DELAY,
     STALL_THRESHOLD,
@@ -20,8 +22,6 @@ from manager.loops.supervisor import (
     RestartableLoop,
     Supervisor,
 )
-from manager.store.store import Store
-from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.stall_detector import StallDetector
 from shoal_common.aio.supervise import LoopReturned
 from shoal_common.api.changes import Put

@@ -35,6 +35,6 @@ async def test_rare_errors_and_errors_with_their_own_entry_are_not_reported() ->
             await clock.advance(QUIET_PERIOD + 5)
             fail("web.1")
             for _ in range(RECURRENCE_THRESHOLD):
-                fail("web.1", logger="manager.loops.supervisor")
+                fail("web.1", logger="shoal_common.aio.loop_supervisor")
                 logging.getLogger("worker").error("the disk is full")
     assert set(reports) == {""}

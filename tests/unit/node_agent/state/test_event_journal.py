@@ -11,6 +11,7 @@ from manager.store.store import Store
 from node_agent.docker_api.resources.event_log import MAX_EVENTS, EventLog
 from node_agent.state.event_journal import EventJournal
 from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.loop_supervisor import Supervisor
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import Secret
 from shoal_common.api.specs import SECOND, SecretSpec
@@ -21,7 +22,7 @@ from tests.unit.node_agent.docker_api.resources.test_event_log import change, se
 async def recording(path, store, key=bytes(32)):
     events = EventLog()
     journal = EventJournal(events, path / "events", RecordCipher(key, "c"), ManualClock(wall=SECOND))
-    async with journal.record(store):
+    async with journal.record(store, Supervisor(ManualClock(), Random(0))):
         await settle(store)
         yield events, journal
 

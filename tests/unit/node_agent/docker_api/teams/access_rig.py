@@ -511,7 +511,7 @@ async def access_rig(directory):
             events=events, standstills=None, start_gate=None, manager_loader=MagicMock(get_role=lambda: ROLE)
         ),
     ).build_loops(sockets)
-    (serve_teams,) = (loop for loop in loops if getattr(loop, "args", ()) == (listeners,))
+    (serve_teams,) = (loop.run for loop in loops if getattr(loop, "name", "") == "team API")
     node_listeners = [bind_unix(f"{directory}/n.sock", group=None, mode=0o600)]
     async with background(serve_teams, partial(local_server.run, node_listeners)):
         rig = AccessRig(f"{directory}/teams.sock", swarm, nodes)
@@ -520,5 +520,6 @@ async def access_rig(directory):
                 await rig.send(user, "POST", f"/containers/{user.own.container}/exec", {"Cmd": ["true"]})
             yield rig
         finally:
+            listeners[0].sock.close()
             engine.close()
             await swarm.close()
