@@ -49,6 +49,7 @@ install() {
     [ -n "$missing" ] || return 0
     if ! is_root; then
         echo "Missing packages:$missing. To install them, run as root: packaging/packages.sh $groups"
+        [ -z "${CI:-}" ] || fail "CI is set, so tests may not be skipped for missing packages"
         return 0
     fi
     echo "Installing packages:$missing"
@@ -120,6 +121,9 @@ install_docker() {
     install "$@" git xz-utils
 }
 
+# Docker conflicts with packages such as podman-docker. The demo and the smoke tests can do without it.
+try_docker() { (install_docker) || echo "Continuing without Docker, so tasks will be plain processes."; }
+
 install_engine() {
     if has_program dockerd || is_installed docker-ce || is_installed moby-engine; then
         echo "Keeping the installed Docker."
@@ -169,24 +173,27 @@ if [ $# = 0 ] && [ -n "$(ls -A "${DPKG_ADMINDIR:-/var/lib/dpkg}/updates" 2>/dev/
     run_when_unlocked dpkg --configure -a
 fi
 
+# Debian's two BusyBox packages conflict, and the tests work with either.
+if has_program busybox || is_installed busybox; then busybox=""; else busybox=busybox-static; fi
+
 # shellcheck disable=SC2086
 for group in ${groups:-node}; do
     case $group in
         node) install_python; install_features; install_engine ;;
         python) install_python ;;
         git) install git ;;
-        demo) install $NETWORK busybox-static; install_docker ;;
-        smoke) install $NETWORK $FEATURES busybox-static; install_docker ;;
+        demo) install $NETWORK $busybox; try_docker ;;
+        smoke) install $NETWORK $FEATURES $busybox; try_docker ;;
         browser) install chromium-headless-shell ;;
         test)
-            install $NETWORK $FEATURES $SLOW_LINKS $EXFAT busybox-static pebble redis-tools sudo wireguard-go chromium-headless-shell
+            install $NETWORK $FEATURES $SLOW_LINKS $EXFAT $busybox pebble redis-tools sudo wireguard-go chromium-headless-shell
             install_docker
             TEST_SERVERS="$TEST_SERVERS prometheus pdns-server"
             install_test_servers
             SHOAL_NO_SERVICE_START=1 install pdns-backend-sqlite3
             ;;
         apps)
-            install $NETWORK $FEATURES $SLOW_LINKS $EXFAT busybox-static mmdebstrap pebble sudo age pass
+            install $NETWORK $FEATURES $SLOW_LINKS $EXFAT $busybox mmdebstrap pebble sudo age pass
             install_docker
             install_test_servers
             ;;
@@ -197,7 +204,7 @@ for group in ${groups:-node}; do
             ;;
         postgres) TEST_SERVERS=postgresql; install_test_servers ;;
         vm)
-            install $NETWORK haproxy busybox-static pebble mmdebstrap qemu-system-x86 qemu-system-arm kmod e2fsprogs openssh-client
+            install $NETWORK haproxy $busybox pebble mmdebstrap qemu-system-x86 qemu-system-arm kmod e2fsprogs openssh-client
             install_docker
             ;;
         *) fail "unknown group $group: use python, git, demo, smoke, browser, test, apps, bench, postgres or vm" ;;

@@ -10,9 +10,12 @@ cd "$(dirname "$0")/.."
 # Prefer the distribution's interpreter, which is built with optimizations.
 . packaging/python.sh
 candidates="/usr/bin/python3 python3.11 python3.12 python3.13 python3.14 python3"
-# shellcheck disable=SC2086
-if [ -z "${PYTHON:-}" ] && ! check_python /usr/bin/python3 >/dev/null && { [ $# != 0 ] || ! find_python $candidates >/dev/null; }; then
-    packaging/packages.sh python
+if [ -z "${PYTHON:-}" ] && ! check_python /usr/bin/python3 >/dev/null; then
+    # Another interpreter will do, unless system packages are about to be installed anyway.
+    # shellcheck disable=SC2086
+    if ! other=$(find_python $candidates) || { [ $# != 0 ] && [ -z "$("$other" -I testkit/privileges.py)" ]; }; then
+        packaging/packages.sh python
+    fi
 fi
 # shellcheck disable=SC2086
 python=$(find_python $candidates) || { echo "$python" >&2; exit 1; }
@@ -48,6 +51,10 @@ install_extras() {
 stamp=.venv/.installed
 wanted=$(cat pyproject.toml shoal_common/version.py constraints.txt packaging/setup.sh packaging/vendor.py | cksum)${PYTHON:-}
 if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$wanted" ]; then
+    if [ -e .venv ] && [ ! -w .venv ]; then
+        echo "Cannot update .venv, which another user created. Remove it with \`sudo make clean\`, and try again." >&2
+        exit 1
+    fi
     echo "Installing Python packages into .venv"
     "$python" -m venv --clear .venv  # what we need no more goes, too
     # uv ignores pip's configuration, so it is not used if that selects a mirror or forbids the index.

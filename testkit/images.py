@@ -44,12 +44,11 @@ def busybox_archive(directory: Path, programs: Mapping[str, Path] | None = None)
 
     It contains busybox with its applets, and `programs` installed in /bin under their keys.
     """
-    busybox = os.path.realpath(shutil.which("busybox") or "/bin/busybox")
     archive = directory / "image.tar"
     with tarfile.open(archive, "w") as tar:
         for name, mode in _DIRECTORY_MODES.items():
             _add_entry(tar, name, tarfile.DIRTYPE, mode=mode)
-        tar.add(busybox, "bin/busybox")
+        busybox = add_busybox(tar, "bin/busybox")
         for applet in _check_output(busybox, "--list").split():
             if applet != "busybox":
                 _add_entry(tar, f"bin/{applet}", tarfile.SYMTYPE, target="busybox")
@@ -57,6 +56,18 @@ def busybox_archive(directory: Path, programs: Mapping[str, Path] | None = None)
         for name, source in (programs or {}).items():
             _add_entry(tar, f"bin/{name}", tarfile.REGTYPE, mode=0o755, content=source.read_bytes())
     return archive
+
+
+def add_busybox(tar: tarfile.TarFile, name: str) -> str:
+    """Add the host's BusyBox, and its libraries if it is linked dynamically. Return its path on the host."""
+    busybox = os.path.realpath(shutil.which("busybox") or "/bin/busybox")
+    tar.add(busybox, name)
+    libraries = sorted(shared_libraries([Path(busybox)]))
+    for directory in sorted({parent for library in libraries for parent in library.parents[:-1]}):
+        _add_entry(tar, str(directory).lstrip("/"), tarfile.DIRTYPE, mode=0o755)
+    for library in libraries:
+        tar.add(library.resolve(), library)
+    return busybox
 
 
 def _add_entry(

@@ -1,8 +1,6 @@
 """A terminal in the browser: into a task on another node, as wide as it is, and nothing is left behind."""
 
-import io
 import re
-import shutil
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +11,7 @@ from playwright.sync_api import Browser, Page, expect
 from integration.console.conftest import sign_in
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.console_rig import console
+from testkit.images import add_busybox
 from testkit.waits import wait_until
 
 
@@ -90,11 +89,8 @@ def test_a_shell_that_ends_says_so(page: Page, shell: str) -> None:
 def test_an_image_without_a_shell_is_named_as_that(
     page: Page, first: Daemon, swarm: Cluster, tmp_path: Path
 ) -> None:
-    busybox = Path(shutil.which("busybox") or "").read_bytes()
     with tarfile.open(tmp_path / "bare.tar", "w") as tar:
-        entry = tarfile.TarInfo("sleep")
-        entry.size, entry.mode = len(busybox), 0o755
-        tar.addfile(entry, io.BytesIO(busybox))
+        add_busybox(tar, "sleep")
     swarm.daemons["m2"].import_image("bare", tmp_path / "bare.tar")
     first.shoal(
         "service",

@@ -29,6 +29,7 @@ RELATIONS = {
     "containerd.io": "Provides: containerd, runc\nConflicts: containerd, runc\nReplaces: containerd, runc\n",
     "docker-ce": "Depends: docker-ce-cli, containerd.io\nConflicts: docker.io\n",
     "moby-engine": "Conflicts: docker.io, docker-ce\n",
+    "busybox": "Conflicts: busybox-static\n",
     "other-vendor": "Conflicts: docker.io\n",
 }
 DEBIAN_13 = {"docker-cli": "Conflicts: docker-ce-cli\n", "docker-buildx": ""}
@@ -163,3 +164,11 @@ def test_the_demo_keeps_docker_ce_and_installs_no_server(tmp_path):
     assert result.returncode == 0, result.stderr
     assert "busybox-static" in packages
     assert not packages & {*ENGINE_PACKAGES, "haproxy"}
+
+
+def test_the_tests_keep_packages_that_conflict_with_busybox_and_docker(tmp_path):
+    result, packages = run_on_host(
+        tmp_path, "packaging/packages.sh smoke", installed=("busybox", "other-vendor")
+    )
+    assert result.returncode == 0, result.stderr
+    assert packages & {"haproxy", "busybox-static", "docker.io"} == {"haproxy"}
