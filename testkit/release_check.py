@@ -1,4 +1,4 @@
-"""`make release-check`: runs the long suites that haven't passed on this commit, and records their results.
+"""`make release-check`: runs the long suites that have no valid result, and records their results.
 
     python -m testkit.release_check chaos sim             runs these make targets
     python -m testkit.release_check --status chaos sim    only shows their results
@@ -15,13 +15,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from testkit.netlab import engine_skip_reason
+from testkit.release_inputs import LOG, find_changed_inputs
 from testkit.suite_summary import format_duration
 from testkit.suites import run_part
 
-_LOG = Path(".release-check")
+_LOG = Path(LOG)
 _DIRTY = "-dirty"
-_GENERATED = "docs/design/testing.md"
-"""`test-newest-engine` rewrites this file, which doesn't change what the other parts test."""
 
 
 class Record(NamedTuple):
@@ -33,10 +32,7 @@ class Record(NamedTuple):
 
 
 def _read_commit() -> str:
-    """Return the current commit, with a suffix if the working tree differs from it."""
-    commit = subprocess.check_output(("git", "rev-parse", "HEAD"), text=True)[:12]
-    changes = subprocess.check_output(("git", "status", "--porcelain", "--", f":!{_GENERATED}"))
-    return commit + _DIRTY if changes else commit
+    return subprocess.check_output(("git", "rev-parse", "HEAD"), text=True)[:12]
 
 
 def _read_history(target: str) -> list[Record]:
@@ -44,26 +40,36 @@ def _read_history(target: str) -> list[Record]:
     return [Record(*row) for row in rows if len(row) == len(Record._fields) and row[0] == target]
 
 
-def _has_passed_on(history: Sequence[Record], commit: str) -> bool:
-    if not history or commit.endswith(_DIRTY):
-        return False
-    return (history[-1].result, history[-1].commit) == ("passed", commit)
+def _find_objection(history: Sequence[Record]) -> str:
+    """Return why the part has to run, or an empty string if its last result is valid."""
+    if not history:
+        return "not run"
+    last = history[-1]
+    if last.result != "passed":
+        return f"FAILED on {last.commit}"
+    if last.commit.endswith(_DIRTY):
+        return "outdated: it ran with uncommitted changes"
+    changed = find_changed_inputs(last.target, last.commit)
+    if changed is None:
+        return "outdated: Git cannot compare its commit"
+    return f"outdated by {changed[0]}{' and others' if changed[1:] else ''}" if changed else ""
 
 
 def _describe(history: Sequence[Record]) -> str:
     last = next((record for record in reversed(history) if record.result == "passed"), None)
     text = f"last passed on {last.commit} ({last.date}, {last.duration})" if last else "never passed"
-    return f"FAILED on {history[-1].commit}; {text}" if history and history[-1] is not last else text
+    return f"{_find_objection(history) or 'valid'}; {text}" if history else text
 
 
 def _check(target: str) -> bool:
-    """Run and record a part, unless it has passed on this commit. Returns whether it has passed."""
-    commit = _read_commit()
-    if _has_passed_on(_read_history(target), commit):
+    """Run and record a part, unless its last result is valid. Returns whether it has passed."""
+    if not _find_objection(_read_history(target)):
         return True
+    commit = _read_commit()
+    was_clean = find_changed_inputs(target, commit) == []
     part = run_part(target)
-    if _read_commit() != commit:
-        commit = commit.removesuffix(_DIRTY) + _DIRTY
+    if not was_clean or find_changed_inputs(target, commit) != []:
+        commit += _DIRTY
     result = "passed" if part.has_passed else "failed"
     record = Record(target, result, commit, f"{datetime.now(UTC):%Y-%m-%d}", format_duration(part.seconds))
     with _LOG.open("a") as log:
@@ -72,7 +78,7 @@ def _check(target: str) -> bool:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Run the release checks that haven't passed on this commit.")
+    parser = argparse.ArgumentParser(description="Run the release checks that have no valid result.")
     parser.add_argument("--status", action="store_true", help="only show the recorded results")
     parser.add_argument("targets", nargs="+")
     options = parser.parse_args()

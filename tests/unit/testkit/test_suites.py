@@ -11,12 +11,12 @@ from testkit.suite_summary import Outcomes, Part, iter_summary
 
 ROOT = Path(__file__).parents[3]
 MAKEFILE = f"""\
-good other:
+good other sim test-guides:
 \t@echo $@ >> ran
 breakable:
 \t@echo $@ >> ran; test ! -e broken
 unit:
-\t@{sys.executable} -m pytest -q -p testkit.pytest_failures --junitxml=$(REPORT) test_sample.py
+\t@'{sys.executable}' -m pytest -q -p testkit.pytest_failures --junitxml=$(REPORT) test_sample.py
 """
 SAMPLE = """\
 import pathlib, pytest
@@ -94,7 +94,7 @@ def test_probe_names_the_missing_privilege(wrapper, missing):
 
 @pytest.mark.slow
 @pytest.mark.engine
-def test_release_check_resumes_only_on_the_same_clean_commit(tmp_path, run):
+def test_release_check_repeats_only_parts_whose_files_have_changed(tmp_path, run):
     def git(*arguments):
         command = ("git", "-c", "user.name=test", "-c", "user.email=test@example.org", *arguments)
         return subprocess.check_output(command, cwd=tmp_path, env={"PATH": os.environ["PATH"]}, text=True)
@@ -116,7 +116,19 @@ def test_release_check_resumes_only_on_the_same_clean_commit(tmp_path, run):
     git("commit", "--allow-empty", "-m", "second")
     _, output, ran = run("release_check", "--status", "breakable", "good")
     assert (output.count(f"last passed on {first}"), ran) == (2, [])
-    assert check() == (0, ["breakable", "good"])
+    assert check() == (0, [])
+
+    for name, content, repeated in (
+        ("integration/guides/test_a.py", 'from tests.sim.test_b import x\nx("README.md")', "sim test-guides"),
+        ("README.md", "", "test-guides"),
+        ("tests/sim/test_c.py", "", "sim"),
+        ("tests/sim/test_b.py", "", "sim test-guides"),
+    ):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(content)
+        git("add", "-f", name, ".release-check")
+        git("commit", "-m", name)
+        assert run("release_check", "sim", "test-guides")[2] == repeated.split()
 
     (tmp_path / "Makefile").write_text(MAKEFILE + "# edited\n")
     assert check() == check() == (0, ["breakable", "good"])
