@@ -14,7 +14,12 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from shoal_common.rpc.environment import configure_grpc_environment
+from testkit.host_settings import isolate_from_host
 
+_HOME, _ROOT = isolate_from_host(), Path(__file__).parent
+# After a run as root, a user can't write to the caches.
+if any(path.stat().st_uid != os.geteuid() for path in (_ROOT, *_ROOT.glob(".hypothesis"))):
+    os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", str(_HOME / "hypothesis"))
 configure_grpc_environment()
 # Tests start some hundred daemons and clients. Without bytecode on the disk each compiles all of its modules
 # again: a second for a daemon.
@@ -28,6 +33,12 @@ settings.register_profile(
 settings.register_profile("seeded", settings.get_profile("random"), derandomize=True)
 settings.register_profile("quick", settings.get_profile("seeded"), max_examples=30)
 settings.load_profile("quick")
+
+
+def pytest_sessionstart() -> None:
+    """Keep the terminal's settings from the programs under test. pytest itself has read them by now."""
+    for name in ("COLUMNS", "LINES", "NO_COLOR", "FORCE_COLOR", "CLICOLOR_FORCE"):
+        os.environ.pop(name, None)
 
 
 def pytest_configure(config: pytest.Config) -> None:

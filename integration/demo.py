@@ -39,7 +39,6 @@ NOT_SHOWN = (
     "images, isolation, overlay networks, service discovery, virtual IPs, kernel load balancing, preserved "
     "client IPs or in-memory secrets"
 )
-CLIENT_VARIABLES = ("SHOAL_CERT_PATH", "SHOAL_CONTEXT", "SHOAL_HOST", "SHOAL_TLS_VERIFY", "SHOAL_TOKEN")
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -189,10 +188,6 @@ def protect_cleanup() -> None:
 
 def run(story: Story, mode: Mode) -> None:
     with tempfile.TemporaryDirectory(prefix="shoal-demo-", ignore_cleanup_errors=True) as folder:
-        # The CLI must neither use the user's contexts and logins, nor write to their cache.
-        for name in [name for name in os.environ if name.startswith("DOCKER_") or name in CLIENT_VARIABLES]:
-            del os.environ[name]
-        os.environ.update(DOCKER_CONFIG=f"{folder}/docker", XDG_CACHE_HOME=f"{folder}/cache")
         Daemon.forks = True
         with mode.cluster("demo", Path(folder)) as cluster:
             try:

@@ -9,6 +9,7 @@ This is the starting state for `shoal swarm adopt`.
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -117,7 +118,8 @@ class AdoptionLab:
         (node_dir / "shoald.json").write_text(json.dumps(settings))
         launcher = node_dir / "shoald"
         launcher.write_text(
-            f"#!/bin/sh\nexport PYTHONPATH={REPOSITORY}\nexec {sys.executable} -m node_agent.main "
+            f"#!/bin/sh\nexport PYTHONPATH='{REPOSITORY}'\n"
+            f"exec {shlex.quote(sys.executable)} -m node_agent.main "
             f'--config-file {node_dir}/shoald.json "$@"\n'
         )
         launcher.chmod(0o755)

@@ -22,6 +22,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from testkit.host_settings import isolate_from_host
+
 _PREFIX = "shoal-it-"
 _PIDS_DIR = "processes"
 _NAMESPACES = Path("/run/netns")
@@ -222,6 +224,7 @@ def mounts_under(directory: Path) -> Sequence[str]:
 
 def main() -> None:
     """Run a module like `python -m`, then clean up after it."""
+    isolate_from_host()
     run_dir = init_run_directory()
     sweep_stale_runs(run_dir)
     del sys.argv[0]

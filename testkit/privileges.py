@@ -20,7 +20,7 @@ from pathlib import Path
 
 REMEDY = "run as root on a host, in a VM or in a container with --privileged"
 _CAPABILITIES = {"CAP_SYS_ADMIN": 21, "CAP_NET_ADMIN": 12}
-_CLONE_NEWNS, _CLONE_NEWNET = 0x20000, 0x40000000
+CLONE_NEWNS, _CLONE_NEWNET = 0x20000, 0x40000000
 _MS_REC, _MS_PRIVATE = 0x4000, 0x40000
 _SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
 
@@ -48,7 +48,7 @@ def find_missing_credential() -> str:
 def _find_denied_operation() -> str:
     """Return the first permission that the kernel denies. This moves the process into new namespaces."""
     libc = ctypes.CDLL(None)
-    if libc.unshare(_CLONE_NEWNS | _CLONE_NEWNET):
+    if libc.unshare(CLONE_NEWNS | _CLONE_NEWNET):
         return "permission to create namespaces"
     if libc.mount(b"none", b"/", None, ctypes.c_ulong(_MS_REC | _MS_PRIVATE), None):
         return "permission to mount file systems"

@@ -5,6 +5,7 @@ an installation, use `testkit.ssh_host` instead.
 """
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -83,7 +84,10 @@ class Sshd:
         self.home = daemon.folder.with_name(f"{daemon.name}-home-{port}")
         self.home.mkdir()
         self._log = self.home / "sshd.log"
-        _write_script(self.home / "shoal", f'cd {daemon.source} && exec {sys.executable} -m cli.main "$@"')
+        _write_script(
+            self.home / "shoal",
+            f'cd "{daemon.source}" && exec {shlex.quote(sys.executable)} -m cli.main "$@"',
+        )
         path = f"/run/home:{Path(shutil.which('docker') or '/bin/docker').parent}:/usr/bin:/bin"
         daemon.host.start(
             *("unshare", "--mount", "sh", "-ec", _BOOT, "sh"),

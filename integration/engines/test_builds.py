@@ -5,6 +5,7 @@ The client runs on a host of its own, which cannot reach the registry.
 
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -182,8 +183,8 @@ def sshd(site) -> Iterator[str]:
     Path("/run/sshd").mkdir(exist_ok=True)
     (directory / "sshd_config").write_text(
         f"HostKey {directory}/key\nAuthorizedKeysFile {directory}/key.pub\nStrictModes no\nPidFile none\n"
-        f"ListenAddress {site.node.address}\nForceCommand cd {REPOSITORY} && "
-        f"exec {sys.executable} -m shoal.cli.main ${{SSH_ORIGINAL_COMMAND#shoal}}\n"
+        f"ListenAddress {site.node.address}\nForceCommand cd '{REPOSITORY}' && "
+        f"exec {shlex.quote(sys.executable)} -m shoal.cli.main ${{SSH_ORIGINAL_COMMAND#shoal}}\n"
     )
     (directory / "bin").mkdir(exist_ok=True)
     options = f"-F /dev/null -i {directory}/key -oStrictHostKeyChecking=no -oUserKnownHostsFile=/dev/null -q"

@@ -93,18 +93,12 @@ def test_new_node_leaves_the_hosts_containerd_unchanged(node: Daemon, service: C
     node.shoal("image", "prune", "--all", "--force")
     assert list_contents() == before
 
-    node.stop()
-    node.start()
-    os.kill(int((node.folder / "run/engine/containerd.pid").read_text()), signal.SIGKILL)
-    wait_for_container(node)
-    node.kill_engine()
-    wait_for_container(node)
-
     purge(node, "--engine-data")
     wait_until(lambda: not find_processes(node.folder), what="the engine's processes have ended")
     assert list_contents() == before
 
 
+@pytest.mark.soak
 def test_existing_node_keeps_its_data_in_the_hosts_containerd(node: Daemon, archive: Path):
     start_container(node.start("--engine-option", f"containerd={HOST_CONTAINERD_SOCKET}"), archive)
     restart_engine(node)
@@ -114,11 +108,20 @@ def test_existing_node_keeps_its_data_in_the_hosts_containerd(node: Daemon, arch
 
 
 @pytest.mark.soak
-def test_data_survives_a_new_containerd_service_and_a_purge(node: Daemon, archive: Path, tmp_path: Path):
+def test_data_survives_a_new_containerd_service_crashes_and_a_purge(
+    node: Daemon, archive: Path, tmp_path: Path
+):
     node.host.run("mv", str(HOST_CONTAINERD_SOCKET), f"{HOST_CONTAINERD_SOCKET}.later")
     start_container(node.start(), archive)
     node.host.run("mv", f"{HOST_CONTAINERD_SOCKET}.later", str(HOST_CONTAINERD_SOCKET))
     restart_engine(node)
+    wait_for_container(node)
+
+    node.stop()
+    node.start()
+    os.kill(int((node.folder / "run/engine/containerd.pid").read_text()), signal.SIGKILL)
+    wait_for_container(node)
+    node.kill_engine()
     wait_for_container(node)
 
     node.docker("stop", "app")

@@ -32,6 +32,7 @@ from node_agent.host_tools.purge.managed_engine import EnginePlan, ManagedEngine
 from node_agent.host_tools.purge.named_volumes import NamedVolumes
 from node_agent.host_tools.purge.removal import clear_host, leave_swarm, restore_docker_socket, stop_daemon
 from shoal_common.text.humanize import format_count
+from worker.engines.lock import remove_unused_locks
 from worker.interfaces import EngineError
 
 
@@ -86,6 +87,7 @@ def purge(config: Config, yes: bool, engine_data: bool) -> None:
     delete_directories(
         config, managed_engine.preserved_paths(plan) | volumes.preserved_paths | {*foreign_files}
     )
+    remove_unused_locks()
     _verify_purge(config, facts)
     for line in describe_outcome(managed_engine, foreign, plan):
         click.echo(line)

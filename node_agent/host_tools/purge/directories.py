@@ -8,7 +8,6 @@ from pathlib import Path
 
 from node_agent.config import Config
 from shoal_common.kernel.mountinfo import read_process_mounts
-from worker.engines.lock import remove_unused_locks
 
 _SHOAL_ENTRIES = frozenset(
     (
@@ -72,8 +71,6 @@ def delete_directories(config: Config, preserved: Collection[Path]) -> None:
             link.unlink()
     if config.engine_root:
         _remove_tree(Path(config.engine_root) / "engine.address", preserved)
-    # Daemons claim their engines through these lock files.
-    remove_unused_locks()
 
 
 def _resolve_paths(paths: Collection[Path]) -> set[Path]:

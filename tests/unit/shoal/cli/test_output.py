@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -16,7 +17,7 @@ from testkit.assertions import GoldenTable
 GOLDEN = GoldenTable("cli_messages")
 
 ROOT = Path(__file__).resolve().parents[4]
-SHOAL = f"{sys.executable} -m shoal.cli.main"
+SHOAL = f"{shlex.quote(sys.executable)} -m shoal.cli.main"
 
 
 def run(line: str, **env: str) -> tuple[int, str, str]:
@@ -43,7 +44,7 @@ def run(line: str, **env: str) -> tuple[int, str, str]:
         ),
         (f"{SHOAL} service --help >&-", 1, "closed stdout"),
         (
-            f"{sys.executable} -m node_agent.main --version > /dev/full",
+            f"{shlex.quote(sys.executable)} -m node_agent.main --version > /dev/full",
             1,
             "full stdout of shoald",
         ),

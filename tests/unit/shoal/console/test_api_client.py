@@ -1,6 +1,7 @@
 """The console's link to the daemon: each way that the client has, kept connections, and the daemon's no."""
 
 import os
+import shlex
 import ssl
 import sys
 from collections.abc import AsyncIterator
@@ -75,7 +76,7 @@ def _certified(folder: Path) -> ssl.SSLContext:
 async def test_it_is_reached_as_the_client_reaches_it(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "ssh").write_text(SSH.format(python=sys.executable))
+    (tmp_path / "ssh").write_text(SSH.format(python=shlex.quote(sys.executable)))
     (tmp_path / "ssh").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     answers = Answers()

@@ -14,14 +14,17 @@ from shoal.deploy.project.files.sources import Bind, Source
 from shoal.deploy.project.files.trees import list_volume
 from shoal_common.api.stacks.project_files import Listing
 from shoal_common.api.storage.file_deliveries import DeliveryRequest
+from testkit.host_settings import standard_umask
 from worker.project_files.spool import Spool
 from worker.project_files.volume import UploadedVolume
 
 
 def write(root, files):
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
+    """Write files with the same umask as `git`, whatever the host's is."""
+    with standard_umask():
+        for name, text in files.items():
+            (root / name).parent.mkdir(parents=True, exist_ok=True)
+            (root / name).write_text(text)
 
 
 def read(root):
@@ -41,6 +44,7 @@ class Site:
         self.root, self.local, self.data = root, root / "local", root / "volume" / "_data"
         self.data.mkdir(parents=True)
         self.local.mkdir()
+        self.local.chmod(0o755)
         self.is_live, self.sent, self.versions, self.exclusions = False, 0, [], None
 
     @property

@@ -20,7 +20,7 @@ from testkit.assertions import GoldenTable
 
 GOLDEN = GoldenTable("cli_messages")
 ROOT = Path(__file__).resolve().parents[5]
-PLUGIN = f"""#!{sys.executable}
+PLUGIN = f"""#!{Path(sys.executable).resolve()}
 import json, os, sys
 print(json.dumps([sys.argv[1:], os.environ.get("DOCKER_CLI_PLUGIN_ORIGINAL_CLI_COMMAND", ""), os.environ.get("DOCKER_HOST")]))
 sys.exit(7)

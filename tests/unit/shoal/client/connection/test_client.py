@@ -12,6 +12,7 @@ import socketserver
 import ssl
 import threading
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -363,9 +364,9 @@ def test_an_event_is_a_line_json_or_a_template() -> None:
         "scope": "swarm",
         "timeNano": 1_500,
     }
-    assert format_event(event, "").endswith(".000001500Z service update x (name=web)") or "+" in format_event(
-        event, ""
-    )
+    moment, _, text = format_event(event, "").partition(" ")
+    assert (datetime.fromisoformat(moment).timestamp(), text) == (1e-6, "service update x (name=web)")
+    assert ".000001500" in moment
     assert json.loads(format_event(event, "json")) == event
     assert (
         format_event(event, "{{.Type}} {{.Status}} {{.ID}} {{.Actor.Attributes.name}}")

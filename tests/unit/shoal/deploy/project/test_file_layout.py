@@ -173,6 +173,7 @@ def test_excluded_files_are_not_read_even_if_they_are_a_source(daemon):
 )
 def test_plan_says_how_to_let_the_services_or_images_user_write_to_a_new_mount(daemon, keys, built, user):
     daemon.image_users = {"a": "node", "built": "4321", "plain": ""}
+    (daemon.directory / "web").chmod(0o755)
     daemon.up("./web:/a", "./f:/b:ro", **keys)
     context = SimpleNamespace(
         client=daemon, env={}, config_dir=daemon.directory, offered_logins={}, saved_logins={}
