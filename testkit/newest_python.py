@@ -99,7 +99,7 @@ def main() -> int:
     interpreter = ensure_interpreter(options.version)
     if not interpreter:
         print(f"Skipped: {SKIP_REASON.format(options.version)}")
-        return int(options.all)
+        return int(options.all or bool(os.environ.get("CI")))
     venv = REPOSITORY / ".venv" / f"python{options.version}"
     _install(interpreter, venv, everything=options.all)
     if options.install:
