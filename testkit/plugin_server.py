@@ -34,6 +34,8 @@ def respond(method: str, request: Any) -> object:
             threading.Thread(target=collect, args=(request["File"], entries), daemon=True).start()
         case "/LogDriver.ReadLogs":
             return bytes(LOGS.get(request["Info"]["ContainerID"], b""))
+        case _:
+            pass
     return {}
 
 
