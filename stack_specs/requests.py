@@ -12,6 +12,8 @@ from shoal_common.api.values import wire_name
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.errors import StackError
 
+FILES_IN_PLACE_LABEL = "io.shoal.files-in-place"
+
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, rename=wire_name):
     """Request to create an object, or to update it if the name exists."""
@@ -63,6 +65,8 @@ class ServiceRequest(Request, frozen=True, kw_only=True):
     """True if the image's tag is resolved again even if it is unchanged, for Compose's `pull_policy`."""
     omits_restart: bool = False
     """True if a Compose file sets no restart policy, so that the one in the body is only a default."""
+    omits_files_in_place: bool = False
+    """True if the option `files_in_place` is only a default, which the planner may remove."""
 
     @property
     def registry_images(self) -> tuple[str, ...]:
@@ -76,6 +80,15 @@ class ServiceRequest(Request, frozen=True, kw_only=True):
         option = self.extensions.get("pre_start")
         hooks = option if isinstance(option, list) else [option]
         return [str(hook["image"]) for hook in hooks if isinstance(hook, Mapping) and hook.get("image")]
+
+
+def with_in_place_default(request: ServiceRequest) -> ServiceRequest:
+    """Let edits of mounted files reach the running container, unless the user has chosen what happens."""
+    labels = request.body.get("Labels") or {}
+    if request.extensions.keys() & {"files_in_place", "files-in-place"} or FILES_IN_PLACE_LABEL in labels:
+        return request
+    extensions = {**request.extensions, "files_in_place": True}
+    return msgspec.structs.replace(request, extensions=extensions, omits_files_in_place=True)
 
 
 class StackRequests(msgspec.Struct, frozen=True, kw_only=True, rename=wire_name):

@@ -34,9 +34,10 @@ from shoal.deploy.plan import (
     Rejection,
     ResolvedImage,
 )
-from shoal.deploy.planner import confirmations, images, policies, prepare, reach
+from shoal.deploy.planner import confirmations, images, mounted_files, policies, prepare, reach
 from shoal.deploy.planner.anonymous_volumes import share_existing_volumes
 from shoal.deploy.planner.api import PlanError, PlannerApi, is_transient
+from shoal.deploy.planner.backend_gaps import warn_about_gaps
 from shoal.deploy.planner.existing import ExistingStack, fetch_repository, fetch_stack, fetch_stored_file
 from shoal.deploy.planner.exited_services import find_crash_loops, find_exited_services, find_failed_updates
 from shoal.deploy.planner.host_groups import describe_host_groups, fetch_host_groups
@@ -122,11 +123,17 @@ def _plan_placed(
     placement: PlacementPlan,
     *,
     lookups: ImageLookups,
+    replaced: set[str] | None = None,
 ) -> PlannedDeployment:
+    """`replaced` has the services that get new tasks for an edited file, if a first pass has revised them."""
     stack, policy = manifest.stack, manifest.policies
     with _rejecting(manifest, code="needs_project_directory"):
         services = _complete_services(manifest, deployed, placement)
     services, defaults = apply_web_defaults(api, services) if manifest.file.is_project else (services, {})
+    start_first, is_first_pass = mounted_files.find_start_first(services), replaced is None
+    if replaced is None:
+        replaced = mounted_files.exclude_deployed_in_place(start_first, deployed.services)
+    services = mounted_files.drop_in_place(services, replaced)
     # Select only now, because the selected services can depend on or share data with the others.
     services, existing = policies.select_services(manifest, services, deployed)
     prepared = _prepare(api, manifest, _adapt_to_feature_level(api, services), existing, lookups)
@@ -163,11 +170,18 @@ def _plan_placed(
     ]
 
     checked = prepare.dry_run(api, prepared, existing, prune=policy.prune, strict=policy.strict)
+    revised = mounted_files.revise_replaced(replaced, start_first, steps, checked.stop_first_volumes)
+    if is_first_pass and revised != replaced:
+        return _plan_placed(
+            api, manifest, stored_file, deployed, placement, lookups=lookups, replaced=revised
+        )
     steps = [describe_rollout(step, defaults, checked.stop_first_volumes) for step in steps]
     warnings = [*prepared.warnings, *map(escape_control_chars, checked.warnings)]
     if not manifest.data.project:  # a project pins all of its volumes
         created = (s for s in exclude_stateful(pinned) if s.name not in existing.services)
         warnings += warn_about_unpinned(api, (s.body for s in created))
+    if checked.rejection is None:
+        warnings += warn_about_gaps(api, manifest, prepared, existing, steps)
     warnings += confirmations.warn_about_written_back(manifest, stored_file, steps)
     warnings += confirmations.warn_about_kept_backup_options(manifest, existing)
     required = [
@@ -235,7 +249,9 @@ def _complete_services(
     for request in add_rerun_labels(services, manifest.objects.configs):
         deployed = existing.services.get(request.name)
         targets = frozenset(policy.reuse_mounts.get(request.stack_name, ()))
-        mounted = policies.reuse_deployed_mounts(request, deployed, targets)
+        mounted = policies.reuse_deployed_mounts(
+            request, deployed, targets, is_project=manifest.file.is_project
+        )
         mounted = policies.keep_backup_options(mounted, deployed)
         completed.append(policies.keep_replicas(mounted, deployed) if policy.keep_replicas else mounted)
     return completed

@@ -22,7 +22,7 @@ from shoal_common.text.suggestion import Suggestion
 from stack_specs.errors import FieldError
 from stack_specs.names import STACK_IMAGE_LABEL, scope_name
 from stack_specs.plan_note import PlanNote
-from stack_specs.requests import ServiceRequest, StackRequests, copy_body
+from stack_specs.requests import ServiceRequest, StackRequests, copy_body, with_in_place_default
 
 
 # -- service selection ---------------------------------------------------------------------------------------
@@ -143,7 +143,9 @@ def reuse_deployed_image(request: ServiceRequest, deployed: Json) -> ServiceRequ
     return replace(request, body=body, image=image)
 
 
-def reuse_deployed_mounts(request: ServiceRequest, deployed: Json, targets: Set[str]) -> ServiceRequest:
+def reuse_deployed_mounts(
+    request: ServiceRequest, deployed: Json, targets: Set[str], *, is_project: bool = True
+) -> ServiceRequest:
     """Copy the deployed service's mounts, configs and secrets at `targets` into the request.
 
     Raises FieldError if the deployed service has nothing at one of the targets.
@@ -168,14 +170,15 @@ def reuse_deployed_mounts(request: ServiceRequest, deployed: Json, targets: Set[
 
     body, options = copy_body(request), dict(request.extensions)
     container = body["TaskTemplate"]["ContainerSpec"]
+    has_own_files = container.get("Configs") or container.get("Secrets")
     for field, items in reused.items():
         container[field] = [*(container.get(field) or ()), *items]
-    # These options depend on the mounted files, so carry them over as well.
-    if (deployed.get("Shoal") or {}).get("FilesInPlace") == ["NONE"]:
-        options.setdefault("files_in_place", True)
+    # This option depends on the mounted files, so carry it over as well.
     if paths := (deployed.get("Shoal") or {}).get("StickyPaths"):
         options["sticky_paths"] = paths
-    return replace(request, body=body, extensions=options)
+    request = replace(request, body=body, extensions=options)
+    has_only_mounted_files = (reused["Configs"] or reused["Secrets"]) and not has_own_files
+    return with_in_place_default(request) if is_project and has_only_mounted_files else request
 
 
 def _local_only_error(request: ServiceRequest, key: str, reason: str) -> FieldError:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from shoal.client.connection.client import Json
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.plan import KEEP, OTHER_SERVICES, UPDATE, Confirmation, PlannedService, PlanStep
-from shoal.deploy.planner.steps import get_desired_task_count, list_rotation_changes
+from shoal.deploy.planner.steps import RESTART_NOTE, get_desired_task_count, list_rotation_changes
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.stacks.deployments import DeploymentSource
 from shoal_common.api.stacks.project_data import is_stopped_json
@@ -44,18 +44,20 @@ def add_reached_services(
         changes = [*data, *[FILES_CHANGE] * (name in files or _has_new_mounts(manifest, name, service))]
         if not changes:
             continue
+        options = service.get("Shoal") or {}
         if not is_described:
-            is_restarted = (
-                data and not (service.get("Shoal") or {}).get("FilesInPlace") and _is_running(service)
-            )
+            is_restarted = data and not options.get("FilesInPlace") and _is_running(service)
             step = replace(
                 step, note="", restart_count=get_desired_task_count(service) if is_restarted else 0
             )
-        elif step.action == KEEP and not step.note and _is_running(service):
-            step = replace(step, note="no restart")
         if name not in selected:
             step = replace(step, note="not selected, but shares the files")
             others += [name.removeprefix(f"{manifest.stack}_")] * _is_running(service)
+        is_unnotified = name in files or options.get("FilesInPlace") == ["NONE"]
+        keeps_process = _is_running(service) and not (step.restart_count or options.get("Runs"))
+        # A step with a note of its own already says what happens to the tasks.
+        if is_unnotified and keeps_process and not (is_described and step.note):
+            step = replace(step, note="; ".join(filter(None, (step.note, RESTART_NOTE))))
         by_name[name] = replace(step, action=UPDATE, changes=(*step.changes, *changes))
     if any(step.action != KEEP for step in (*steps, *by_name.values())):
         for name in manifest.restarted.keys() & deployed.keys():

@@ -28,11 +28,18 @@ from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.api.services.service_options import Effect
 from shoal_common.text.humanize import format_count
 from stack_specs.difference import FieldChange, diff_specs, get_effect, should_restart_tasks
-from stack_specs.requests import FileRequest, NetworkRequest, ServiceRequest, StackRequests
+from stack_specs.requests import (
+    FILES_IN_PLACE_LABEL,
+    FileRequest,
+    NetworkRequest,
+    ServiceRequest,
+    StackRequests,
+)
 
 ACTION_SYMBOLS = {CREATE: "+", UPDATE: "~", REMOVE: "-", KEEP: "=", REJECTED: "!"}
 """Diff-style line prefix for each action."""
 
+RESTART_NOTE = "the process may need a restart"
 _ORPHAN_NOTE = "not in the files; --prune removes it"
 
 
@@ -295,7 +302,8 @@ def _plan_service_step(
         # The managers preserve the replica count set by the autoscaler.
         extensions.preserve_autoscaled_replicas(before["Mode"], after["Mode"])
     if has_option_labels:  # only the daemon parses option labels, so assume that no option is removed
-        next_options = {**options, **next_options}
+        unlabeled = () if FILES_IN_PLACE_LABEL in after["Labels"] else ("FilesInPlace",)
+        next_options = {key: value for key, value in options.items() if key not in unlabeled} | next_options
 
     # Diff the options along with the spec, because some of them also restart tasks.
     differences = diff_specs({**before, "Shoal": options}, {**after, "Shoal": next_options})
@@ -318,7 +326,7 @@ def _plan_service_step(
         if any("Job" in mode for mode in after["Mode"]):
             note = "new data applies from the next task"
         elif not is_restarted and next_options.get("FilesInPlace"):
-            note = f"hot reloads files in {format_count(get_desired_task_count(service), 'running task')}"
+            note = _describe_in_place(next_options["FilesInPlace"], get_desired_task_count(service))
         else:
             is_restarted = True
 
@@ -339,6 +347,14 @@ def _plan_service_step(
         stop_count=stops,
         options=(options, next_options) if differences else None,
     )
+
+
+def _describe_in_place(action: Sequence[str], task_count: int) -> str:
+    """Describe new files in running tasks. Only a signal or a command makes that a reload."""
+    tasks = format_count(task_count, "running task")
+    if action[0] == "NONE":
+        return f"updates files in {tasks}; {RESTART_NOTE}"
+    return f"hot reloads files in {tasks}"
 
 
 def _moves_host_port(spec: Mapping[str, Any], changes: Sequence[FieldChange]) -> bool:

@@ -14,6 +14,7 @@ from shoal.client.errors import ApiError
 from shoal.deploy.plan import CREATE, UPDATE, PlanStep
 from shoal.deploy.planner.api import PlannerApi, is_transient
 from shoal.deploy.planner.prepare import CHECK_PATH
+from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES
 from shoal_common.api.services.sidecars import parse_main_service
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.requests import ServiceRequest, copy_body
@@ -79,7 +80,7 @@ def _fetch_is_enabled(api: PlannerApi) -> bool:
         return False  # Docker or an older daemon
 
 
-def _get_options(request: ServiceRequest) -> Mapping[str, Any]:
+def get_options(request: ServiceRequest) -> Mapping[str, Any]:
     """Return the options that are set under `x-shoal` or as labels, by their `x-shoal` keys."""
     labels = request.body["Labels"].items()
     options = {key.removeprefix(_LABEL_PREFIX): text for key, text in labels if key.startswith(_LABEL_PREFIX)}
@@ -91,26 +92,51 @@ def _get_options(request: ServiceRequest) -> Mapping[str, Any]:
 
 
 def _get_main_service(request: ServiceRequest) -> str:
-    return parse_main_service(str(_get_options(request).get("companion_of", ""))).name
+    return parse_main_service(str(get_options(request).get("companion_of", ""))).name
+
+
+def is_start_first(request: ServiceRequest) -> bool:
+    return (request.body.get("UpdateConfig") or {}).get("Order") == _START_FIRST
+
+
+def is_stateless(request: ServiceRequest) -> bool:
+    """Return True for a long-running service without writable storage."""
+    mounts = request.body["TaskTemplate"]["ContainerSpec"].get("Mounts") or ()
+    return not _is_job_or_stateful(request) and all(
+        mount.get("ReadOnly") or mount.get("Type") in ("tmpfs", "image") for mount in mounts
+    )
+
+
+def can_overlap(request: ServiceRequest, services: Sequence[ServiceRequest]) -> bool:
+    """Return True if nothing in the specs keeps a replica's old and new task from running together."""
+    return not (
+        _is_job_or_stateful(request)
+        or _uses_host_ports(request)
+        or ANONYMOUS_VOLUMES in request.body["Labels"]
+        or _find_overlap_obstacle(request, {*map(_get_main_service, services)})
+    )
 
 
 def _is_stateless_web_service(request: ServiceRequest) -> bool:
-    options, task = _get_options(request), request.body["TaskTemplate"]
+    return "web" in get_options(request) and is_stateless(request) and not _uses_host_ports(request)
+
+
+def _is_job_or_stateful(request: ServiceRequest) -> bool:
     is_job = (request.body.get("Mode") or {}).keys() & {"ReplicatedJob", "GlobalJob"}
-    if "web" not in options or is_job or options.keys() & {"stateful", "schedule"}:
-        return False
-    mounts = task["ContainerSpec"].get("Mounts") or ()
+    return bool(is_job or get_options(request).keys() & {"stateful", "schedule"})
+
+
+def _uses_host_ports(request: ServiceRequest) -> bool:
     ports = (request.body.get("EndpointSpec") or {}).get("Ports") or ()
-    return (
-        all(mount.get("ReadOnly") or mount.get("Type") in ("tmpfs", "image") for mount in mounts)
-        and all(port.get("PublishMode") != "host" for port in ports)
-        and all(network["Target"] != "host" for network in task.get("Networks") or ())
+    networks = request.body["TaskTemplate"].get("Networks") or ()
+    return any(port.get("PublishMode") == "host" for port in ports) or any(
+        network["Target"] == "host" for network in networks
     )
 
 
 def _find_overlap_obstacle(request: ServiceRequest, main_services: Collection[str]) -> str:
     """Name the setting that may keep a replica's old and new task from running together, if there is one."""
-    options, task = _get_options(request), request.body["TaskTemplate"]
+    options, task = get_options(request), request.body["TaskTemplate"]
     reservations = (task.get("Resources") or {}).get("Reservations") or {}
     obstacles = {
         "a sidecar": request.name in main_services or _get_main_service(request),
@@ -124,7 +150,7 @@ def _find_overlap_obstacle(request: ServiceRequest, main_services: Collection[st
 
 def _has_sticky_mount(request: ServiceRequest) -> bool:
     """The orchestrator never overlaps the tasks of a pinned replica, even if they only read."""
-    return "sticky_paths" in _get_options(request) or any(
+    return "sticky_paths" in get_options(request) or any(
         ((mount.get("VolumeOptions") or {}).get("Labels") or {}).get("io.shoal.sticky") == "true"
         for mount in request.body["TaskTemplate"]["ContainerSpec"]["Mounts"]
     )
@@ -150,7 +176,7 @@ def _add_defaults(
             applied.append("rollback on failure")
         if not body["UpdateConfig"].get("Monitor"):  # Compose does not distinguish zero from unset
             body["UpdateConfig"].pop("Monitor", None)
-    if not any(key.startswith("readiness") for key in _get_options(request)):
+    if not any(key.startswith("readiness") for key in get_options(request)):
         applied.append("ready when its port accepts connections")
     if request.omits_restart:
         body["TaskTemplate"]["RestartPolicy"] = {"Condition": "any"}

@@ -31,6 +31,7 @@ from stack_specs.compose.swarm.unsupported_keys import host_network_notes, netwo
 from stack_specs.convert import ConfigRequest, SecretRequest, ServiceRequest, StackRequests
 from stack_specs.errors import FieldError
 from stack_specs.plan_note import PlanNote
+from stack_specs.requests import with_in_place_default
 from stack_specs.start_order import sort_by_dependencies
 from stack_specs.yaml_scalars import Json
 
@@ -130,12 +131,9 @@ def _convert_service(
             files.append(_embed_file(project, mount, context.files[owner, mount.target], embedded))
         targets.add(mount.target)
     extensions = {**convert_hooks(model, name, service), **build_extension_options(model, name, service)}
-    if files and not service.configs and not service.secrets:
-        # Like a bind mount, edits should reach the running container.
-        extensions.setdefault("files_in_place", True)
     # This error is never raised. It only serves to look up the service's file and line.
     location = project.locate_error(FieldError(("services", name), ""))
-    return ServiceRequest(
+    request = ServiceRequest(
         name=f"{model.name}_{name}",
         body=build_service_spec(
             model,
@@ -152,6 +150,7 @@ def _convert_service(
         always_pull=service.build is None and is_always_pulled(service),
         omits_restart=not service.restart and (service.deploy or Deploy()).restart_policy is None,
     )
+    return with_in_place_default(request) if files and not (service.configs or service.secrets) else request
 
 
 def _pin_mounted_build(model: Model, mount: Mount, builds: Mapping[str, str]) -> Mount:

@@ -112,6 +112,7 @@ export function takersOf(services, tasksOf) {
     } = service;
     const tasks = tasksOf(service);
     if (mode.ReplicatedJob || mode.GlobalJob) return { name, tasks: 0, text: "applies to the next task" };
+    if (inPlace?.[0] === "NONE") return { name, tasks: 0, text: "updated in place, may need a restart" };
     if (inPlace?.length) return { name, tasks: 0, text: "hot reload, no restart" };
     return {
       name,
