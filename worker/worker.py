@@ -205,6 +205,7 @@ class Worker:
         if self._has_adopted:
             self._apply_assignments()
             if not previous.synced:
+                self._wake_all()
                 self._verify_files()
                 self._remove_orphans()
         if message.complete:

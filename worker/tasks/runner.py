@@ -58,7 +58,7 @@ from worker.tasks.hostname_address import (
     with_hostname_entry,
 )
 from worker.tasks.hot_reload import reload_task_files
-from worker.tasks.lifecycle import Observations, next_action
+from worker.tasks.lifecycle import Observations, has_stale_files, next_action
 from worker.tasks.port_watch import PortWatcher
 from worker.tasks.readiness import ReadinessProber, ReadinessState
 from worker.tasks.record import StopStage, TaskRecord
@@ -189,6 +189,12 @@ class TaskRunner:
         If the task now publishes ingress ports, its networks are attached again, since it may lack the
         required one.
         """
+        # A wakeup costs an inspection. Secrets and configs matter only to a creation or a hot reload.
+        needs_files = not self.record.state.is_terminal and (
+            not self.record.container_id or has_stale_files(task, self.record)
+        )
+        if task == self.task and not (needs_files or self._recorder.unassigned):
+            return
         if task.has_ingress_ports and not self.task.has_ingress_ports:
             self._attached_pid = 0
         if (task.listen_ports, task.watched_ports) != (self.task.listen_ports, self.task.watched_ports):

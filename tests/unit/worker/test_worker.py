@@ -184,6 +184,19 @@ async def test_a_container_is_looked_at_once_after_its_start(stage: Stage) -> No
         assert stage.engine.inspected == [container(stage)]
 
 
+async def test_assignment_inspects_only_the_containers_that_it_changes(stage: Stage) -> None:
+    others = (assigned(), replace(assigned(desired=READY), id="t2", slot=2))
+    async with stage.daemon() as daemon:
+        await daemon.complete(*others)
+        untouched = {item.id for item in stage.engine.containers()}
+        stage.engine.inspected.clear()
+        await daemon.step(replace(assigned(), id="t3", slot=3))
+        await daemon.complete(*others)
+        assert len(untouched) == 2
+        assert {item.id for item in stage.engine.containers()} == untouched
+        assert untouched.isdisjoint(stage.engine.inspected)
+
+
 async def test_a_task_wanted_ready_waits_with_its_container_created(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await daemon.complete(assigned(desired=READY))
