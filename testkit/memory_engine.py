@@ -44,6 +44,7 @@ class ContainerBehavior(Value, frozen=True, kw_only=True):
     start_error: str = ""
     ignores_term: bool = False
     has_health: bool = False
+    exposed_ports: tuple[str, ...] = ()
     answers: int = 0
     """Exit code of every exec."""
     prints: str = "not yet"
@@ -394,6 +395,7 @@ class MemoryEngine:
             health="starting" if behavior.has_health else "",
             health_check=container.plan.spec.healthcheck,
             ports=container.plan.host_ports,
+            exposed_ports=behavior.exposed_ports,
         )
         self._publish("start", container.state.id)
         for line in behavior.says:

@@ -16,6 +16,7 @@ from testkit.assertions import mentions
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Daemon, Stage
+from worker.engines.docker.states import parse_container_inspect
 from worker.tasks.port_watch import LISTEN_TIMEOUT
 
 PUBLISHED = assigned(connected=True, listens=(80, 443))
@@ -367,6 +368,16 @@ async def test_exposed_port_is_not_awaited_but_is_reported_while_open(stage: Sta
         await listen(stage, set(), 15)
         assert (stage.last("t1").internal_ports, stage.last("t1").port_mismatch) == ((), None)
         assert was_always_ready(stage)
+
+
+async def test_image_ports_are_internal_unless_published(stage: Stage) -> None:
+    details = {"Id": "c", "Config": {"ExposedPorts": {"80/tcp": {}, "3000/tcp": {}, "53/udp": {}}}}
+    stage.engine.behave = lambda _: ContainerBehavior(
+        exposed_ports=parse_container_inspect(details).exposed_ports
+    )
+    async with stage.daemon() as daemon:
+        await serve(stage, daemon, PUBLISHED, {53, 80, 3000})
+        assert (stage.last("t1").open_ports, stage.last("t1").internal_ports) == ((80,), (3000,))
 
 
 async def test_successor_is_on_standby_until_it_opens_the_inherited_port(stage: Stage) -> None:

@@ -5,6 +5,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
+from manager.dispatcher.required_ports import list_declared_ports
 from shoal.deploy.manifest import Manifest, Policies, StackFile
 from shoal.deploy.plan import KEEP, UPDATE, PlanStep
 from shoal.deploy.planner.mounted_files import revise_replaced
@@ -127,3 +128,12 @@ async def test_one_warning_names_all_backends_but_no_worker(tmp_path, render):
         (warning,) = list_gaps(await rig.apply(release("b")))
         assert mentions(warning, "api", "search", "deploy.update_config.order")
         assert "mailer" not in warning
+
+
+async def test_expose_reaches_the_service_without_a_restart(tmp_path):
+    exposed = mount_file(b"one", {"expose": [3000, "53/udp"]})
+    async with plan_rig(tmp_path) as rig:
+        await rig.apply(mount_file(b"one", {}))
+        assert not get_web_step(await rig.plan(exposed)).restart_count
+        await rig.apply(exposed)
+        assert list_declared_ports(rig.service("web")) == (3000,)
