@@ -113,6 +113,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     trees = tuple(plan_tree_updates(snapshot, target, request.files))
     # A process may have loaded the abandoned files, or have crashed because of them.
     stale = {name for tree in trees for name in tree.services if _can_restart(snapshot, name)}
+    stale |= {name for name, item in services.items() if _would_keep_loaded_files(snapshot, item)}
     parts = (
         *_restore_networks(snapshot, target, content, generate_id),
         *_restore_files(snapshot, restored, rotated, generate_id, warnings),
@@ -153,6 +154,20 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
         ),
     )
     return Rollback(command, target, tuple(warnings))
+
+
+def _would_keep_loaded_files(snapshot: Snapshot, target: DeployedService) -> bool:
+    """Return True if tasks were started for other files, which the target would only swap under them."""
+    live = snapshot.get_by_name(Kind.SERVICE, target.spec.name)
+    if target.extensions.files_in_place != ("NONE",) or not isinstance(live, Service):
+        return False
+    if live.extensions.files_in_place or not _can_restart(snapshot, live.spec.name):
+        return False
+    files = {*get_file_references(target.spec.task_template)}
+    return any(
+        task.is_desired and task.is_ready and {*get_file_references(snapshot.template_of(task).spec)} != files
+        for task, _ in snapshot.sample_tasks(live.id)
+    )
 
 
 def _can_restart(snapshot: Snapshot, name: str) -> bool:

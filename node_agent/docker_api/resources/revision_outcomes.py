@@ -57,6 +57,7 @@ def describe_probation(snapshot: Snapshot, revision: Revision) -> dict[str, Any]
     if deployment.state is not DeploymentState.SUCCESSFUL or not deployment.probation:
         return None
     services = [snapshot.services[key] for key in deployment.probation if key in snapshot.services]
+    services = [item for item in services if not _has_untried_files(snapshot, item, revision)]
     to, _, kept = choose_rollback(snapshot, deployment)
     if not to:
         # A service's own rollback undoes its last update, but not a change to its files.
@@ -95,6 +96,20 @@ def describe_health(
         return None
     state, message, name = min(findings, key=lambda finding: [*RevisionHealth].index(finding[0]))
     return {"State": state, "Service": name, "Message": message}
+
+
+def _has_untried_files(snapshot: Snapshot, service: Service, revision: Revision) -> bool:
+    """Return True if the service's files changed under processes that were neither restarted nor notified."""
+    is_silent, is_delivered = (
+        service.extensions.files_in_place == ("NONE",),
+        service.spec.name in revision.summary.files,
+    )
+    if not (is_silent or is_delivered):
+        return False
+    tasks = snapshot.select_tasks(service.id, lambda task: task.is_desired)
+    return all(
+        task.created_at < revision.created_at and (is_delivered or task.files_version) for task in tasks
+    )
 
 
 def _will_roll_back(service: Service, revision: Revision) -> bool:
