@@ -20,6 +20,7 @@ from manager.store.snapshot import Changes, Snapshot
 from manager.web.routes import get_allocated_routes
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import Backend
+from shoal_common.api.network.port_mismatch import EXPOSE_LABEL
 from shoal_common.api.network.wireguard import WireGuardPhase
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.states import NodeState, TaskState
@@ -193,6 +194,7 @@ def _assignment_fields(service: Service | None) -> object:
         service.extensions,
         service.kept_checks and (service.kept_checks, service.template_version),
         service.spec.endpoint_spec,
+        service.spec.labels.get(EXPOSE_LABEL),
         service.spec.task_template.container.grace,
         get_allocated_routes(service),
         get_hot_reload_option(service),

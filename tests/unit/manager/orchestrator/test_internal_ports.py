@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from manager.dispatcher.affected_sessions import find_affected_objects
 from manager.dispatcher.assign import build_assigned_task
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.changes import Put, TaskChange
@@ -93,8 +94,12 @@ def test_declared_tcp_ports_reach_a_running_task() -> None:
     world.create(web("old", 1))
     world.settle()
     (task,) = world.running()
+    before = world.now
     label = "80,81/tcp,53/udp,90-91,10000-20000,99999,x,"
     world.update(replace(web("old", 1), labels={EXPOSE_LABEL: label}))
+    assert find_affected_objects(before, world.now, world.now.changes_since(before)).tasks == {
+        task.node_id: {task.id}
+    }
     world.settle()
     assert [other.id for other in world.running()] == [task.id]
     assert world.assigned(task).declared_ports == (80, 81, 90, 91)
