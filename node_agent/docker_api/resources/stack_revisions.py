@@ -458,6 +458,7 @@ def diff_contents(
             ) or (len(changes) > len(fields) and not after.extensions.files_in_place)
             if name in files:
                 changes.append(FieldChange("mounted files", "(content)", "(new content)"))
+            if len(changes) > len(fields):
                 is_restart |= before.spec.task_template.force_update != after.spec.task_template.force_update
             is_restart &= name not in skipped
             steps.append(_build_step("service", name, "update", changes, restarts=is_restart))
