@@ -93,7 +93,6 @@ def test_every_recommended_command_appears_in_an_integration_test():
     """If this fails, run the new command in integration/clients/test_remediations.py or in the test of its feature."""
     shapes = {parse(command): location for location, command in recommended_in_source()}
     missing = {str(shape): location for shape, location in shapes.items() if not _is_run(shape)}
-    del missing["shoal plugin disable"]  # forwarded to the engine, and the tests have no plugin to enable
     assert missing == {}
 
 
