@@ -2852,6 +2852,7 @@ components:
         Header: {type: string, description: The service's X-Shoal-Extensions header.}
         RegistryAuth: {type: string, description: The service's X-Registry-Auth header.}
         Renew: {type: boolean, description: Allows new data for a secret or config.}
+        Orphans: {type: array, items: {type: string}, description: 'In the first request of a check, the services that the file lacks.'}
     DeployFinding:
       description: An error, unless `Warning` is true.
       type: object

@@ -2,32 +2,26 @@
 
 Two database servers that share a data directory lose committed data, and their lock files do not work across
 containers. Other applications share volumes by design, so this is only a warning. Admission adds it to every
-response, and `/shoal/stacks/check` reports it before the change is applied. That route also rejects a
-renamed database whose old service would keep running.
+response, and `/shoal/stacks/check` reports it before the change is applied. `second_servers` rejects the
+worst case, a database on the directory of an orphan.
 """
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
+from manager.store.databases import has_database_program, list_data_directories
 from manager.store.replicas import has_replica_volumes
 from manager.store.snapshot import Snapshot
 from manager.store.stopped import as_started
 from manager.store.templates import build_task_template
 from manager.store.volumes import get_slot_pinned_volumes, resolve_volume_name
-from shoal_common.api.errors import Conflict
-from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, Mode, Mount, replica_count, service_mode
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path, sticky_path_error
 from shoal_common.api.storage.volume_options import is_local_volume
 
 _PER_TASK_TEMPLATE = re.compile(r"\{\{[^}]*\.Task\.")
-_DATABASE = re.compile(
-    "cassandra|clickhouse|cockroach|couchdb|elasticsearch|etcd|influxdb|kafka|mariadb|mongo|mssql|mysql|neo4j"
-    "|opensearch|postgres|rabbitmq|redis|valkey"
-)
-_DATABASE_DIRECTORY = re.compile(rf"/data/db/?|/(var/lib|var/opt|bitnami)/({_DATABASE.pattern})\w*(/.*)?")
 _JOB_MODES = (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
 
 
@@ -53,57 +47,6 @@ def find_shared_volumes(
             yield SharedVolumeWarning(
                 _format_warning(service, name, own_writers, other_writers), ends_exclusive_use=is_exclusive
             )
-
-
-def check_renamed_database(snapshot: Snapshot, service: Service, deployed: Collection[Id]) -> None:
-    """Raise Conflict if a new service repeats a database server that its deployment leaves behind.
-
-    `deployed` has the services that the deployment creates, updates or removes.
-    """
-
-    def describe(server: Service) -> object:
-        spec, container = server.spec, server.spec.task_template.container
-        placement = spec.task_template.placement
-        # A variable such as PGDATA selects a directory. Others can change with the name, as DB_HOST does.
-        targets = tuple(mount.target for mount in container.mounts)
-        paths = {entry for entry in container.env if entry.partition("=")[2].startswith(targets)}
-        process = (container.short_image.partition(":")[0], container.command, container.args, paths)
-        return spec.labels.get(STACK_LABEL), process, placement.constraints if placement else ()
-
-    if service_mode(service.spec) in _JOB_MODES or STACK_LABEL not in service.spec.labels:
-        return
-    for name in (name for name, writers in _count_writers(snapshot, service).items() if writers):
-        users = [snapshot.services[key] for key in snapshot.indexes.mount_users.get(name, ())]
-        if any(_is_client_of(service, other) for other in users):
-            continue
-        for other in users:
-            if (
-                other.id not in deployed
-                and replica_count(other.spec)
-                and describe(other) == describe(service)
-                and not _is_shared_by_design(service, other, name)
-            ):
-                raise Conflict(
-                    f"{other.spec.name} runs the same database on {describe_volume(name)}, and a second "
-                    "server would corrupt it. If you renamed the service, remove the old one by adding "
-                    "--remove-orphans, or --prune for a stack. If someone else did, update your files",
-                    code="volume_in_use",
-                    volume=name,
-                )
-
-
-def _is_client_of(service: Service, server: Service) -> bool:
-    """Return True if the service runs another program from the server's image, such as `pg_dump`."""
-    own, other = (item.spec.task_template.container for item in (service, server))
-    is_client, is_other_client = (
-        bool(item.command or (item.args and not item.args[0].startswith("-"))) for item in (own, other)
-    )
-    return (
-        own.short_image == other.short_image
-        and is_client
-        and not is_other_client
-        and replica_count(server.spec) > 0
-    )
 
 
 def _count_writers(snapshot: Snapshot, service: Service) -> dict[str, int]:
@@ -172,25 +115,11 @@ def _is_shared_by_design(service: Service, other: Service, name: str) -> bool:
     stack = service.spec.labels.get(STACK_LABEL)
     if not stack or stack != other.spec.labels.get(STACK_LABEL):
         return False
-    images = {item.spec.task_template.container.short_image.partition(":")[0] for item in (service, other)}
-    if len(images) > 1 and not all(map(_DATABASE.match, images)):
+    first, second = (item.spec.task_template.container for item in (service, other))
+    images = {item.short_image.partition(":")[0] for item in (first, second)}
+    if len(images) > 1 and not all(map(has_database_program, (first, second))):
         return True  # a backup tool or a data container
-    return _find_database_subpaths(service, name).isdisjoint(_find_database_subpaths(other, name))
-
-
-def _find_database_subpaths(service: Service, name: str) -> set[str]:
-    """Return the parts of a volume that the service mounts as the data directory of a known database."""
-    container = service.spec.task_template.container
-    return {
-        "" if mount.volume_options is None else mount.volume_options.subpath
-        for mount in container.mounts
-        if mount.source == name
-        and not mount.read_only
-        and (
-            _DATABASE_DIRECTORY.fullmatch(mount.target)
-            or (mount.target.rstrip("/").endswith("data") and _DATABASE.match(container.short_image))
-        )
-    }
+    return all(item.source != name for item in list_data_directories(first) & list_data_directories(second))
 
 
 def _format_warning(service: Service, name: str, own_writers: int, other_writers: int) -> str:

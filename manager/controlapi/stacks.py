@@ -20,6 +20,7 @@ from manager.controlapi.revisions import (
     with_network_names,
 )
 from manager.controlapi.rollback import build_rollback
+from manager.controlapi.second_servers import check_deployment
 from manager.controlapi.service_warnings import is_warning_resolved
 from manager.controlapi.volumes import check_volume_idle
 from manager.deployments.migrations import list_skipped_jobs, set_migration_state, should_migrate
@@ -34,6 +35,7 @@ from manager.store.stopped import as_started
 from shoal_common.api.changes import Change, ChangeSet, Expect, ExpectPorts, Put, RecordRequest, Remove
 from shoal_common.api.commands import (
     Command,
+    CreateService,
     DeployStack,
     RemoveStack,
     RollbackStack,
@@ -83,6 +85,8 @@ def deploy_stack(snapshot: Snapshot, command: DeployStack, admit: Admit, author:
 
     commit = "" if command.following is None else command.following.deployed.id
     next_snapshot, changes, warnings = _admit_parts(snapshot, command.parts, admit, commit)
+    deployed = {part.spec.name for part in command.parts if isinstance(part, CreateService | UpdateService)}
+    check_deployment(snapshot, next_snapshot, spec, deployed)
     changes = _add_deliveries(snapshot, command, changes)
     services = _collect_services(next_snapshot, spec.name) if command.services is None else command.services
     # A manual deploy does not disconnect the stack from its repository.

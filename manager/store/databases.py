@@ -2,9 +2,11 @@
 
 import posixpath
 import re
+from typing import NamedTuple
 
 from shoal_common.api.specs import ContainerSpec, Mount, ServiceSpec
-from shoal_common.api.storage.sticky_paths import sticky_path_error
+from shoal_common.api.storage.sticky_paths import is_subpath, sticky_path_error
+from shoal_common.api.storage.volume_options import is_local_volume
 
 _PRODUCTS = (
     "arango|cassandra|clickhouse|cockroach|couchdb|dragonfly|elasticsearch|etcd|influxdb|kafka|keydb|mariadb"
@@ -15,6 +17,22 @@ _SERVER = re.compile(rf"({_PRODUCTS})(ql|db?)?(-?[\d.]+|[-_](server|stack|commun
 """The name of an image or a program. It excludes tools such as `mongo-express` and `mysqldump`."""
 _SERVICE_NAME = re.compile(rf"(.*[-_])?(db|database|{_SERVER.pattern})")
 _DIRECTORY = re.compile(rf"/data/db/?|/(var/lib|var/opt|bitnami)/({_PRODUCTS})\w*(/.*)?")
+_PROGRAM = re.compile(r"(?:^|[;&|\n]|sh -\w*c |\bexec |entrypoint\S* |\bgosu \S+ )(?= {0,40}([\w./-]+))")
+"""Finds the programs of a command line or a script, but not arguments as in `pg_dump -U postgres`."""
+_TOOL = re.compile(
+    r"dump|backup|backrest|exporter|restic|cron|psql|-cli\b|^(sleep|tail|true|echo|chown|tar)\b"
+)
+_DIRECTORY_OPTION = re.compile(
+    r"(?:\bPGDATA|DATA_?DIR| -D| --datadir| --data-dir| --dbpath| --dir)[= ](/[\w./-]*)"
+)
+
+
+class DataDirectory(NamedTuple):
+    source: str
+    """A volume's name, or a host path."""
+    path: str
+    is_local: bool
+    """True if each node has its own."""
 
 
 def list_data_mounts(container: ContainerSpec) -> list[Mount]:
@@ -40,3 +58,38 @@ def resembles_database(spec: ServiceSpec) -> bool:
     return bool(_SERVICE_NAME.fullmatch(spec.name)) or any(
         _DIRECTORY.fullmatch(item.target) for item in mounts
     )
+
+
+def starts_server(container: ContainerSpec) -> bool:
+    """Return True if the container is known to run a database server, rather than a tool or a script."""
+    command = " ".join((*container.command, *container.args))
+    if not command or command.startswith("-"):
+        return has_database_program(container)
+    return any(_SERVER.fullmatch(posixpath.basename(name)) for name in _PROGRAM.findall(command))
+
+
+def list_data_directories(container: ContainerSpec) -> set[DataDirectory]:
+    """Return the database directories that the container can write to."""
+    if not (mounts := [mount for mount in list_data_mounts(container) if "{{" not in mount.source]):
+        return set()
+    is_known = has_database_program(container) or starts_server(container)
+    chosen = _DIRECTORY_OPTION.findall(" ".join(("", *container.env, *container.command, *container.args)))
+    found = set()
+    for mount in mounts:
+        target = posixpath.normpath(mount.target)
+        paths = [path for path in map(posixpath.normpath, chosen) if is_subpath(path, target)]
+        if _DIRECTORY.fullmatch(target) or (is_known and (paths or target.endswith("data"))):
+            subpath = mount.volume_options.subpath if mount.volume_options else ""
+            default = f"{target}/data" if target == "/var/lib/postgresql" else target
+            path = posixpath.normpath(f"./{subpath}/{(paths or [default])[-1].removeprefix(target)}")
+            found.add(DataDirectory(mount.source, path, mount.type == "bind" or is_local_volume(mount)))
+    return found
+
+
+def list_served_directories(spec: ServiceSpec) -> set[DataDirectory]:
+    """Like `list_data_directories`, but return nothing for a recognizable tool, such as `pg_dump`."""
+    container = spec.task_template.container
+    if not (directories := list_data_directories(container)) or starts_server(container):
+        return directories
+    texts = (" ".join((*container.command, *container.args)), container.short_image)
+    return set() if any(map(_TOOL.search, texts)) else directories

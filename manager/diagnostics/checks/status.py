@@ -32,6 +32,7 @@ from manager.diagnostics.checks.replica_identity import check_replica_identity
 from manager.diagnostics.checks.requests import check_requests
 from manager.diagnostics.checks.restores import name_restores
 from manager.diagnostics.checks.roles import check_roles
+from manager.diagnostics.checks.second_servers import check_second_servers
 from manager.diagnostics.checks.secrets import check_secrets
 from manager.diagnostics.checks.services import check_networks, check_services
 from manager.diagnostics.checks.slot_scan import SlotScan, scan_slots
@@ -127,6 +128,7 @@ def build_cluster_status(
         *check_dns_records(snapshot),
         *check_console(snapshot, at),
         *check_user_certificates(snapshot, at),
+        *check_second_servers(snapshot),
         *check_gitops_stacks(snapshot),
         *check_image_updates(snapshot, at),
         *check_receivers(snapshot),

@@ -18,8 +18,9 @@ from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import dry_run_command
 from manager.controlapi.data_risks import find_unused_data, predict_outage
 from manager.controlapi.handovers import Handovers, find_handovers
+from manager.controlapi.second_servers import check_deployment
 from manager.controlapi.service_warnings import is_warning_resolved
-from manager.controlapi.shared_volumes import check_renamed_database, find_shared_volumes
+from manager.controlapi.shared_volumes import find_shared_volumes
 from manager.diagnostics.explain_service import explain_unschedulable_update
 from manager.loops.features import check_command
 from manager.store.snapshot import Snapshot
@@ -47,7 +48,7 @@ from shoal_common.api.commands import (
 from shoal_common.api.errors import InvalidArgument, ShoalError
 from shoal_common.api.ids import Id
 from shoal_common.api.services.extensions import Extensions
-from shoal_common.api.specs import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+from shoal_common.api.specs import STACK_LABEL, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, StackSpec
 from shoal_common.api.stacks.deployments import MAX_DEPLOY_BYTES
 from shoal_common.api.values import wire_name
 
@@ -68,6 +69,8 @@ class DeployRequest(Struct, frozen=True, kw_only=True, rename=wire_name):
     """The service's X-Registry-Auth header."""
     renew: bool = False
     """Whether the update may change the data of a secret or config."""
+    orphans: tuple[str, ...] | None = None
+    """In the first request, the deployed services that the file lacks. By default, all without a request."""
 
 
 class StackCheckHandlers:
@@ -113,23 +116,13 @@ class StackCheckHandlers:
         wants_warnings = "warnings" in request.query
         snapshot = initial = await self._swarm.read()
         handovers = await _find_handovers(snapshot, requests)
-        deployed = {deploy_request.id for deploy_request in requests}
         findings: list[dict[str, Any]] = []
         for index, deploy_request in enumerate(requests):
             # A rejected request is skipped, and the rest are validated without its effects.
             try:
                 after, warnings = await self._dry_run(snapshot, deploy_request, f"check-{index}", handovers)
-                if deploy_request.kind == "service" and deploy_request.version is None:
-                    check_renamed_database(after, after.services[deploy_request.id], deployed)
             except ShoalError as error:
-                findings.append(
-                    {
-                        "Request": index,
-                        "Message": str(error),
-                        "Code": error.code,
-                        "Details": dict(error.details),
-                    }
-                )
+                findings.append(_describe_error(index, error))
             else:
                 if wants_warnings:
                     details = _shared_volume_details(snapshot, after, deploy_request.id)
@@ -151,6 +144,7 @@ class StackCheckHandlers:
                     findings += _find_order_override(after, deploy_request.id, index)
                 snapshot = after
             await asyncio.sleep(0)  # yield to the event loop
+        findings += _find_second_servers(initial, snapshot, requests)
         if wants_warnings:
             findings = [item for item in findings if not is_warning_resolved(snapshot, item["Message"])]
             findings += _find_risks(initial, snapshot, requests)
@@ -169,6 +163,29 @@ class StackCheckHandlers:
         command = AsUser(person=self._user, command=base_command) if self._user else base_command
         check_command(snapshot, command)
         return dry_run_command(snapshot, command, handovers)
+
+
+def _describe_error(index: int, error: ShoalError) -> dict[str, Any]:
+    return {"Request": index, "Message": str(error), "Code": error.code, "Details": dict(error.details)}
+
+
+def _find_second_servers(
+    before: Snapshot, after: Snapshot, requests: Sequence[DeployRequest]
+) -> Iterator[dict[str, Any]]:
+    specs = {
+        index: after.services[item.id].spec
+        for index, item in enumerate(requests)
+        if item.id in after.services
+    }
+    positions = {spec.name: index for index, spec in specs.items()}
+    orphans = requests[0].orphans if requests else None
+    for stack in sorted({spec.labels.get(STACK_LABEL, "") for spec in specs.values()} - {""}):
+        names = {service.spec.name for service in after.services_of_stack(stack).values()}
+        unselected = () if orphans is None else names.difference(orphans)
+        try:
+            check_deployment(before, after, StackSpec(name=stack), positions, unselected)
+        except ShoalError as error:
+            yield _describe_error(positions[error.details["service"]], error)
 
 
 async def _find_handovers(snapshot: Snapshot, requests: Sequence[DeployRequest]) -> Handovers:

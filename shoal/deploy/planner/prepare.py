@@ -218,6 +218,9 @@ def dry_run(
     """
     planned = list(iter_check_requests(prepared, existing, prune=prune))
     bodies = [request for _, request in planned]
+    if bodies:
+        orphans = existing.services.keys() - {request.name for request in prepared.plan.services}
+        bodies[0] = {**bodies[0], "Orphans": sorted(orphans)}
     try:
         limit = api.get(CHECK_PATH)["MostBytes"]
         # Skip validation if the request would exceed the managers' size limit.

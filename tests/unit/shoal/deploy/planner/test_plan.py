@@ -248,6 +248,15 @@ async def test_renamed_database_is_rejected_while_the_old_server_would_stay(tmp_
         assert (await rig.plan(renamed)).rejection is None
 
 
+async def test_servers_of_one_file_can_be_deployed_separately(tmp_path):
+    server = "{image: redis, volumes: ['data:/data']}"
+    manifest = stack_manifest(f"services: {{a: {server}, b: {server}}}\nvolumes: {{data: {{}}}}")
+    async with plan_rig(tmp_path) as rig:
+        for name in "ab":
+            await rig.apply(replace(manifest, policies=replace(manifest.policies, only=(name,))))
+        assert len(rig.snapshot.services) == 2
+
+
 async def test_ambiguous_data_requires_a_choice(tmp_path):
     source = MountSource(name="shop_data", is_path=False, services=("db",))
     manifest = replace(

@@ -1,0 +1,133 @@
+"""Rejects a second database server on a data directory, unless the stack's file declares both. Pure.
+
+Two servers on one directory lose committed data, and their lock files do not work across containers. The
+usual cause is a renamed service whose old name keeps running as an orphan. The rule looks only at the
+resulting services, so it doesn't matter what else has changed. Plans, admission and `status` share it.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import combinations
+from typing import NamedTuple
+
+from manager.orchestrator.drift import get_placement_constraints
+from manager.store.databases import DataDirectory, list_served_directories, starts_server
+from manager.store.declared_services import list_declared_services
+from manager.store.snapshot import Snapshot
+from manager.store.stopped import is_stopped
+from shoal_common.api.changes import Change, Put
+from shoal_common.api.constraints import matches_constraints
+from shoal_common.api.errors import Conflict
+from shoal_common.api.objects import Service
+from shoal_common.api.specs import STACK_LABEL, Mode, Placement, StackSpec, replica_count, service_mode
+from shoal_common.api.storage.sticky_paths import describe_volume
+
+
+class ServerPair(NamedTuple):
+    first: Service
+    second: Service
+    directory: DataDirectory
+    is_certain: bool
+    """False if one of them runs an unknown script, which could also be a backup."""
+
+    @property
+    def names(self) -> frozenset[str]:
+        return frozenset((self.first.spec.name, self.second.spec.name))
+
+
+def iter_server_pairs(snapshot: Snapshot, services: Iterable[Service]) -> Iterator[ServerPair]:
+    """Yield the pairs of services that may run a database server on the same directory."""
+    users: dict[DataDirectory, list[Service]] = {}
+    for service in filter(_is_meant_to_run, services):
+        for directory in list_served_directories(service.spec):
+            users.setdefault(directory, []).append(service)
+    for directory, members in sorted(users.items()):
+        servers = {item.id for item in members if starts_server(item.spec.task_template.container)}
+        for first, second in combinations(sorted(members, key=lambda item: item.spec.name), 2):
+            if servers and servers.isdisjoint((first.id, second.id)):
+                continue  # scripts beside the actual server
+            if not (directory.is_local and _are_kept_apart(snapshot, first, second)):
+                is_certain = servers >= {first.id, second.id} or _get_program(first) == _get_program(second)
+                yield ServerPair(first, second, directory, is_certain)
+
+
+def check_deployment(
+    before: Snapshot,
+    after: Snapshot,
+    file: StackSpec,
+    deployed: Collection[str],
+    unselected: Collection[str] = (),
+) -> None:
+    """Raise Conflict if one of the `deployed` services ends up on the data directory of an orphan."""
+    if not (pairs := [*iter_server_pairs(after, after.services_of_stack(file.name).values())]):
+        return
+    declared = list_declared_services(file) or {*deployed, *unselected}
+    existing = _list_existing(before, file.name)
+    for pair in pairs:
+        orphans = pair.names - declared
+        if (
+            orphans
+            and not pair.names.isdisjoint(deployed)
+            and (pair.is_certain or pair.names not in existing)
+        ):
+            raise _build_error(pair, min(orphans))
+
+
+def check_service_change(snapshot: Snapshot, changes: Sequence[Change]) -> None:
+    """Raise Conflict if a change outside a deployment, as by Docker's client, starts a second server."""
+    for change in changes:
+        if not isinstance(change, Put) or not isinstance(service := change.object, Service):
+            continue
+        if not (stack := service.spec.labels.get(STACK_LABEL)) or not list_served_directories(service.spec):
+            continue
+        services = {**snapshot.services_of_stack(stack), service.id: service}
+        existing = _list_existing(snapshot, stack)
+        for pair in iter_server_pairs(snapshot, services.values()):
+            if not pair.is_certain or pair.names in existing or is_declared(snapshot, stack, pair):
+                continue
+            other = pair.second if pair.first.id == service.id else pair.first
+            # Docker's client sends no file, and creates the services of a new stack in quick succession.
+            if any(task.has_run for task in snapshot.tasks_of(other.id).values()):
+                raise _build_error(pair, other.spec.name)
+
+
+def is_declared(snapshot: Snapshot, stack: str, pair: ServerPair) -> bool:
+    return stack in snapshot.stacks and pair.names <= list_declared_services(snapshot.stacks[stack].spec)
+
+
+def _list_existing(snapshot: Snapshot, stack: str) -> set[frozenset[str]]:
+    return {pair.names for pair in iter_server_pairs(snapshot, snapshot.services_of_stack(stack).values())}
+
+
+def _build_error(pair: ServerPair, running: str) -> Conflict:
+    return Conflict(
+        f"{running} runs a database on {describe_volume(pair.directory.source)}, and a second server would "
+        "corrupt it. If you renamed the service, remove the old one by adding --remove-orphans, or --prune "
+        "for a stack. If someone else did, update your files",
+        code="volume_in_use",
+        volume=pair.directory.source,
+        service=min(pair.names - {running}),
+    )
+
+
+def _is_meant_to_run(service: Service) -> bool:
+    if service_mode(service.spec) is Mode.REPLICATED:
+        return replica_count(service.spec) > 0
+    return service_mode(service.spec) is Mode.GLOBAL and not is_stopped(service.spec)
+
+
+def _get_program(service: Service) -> tuple[str, ...]:
+    container = service.spec.task_template.container
+    return (container.short_image.partition(":")[0], *container.command, *container.args)[:3]
+
+
+def _are_kept_apart(snapshot: Snapshot, first: Service, second: Service) -> bool:
+    """Return True if constraints keep each service off the other's nodes, which have their own volumes."""
+    one, other = ((item.spec.task_template.placement or Placement()).constraints for item in (first, second))
+    return one != other and not any(
+        matches_constraints(
+            get_placement_constraints(visitor.spec.task_template.placement or Placement()), node
+        )
+        for owner, visitor in ((first, second), (second, first))
+        for task in snapshot.tasks_of(owner.id).values()
+        if task.is_desired and (node := snapshot.nodes.get(task.node_id))
+    )

@@ -1,0 +1,92 @@
+"""No entry point leaves a database server on the data directory of an orphan."""
+
+import shlex
+from asyncio import sleep
+
+import pytest
+from msgspec.structs import replace
+
+from manager.store.declared_services import list_declared_services
+from shoal_common.api.commands import CreateService, RemoveService
+from shoal_common.api.errors import Conflict
+from shoal_common.api.specs import ContainerSpec, Mount, Placement, StackSpec
+from testkit.assertions import raises_code
+from tests.remedies.admission import status
+from tests.unit.manager.deployments.rig import service, with_rig
+
+DATA = "/var/lib/postgresql/data"
+
+
+def server(name, command="", *, image="postgres:15", target=DATA, env=(), **fields):
+    mounts = (Mount(type="volume", source="data", target=target),)
+    container = ContainerSpec(image=image, args=tuple(shlex.split(command)), env=env, mounts=mounts)
+    return service(name, container=container, **fields)
+
+
+async def start(rig, *services):
+    await rig.deploy(*services)
+    await sleep(2)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        server("pg", "postgres -c max_connections=200"),
+        server("pg", "-c archive_command=backup"),
+        server("pg", "sh -c 'sleep 1; exec gosu postgres postgres'"),
+        server("pg", "/start.sh"),
+        server("pg", image="postgis/postgis:16"),
+        server("pg", image="shop-pg:0123456789ab"),
+        server("pg", env=(f"PGDATA={DATA}/", f"LOG={DATA}/log")),
+        server("pg", target="/pg", env=("PGDATA=/pg",)),
+        server("pg", placement=Placement(constraints=("node.hostname!=n3",))),
+    ],
+)
+@with_rig
+async def test_renamed_and_edited_database_requires_removing_the_orphan(rig, case):
+    await start(rig, server("db"))
+    with raises_code(Conflict, "volume_in_use"):
+        await rig.deploy(case)
+    await rig.deploy(case, parts=[RemoveService(id=rig.get("db").id, request_id="remove")])
+
+
+@pytest.mark.parametrize("case", ["sh -c 'while :; do pg_dump -U postgres postgres; done'", "/nightly.sh"])
+@with_rig
+async def test_renamed_sidecar_is_accepted(rig, case):
+    await start(rig, server("db"), server("first", case))
+    await start(rig, server("db"), server("second", case))
+    assert not status(rig.snapshot, at=rig.clock.wall()).problems
+
+
+@with_rig
+async def test_second_server_cannot_be_created_or_started_outside_a_deployment(rig):
+    await start(rig, server("db"))
+    with raises_code(Conflict, "volume_in_use"):
+        await rig.execute(CreateService(id="new", spec=server("pg")[0]))
+    await rig.deploy(server("pg", replicas=0))
+    with raises_code(Conflict, "volume_in_use"):
+        await rig.update(*server("pg"))
+    stack = rig.snapshot.stacks["shop"]
+    await rig.put(stack, spec=replace(stack.spec, text="services: {db: {}, pg: {}}"))
+    await rig.update(*server("pg"))
+
+
+@with_rig
+async def test_status_reports_two_servers_unless_the_file_declares_both(rig):
+    placement = Placement(constraints=("node.hostname==n1",))
+    await start(rig, server("db", placement=placement), server("pg", placement=placement))
+    for keys, codes in (("db: {}, pg: {}", []), ("pg: {}", ["database_directory_shared"])):
+        stack = rig.snapshot.stacks["shop"]
+        await rig.put(stack, spec=replace(stack.spec, text=f"services: {{{keys}}}"))
+        assert [item.code for item in status(rig.snapshot, at=rig.clock.wall()).problems] == codes
+    with raises_code(Conflict, "volume_in_use"):
+        await rig.deploy(server("pg", placement=placement))
+    await rig.update(*server("db", replicas=0))
+    assert not status(rig.snapshot, at=rig.clock.wall()).problems
+
+
+def test_declared_services_come_from_all_documents():
+    text = "x-a: &a {services: {no: {}}}\nservices: {a: *a, b: {ports: !reset []}}\n---\nservices:\n  c:\n"
+    assert list_declared_services(StackSpec(name="s", text=text)) == {"s_a", "s_b", "s_c"}
+    for unknown in ("services: {a: {}, <<: *b}", "services: {a", "[" * 1000):
+        assert not list_declared_services(StackSpec(name="s", text=unknown))
