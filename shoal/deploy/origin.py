@@ -8,15 +8,13 @@ from __future__ import annotations
 import getpass
 import os
 import re
-import subprocess
 
+from shoal.deploy.git_query import (
+    ask_git,
+)
 from shoal_common.api.stacks.origins import Origin, clean_origin
 
 _GIT_TIMEOUT = 5.0
-_TRUST = ("-c", "safe.directory=*")
-"""Allows another user's checkout, as in a CI container. Only for commands that run nothing that it names."""
-_NO_PROGRAMS = ("-c", "core.fsmonitor=false", "-c", "safe.bareRepository=explicit")
-"""An unpacked archive, or a bare repository inside a clone, brings someone else's configuration."""
 _LFS_SETTING = (
     r"filter\.lfs\.(clean\ngit-lfs clean -- %f|smudge\ngit-lfs smudge( --skip)? -- %f"
     r"|process\ngit-lfs filter-process( --skip)?|required\n\w+)"
@@ -34,21 +32,21 @@ def get_local_user() -> str:
 def read_origin(directory: str) -> Origin:
     """Run Git in the directory. As in `git describe --dirty`, only changes to tracked files count."""
     # A repository that tracks nothing here, such as that of a home directory, is not the project's.
-    is_tracked = _run_git(directory, *_TRUST, "ls-tree", "HEAD")
+    is_tracked = _read_git(directory, "ls-tree", "HEAD")
     log = ("rev-list", "--max-count=1", "--encoding=UTF-8", "--format=%H %s", "HEAD", "--")
-    if not (output := is_tracked and _run_git(directory, *_TRUST, *log)):
+    if not (output := is_tracked and _read_git(directory, *log)):
         return clean_origin(Origin(user=get_local_user()))
     commit, _, subject = output.partition("\n")[2].partition(" ")
     # `status` runs filters, so Git's check of the owner must apply. Submodules have their own filters.
     status = ("status", "--porcelain", "--untracked-files=no", "--ignore-submodules=dirty")
-    changes = None if _may_have_own_filters(directory) else _run_git(directory, *status)
+    changes = None if _may_have_own_filters(directory) else _read_git(directory, *status, runs_filters=True)
     is_dirty = None if changes is None else bool(changes)
     return clean_origin(Origin(commit=commit, subject=subject, is_dirty=is_dirty, user=get_local_user()))
 
 
 def _may_have_own_filters(directory: str) -> bool:
     """Return True unless the repository's configuration names no filter other than that of Git LFS."""
-    if (output := _run_git(directory, "config", "--list", "--show-scope", "--null")) is None:
+    if (output := _read_git(directory, "config", "--list", "--show-scope", "--null")) is None:
         return True
     fields = output.split("\0")
     return any(
@@ -59,17 +57,6 @@ def _may_have_own_filters(directory: str) -> bool:
     )
 
 
-def _run_git(directory: str, *arguments: str) -> str | None:
-    try:
-        result = subprocess.run(
-            ("git", "-C", directory, "--no-optional-locks", *_NO_PROGRAMS, *arguments),
-            # Allow no protocol, because a partial clone would fetch missing objects.
-            env={**os.environ, "GIT_ALLOW_PROTOCOL": ""},
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            check=True,
-            timeout=_GIT_TIMEOUT,
-        )
-    except (OSError, subprocess.SubprocessError):
-        return None
-    return result.stdout.decode(errors="replace")
+def _read_git(directory: str, *arguments: str, runs_filters: bool = False) -> str | None:
+    result = ask_git(directory, *arguments, timeout=_GIT_TIMEOUT, runs_filters=runs_filters)
+    return result.decode(errors="replace") if isinstance(result, bytes) else None

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import socket
-import subprocess
 from collections.abc import Mapping, Set
 
 from shoal.cli.prompts import confirm_destructive_action
@@ -17,6 +16,10 @@ from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.deploy.apply import fetch_last_deploy
 from shoal.deploy.deployed import fetch_deployed_project
+from shoal.deploy.git_query import (
+    ask_git,
+    get_label,
+)
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.compose.project import Project
 from stack_specs.names import STACK_IMAGE_LABEL
@@ -109,11 +112,5 @@ def _read_git_sources(directory: str) -> set[tuple[str, str]]:
 
 
 def _read_git(directory: str, *args: str) -> str:
-    """Return the output of a Git command, or an empty string if it fails."""
-    try:
-        result = subprocess.run(
-            ("git", "-C", directory, *args), capture_output=True, check=True, stdin=subprocess.DEVNULL
-        )
-    except (OSError, subprocess.CalledProcessError):
-        return ""
-    return os.fsdecode(result.stdout).rstrip("\n")
+    """Without an answer, the directories count as different projects, so the user is asked."""
+    return os.fsdecode(get_label(ask_git(directory, *args))).rstrip("\n")

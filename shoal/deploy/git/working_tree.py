@@ -6,7 +6,6 @@ The project is loaded as usual, while its reads of files and variables are recor
 from __future__ import annotations
 
 import os
-import subprocess
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -14,6 +13,11 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from shoal.client.errors import CliError
+from shoal.deploy.git_query import (
+    ask_git,
+    get_label,
+    require_answer,
+)
 from shoal.deploy.manifest import Policies
 from shoal.deploy.project.files.git import read_git_file
 from shoal.deploy.project.files.sources import Checkout
@@ -62,11 +66,13 @@ class WorkingTree:
         self.root, self._shell, self._variables = root, shell, variables
 
     def has_remote(self, url: str) -> bool:
-        remotes = os.fsdecode(_run_git(self.root, "remote", "--verbose") or b"").splitlines()
+        remotes = os.fsdecode(
+            require_answer(ask_git(self.root, "remote", "--verbose"), "where this checkout is from")
+        ).splitlines()
         return any(is_same_repository(url, word) for line in remotes for word in line.split()[1:2])
 
     def has_commit(self, commit: str) -> bool:
-        return commit.isalnum() and _run_git(self.root, "cat-file", "-e", commit) is not None
+        return commit.isalnum() and isinstance(ask_git(self.root, "cat-file", "-e", commit), bytes)
 
     def read_project_name(self, directory: str, options: ProjectOptions) -> str:
         """Return the name that `up` would use, or an empty string if it would find no project."""
@@ -149,7 +155,7 @@ class WorkingTree:
             is_own_link = os.path.islink(path) and not _find_blob(path)
             own = real if is_subpath(real, self.root) and not is_own_link else path
             file, base = read_local_file(own), _find_blob(own)
-            committed = _run_git(os.path.dirname(own), "cat-file", "blob", base) if base else None
+            committed = _ask_about(own, "cat-file", "blob", base) if base else None
             is_committed = committed in (file.data, file.data.replace(b"\r\n", b"\n"))
             found[os.path.relpath(own, self.root)] = None if is_committed else replace(file, base=base)
         return found
@@ -157,7 +163,7 @@ class WorkingTree:
 
 def find_root() -> str:
     """Return the root of the checkout that contains the working directory, or an empty string."""
-    return os.fsdecode(_run_git(".", "rev-parse", "--show-toplevel") or b"").removesuffix("\n")
+    return os.fsdecode(get_label(ask_git(".", "rev-parse", "--show-toplevel"))).removesuffix("\n")
 
 
 def read_local_file(path: str) -> LocalFile:
@@ -174,18 +180,10 @@ def read_local_file(path: str) -> LocalFile:
 
 
 def _find_blob(path: str) -> str:
-    directory, name = os.path.split(path)
-    return (_run_git(directory, "rev-parse", "--verify", f"HEAD:./{name}") or b"").decode().strip()
+    return (
+        _ask_about(path, "rev-parse", "--verify", "-q", f"HEAD:./{os.path.basename(path)}").decode().strip()
+    )
 
 
-def _run_git(directory: str, *arguments: str) -> bytes | None:
-    """These commands run nothing that the repository names, so they may read another user's checkout."""
-    with suppress(OSError, subprocess.CalledProcessError):
-        return subprocess.run(
-            ("git", "-C", directory, "-c", "core.fsmonitor=", "-c", "safe.directory=*", *arguments),
-            env={**os.environ, "GIT_ALLOW_PROTOCOL": ""},  # a partial clone would fetch missing objects
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            check=True,
-        ).stdout
-    return None
+def _ask_about(path: str, *arguments: str) -> bytes:
+    return require_answer(ask_git(os.path.dirname(path), *arguments), f"whether {path} is committed")

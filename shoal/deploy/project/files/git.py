@@ -5,15 +5,22 @@ from __future__ import annotations
 import os
 import re
 import stat
-import subprocess
 import unicodedata
 from collections.abc import Iterable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from shoal.deploy.git_query import (
+    Unknown,
+    ask_git,
+    ask_without_repository,
+    find_repository,
+    get_label,
+)
 from shoal.deploy.project.files.work_tree import STANDARD_UMASK, WorkTree, find_work_tree
 from shoal_common.api.stacks.project_files import (
     HELD,
@@ -40,6 +47,8 @@ class GitTree(NamedTuple):
     """Submodules that are not initialized, and paths that a sparse checkout leaves out."""
     umask: int = STANDARD_UMASK
     is_repository: bool = False
+    unknown: Unknown | None = None
+    """Set if Git did not describe the files of this checkout."""
 
 
 class _Listed(NamedTuple):
@@ -52,12 +61,13 @@ class _Listed(NamedTuple):
 def read_git_tree(source: str, entries: Entries, *, is_file: bool = False) -> GitTree:
     """Describe the scanned entries of `source`. Outside a repository, they are returned as they are."""
     directory, name = os.path.split(source) if is_file else (source, ".")
-    if (work_tree := find_work_tree(directory)) is None:
+    if not (root := find_repository(directory)):
         return GitTree(entries)
+    work_tree = find_work_tree(directory) or WorkTree(root)
     # Without files, Git need not run.
     listed = _list_files(work_tree, directory, [name], entries) if len(entries) > 1 else {}
-    if listed is None:
-        return GitTree(entries)
+    if isinstance(listed, Unknown):
+        return GitTree(entries, unknown=listed)
     if is_file and not work_tree.has_case:  # the mount names the file
         listed = {os.fsencode(name): file for file in listed.values()}
     flags: dict[bytes, int] = {}
@@ -132,14 +142,14 @@ def undo_umask(entry: Entry, umask: int) -> Entry:
 
 
 def read_statuses(paths: Iterable[str]) -> dict[str, Status]:
-    """Return how Git treats the files that the paths lead to."""
+    """Return how Git treats the files that the paths lead to. Without an answer, none counts as code."""
     groups: dict[WorkTree, dict[str, str]] = {}
     statuses: dict[str, Status] = dict.fromkeys(paths, "untracked")
     for path in statuses:
         if work_tree := find_work_tree(os.path.dirname(real := os.path.realpath(path))):
             groups.setdefault(work_tree, {})[path] = os.path.relpath(real, work_tree.root)
     for work_tree, names in groups.items():
-        if (listed := _list_files(work_tree, work_tree.root, names.values(), {})) is not None:
+        if not isinstance(listed := _list_files(work_tree, work_tree.root, names.values(), {}), Unknown):
             fold = _compose if work_tree.has_case else _fold_case
             tags = {fold(path): file.tag for path, file in listed.items()}
             for path, name in names.items():
@@ -150,8 +160,8 @@ def read_statuses(paths: Iterable[str]) -> dict[str, Status]:
 
 def list_ignored(directory: str) -> list[str]:
     """Return the directory's ignored files. A directory that has no others is listed as a whole."""
-    output = (
-        _run(directory, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory") or b""
+    output = get_label(
+        ask_git(directory, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory")
     )
     return [path.decode(errors="replace") for path in output.split(b"\0") if path]
 
@@ -162,7 +172,7 @@ def list_converted(source: str) -> list[str]:
     `core.autocrlf` does not tell, because Git for Windows and Git in WSL have separate settings.
     """
     directory, name = (source, ".") if os.path.isdir(source) else os.path.split(source)
-    output = _run(directory, "ls-files", "-z", "--eol", "--", f":(literal){name}") or b""
+    output = get_label(ask_git(directory, "ls-files", "-z", "--eol", "--", f":(literal){name}"))
     return [
         os.path.join(directory, path.decode(errors="replace"))
         for facts, _, path in (line.partition(b"\t") for line in output.split(b"\0"))
@@ -172,57 +182,59 @@ def list_converted(source: str) -> list[str]:
 
 def filter_ignored(
     directory: str, paths: Iterable[bytes], *, root: str = "/", are_files: bool = False
-) -> set[bytes]:
+) -> set[bytes] | Unknown:
     """Return the paths that Git ignores. They need not exist, so each is also tried as a directory.
 
     `root` is the directory of an extracted commit, which has no repository.
     """
-    endings = (b"",) if are_files else (b"", b"/")
-    if not (candidates := b"".join(b"./%b%b\0" % (path, ending) for path in paths for ending in endings)):
-        return set()
-    with ExitStack() as stack:
-        options: tuple[str, ...] = ()
-        if root != "/":
-            import tempfile  # noqa: PLC0415 - rarely needed
-
-            empty = stack.enter_context(tempfile.TemporaryDirectory())
-            _run(empty, "init", "--bare", "--template=")
-            options = (f"--git-dir={empty}", f"--work-tree={root}")
-        output = _run(directory, *options, "check-ignore", "-z", "--stdin", stdin=candidates)
-    return {path[2:].rstrip(b"/") for path in (output or b"").split(b"\0")[:-1]}
+    directory, locate = os.path.realpath(directory), cache(find_repository)
+    groups: dict[str, dict[bytes, bytes]] = {}
+    for path in paths:
+        location = os.path.normpath(os.path.join(directory, os.fsdecode(path)))
+        parent = os.path.dirname(location)
+        # Git rejects a path beyond a symlink, and a submodule has its own rules.
+        if os.path.realpath(parent) == parent and (
+            top := locate(parent) if root == "/" else os.path.realpath(root)
+        ):
+            for ending in ("",) if are_files or os.path.islink(location) else ("", "/"):
+                groups.setdefault(top, {})[os.fsencode(f"./{os.path.relpath(location, top)}{ending}")] = path
+    ask, ignored = ask_git if root == "/" else ask_without_repository, set[bytes]()
+    for top, names in groups.items():
+        request = b"".join(name + b"\0" for name in names)
+        result = ask(top, "check-ignore", "-z", "--stdin", stdin=request)
+        if isinstance(result, Unknown):  # with the index, Git also rejects a path in an unfetched submodule
+            result = ask(top, "check-ignore", "--no-index", "-z", "--stdin", stdin=request)
+        if isinstance(result, Unknown):
+            return result
+        answers = {*map(_compose, get_label(result).split(b"\0"))}
+        ignored.update(path for name, path in names.items() if _compose(name) in answers)
+    return ignored
 
 
 def _list_files(
     work_tree: WorkTree, directory: str, names: Iterable[str], entries: Entries, prefix: bytes = b""
-) -> dict[bytes, _Listed] | None:
+) -> dict[bytes, _Listed] | Unknown:
     """Return the files that Git does not ignore, also in nested repositories."""
     # The directory itself may be spelled differently in the index.
     start, magic = (directory, "literal") if work_tree.has_case else (work_tree.root, "literal,icase")
     above = Path(directory).relative_to(start)
     arguments = ("ls-files", "-zt", "--stage", "--cached", "--others", "--exclude-standard", "--")
-    if (output := _run(start, *arguments, *(f":({magic}){above / name}" for name in names))) is None:
-        return None
+    result = ask_git(start, *arguments, *(f":({magic}){above / name}" for name in names))
+    if isinstance(result, Unknown):
+        return result
     listed = {}
-    for line in output.split(b"\0")[:-1]:
+    for line in get_label(result).split(b"\0")[:-1]:
         file = _Listed() if line.startswith(b"?") else _Listed(line[:1], int(line[2:8], 8))
         parts = (line.partition(b"\t")[2] if file.mode else line[2:]).rstrip(b"/").split(b"/")
         listed[prefix + (b"/".join(parts[len(above.parts) :]) or b".")] = file
     for path in [path for path in listed if path in entries and entries[path].kind == "directory"]:
         nested = os.path.join(directory, os.fsdecode(path.removeprefix(prefix)))
         if os.path.lexists(f"{nested}/.git"):
-            files = _list_files(work_tree._replace(root=nested), nested, ["."], entries, path + b"/") or {}
+            files = _list_files(work_tree._replace(root=nested), nested, ["."], entries, path + b"/")
+            if isinstance(files, Unknown):
+                continue  # its files count as ignored, which protects them most
             listed |= dict.fromkeys(files, _Listed()) if listed[path].tag == b"?" else files
     return listed
-
-
-def _run(directory: str, *arguments: str, stdin: bytes = b"") -> bytes | None:
-    # Without a file system monitor or a protocol, these commands run nothing that the repository names. It is
-    # therefore safe to read another user's checkout, as CI jobs in containers do.
-    command = ("git", "-C", directory, "-c", "core.fsmonitor=", "-c", "safe.directory=*", *arguments)
-    env = {**os.environ, "GIT_ALLOW_PROTOCOL": ""}
-    with suppress(OSError, subprocess.CalledProcessError):
-        return subprocess.run(command, input=stdin, env=env, capture_output=True, check=True).stdout
-    return None
 
 
 def _compose(path: bytes) -> bytes:

@@ -7,6 +7,9 @@ import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from shoal.client.util.humanize import format_decimal_size
+from shoal.deploy.git_query import (
+    Unknown,
+)
 from shoal.deploy.project.files.sources import Bind
 from shoal.deploy.project.files.sync import Transfer
 from shoal_common.api.stacks.project_files import IGNORED, MAX_HISTORY_BYTES, Entry, iter_ancestors
@@ -19,7 +22,9 @@ _MAX_OVERWRITTEN = 5
 """The command discards only the paths that the note names."""
 
 
-def describe_changes(transfers: Sequence[Transfer], ignored_files: Iterable[str] = ()) -> Iterator[str]:
+def describe_changes(
+    transfers: Sequence[Transfer], ignored_files: Iterable[str] | Unknown = ()
+) -> Iterator[str]:
     """`ignored_files` are ignored files that become configs or secrets for the first time."""
     sizes = {transfer: transfer.measure() for transfer in transfers if transfer.comparison.copied}
     if sizes:
@@ -30,6 +35,11 @@ def describe_changes(transfers: Sequence[Transfer], ignored_files: Iterable[str]
         replaced = _name(ranked, lambda transfer: transfer.comparison.replaced)
         text = f"uploads {count} ({format_decimal_size(sum(sizes.values()))}) from {paths}"
         yield f"{text}, replacing {replaced}" if replaced else text
+    failure = next((transfer.git_failure for transfer in sizes if transfer.git_failure), None)
+    if isinstance(ignored_files, Unknown):
+        failure, ignored_files = ignored_files, ()
+    if failure:
+        yield f"may include files that Git ignores, because {failure.cause}"
     private = [*ignored_files, *(name for one in transfers for name in one.name_paths(_iter_private(one)))]
     if private:
         private.sort(key=lambda name: not _is_env_file(os.fsencode(name)))

@@ -19,6 +19,9 @@ from msgspec.structs import replace
 
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError
+from shoal.deploy.git_query import (
+    Unknown,
+)
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.project.files import archives, git, notes, overlay, sync, trees
 from shoal.deploy.project.files.layout import (
@@ -393,7 +396,7 @@ class ProjectFiles:
         if shared and not self._cluster.can_stage:
             yield "the container sees the deployed files in its volumes until all nodes are upgraded"
 
-    def _list_new_ignored(self) -> list[str]:
+    def _list_new_ignored(self) -> list[str] | Unknown:
         """Return the ignored files that become configs or secrets for the first time."""
         sources = {
             os.fsencode(bind.source.path): bind.source.label
@@ -401,9 +404,8 @@ class ProjectFiles:
             if place is Copy.EMBEDDED and self._is_selected(bind) and not bind.source.is_outside
             if not self._cluster.get_mount(bind).kind and self._checkout.root == "/"
         }
-        return [
-            sources[path] for path in sorted(git.filter_ignored(self._checkout.project.directory, sources))
-        ]
+        ignored = git.filter_ignored(self._checkout.project.directory, sources)
+        return ignored if isinstance(ignored, Unknown) else [sources[path] for path in sorted(ignored)]
 
     # -- reading ---------------------------------------------------------------------------------------------
     def _embed(self, bind: Bind, *, is_recreated: bool) -> None:

@@ -19,6 +19,9 @@ from shoal.client.connection.client import Query
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError
 from shoal.client.util.humanize import format_decimal_size
+from shoal.deploy.git_query import (
+    Unknown,
+)
 from shoal.deploy.project.files.scan import LocalTree, iter_blocks
 from shoal.deploy.project.files.sources import Bind, Source
 from shoal.deploy.project.files.state import format_files_path
@@ -44,6 +47,7 @@ class Transfer:
     needs_claim: bool = False
     """True if the cluster must record the path of a volume from 1.0.0."""
     is_in_git: bool = False
+    git_failure: Unknown | None = None
     unfetched: Sequence[bytes] = ()
     """See `GitTree.unfetched`."""
     recovery_files: Sequence[bytes] = ()

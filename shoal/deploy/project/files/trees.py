@@ -6,10 +6,13 @@ import hashlib
 import os
 import posixpath
 import socket
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 
 from msgspec.structs import replace
 
+from shoal.deploy.git_query import (
+    Unknown,
+)
 from shoal.deploy.project.files.git import GitTree, filter_ignored, read_git_tree
 from shoal.deploy.project.files.notes import EXCLUDE_HINT
 from shoal.deploy.project.files.scan import LocalTree, Scan, TreeTooLarge, scan_tree
@@ -30,6 +33,7 @@ from shoal_common.api.stacks.project_files import (
     sign_immutable,
     sign_writable,
 )
+from shoal_common.api.storage.file_deliveries import format_paths
 from shoal_common.api.storage.sticky_paths import is_subpath
 
 FILE_NAME = "file"
@@ -64,6 +68,7 @@ def list_content(
         listing,
         mounts,
         is_in_git=git.is_repository,
+        git_failure=git.unknown,
         unfetched=git.unfetched,
         has_crlf=scan.has_crlf,
         recovery_files=scan.recovery_files,
@@ -79,7 +84,12 @@ def keep_missing(checkout: Checkout, transfer: Transfer) -> bool:
     deleted, entries = transfer.comparison.deleted, transfer.entries
     if not deleted or transfer.tree.file_name or not checkout.root:
         return False
-    lacking = filter_ignored(transfer.tree.root, deleted, root=checkout.root) if transfer.is_in_git else set()
+    deleted = tuple(
+        path
+        for path in deleted
+        if not transfer.tree.is_excluded(path) and posixpath.basename(path) not in UNWANTED_NAMES
+    )
+    lacking = _require_ignored(transfer, deleted, checkout.root)
     filled = {get_parent(path) for path in entries if path and not posixpath.basename(path).startswith(b".")}
     kept = [
         path
@@ -87,8 +97,7 @@ def keep_missing(checkout: Checkout, transfer: Transfer) -> bool:
         if (path in lacking and (entries[get_parent(path)].is_revisioned or get_parent(path) not in filled))
         or (transfer.source.is_empty and not transfer.is_in_git)
         or not {path, get_parent(path)}.isdisjoint(transfer.unfetched)
-        if get_parent(path) in entries and not transfer.tree.is_excluded(path)
-        if posixpath.basename(path) not in UNWANTED_NAMES
+        if get_parent(path) in entries
     ]
     transfer.kept, transfer.listing = kept, replace(transfer.listing, excluded=tuple(kept))
     return bool(kept)
@@ -101,16 +110,29 @@ def keep_excluded(transfer: Transfer, root: str = "/") -> bool:
     """
     paths = (*transfer.comparison.deleted, *transfer.comparison.conflicts)
     excluded = [path for path in paths if transfer.tree.is_excluded(path)]
-    if transfer.is_in_git and not transfer.tree.file_name:
+    if not transfer.tree.file_name:
         # A file cannot stay if its directory has become a file or a link.
         leaves = {path for path, entry in transfer.entries.items() if entry.kind != "directory"}
         missing = {p for p in paths if p not in transfer.entries and leaves.isdisjoint(iter_ancestors(p))}
-        transfer.kept = sorted(
-            filter_ignored(transfer.tree.root, missing - {*excluded}, root=root, are_files=True)
-        )
+        transfer.kept = sorted(_require_ignored(transfer, missing - {*excluded}, root, are_files=True))
         excluded += transfer.kept
     transfer.listing = replace(transfer.listing, excluded=(*transfer.listing.excluded, *excluded))
     return bool(excluded)
+
+
+def _require_ignored(
+    transfer: Transfer, paths: Collection[bytes], root: str, *, are_files: bool = False
+) -> set[bytes]:
+    """Return the paths that Git ignores. The others are deleted, so no answer raises CliError."""
+    if not (paths and root) or not (transfer.is_in_git or transfer.git_failure):
+        return set()
+    ignored = transfer.git_failure or filter_ignored(
+        transfer.tree.root, paths, root=root, are_files=are_files
+    )
+    if isinstance(ignored, Unknown):
+        names = format_paths(transfer.name_paths(sorted(paths)))
+        raise ignored.make_error(f"whether the deployed {names} must stay because Git ignores it")
+    return ignored
 
 
 def list_volume(
@@ -153,6 +175,7 @@ def list_volume(
         listing,
         selected,
         is_in_git=git.is_repository,
+        git_failure=git.unknown,
         has_crlf=scan.has_crlf,
         recovery_files=scan.recovery_files,
     )
