@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.stacks.project_files import (
     BINARY,
+    GROUP_CHOSEN,
     HELD,
     IGNORED,
     MAX_HISTORY_BYTES,
@@ -212,7 +213,8 @@ class _Merge:
         """For each directory with new entries, itself if a container has changed its owner."""
         self._contested = set[bytes]()
         """Directories in which both sides changed a binary file."""
-        self._owner = next((entry for entry in self._old.entries.values() if entry.flags & OWNED), None)
+        owned = (entry for entry in self._old.entries.values() if entry.flags & OWNED)
+        self._owner = min(owned, key=lambda entry: entry.flags & GROUP_CHOSEN, default=None)
 
     def run(self) -> Changes:
         for path in filter(self._is_selected, self._list_overwritten()):
@@ -222,7 +224,8 @@ class _Merge:
             entry, is_selected = self._local.get(path), self._is_selected(path)
             if entry is not None and entry.flags & OWNED and self._owner is not None:
                 # The application keeps its access when another user deploys.
-                entry = replace(entry, uid=self._owner.uid, gid=self._owner.gid)
+                gid = entry.gid if entry.flags & GROUP_CHOSEN else self._owner.gid
+                entry = replace(entry, uid=self._owner.uid, gid=gid)
             if path in self._required and self._volume.inspect(path) is None:
                 if is_selected or entry or any(map(self._is_selected, self._list_mount_points(path))):
                     self._create_mount_point(path, entry)
@@ -345,7 +348,7 @@ class _Merge:
     def _plan_entry(self, entry: Entry) -> None:
         path, base = entry.path, self._find_base(entry)
         if base is not None and not self._target:
-            entry = self._inherit(base, entry)
+            entry = _keep_group(base, self._inherit(base, entry))
         if base is not None and sign_writable(base) == sign_writable(entry):
             self._new.entries[path] = base
             return
@@ -404,7 +407,8 @@ class _Merge:
         )
         if base.kind != entry.kind or self._old.uploaders.get(entry.path) == self._listing.checkout:
             return replace(entry, mode=base.mode) if is_group_writable else entry
-        if entry.flags & IGNORED and base.has_same_content(entry):
+        grants_access = entry.kind == "directory" and entry.mode & ~base.mode & 0o022
+        if entry.flags & IGNORED and base.has_same_content(entry) and not grants_access:
             flags = entry.flags & ~OWNED | base.flags & OWNED
             return replace(entry, mode=base.mode, uid=base.uid, gid=base.gid, flags=flags)
         # Git knows only the executable bit, so a standard mode does not undo another checkout's chmod.
@@ -538,6 +542,13 @@ def _list_required(listing: Listing) -> set[bytes]:
 
 def _is_hidden(path: bytes) -> bool:
     return path.rpartition(b"/")[2].startswith(b".")
+
+
+def _keep_group(base: Entry, entry: Entry) -> Entry:
+    """A group's write permission that stays in place also stays with that group."""
+    if entry.flags & GROUP_CHOSEN or not (base.flags & GROUP_CHOSEN and entry.mode & 0o020):
+        return entry
+    return replace(entry, gid=base.gid, flags=entry.flags | GROUP_CHOSEN)
 
 
 def _with_executable_bit(mode: int, other: int) -> int:

@@ -32,6 +32,10 @@ OWNED, TRACKED, IGNORED, BINARY, HELD = 1, 2, 4, 8, 16
 """Flags of an entry: it belongs to the owner of the checkout; Git tracks it; Git ignores it; it is not text;
 it is a database or unreadable, and must not be copied into an existing volume.
 """
+GROUP_CHOSEN = 32
+"""A flag: someone gave the entry to another group than the checkout's, with write access. Older nodes apply
+that group only in a new volume.
+"""
 UNWANTED_NAMES = frozenset({b".git", b".DS_Store", b"Thumbs.db"})
 """These differ between checkouts without any edit, so they are uploaded only as a mount's source."""
 _DATABASE_MARKERS = frozenset(

@@ -23,6 +23,7 @@ from shoal.deploy.git_query import (
 )
 from shoal.deploy.project.files.work_tree import STANDARD_UMASK, WorkTree, find_work_tree
 from shoal_common.api.stacks.project_files import (
+    GROUP_CHOSEN,
     HELD,
     IGNORED,
     TRACKED,
@@ -49,6 +50,8 @@ class GitTree(NamedTuple):
     is_repository: bool = False
     unknown: Unknown | None = None
     """Set if Git did not describe the files of this checkout."""
+    narrowed: dict[bytes, Entry] = {}
+    """The entries that lose a write permission with the umask, as they are on disk."""
 
 
 class _Listed(NamedTuple):
@@ -58,7 +61,9 @@ class _Listed(NamedTuple):
     mode: int = 0
 
 
-def read_git_tree(source: str, entries: Entries, *, is_file: bool = False) -> GitTree:
+def read_git_tree(
+    source: str, entries: Entries, *, is_file: bool = False, is_writable: bool = False
+) -> GitTree:
     """Describe the scanned entries of `source`. Outside a repository, they are returned as they are."""
     directory, name = os.path.split(source) if is_file else (source, ".")
     if not (root := find_repository(directory)):
@@ -79,7 +84,7 @@ def read_git_tree(source: str, entries: Entries, *, is_file: bool = False) -> Gi
     lacking = [path for path in flags if flags[path] and path not in entries]
     indexed = {path if work_tree.has_case else fold(path): path for path in lacking}
     untracked = {fold(path) for path in flags if not flags[path]}
-    names, described = dict[bytes, bytes](), dict[bytes, Entry]()
+    names, described, narrowed = dict[bytes, bytes](), dict[bytes, Entry](), dict[bytes, Entry]()
     for path in sorted(entries):
         if not flags.get(path) and fold(path) in indexed:
             names[path] = indexed[fold(path)]
@@ -92,7 +97,15 @@ def read_git_tree(source: str, entries: Entries, *, is_file: bool = False) -> Gi
         if not work_tree.has_modes:
             location = source if is_file else os.path.join(source, os.fsdecode(path))
             entry = _restore_mode(entry, listed.get(own, _Listed()).mode, location, can_link=not is_file)
-        described[own] = entry if is_private else undo_umask(entry, work_tree.umask)
+        is_shared = is_writable and entry.kind != "link" and entry.mode & 0o020
+        if is_shared and entry.gid != work_tree.gid and has_foreign_group(entry):
+            described[own] = replace(entry, flags=entry.flags | GROUP_CHOSEN)
+        elif is_private or (is_shared and work_tree.was_chmodded):
+            described[own] = entry
+        else:
+            described[own] = undo_umask(entry, work_tree.umask)
+        if entry.mode & ~described[own].mode:
+            narrowed[own] = entry
     # The index can spell one directory in several ways.
     for own in {above for path in names.values() for above in iter_ancestors(path)} - described.keys():
         described[own] = replace(described[b""], path=own)
@@ -107,7 +120,9 @@ def read_git_tree(source: str, entries: Entries, *, is_file: bool = False) -> Gi
         for own in (path, *iter_ancestors(path))
     } - described.keys()
     spellings = {name: path for path, name in names.items()}
-    return GitTree(described, spellings, tuple(sorted(unfetched)), work_tree.umask, is_repository=True)
+    return GitTree(
+        described, spellings, tuple(sorted(unfetched)), work_tree.umask, is_repository=True, narrowed=narrowed
+    )
 
 
 def read_git_file(source: str, entry: Entry) -> Entry:
@@ -132,6 +147,11 @@ def _restore_mode(entry: Entry, indexed_mode: int, location: str, *, can_link: b
         return replace(entry, kind="link", mode=0o777, size=0, mtime=0, content=head)
     is_program = head.startswith((b"#!/", b"#! /", b"\x7fELF"))
     return replace(entry, mode=0o755 if indexed_mode & 0o100 or is_program else 0o644)
+
+
+def has_foreign_group(entry: Entry) -> bool:
+    """Return True if the entry's group is not one that its owner or this user would give it by default."""
+    return entry.gid not in (entry.uid, os.getegid())
 
 
 def undo_umask(entry: Entry, umask: int) -> Entry:

@@ -10,6 +10,7 @@ from shoal.client.util.humanize import format_decimal_size
 from shoal.deploy.git_query import (
     Unknown,
 )
+from shoal.deploy.project.files.git import has_foreign_group
 from shoal.deploy.project.files.sources import Bind
 from shoal.deploy.project.files.sync import Transfer
 from shoal_common.api.stacks.project_files import IGNORED, MAX_HISTORY_BYTES, Entry, iter_ancestors
@@ -72,6 +73,12 @@ def describe_omissions(transfers: Sequence[Transfer], *, is_commit: bool) -> Ite
         yield f"{protected}. The deployed files stay. To change them, use --yes"
     if kept := _name(transfers, _iter_kept):
         yield describe_kept(kept, is_commit=is_commit)
+    if narrowed := _name(transfers, _iter_narrowed):
+        yield (
+            f"only the owner's write permission is uploaded for {narrowed}, because the rest matches this "
+            "checkout's umask. If a container needs it, give just that path the container's group with "
+            "chgrp, or run chmod in the container"
+        )
     if held := _name(transfers, lambda transfer: transfer.comparison.held):
         yield f"local databases and unreadable files are not copied: {held}"
     if recovery := _name(
@@ -159,6 +166,25 @@ def _iter_private(transfer: Transfer) -> Iterator[bytes]:
             yield min((path, *(above for above in iter_ancestors(path) if above in ignored)), key=len)
         elif _is_env_file(path) and not transfer.is_in_git:
             yield path
+
+
+def _iter_narrowed(transfer: Transfer) -> Iterator[bytes]:
+    """Yield the topmost writable paths that lose a permission.
+
+    The group bit of an ordinary checkout is reported only once for each mount or directory.
+    """
+    writable = {path for bind, path in transfer.mounts.items() if not bind.read_only}
+    added, changed = {*transfer.comparison.added}, {*transfer.comparison.chmodded}
+    paths = {
+        path
+        for path, entry in transfer.narrowed.items()
+        if (path in added and (entry.kind == "directory" or path in writable))
+        or path in changed
+        or entry.mode & 0o002
+        or has_foreign_group(entry)
+        if not writable.isdisjoint((path, *iter_ancestors(path)))
+    }
+    return (path for path in sorted(paths) if paths.isdisjoint(iter_ancestors(path)))
 
 
 def _iter_kept(transfer: Transfer) -> Iterator[bytes]:

@@ -50,6 +50,8 @@ class Transfer:
     git_failure: Unknown | None = None
     unfetched: Sequence[bytes] = ()
     """See `GitTree.unfetched`."""
+    narrowed: Entries = field(default_factory=dict)
+    """See `GitTree.narrowed`."""
     recovery_files: Sequence[bytes] = ()
     has_crlf: bool = False
     kept: Sequence[bytes] = ()

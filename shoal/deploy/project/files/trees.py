@@ -174,6 +174,7 @@ def list_volume(
         git.entries,
         listing,
         selected,
+        narrowed=git.narrowed,
         is_in_git=git.is_repository,
         git_failure=git.unknown,
         has_crlf=scan.has_crlf,
@@ -205,7 +206,7 @@ def _read(checkout: Checkout, bind: Bind, tree: LocalTree) -> tuple[LocalTree, S
         git = read_git_tree(source.real, {b"": entries[b""], name: entries[tree.file_name]}, is_file=True)
         file = replace(git.entries.get(name, entries[tree.file_name]), path=tree.file_name)
         return tree, scan, git._replace(entries={**entries, tree.file_name: file})
-    git = read_git_tree(source.real, entries, is_file=bool(tree.file_name))
+    git = read_git_tree(source.real, entries, is_file=bool(tree.file_name), is_writable=tree.is_writable)
     return tree._replace(spellings=git.spellings), scan, git
 
 

@@ -20,16 +20,24 @@ class WorkTree(NamedTuple):
     """The umask that the checkout was made with."""
     has_modes: bool = True
     has_case: bool = True
+    gid: int = 0
+    """The group that the checkout's new files get."""
+    was_chmodded: bool = False
+    """True if a recursive `chmod` has reached Git's own files, so that `umask` reflects a choice."""
 
 
 def find_work_tree(directory: str) -> WorkTree | None:
     for root in (Path(directory), *Path(directory).parents):
         for marker in (root / ".git/HEAD", root / ".git"):  # a worktree or a submodule has only a file
             with suppress(OSError):
-                if stat.S_ISREG(mode := marker.stat().st_mode):
+                if stat.S_ISREG(mode := (status := marker.stat()).st_mode):
                     has_modes = _can_store_modes(marker.parent, mode)
                     umask = ~(mode | (mode & 0o044) >> 2) & 0o077 if has_modes else STANDARD_UMASK
-                    return WorkTree(str(root), umask, has_modes, not os.path.lexists(root / ".GIT"))
+                    has_case, was_chmodded = (
+                        not os.path.lexists(root / ".GIT"),
+                        has_modes and bool(mode & 0o100),
+                    )
+                    return WorkTree(str(root), umask, has_modes, has_case, status.st_gid, was_chmodded)
     return None
 
 
