@@ -30,6 +30,7 @@ from manager.scheduler.volume_affinity import (
     describe_node_unavailability,
     format_primary_node,
 )
+from manager.store.databases import awaits_removed_server
 from manager.store.indexes import TemplateKey, slot_of
 from manager.store.rollback_decisions import get_trial_task_id
 from manager.store.sidecars import find_sidecars
@@ -251,6 +252,9 @@ class _SchedulingPass:
             self.unschedulable += (task.id for task in group_tasks)
             return
         template = self._snapshot.template_of(group_tasks[0])
+        if awaits_removed_server(self._snapshot, template.spec.container):
+            self.unschedulable += (task.id for task in group_tasks)
+            return
         sidecars = find_sidecars(self._snapshot, group_tasks[0].service_id)
         requirements = add_sidecar_requirements(build_requirements(template), sidecars.values())
         picker = _NodePicker(group_tasks[0], requirements, self._node_set, self._failures)

@@ -4,7 +4,9 @@ import posixpath
 import re
 from typing import NamedTuple
 
+from manager.store.snapshot import Snapshot
 from shoal_common.api.specs import ContainerSpec, Mount, ServiceSpec
+from shoal_common.api.states import NodeState, TaskState
 from shoal_common.api.storage.sticky_paths import is_subpath, sticky_path_error
 from shoal_common.api.storage.volume_options import is_local_volume
 
@@ -93,3 +95,20 @@ def list_served_directories(spec: ServiceSpec) -> set[DataDirectory]:
         return directories
     texts = (" ".join((*container.command, *container.args)), container.short_image)
     return set() if any(map(_TOOL.search, texts)) else directories
+
+
+def awaits_removed_server(snapshot: Snapshot, container: ContainerSpec) -> bool:
+    """Return True while a removed service is still shutting down on one of the container's directories.
+
+    A database writes its last data then, which a renamed successor would miss or overwrite.
+    """
+    if not (directories := list_data_directories(container)):
+        return False
+    return any(
+        not directories.isdisjoint(list_data_directories(snapshot.template_of(task).spec.container))
+        for key in snapshot.indexes.by_service
+        if key not in snapshot.services
+        for task in snapshot.tasks_of(key).values()
+        if TaskState.STARTING <= task.state <= TaskState.RUNNING
+        if (node := snapshot.nodes.get(task.node_id)) and node.status.state is not NodeState.DOWN
+    )

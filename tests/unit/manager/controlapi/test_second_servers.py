@@ -85,6 +85,19 @@ async def test_status_reports_two_servers_unless_the_file_declares_both(rig):
     assert not status(rig.snapshot, at=rig.clock.wall()).problems
 
 
+@with_rig
+async def test_new_server_is_placed_only_after_the_removed_one_has_stopped(rig):
+    await start(rig, server("db"))
+    await rig.deploy(server("pg"), parts=[RemoveService(id=rig.get("db").id, request_id="remove")])
+    for _ in range(100):
+        await sleep(0.01)
+        assert (
+            sum(bool(task.node_id) and not task.state.is_terminal for task in rig.snapshot.tasks.values())
+            <= 1
+        )
+    assert rig.serving("pg")
+
+
 def test_declared_services_come_from_all_documents():
     text = "x-a: &a {services: {no: {}}}\nservices: {a: *a, b: {ports: !reset []}}\n---\nservices:\n  c:\n"
     assert list_declared_services(StackSpec(name="s", text=text)) == {"s_a", "s_b", "s_c"}
