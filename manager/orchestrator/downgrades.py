@@ -42,8 +42,15 @@ def explain_downgrade(
             slots.setdefault(slot_of(task), []).append(task)
     for tasks in slots.values():
         newer = [*takewhile(lambda task: not _has_image_of(snapshot, task, target), tasks)]
-        has_exited = any(task.end_cause in (ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY) for task in newer)
-        if any(not has_exited or _became_ready(snapshot, service, task) for task in newer):
+        # Once a version has exited, its restarts prove nothing until one of them becomes ready.
+        exited = {
+            task.template_version
+            for task in newer
+            if task.end_cause in (ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY)
+        }
+        if any(
+            task.template_version not in exited or _became_ready(snapshot, service, task) for task in newer
+        ):
             image = snapshot.template_of(newer[0]).spec.container.short_image
             return (
                 f"{service.spec.name} has started {image} on its data, which the earlier image may not read"

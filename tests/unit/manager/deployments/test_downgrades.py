@@ -14,6 +14,7 @@ from testkit.assertions import mentions
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.rig import service, with_rig
 
+pytestmark = pytest.mark.slow
 ROLLS_BACK = UpdateConfig(failure_action="rollback", monitor=5 * SECOND)
 
 
@@ -90,6 +91,16 @@ async def test_exit_permits_a_rollback_only_if_the_database_was_never_ready(rig,
     await rig.report("db")
     await sleep(10)
     assert rig.serving("db") == [case[1]]
+
+
+@with_rig
+async def test_exit_of_an_earlier_attempt_does_not_count_against_the_next_image(rig):
+    await release(
+        rig, [service("web"), with_volume("db")], [with_volume("db", "crash")], 5, rollback_on_failure=False
+    )
+    await rig.deploy(service("web", "crash-3"), with_volume("db", "slow"), rollback_on_failure=True)
+    await sleep(20)
+    assert (rig.image("web"), rig.image("db")) == ("v1", "slow")
 
 
 @with_rig
