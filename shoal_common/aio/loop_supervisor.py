@@ -26,7 +26,6 @@ from shoal_common.aio.stall_detector import StallDetector
 from shoal_common.aio.supervise import LoopReturned, background, wait_first
 from shoal_common.api.reports import LOOP_FAILURE
 from shoal_common.api.truncate import truncate_message
-from shoal_common.rpc.transfers import TRANSFERS
 
 log = logging.getLogger(__name__)
 
@@ -107,8 +106,13 @@ class Supervisor:
         *,
         template: str = LOOP_FAILURE,
         on_change: Callable[[tuple[str, ...]], None] = lambda _: None,
+        is_sending: Callable[[], bool] = bool,
     ) -> None:
-        """`on_change` receives the messages of the failing loops, which are formatted with `template`."""
+        """`on_change` receives the messages of the failing loops, which are formatted with `template`.
+
+        No pass counts as stalled while `is_sending` returns True.
+        """
+        self._is_sending = is_sending
         self._clock = clock
         self._rng = rng
         self._template = template
@@ -166,7 +170,7 @@ class Supervisor:
         """Poll all loops on one timer, so that an idle leader does not wake once for each of them."""
         while True:
             await self._clock.sleep(align_interval(self._clock.monotonic(), STALL_POLL_INTERVAL))
-            if TRANSFERS.is_sending():
+            if self._is_sending():
                 continue  # a proposal may be waiting behind large entries
             for stalled, stall_detector in self._watched.items():
                 if stall_detector.poll() >= STALL_THRESHOLD:
