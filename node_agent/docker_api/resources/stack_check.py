@@ -185,7 +185,7 @@ def _find_second_servers(
         try:
             check_deployment(before, after, StackSpec(name=stack), positions, unselected)
         except ShoalError as error:
-            yield _describe_error(positions[error.details["service"]], error)
+            yield _describe_error(positions[str(error.details["service"])], error)
 
 
 async def _find_handovers(snapshot: Snapshot, requests: Sequence[DeployRequest]) -> Handovers:
