@@ -1,5 +1,6 @@
 """The host's own firewall, as others have written it, and our rules among theirs, by the real tools."""
 
+import asyncio
 import socket
 import subprocess
 import sys
@@ -9,15 +10,25 @@ from pathlib import Path
 
 import pytest
 
+from shoal_common.aio.clock import ManualClock
 from shoal_common.kernel.netlink import Netlink
 from shoal_common.kernel.netns import enter_netns
 from testkit.netlab import Host, Lab
 from testkit.waits import scale_for_load
 from tests.firewalls.samples import HEALTHY, UFW
+from worker.data_plane.kernel.change_monitor import FirewallWatch
+from worker.data_plane.kernel.firewall_checker import FirewallChecker
 from worker.data_plane.kernel.host_firewall import HostFirewall
 from worker.data_plane.kernel.nft import CommandRuleset, Ruleset, open_ruleset
 from worker.data_plane.kernel.overlay import Underlay, detect_underlay
-from worker.data_plane.plan.host_firewall import HostTraffic, TaskBridge, analyze_firewall, has_same_rules
+from worker.data_plane.plan.host_firewall import (
+    RULES_UNREADABLE,
+    HostTraffic,
+    RestrictedPorts,
+    TaskBridge,
+    analyze_firewall,
+    has_same_rules,
+)
 from worker.data_plane.plan.object_names import WIREGUARD_DEVICE
 
 pytestmark = [pytest.mark.root]
@@ -296,8 +307,8 @@ def test_a_slow_or_failed_listing_is_not_mistaken_for_a_flushed_firewall(
             slow.write_text("#!/bin/sh\nexit 4\n")
             patch.setattr("worker.data_plane.kernel.host_firewall._COMMAND_TIMEOUT", 60)
             failed = firewall.apply(HostTraffic(), rules)
-            assert failed.is_unreadable
-            assert failed.firewalls == report.firewalls
+            assert failed.problems == (RULES_UNREADABLE.format(ip="ip"),)
+            assert (report.restricted, failed.restricted) == ((), (RestrictedPorts(),))
         assert firewall.apply(HERE, rules).problems == report.problems
         assert has_same_rules(host.run("iptables-save", "-t", "filter"), before)
     finally:
@@ -350,3 +361,42 @@ def test_tasks_resolve_names_despite_a_default_deny(way: Way, name: str) -> None
             host.run("iptables", "-I", "INPUT", "-i", "sb-+", "-j", "REJECT")
         assert ["DNS" in text for text in firewall.apply(HERE, rules).problems] == [True]
         assert not way.has_names()
+
+
+# -- blocklists ----------------------------------------------------------------------------------------------
+@pytest.mark.parametrize(
+    ("command", "is_ban"),
+    [
+        ("nft add element inet filter banned { 192.0.2.9 }", True),
+        ("nft add rule inet filter input tcp dport 22 ip saddr 192.0.2.0/25 drop", True),
+        ("iptables -I INPUT -s 192.0.2.9 -j REJECT", True),
+        ("iptables -I INPUT ! -s 192.0.2.9 -j REJECT", False),
+        ("nft add rule inet filter input ip saddr != @banned tcp dport 22 drop", False),
+        ("nft flush chain inet filter input", False),
+    ],
+)
+async def test_only_bans_wait_in_a_large_firewall(host: Host, command: str, is_ban: bool) -> None:
+    host.run("sh", "-ec", f"{format_input_chain('counter')}; iptables -A INPUT")
+    host.run("nft", "add set inet filter banned { type ipv4_addr; }")
+    clock, table = ManualClock(), {"inet filter" if command.startswith("nft") else "ip filter"}
+    with closing(FirewallWatch(host.namespace, clock)) as watch:
+        host.run(*command.split())
+        at_once = watch.read_changes(1_000_000)
+        await clock.advance(300)
+        assert (at_once, watch.read_changes(1_000_000)) == ((set(), table) if is_ban else (table, set()))
+
+
+async def test_checker_reports_an_allowlist_and_stops_when_it_is_removed(host: Host) -> None:
+    checker = FirewallChecker(host.namespace, ManualClock())
+    chain = "chain forward { type filter hook forward priority 0; ip saddr != 192.0.2.0/24 drop; }"
+    try:
+        for command, is_restricted in (
+            (f"table ip office {{ {chain}; }}", True),
+            ("flush table ip office", False),
+        ):
+            host.run("nft", command)
+            checker.request([HERE], recheck=True)
+            await asyncio.wait_for(checker.wait_for_report(), 60)
+            assert bool(checker.report.restricted) is is_restricted
+    finally:
+        await checker.close()

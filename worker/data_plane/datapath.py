@@ -72,6 +72,12 @@ class Datapath(HostInterfaces, Protocol):
     async def wait_for_disruption(self) -> None:
         """Wait until a helper process exits or another process modifies the programmed state."""
 
+    async def wait_for_firewall(self, *, setup_only: bool) -> bool:
+        """Wait a few seconds at most for the firewall check that `apply` began. True means news for `apply`.
+
+        With `setup_only`, wait only while a new bridge may lack its rules.
+        """
+
     async def apply(
         self,
         state: NodeNetworkState,

@@ -27,6 +27,7 @@ from worker.data_plane.crypt.driver import EncryptionController, choose_encrypti
 from worker.data_plane.datapath import DNS_UNAVAILABLE_PREFIX, ReconcileResult
 from worker.data_plane.dns.client import DnsServerClient
 from worker.data_plane.kernel.change_monitor import ChangeMonitor
+from worker.data_plane.kernel.firewall_checker import FirewallChecker
 from worker.data_plane.kernel.host_firewall import HostFirewallReport
 from worker.data_plane.kernel.interfaces import remove_interfaces_by_address, route_replies
 from worker.data_plane.kernel.port_reservations import PortReservations
@@ -34,7 +35,7 @@ from worker.data_plane.kernel.reconcile import NODES_UNKNOWN, KernelReconciler, 
 from worker.data_plane.plan.desired import EMPTY_KERNEL_PLAN, KernelPlan, build_kernel_plan
 from worker.data_plane.plan.dns_names import build_zone
 from worker.data_plane.plan.full_check import FullCheckSchedule, list_differences
-from worker.data_plane.plan.host_firewall import is_port_open_to_all
+from worker.data_plane.plan.host_firewall import find_restriction
 from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.data_plane.plan.published_ports import LOOPBACK, Port, PortConflicts, PublishedPort, SshListener
 from worker.data_plane.plan.service_state import ServiceState, ServiceTracker
@@ -128,7 +129,8 @@ class KernelDatapath:
         self._loopback_relay: Relay[Port] = Relay(namespace, self._select_loopback_targets)
         self._loopback_targets: Mapping[Port, tuple[Target, ...]] = {}
         self._firewall = HostFirewallReport()
-        """Host firewall state as of the last recheck."""
+        """Host firewall state as of the last pass."""
+        self._checker = FirewallChecker(namespace, clock)
         self._change_monitor: ChangeMonitor | None = None
         self._dns = DnsServerClient(
             control=runtime / "dns.sock", namespace=namespace, resolv_conf=resolv_conf
@@ -152,6 +154,7 @@ class KernelDatapath:
         # Release last: a canceled operation may have kept running in the thread and reserved more ports.
         self._release_ports()
         self._worker.shutdown()
+        await self._checker.close()
 
     def _close_kernel(self) -> None:
         """Runs in the worker thread after all queued operations."""
@@ -164,6 +167,7 @@ class KernelDatapath:
         await stop_leftover_balancer(self._runtime)
         self._release_ports()
         self._desired = EMPTY_KERNEL_PLAN
+        await self._checker.stop()
         await self._run_in_worker(lambda kernel: kernel.clear(mark_base))
 
     def _release_ports(self) -> None:
@@ -179,8 +183,15 @@ class KernelDatapath:
 
     async def wait_for_disruption(self) -> None:
         await wait_first(
-            self._dns.wait_for_exit, self.encryption.wait_for_exit, self._wait_for_external_change
+            self._dns.wait_for_exit,
+            self.encryption.wait_for_exit,
+            self._wait_for_external_change,
+            self._checker.wait_for_report,
         )
+
+    async def wait_for_firewall(self, *, setup_only: bool) -> bool:
+        await self._checker.wait(setup_only=setup_only)
+        return self._checker.report is not self._firewall
 
     async def _wait_for_external_change(self) -> None:
         """Sleep for `EXTERNAL_CHANGE_INTERVAL`, then wait until another process has changed nftables."""
@@ -243,12 +254,14 @@ class KernelDatapath:
         """
         # A local client's source address equals the destination address.
         is_local = client[0] == connection.getsockname()[0]
-        report = self._firewall
-        if not is_local and (
-            report.is_unreadable or not is_port_open_to_all(report.firewalls, report.traffic, port)
-        ):
+        if not is_local and self._is_restricted(port):
             return ()
         return await select_ipv4_loopback(port, connection, client)
+
+    def _is_restricted(self, port: int) -> bool:
+        """Return True if IPv4 rules close the port to the public, or have not been inspected yet."""
+        restricted = self._firewall.restricted
+        return restricted is None or find_restriction(restricted, port) is not None
 
     async def _select_loopback_targets(
         self, port: Port, _connection: socket.socket, client: Client
@@ -271,10 +284,11 @@ class KernelDatapath:
             # Restore bridges first, because the overlay devices are attached to them.
             await self._restore_bridges(bridges)
         gateway = bridges.gateway
+        self._firewall = self._checker.take_report()
         plan, services, conflicts, result = await self._run_in_worker(
             lambda kernel: self._program(kernel, state, gateway, recheck=recheck)
         )
-        self._firewall = result.firewall
+        self._checker.request(result.traffic, recheck=recheck)
         encryption_errors = await self.encryption.apply(plan.encryption, data_keys, recheck=recheck)
         self._serve_relays(plan)
         # Update DNS after the kernel, so that names never resolve to unprogrammed VIPs.
@@ -283,12 +297,14 @@ class KernelDatapath:
         if plan.node is not None and (
             plan.node.dns_port != self._dns.port or plan.node.ipv6_relayed_ports != self._relayed_ports(state)
         ):
-            # Reprogram the rules: the DNS server changed ports after a conflict, or the host firewall opened
-            # or closed a port.
+            # Reprogram the rules: the DNS server changed ports after a conflict, or a port could not be
+            # reserved on IPv6.
             plan, services, conflicts, result = await self._run_in_worker(
                 lambda kernel: self._program(kernel, state, gateway, recheck=False)
             )
-        host_problems = tuple(filter(None, (self._address_problem, self._ipv6_problem)))
+        host_problems = tuple(
+            filter(None, (self._address_problem, self._ipv6_problem, result.forwarding_error))
+        )
         port_problems = describe_port_conflicts(services, conflicts)
         return ReconcileResult(
             complete=result.is_complete and not encryption_errors,
@@ -297,12 +313,12 @@ class KernelDatapath:
             other_errors=(result.node_error,) if result.node_error not in ("", NODES_UNKNOWN) else (),
             host_problems=(
                 *host_problems,
-                *result.firewall.problems,
+                *self._firewall.problems,
                 *port_problems,
                 *dns_problems,
                 *self.encryption.problems,
             ),
-            firewalled=result.firewall.firewalled,
+            firewalled=self._firewall.firewalled or bool(result.forwarding_error),
             affinity_slots={
                 port.port: port.sticky_slots
                 for sticky in self._overview.sticky
@@ -432,13 +448,11 @@ class KernelDatapath:
             return None
         if self._relayed[0] is self._firewall:
             return self._relayed[1]
-        firewalls, host_info = self._firewall.firewalls, self._firewall.traffic
-        relayed = set()
-        for port in self._overview.ipv6:
-            # Treat ports as restricted until the firewall has been inspected.
-            is_open = bool(firewalls) and is_port_open_to_all(firewalls, host_info, port.port)
-            if not (is_open and self._ports.can_serve_ipv6(port)):
-                relayed.add(port.key)
+        relayed = (
+            port.key
+            for port in self._overview.ipv6
+            if self._is_restricted(port.port) or not self._ports.can_serve_ipv6(port)
+        )
         self._relayed = self._firewall, frozenset(relayed)
         return self._relayed[1]
 
@@ -467,6 +481,7 @@ class KernelDatapath:
                 self._kernel = KernelReconciler(
                     self._namespace, rpc_ports=self._rpc_ports, is_on_trial=self._is_on_trial
                 )
+                self._checker.own_port_id = self._kernel.port_id
                 if self._change_monitor is not None:
                     self._change_monitor.ignore_sender(self._kernel.port_id)
             return operation(self._kernel)

@@ -249,7 +249,7 @@ class DataPlane:
                 self._datapath.wait_for_disruption,
                 self._ingress.wait_for_exit,
             )
-            await self.repair()
+            await self._repair()
 
     async def _wait_until_repair_is_due(self) -> None:
         """A repair reads every node's entries, so a healthy node in a large cluster repairs less often."""
@@ -262,7 +262,19 @@ class DataPlane:
                 return
 
     async def repair(self) -> None:
-        """Compare the actual state with the desired state and correct any drift."""
+        """Compare the actual state with the desired state and correct any drift, also in the firewall."""
+        await self._repair()
+        await self._wait_for_firewall(setup_only=False)
+
+    async def _wait_for_firewall(self, *, setup_only: bool) -> None:
+        """Apply the result of the firewall check. Other passes run meanwhile."""
+        try:
+            if await self._datapath.wait_for_firewall(setup_only=setup_only):
+                await self._reconcile()
+        except OSError as error:
+            log.warning("data plane: %s", error)
+
+    async def _repair(self) -> None:
         await self._refresh_ssh_listeners(use_cache=True)
         try:
             await self._bridges.refresh()
@@ -444,6 +456,8 @@ class DataPlane:
         try:
             # The first update contains the node's own address, which only a recheck looks up on the host.
             await self._reconcile(recheck=self._node_id not in previous.peers)
+            if self._node_id not in previous.peers:
+                await self._wait_for_firewall(setup_only=True)  # `swarm init` and `join` print its problems.
         except OSError as error:
             log.warning("data plane: %s", error)
         return self._applied_version
@@ -557,6 +571,8 @@ class DataPlane:
             await self._ensure_bridges(name, local_task)
             await self._refresh_dns_config()
             await self._reconcile()
+            # Behind a default deny, a task on a new bridge could not resolve names yet.
+            await self._wait_for_firewall(setup_only=True)
             for key in local_task.addresses:
                 problem = self._result.network_errors.get(key)
                 if problem:

@@ -95,6 +95,9 @@ class UserspaceDatapath:
         """Block forever; the helper process does the work."""
         await asyncio.get_running_loop().create_future()
 
+    async def wait_for_firewall(self, *, setup_only: bool) -> bool:  # noqa: ARG002 - it adds no rules
+        return False
+
     async def wait_for_disruption(self) -> None:
         await self._balancer.wait_for_exit()
 

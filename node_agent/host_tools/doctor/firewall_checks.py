@@ -32,6 +32,7 @@ from worker.data_plane.plan.packet_filter import (
     Packet,
     PacketVerdict,
     evaluate_packet,
+    list_unknown_rules,
 )
 from worker.data_plane.plan.published_ports import PROXY_PORTS
 from worker.data_plane.plan.service_entries import get_backend_address
@@ -66,6 +67,9 @@ def check_firewall(facts: HostFacts) -> Iterator[Finding]:
         yield warn(
             "firewall", "the iptables rules cannot be read", "fix the error that `iptables-save` prints"
         )
+    if unknown := list_unknown_rules(facts.firewalls):
+        more = f", and of {len(unknown) - 1} more" if unknown[1:] else ""
+        yield ok("firewall", f"the effect of a rule is uncertain ({unknown[0]}){more}")
     for check in build_traffic_checks(facts):
         verdict = evaluate_packet(facts.firewalls, check.required_rule.hook, check.packet)
         if not verdict.dropped:

@@ -6,7 +6,8 @@ interface and routing rule. Shoal recognizes its own transactions by their gener
 
 The engine's per-container transactions are ignored, because they never need repair: Shoal's traffic skips the
 drop rules in Docker's published-port chain regardless of where Docker inserts port rules, and Docker's other
-tables accept and forward nothing. The periodic recheck still covers those tables.
+tables accept and forward nothing. The periodic recheck still covers those tables. It also covers bans,
+which tools such as fail2ban and CrowdSec can add every second.
 
 Without permission to subscribe, no events arrive, and only the recheck every few seconds detects changes.
 """
@@ -20,7 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from shoal_common.aio.accepting import wait_readable
-from shoal_common.kernel.netlink import parse_attributes
+from shoal_common.aio.clock import Clock
+from shoal_common.kernel.netlink import iter_attribute_payloads, parse_attributes
 from shoal_common.kernel.netns import enter_netns
 from shoal_common.kernel.rtnetlink import Neighbor, parse_neighbor, parse_routing_rule
 from worker.data_plane.kernel.nft import NETLINK_NETFILTER
@@ -46,7 +48,14 @@ _NFT_MSG_NEWGEN = 0x0A0F  # Includes the nf_tables subsystem ID.
 # NFT_MSG_NEWTABLE, DELTABLE, NEWCHAIN, DELCHAIN
 _TABLE_AND_CHAIN_EVENTS = frozenset({0x0A00, 0x0A02, 0x0A03, 0x0A05})
 _NFT_MSG_NEWCHAIN = 0x0A03
-_ATTR_TABLE, _ATTR_CHAIN_OR_SET, _ATTR_HOOK = 1, 2, 4
+_RULE_EVENTS, _ELEMENT_EVENTS = (0x0A06, 0x0A08), (0x0A0C, 0x0A0E)
+_ATTR_TABLE, _ATTR_CHAIN_OR_SET, _ATTR_HOOK, _ATTR_EXPRESSIONS = 1, 2, 4, 4
+_SOURCE_ADDRESSES = ((1, 12), (1, 8))
+"""The base and offset with which a rule loads an IPv4 or IPv6 source address."""
+_MAX_IGNORED_CHANGES = 500
+"""A larger transaction counts as relevant, so that the event loop need not parse the rest."""
+_SMALL_FIREWALL, _BYTES_PER_SECOND, _MAX_BAN_DELAY = 100_000, 10_000, 300.0
+"""After a ban, a listing of more than the first size is read again at this average rate."""
 _OWN_TABLES = frozenset({TABLE, SHADOW_TABLE, ANCHOR_TABLE})
 _ATTR_GENERATION, _UNKNOWN_GENERATION = 1, 0
 _LINK_GROUP, _NEIGHBOR_GROUP, _RULE_GROUP, _IPV6_RULE_GROUP = 1, 3, 8, 19
@@ -68,6 +77,7 @@ class CommitReader:
     def __init__(self) -> None:
         self._is_relevant = False
         """Whether the transaction being read has had a relevant change so far."""
+        self._changes = 0
 
     def read(self, packet: bytes) -> list[int]:
         """Return the generation IDs of the relevant transactions that end in this packet.
@@ -81,19 +91,39 @@ class CommitReader:
             if kind == _NFT_MSG_NEWGEN:
                 if self._is_relevant:
                     generations.append(_parse_generation(message))
-                self._is_relevant = False
+                self._is_relevant, self._changes = False, 0
             elif not self._is_relevant:
+                self._changes += 1
                 # Skip the 4-byte nfgenmsg header, whose first byte is the family.
                 attrs = parse_attributes(message, _HEADER.size + 4)
-                object_name = (
-                    ""
-                    if kind in _TABLE_AND_CHAIN_EVENTS
-                    else _get_string_attribute(attrs, _ATTR_CHAIN_OR_SET)
-                )
-                self._is_relevant = is_relevant_change(
-                    message[_HEADER.size], _get_string_attribute(attrs, _ATTR_TABLE), object_name
+                self._is_relevant = self._changes > _MAX_IGNORED_CHANGES or _is_urgent(
+                    kind, message[_HEADER.size], attrs
                 )
         return generations
+
+
+def _is_urgent(kind: int, family: int, attrs: Mapping[int, bytes]) -> bool:
+    """Return True if an nftables event may call for a repair."""
+    table = _get_string_attribute(attrs, _ATTR_TABLE)
+    name = "" if kind in _TABLE_AND_CHAIN_EVENTS else _get_string_attribute(attrs, _ATTR_CHAIN_OR_SET)
+    return is_relevant_change(family, table, name) and (table in _OWN_TABLES or not _is_ban(kind, attrs))
+
+
+def _is_ban(kind: int, attrs: Mapping[int, bytes]) -> bool:
+    """Return True if the event concerns set elements, or a rule that applies only to a given source."""
+    if kind not in _RULE_EVENTS:
+        return kind in _ELEMENT_EVENTS
+    has_source = False
+    for expression in map(parse_attributes, iter_attribute_payloads(attrs.get(_ATTR_EXPRESSIONS, b""))):
+        name = _get_string_attribute(expression, 1)
+        fields = {
+            key: int.from_bytes(value) for key, value in parse_attributes(expression.get(2, b"")).items()
+        }
+        if name == "cmp" and has_source:
+            return fields.get(2) == 0  # NFT_CMP_EQ
+        if name != "bitwise":  # It applies a prefix's mask.
+            has_source = name == "payload" and (fields.get(2), fields.get(3)) in _SOURCE_ADDRESSES
+    return False
 
 
 def _parse_generation(message: bytes) -> int:
@@ -240,6 +270,50 @@ class TableWatch:
         self._socket.close()
 
 
+class FirewallWatch:
+    """Tells which of the other programs' tables to read again. It is read on demand.
+
+    Changes that are not urgent wait in proportion to the firewall's size, which bounds their cost.
+    """
+
+    def __init__(self, namespace: Path | None, clock: Clock, *, ip: str = "ip", own_port_id: int = 0) -> None:
+        with enter_netns(namespace):
+            self._socket = _open_event_socket(NETLINK_NETFILTER, _NFNLGRP_NFTABLES)
+        if own_port_id:
+            _ignore_sender(self._socket, own_port_id)
+        self._families = {INET: "inet", IPV4 if ip == "ip" else _IPV6: ip}
+        self._clock = clock
+        self._deferred = set[str]()
+        self._caught_up_at = clock.monotonic()
+
+    def read_changes(self, size: int) -> set[str] | None:
+        """Return tables such as `ip filter`, or None for all. `size` is the length of their listings."""
+        changed = set[str]()
+        is_complete = bool(self._socket.getsockname()[1])  # The groups, if the subscription was permitted.
+        for packet in _drain_socket(self._socket):
+            is_complete = is_complete and bool(packet)
+            for kind, message in _iter_messages(packet) if is_complete else ():
+                family = message[_HEADER.size]
+                if kind == _NFT_MSG_NEWGEN or family not in self._families:
+                    continue
+                attrs = parse_attributes(message, _HEADER.size + 4)
+                name = _get_string_attribute(attrs, _ATTR_TABLE)
+                table = f"{self._families[family]} {name}"
+                if name not in _OWN_TABLES and table not in changed:
+                    is_urgent = _is_urgent(kind, INET if family == INET else IPV4, attrs)
+                    (changed if is_urgent else self._deferred).add(table)
+        now = self._clock.monotonic()
+        if now - self._caught_up_at >= min((size - _SMALL_FIREWALL) / _BYTES_PER_SECOND, _MAX_BAN_DELAY):
+            changed |= self._deferred
+        self._deferred -= changed
+        if not self._deferred:
+            self._caught_up_at = now
+        return changed if is_complete else None
+
+    def close(self) -> None:
+        self._socket.close()
+
+
 class NeighborWatch:
     """Collects changes to neighbor and FDB entries, which are read on demand. Subscribes on construction."""
 
@@ -325,7 +399,7 @@ def _drain_socket(listener: socket.socket) -> Iterator[bytes]:
             yield b""
 
 
-INET, IPV4 = 1, 2
+INET, IPV4, _IPV6 = 1, 2, 10
 """NFPROTO values of the table families that can see Shoal's traffic."""
 _IGNORED_TABLES = frozenset({"ip nat", "ip raw"})
 _DOCKER_PORTS_CHAIN = "ip filter", "DOCKER"

@@ -1,11 +1,12 @@
 """Maintains the host firewall rules that Shoal's traffic needs.
 
-`plan.host_firewall` computes the rules. Blocking; runs on the worker thread.
+`plan.host_firewall` computes the rules. Blocking; `firewall_checker` gives it a thread.
 """
 
 import logging
 import shutil
 import subprocess
+import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -14,6 +15,7 @@ import msgspec
 
 from shoal_common.api.values import Value
 from shoal_common.kernel.netns import build_nsenter_prefix, enter_netns
+from worker.data_plane.kernel.change_monitor import FirewallWatch
 from worker.data_plane.kernel.nft import NftError, Ruleset
 from worker.data_plane.plan import default_deny, iptables_rules, nft_rules
 from worker.data_plane.plan.host_firewall import (
@@ -22,8 +24,10 @@ from worker.data_plane.plan.host_firewall import (
     RULES_REJECTED,
     RULES_UNREADABLE,
     HostTraffic,
+    RestrictedPorts,
     analyze_firewall,
     are_engine_rules_flushed,
+    find_restricted_ports,
     has_engine_rules,
     has_same_rules,
     list_internal_packets,
@@ -31,11 +35,14 @@ from worker.data_plane.plan.host_firewall import (
     render_engine_accept_removal,
     render_rule_removal,
 )
-from worker.data_plane.plan.packet_filter import Firewall, Packet
+from worker.data_plane.plan.packet_filter import Firewall, Packet, list_unknown_rules
 
 log = logging.getLogger(__name__)
 _PROC_NET = Path("/proc/thread-self/net")
-_COMMAND_TIMEOUT = 10
+_COMMAND_TIMEOUT = 30
+_MAX_LOGGED_RULES = 10
+_ENGINE_RULE_LOCK = threading.Lock()
+"""Keeps the data plane's thread and the checker's from both adding the rule."""
 
 
 class _ListingFailed(Exception):
@@ -48,46 +55,68 @@ class HostFirewallReport(Value, frozen=True, kw_only=True):
     problems: tuple[str, ...] = msgspec.field(default=(), name="Trouble")
     firewalled: bool = msgspec.field(default=False, name="Deaf")
     """True if the firewall drops traffic from other nodes to local tasks."""
-    firewalls: tuple[Firewall, ...] = ()
-    traffic: HostTraffic = msgspec.field(default=HostTraffic(), name="Here")
-    """The traffic that was checked, for `is_port_open_to_all`."""
-    is_unreadable: bool = False
+    restricted: tuple[RestrictedPorts, ...] | None = None
+    """None until the first check has ended."""
 
 
 class HostFirewall:
     """Reconciles the host firewall of one namespace, for one address family."""
 
-    def __init__(self, namespace: Path | None, *, ip: str = "ip") -> None:
-        """`ip` is `ip` or `ip6`: the prefix of the tool names, and the table family."""
+    def __init__(self, namespace: Path | None, *, ip: str = "ip", watch: FirewallWatch | None = None) -> None:
+        """`ip` is `ip` or `ip6`: the prefix of the tool names, and the table family.
+
+        Without `watch`, every call reads all tables.
+        """
         self._namespace = namespace
         self._ip = ip
         self._engine_table = f"{ip} {ENGINE_TABLE.removeprefix('ip ')}"
         self._had_engine_rules = False
-        self._cache_key: tuple[int, HostTraffic] | None = None
-        """The nftables generation and traffic that `_report` is valid for. None forces a reread."""
+        self._watch = watch
+        self._checked: HostTraffic | None = None
+        """The traffic that `_report` is valid for. None forces a check."""
         self._report = HostFirewallReport()
+        self._nft_tables: dict[str, Sequence[Firewall]] = {}
+        self._iptables: dict[str, Firewall] = {}
+        self._sizes: dict[str, int] = {}
+        """The length of the last listing of each table."""
+        self._unknown_rules: Sequence[str] = ()
 
     def apply(self, traffic: HostTraffic, nft: Ruleset) -> HostFirewallReport:
         """Check and repair the firewall. Return the cached report if nothing changed since the last call."""
         has_legacy = self._has_legacy()
-        # Read the generation before the rules, so that a concurrent change invalidates the cache.
-        cache_key = nft.read_generation(), traffic
-        if cache_key == self._cache_key and not has_legacy:
+        self._forget_changed_tables()
+        if traffic == self._checked and not has_legacy:
             return self._report
-        self._cache_key = None
+        self._checked = traffic
         try:
             saved = self._list_filter_table()
             self._report = self._check_and_repair(saved or "", traffic, nft, has_legacy=has_legacy)
-            self._cache_key = None if saved is None else cache_key
-        except (NftError, subprocess.TimeoutExpired):
-            pass  # The rules are changing concurrently, or the host is overloaded. The next call retries.
         except Exception as error:  # The rules are foreign input. Shoal's own stay as they are.
-            if not isinstance(error, _ListingFailed):
+            self._checked = None
+            if isinstance(error, NftError | subprocess.TimeoutExpired):
+                # The rules are changing concurrently, or the host is overloaded. The next call retries.
+                if self._report.restricted is not None:
+                    return self._report
+            elif not isinstance(error, _ListingFailed):
                 log.exception("cannot analyze the host firewall")
             self.ensure_engine_accept_rule(nft, traffic.mark_base)
             problems = (*self._report.problems, RULES_UNREADABLE.format(ip=self._ip))
-            return msgspec.structs.replace(self._report, problems=problems, is_unreadable=True)
+            return msgspec.structs.replace(self._report, problems=problems, restricted=(RestrictedPorts(),))
         return self._report
+
+    def _forget_changed_tables(self) -> None:
+        """Call this before reading rules, so that a concurrent change causes another check."""
+        changed = self._watch.read_changes(sum(self._sizes.values())) if self._watch else None
+        if changed is None or changed:
+            self._checked = None
+        for table in tuple(self._nft_tables) if changed is None else changed:
+            self._nft_tables.pop(table, None)
+            self._sizes.pop(table, None)
+
+    def _parse_iptables(self, saved: str, tool: str) -> Firewall:
+        table = iptables_rules.parse_filter_table(saved, tool=tool, previous=self._iptables.get(tool))
+        self._iptables[tool], self._sizes[tool] = table, len(saved)
+        return table
 
     def _list_filter_table(self) -> str | None:
         """Return the rules, or None if iptables is not installed. Raises _ListingFailed."""
@@ -99,7 +128,10 @@ class HostFirewall:
 
     def ensure_engine_accept_rule(self, nft: Ruleset, mark_base: int) -> None:
         """Add an accept rule for Shoal's traffic to Docker's nftables table, if the table exists."""
-        with suppress(NftError):  # The table does not exist, or the engine is replacing it.
+        with (
+            _ENGINE_RULE_LOCK,
+            suppress(NftError),
+        ):  # The table does not exist, or the engine is replacing it.
             listing = nft.run(f"list table {self._engine_table}")
             self._had_engine_rules = True
             command = render_engine_accept(listing, mark_base, self._engine_table)
@@ -110,11 +142,24 @@ class HostFirewall:
         self, saved: str, traffic: HostTraffic, nft: Ruleset, *, has_legacy: bool, attempts: int = 3
     ) -> HostFirewallReport:
         """Analyze the firewall and restore missing rules."""
-        self.ensure_engine_accept_rule(nft, traffic.mark_base)
-        others = self._read_other_firewalls(saved, nft, has_legacy=has_legacy)
-        if self._ip == "ip" and self._accept_internal(others, list_internal_packets(traffic)):
-            others = self._read_other_firewalls(saved, nft, has_legacy=has_legacy)
-        analysis = analyze_firewall(saved, others, traffic)
+        chains = nft.run("list chains")
+        if f"table {self._engine_table} {{" in chains:
+            self.ensure_engine_accept_rule(nft, traffic.mark_base)
+            self._nft_tables.pop(self._engine_table, None)
+        iptables = self._parse_iptables(saved, f"{self._ip}tables")
+        others = self._read_nft_tables(chains, iptables)
+        # A second attempt follows a change that referred to a ban that has been lifted meanwhile.
+        for _ in range(2):
+            if self._ip != "ip" or not self._accept_internal(others, list_internal_packets(traffic)):
+                break
+            self._forget_changed_tables()
+            others = self._read_nft_tables(chains, iptables)
+        # Running iptables-legacy-save would create the table if it did not exist.
+        legacy = self._run(f"{self._ip}tables-legacy-save", "-t", "filter") if has_legacy else None
+        if legacy and not has_same_rules(legacy, saved):
+            others.insert(0, self._parse_iptables(legacy, f"{self._ip}tables-legacy"))
+        analysis = analyze_firewall(iptables, others, traffic)
+        self._log_unknown_rules(analysis.firewalls)
         flushed = are_engine_rules_flushed(saved, others, had_rules=self._had_engine_rules)
         self._had_engine_rules = self._had_engine_rules or has_engine_rules(saved, others)
 
@@ -130,22 +175,30 @@ class HostFirewall:
                         current, traffic, nft, has_legacy=has_legacy, attempts=attempts - 1
                     )
             problems.append(RULES_REJECTED)
+            self._checked = None
         return HostFirewallReport(
             problems=tuple(problems),
             firewalled=analysis.firewalled,
-            firewalls=analysis.firewalls,
-            traffic=traffic,
+            restricted=() if traffic.ipv6 else find_restricted_ports(analysis.firewalls, traffic),
         )
+
+    def _log_unknown_rules(self, firewalls: Sequence[Firewall]) -> None:
+        logged, self._unknown_rules = self._unknown_rules, list_unknown_rules(firewalls)[:_MAX_LOGGED_RULES]
+        for rule in self._unknown_rules:
+            if rule not in logged:
+                log.warning("the effect of a host firewall rule is uncertain (%s)", rule)
 
     def _accept_internal(self, tables: Sequence[Firewall], packets: Sequence[Packet]) -> bool:
         """Update Shoal's rules in the host's nftables tables. Return True if any were out of date.
 
         A table may reject the change, in which case the analysis reports the blocked traffic.
         """
-        scripts = [script for table in tables if (script := default_deny.render_nft_changes(table, packets))]
-        for script in scripts:
-            self._run("nft", "-f", "-", stdin=script)
-        return bool(scripts)
+        scripts = {table.table: default_deny.render_nft_changes(table, packets) for table in tables}
+        for name, script in scripts.items():
+            if script:
+                self._nft_tables.pop(name, None)
+                self._run("nft", "-f", "-", stdin=script)
+        return any(scripts.values())
 
     def _restore(self, rules: str) -> bool:
         """Run iptables-restore. Return False if it fails."""
@@ -169,27 +222,26 @@ class HostFirewall:
                 self._accept_internal(nft_rules.parse_ruleset(self._list_table_json(table)), ())
 
     def _has_legacy(self) -> bool:
-        """Return True if iptables-legacy is in use. Legacy rules have no generation ID."""
+        """Return True if iptables-legacy is in use. Legacy rules cause no events."""
         with enter_netns(self._namespace):
             tables = _PROC_NET / f"{self._ip}_tables_names"
             return tables.exists() and "filter" in tables.read_text().split()
 
-    def _read_other_firewalls(self, saved: str, nft: Ruleset, *, has_legacy: bool) -> Sequence[Firewall]:
-        """Read the firewalls that `iptables-save` does not show: iptables-legacy and native nftables."""
-        firewalls = []
-        # Running iptables-legacy-save would create the table if it did not exist.
-        legacy_rules = None
-        if has_legacy:
-            legacy_rules = self._run(f"{self._ip}tables-legacy-save", "-t", "filter")
-        if legacy_rules and not has_same_rules(legacy_rules, saved):
-            firewalls.append(iptables_rules.parse_filter_table(legacy_rules, tool=f"{self._ip}tables-legacy"))
-        chains = iptables_rules.parse_chain_names(saved)
-        for table in nft_rules.find_filter_tables(
-            nft.run("list chains"), iptables_chains=chains, ip=self._ip
-        ):
-            firewalls += nft_rules.parse_ruleset(
-                self._list_table_json(table), iptables_chains=chains, ip=self._ip
-            )
+    def _read_nft_tables(self, chains: str, iptables: Firewall) -> list[Firewall]:
+        """Return the tables that `iptables-save` does not show. `chains` is from `nft list chains`."""
+        firewalls: list[Firewall] = []
+        for table in nft_rules.find_filter_tables(chains, iptables_chains=iptables.chains, ip=self._ip):
+            if not self._nft_tables.get(table):
+                listing = self._list_table_json(table)
+                self._sizes[table] = len(listing)
+                self._nft_tables[table] = nft_rules.parse_ruleset(
+                    listing, iptables_chains=iptables.chains, ip=self._ip
+                )
+            if not self._nft_tables[table]:
+                if f"table {table} {{" not in (self._run("nft", "list", "chains") or chains):
+                    continue  # It was deleted meanwhile.
+                self._checked = None
+            firewalls += self._nft_tables[table] or [nft_rules.build_unknown_table(table)]
         return firewalls
 
     def _list_table_json(self, table: str) -> bytes:

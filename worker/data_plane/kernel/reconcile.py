@@ -31,7 +31,7 @@ from worker.data_plane.kernel.bridge_repair import VethReattacher, create_bridge
 from worker.data_plane.kernel.change_monitor import NeighborWatch
 from worker.data_plane.kernel.connection_resets import ConnectionResets
 from worker.data_plane.kernel.conntrack import delete_flows, dump_flows
-from worker.data_plane.kernel.host_firewall import HostFirewall, HostFirewallReport
+from worker.data_plane.kernel.host_firewall import HostFirewall
 from worker.data_plane.kernel.interfaces import ContainerInterfaces
 from worker.data_plane.kernel.nft import NftError
 from worker.data_plane.kernel.overlay import (
@@ -77,7 +77,9 @@ class KernelResult(Value, frozen=True, kw_only=True):
     tunnel_errors: Mapping[str, str] = msgspec.field(default={}, name="Tunnels")
     sandbox_errors: Mapping[Id, str] = msgspec.field(default={}, name="Sandboxes")
     node_error: str = msgspec.field(default="", name="Node")
-    firewall: HostFirewallReport = HostFirewallReport()
+    forwarding_error: str = ""
+    traffic: tuple[HostTraffic, ...] = ()
+    """What the host firewall must allow, for each address family."""
 
     @property
     def is_complete(self) -> bool:
@@ -116,7 +118,8 @@ class KernelReconciler:
         self._has_ipv6 = False
         self._supports_ipv6_nft = False
         """True once the kernel has accepted an ip6 table."""
-        self._firewall_report = HostFirewallReport()
+        self._forwarding_error = ""
+        self._traffic: tuple[HostTraffic, ...] = ()
         self._underlay = Underlay(0, "")
         self._underlay_inputs: tuple[object, ...] = ()
         self._device_names: tuple[frozenset[str], tuple[TaskBridge, ...]] = frozenset(), ()
@@ -158,11 +161,12 @@ class KernelReconciler:
             tunnel_errors=problems,
             sandbox_errors=sandbox_errors,
             node_error=node_error,
-            firewall=self._firewall_report,
+            forwarding_error=self._forwarding_error,
+            traffic=self._traffic,
         )
 
     def _apply_devices(self, plan: KernelPlan, *, recheck: bool) -> dict[str, str]:
-        """Reconcile devices, routing rules and the host firewall. Return errors by tunnel key."""
+        """Reconcile devices and routing rules. Return errors by tunnel key."""
         has_ipv6 = plan.node_table is not None and plan.node_table.ipv6 is not None
         device_names = (frozenset(plan.tunnels), plan.bridges)
         has_new_devices = (device_names, has_ipv6) != (self._device_names, self._has_ipv6)
@@ -182,13 +186,10 @@ class KernelReconciler:
             problems.setdefault(ROUTING_MESH_DEVICE, problem)
 
         if recheck or has_new_devices:
-            forwarding_error = enable_ipv4_forwarding()
+            self._forwarding_error = enable_ipv4_forwarding()
             configure_gateway_bridge(GATEWAY_BRIDGE)
             disable_bridge_ipv6(bridge.name for bridge in plan.bridges if not bridge.has_egress)
-            if forwarding_error:
-                self._firewall_report = HostFirewallReport(problems=(forwarding_error,), firewalled=True)
-            else:
-                self._firewall_report = self._sync_host_firewall(plan)
+            self._traffic = self._describe_traffic(plan)
 
         if recheck:
             pids = [pid for pid, _ in self._namespaces.values()]
@@ -231,8 +232,7 @@ class KernelReconciler:
                     netlink, [flow for flow in connections if is_stale_flow(flow, before or {}, after, ips)]
                 )
 
-    def _sync_host_firewall(self, plan: KernelPlan) -> HostFirewallReport:
-        """Allow task traffic through the host firewall, and report what is still blocked."""
+    def _describe_traffic(self, plan: KernelPlan) -> tuple[HostTraffic, ...]:
         traffic = HostTraffic(
             bridges=plan.bridges,
             uplink=self._underlay.uplink,
@@ -241,17 +241,9 @@ class KernelReconciler:
             has_http_ingress=plan.has_http_ingress,
             wireguard_ports=self._list_wireguard_ports(plan),
         )
-        report = self._firewall.apply(traffic, self._node_table.ruleset)
         if not self._has_ipv6:
-            return report
-        ipv6_traffic = replace(traffic, ipv6=True, bridge_netfilter=is_bridge_netfilter_enabled("ip6"))
-        ipv6_report = self._ipv6_firewall.apply(ipv6_traffic, self._node_table.ruleset)
-        # The report keeps only the IPv4 firewalls, which also govern IPv6 ports (see `KernelDatapath`).
-        return replace(
-            report,
-            problems=(*report.problems, *ipv6_report.problems),
-            firewalled=report.firewalled or ipv6_report.firewalled,
-        )
+            return (traffic,)
+        return traffic, replace(traffic, ipv6=True, bridge_netfilter=is_bridge_netfilter_enabled("ip6"))
 
     def _list_wireguard_ports(self, plan: KernelPlan) -> tuple[tuple[str, int], ...]:
         """Return the (protocol, port) pairs that the host firewall must allow on the WireGuard device."""

@@ -177,8 +177,9 @@ class ManagedTable:
 
     def _classify_full_load(self, table: Table) -> TableChange:
         """Query the kernel to determine whether a full load replaces the table or creates it."""
-        tables = self.ruleset.run(f"list tables {table.family}").splitlines()
-        exists = f"table {table.family} {table.name}" in tables
+        # `list tables` would load the rules and elements of all tables, including blocklists.
+        tables = self.ruleset.run(f"list chains {table.family}").splitlines()
+        exists = f"table {table.family} {table.name} {{" in tables
         return TableChange.REPLACED if exists else TableChange.CREATED
 
     def _commit(self, *texts: str, full_table: Table | None = None) -> None:

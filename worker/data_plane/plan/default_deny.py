@@ -9,48 +9,65 @@ These rules accept only packets from task bridges and from the tunnels between n
 
 import zlib
 from collections.abc import Iterator, Sequence
+from enum import IntEnum
+from functools import cache
+from itertools import takewhile
 
 from msgspec.structs import replace
 
 from worker.data_plane.plan.packet_filter import (
     DROP,
-    UNKNOWN,
     Firewall,
     FirewallChain,
     FirewallRule,
     Packet,
     evaluate_packet,
+    is_unknown,
 )
 
 _COMMENT_PREFIX = "shoal internal "
 _GENERAL_FIELDS = frozenset({"protocol", "family", "state", "limit", "packet type"})
 
 
+class _Drops(IntEnum):
+    NEVER = 0
+    BY_DEFAULT = 1
+    DELIBERATELY = 2
+
+
 def find_accept_position(table: Firewall, chain: FirewallChain, packets: Sequence[Packet]) -> int | None:
     """Return the index after the last deliberate drop, or None if no default would drop the packets."""
-    position = 0
-    for index, rule in enumerate(chain.rules):
-        if rule.action == DROP and not rule.conditions:
-            break
-        if any(fields - _GENERAL_FIELDS for fields in _iter_drop_fields(table, rule)):
-            position = index + 1
     targets = {name: target for name, target in table.chains.items() if not target.hook}
 
-    def is_dropped(packet: Packet, start: int) -> bool:
-        rest = replace(table, chains={**targets, "": replace(chain, rules=chain.rules[start:])})
-        return evaluate_packet([rest], "input", packet).dropped
+    def filter_dropped(candidates: Sequence[Packet], rules: FirewallChain) -> list[Packet]:
+        tables = [replace(table, chains={**targets, "": rules})]
+        return [packet for packet in candidates if evaluate_packet(tables, "input", packet).dropped]
 
-    is_needed = any(is_dropped(packet, 0) and is_dropped(packet, position) for packet in packets)
-    return position if is_needed else None
+    dropped = filter_dropped(packets, chain)
+    if not dropped:
+        return None
+    position = _find_end_of_deliberate_drops(table, chain)
+    return position if filter_dropped(dropped, replace(chain, rules=chain.rules[position:])) else None
 
 
-def _iter_drop_fields(table: Firewall, rule: FirewallRule) -> Iterator[set[str]]:
-    """Yield the packet fields that are tested on each path from the rule to a drop."""
-    fields = {condition.field for condition in rule.conditions}
-    if rule.action in (DROP, UNKNOWN):
-        yield fields
-    for inner in table.chains.get(rule.chain, FirewallChain()).rules:
-        yield from (fields | more for more in _iter_drop_fields(table, inner))
+def _find_end_of_deliberate_drops(table: Firewall, chain: FirewallChain) -> int:
+    """Return the index after the last rule that leads to a drop by testing more than the general fields."""
+
+    @cache
+    def classify_chain(name: str) -> _Drops:
+        return max(map(classify, table.chains[name].list_distinct_rules()), default=_Drops.NEVER)
+
+    def classify(rule: FirewallRule) -> _Drops:
+        drops = _Drops.BY_DEFAULT
+        if rule.action != DROP and not is_unknown(table, rule):
+            drops = classify_chain(rule.chain) if rule.chain else _Drops.NEVER
+        is_specific = any(condition.field not in _GENERAL_FIELDS for condition in rule.conditions)
+        return _Drops.DELIBERATELY if drops and is_specific else drops
+
+    reachable = list(takewhile(lambda rule: rule.action != DROP or rule.conditions, chain.rules))
+    while reachable and classify(reachable[-1]) is not _Drops.DELIBERATELY:
+        reachable.pop()
+    return len(reachable)
 
 
 def format_iptables_rule(packet: Packet) -> str:
@@ -82,7 +99,7 @@ def _iter_nft_changes(table: Firewall, name: str, packets: Sequence[Packet]) -> 
     prefix = f"{name}: {_COMMENT_PREFIX}"
     own = {index: rule for index, rule in enumerate(chain.rules) if rule.text.startswith(prefix)}
     others = tuple(rule for index, rule in enumerate(chain.rules) if index not in own)
-    position = find_accept_position(table, replace(chain, rules=others), packets)
+    position = find_accept_position(table, replace(chain, rules=others) if own else chain, packets)
     # A verdict map is parsed as several rules, but nothing can be inserted between them.
     while position and position < len(others) and others[position].handle == others[position - 1].handle:
         position += 1

@@ -14,6 +14,8 @@ For the same reason, `default_deny` adds rules for internal traffic to the host'
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Address
+from itertools import pairwise
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -21,12 +23,14 @@ from msgspec.structs import replace
 from shoal_common.api.network.addresses import derive_ipv6
 from shoal_common.api.values import Value
 from worker.data_plane.plan import default_deny, iptables_placement, iptables_rules, nft_rules
+from worker.data_plane.plan.address_lists import STRANGER
 from worker.data_plane.plan.marks import shoal_mark
 from worker.data_plane.plan.object_names import GATEWAY_BRIDGE, ROUTING_MESH_DEVICE, WIREGUARD_DEVICE
 from worker.data_plane.plan.packet_filter import DROP, Firewall, Packet, PacketVerdict, evaluate_packet
 from worker.data_plane.plan.published_ports import PROXY_PORTS
 
 _MESH_BLOCKED = "traffic forwarded by other nodes"
+_MAX_PORT_BOUNDARIES = 256
 ENGINE_TABLE = "ip docker-bridges"
 RULE_COMMENT_PREFIX = "shoal "
 """Identifies Shoal's rule in Docker's table. The mark follows the prefix."""
@@ -84,16 +88,17 @@ class FirewallAnalysis(Value, frozen=True, kw_only=True):
 
 
 def analyze_firewall(
-    saved: str, other_firewalls: Sequence[Firewall], traffic: HostTraffic
+    saved: str | Firewall, other_firewalls: Sequence[Firewall], traffic: HostTraffic
 ) -> FirewallAnalysis:
     """Compute the rules to add to the host firewall, and find the traffic that remains blocked.
 
-    `saved` is the output of `iptables-save -t filter`. `other_firewalls` are evaluated but never modified.
+    `saved` is the output of `iptables-save -t filter`, parsed or not. `other_firewalls` are never modified.
     """
-    before = iptables_rules.parse_filter_table(saved, tool="ip6tables" if traffic.ipv6 else "iptables")
+    tool = "ip6tables" if traffic.ipv6 else "iptables"
+    before = iptables_rules.parse_filter_table(saved, tool=tool) if isinstance(saved, str) else saved
     # Strip Shoal's rules first, so that the result does not depend on earlier passes.
     bare = iptables_placement.remove_managed_rules(before, traffic.mark_base)
-    bare = iptables_placement.mirror_docker_user_chain(bare, traffic.mark_base)
+    bare = iptables_placement.mirror_docker_user_chain(bare, traffic.mark_base, before)
     bare = iptables_placement.bypass_docker_drops(bare, traffic.mark_base)
 
     # Add accept rules only for traffic that would otherwise be dropped.
@@ -119,15 +124,50 @@ def analyze_firewall(
     )
 
 
-def is_port_open_to_all(firewalls: Sequence[Firewall], traffic: HostTraffic, port: int) -> bool:
-    """Return True if no rule blocks any external client from this published TCP port."""
-    for check in _iter_checks(traffic):
-        packet = check.packet
-        if not packet.mark or packet.enters != traffic.uplink:
-            continue
-        if evaluate_packet(firewalls, "forward", replace(packet, original_port=port)).dropped:
-            return False
-    return True
+class RestrictedPorts(NamedTuple):
+    """A range of published ports that IPv4 rules close to the public. IPv6 must not bypass those rules."""
+
+    first: int = 1
+    last: int = 65535
+    cause: str = ""
+    """The rule, unless it blocks all IPv4 clients as well."""
+
+
+def find_restricted_ports(firewalls: Sequence[Firewall], traffic: HostTraffic) -> tuple[RestrictedPorts, ...]:
+    """Return the ports on which a client that no rule names may be dropped, published or not."""
+    packets = [check.packet for check in _iter_checks(traffic)]
+    packets = [packet for packet in packets if packet.mark and packet.enters == traffic.uplink]
+
+    def find_cause(port: int) -> str | None:
+        for packet in packets:
+            anyone = replace(packet, original_port=port)
+            verdict = evaluate_packet(firewalls, "forward", replace(anyone, source=STRANGER))
+            if verdict.dropped:
+                return "" if evaluate_packet(firewalls, "forward", anyone).certain else verdict.cause
+        return None
+
+    if (cause := find_cause(0)) is None:
+        return ()
+    # The rules treat all ports between two of these boundaries alike.
+    boundaries = sorted({1, 65536, *_iter_port_boundaries(firewalls)})
+    if len(boundaries) > _MAX_PORT_BOUNDARIES:
+        return (RestrictedPorts(cause=cause),)
+    causes = ((first, end - 1, find_cause(first)) for first, end in pairwise(boundaries))
+    return tuple(RestrictedPorts(first, last, rule) for first, last, rule in causes if rule is not None)
+
+
+def _iter_port_boundaries(firewalls: Sequence[Firewall]) -> Iterator[int]:
+    chains = (chain for firewall in firewalls for chain in firewall.chains.values())
+    conditions = (
+        item for chain in chains for rule in chain.list_distinct_rules() for item in rule.conditions
+    )
+    for value in {value for item in conditions if item.field == "asked" for value in item.values}:
+        if ports := re.findall(r"\d+", value):
+            yield from (int(ports[0]), int(ports[-1]) + 1)
+
+
+def find_restriction(restricted: Iterable[RestrictedPorts], port: int) -> RestrictedPorts | None:
+    return next((ports for ports in restricted if ports.first <= port <= ports.last), None)
 
 
 def render_rule_removal(saved: str, mark_base: int) -> str:
@@ -152,7 +192,7 @@ def has_engine_rules(saved: str, other_firewalls: Sequence[Firewall] = ()) -> bo
     """Return True if forwarded traffic traverses the engine's chains."""
     if any(firewall.table == ENGINE_TABLE for firewall in other_firewalls):
         return True
-    return any(line.startswith("-A FORWARD ") and " -j DOCKER" in line for line in saved.splitlines())
+    return re.search(r"\n-A FORWARD (?:.* )?-j DOCKER", f"\n{saved}") is not None
 
 
 def are_engine_rules_flushed(

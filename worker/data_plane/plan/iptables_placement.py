@@ -32,11 +32,11 @@ from worker.data_plane.plan.packet_filter import (
     DROP,
     GOTO,
     JUMP,
-    UNKNOWN,
     Firewall,
     FirewallChain,
     FirewallRule,
     Packet,
+    is_unknown,
 )
 
 CHAINS = {"INPUT": "SHOAL-INPUT", "FORWARD": "SHOAL-FORWARD"}
@@ -76,7 +76,8 @@ def remove_managed_rules(table: Firewall, mark_base: int) -> Firewall:
     for name, chain in table.chains.items():
         if name not in _MANAGED_CHAINS:
             rules = tuple(rule for rule in chain.rules if not _is_managed_rule(rule, mark_base))
-            chains[name] = replace(chain, rules=rules)
+            # An unchanged chain keeps its index.
+            chains[name] = chain if len(rules) == len(chain.rules) else replace(chain, rules=rules)
     return replace(table, chains=chains)
 
 
@@ -85,8 +86,10 @@ def bypass_docker_drops(table: Firewall, mark_base: int) -> Firewall:
     mark = connmark_match(mark_base)
     chains = dict(table.chains)
     for name, chain in table.chains.items():
+        if name == USER_CHAIN or not name.startswith(("DOCKER", "FORWARD")):
+            continue
         position = _find_rule(chain.rules, lambda text: _DOCKER_DROP_RULE.fullmatch(text) is not None)
-        if position is not None and name != USER_CHAIN:
+        if position is not None:
             chains[name] = _insert_rule(chain, position, f"-A {name} {mark} -j RETURN")
         position = _find_rule(chain.rules, lambda text: text == f"{_INTRA_GATEWAY_MATCH} -j DROP")
         if position is not None:
@@ -99,16 +102,18 @@ def _find_rule(rules: Iterable[FirewallRule], matches: Callable[[str], bool]) ->
     return next((position for position, rule in enumerate(rules) if matches(rule.text)), None)
 
 
-def mirror_docker_user_chain(table: Firewall, mark_base: int) -> Firewall:
+def mirror_docker_user_chain(table: Firewall, mark_base: int, previous: Firewall) -> Firewall:
     """Return a copy of the table in which SHOAL-USER mirrors DOCKER-USER for published ports.
 
-    The table is unchanged if DOCKER-USER has no Swarm-specific rules.
+    The table is unchanged if DOCKER-USER has no Swarm-specific rules. Copies in `previous` are reused.
     """
     user_chain, forward = table.chains.get(USER_CHAIN), table.chains.get("FORWARD")
     if user_chain is None or forward is None:
         return table
     jumps = [position for position, rule in enumerate(forward.rules) if rule.chain == USER_CHAIN]
-    if not jumps:
+    if not jumps or not any(
+        "--dport" in rule.text or _SWARM_BRIDGE_MATCH in rule.text for rule in user_chain.rules
+    ):
         return table
     lines = [
         iptables_rules.strip_comments(rule.text).replace(f"-A {USER_CHAIN}", f"-A {_USER_COPY_CHAIN}", 1)
@@ -120,10 +125,13 @@ def mirror_docker_user_chain(table: Firewall, mark_base: int) -> Firewall:
         return table
     # Original direction only: in Swarm, `--dport` rules never matched replies.
     jump = f"-A FORWARD {connmark_match(mark_base)} -m conntrack --ctdir ORIGINAL -j {_USER_COPY_CHAIN}"
+    known = {rule.text: rule for rule in previous.chains.get(_USER_COPY_CHAIN, FirewallChain()).rules}
     chains = {
         **table.chains,
         "FORWARD": _insert_rule(forward, jumps[0] + 1, jump),
-        _USER_COPY_CHAIN: FirewallChain(rules=tuple(map(iptables_rules.parse_rule, copied))),
+        _USER_COPY_CHAIN: FirewallChain(
+            rules=tuple(known.get(line) or iptables_rules.parse_rule(line) for line in copied)
+        ),
     }
     return replace(table, chains=chains)
 
@@ -134,7 +142,9 @@ def _rewrite_for_original_port(line: str) -> Iterator[str]:
     A port list yields one rule per port, but a negated list yields a single rule.
     """
     line = line.replace(_SWARM_BRIDGE_MATCH, "")
-    if match := _MULTIPORT_MATCH.search(line):
+    if "--dport" not in line:
+        yield line
+    elif match := _MULTIPORT_MATCH.search(line):
         negation = match["negated"] or ""
         conditions = [f"-m conntrack {negation}--ctorigdstport {port} " for port in match["ports"].split(",")]
         if negation:
@@ -228,6 +238,8 @@ def _is_managed_rule(rule: FirewallRule, mark_base: int) -> bool:
     """Return True if this or an earlier version of Shoal added the rule."""
     if rule.chain in _MANAGED_CHAINS:
         return True
+    if " -m connmark " not in rule.text:
+        return False
     chain = rule.text.split(maxsplit=2)[1]
     if chain == USER_CHAIN:  # Earlier versions put the accept rule here.
         return rule.text == f"-A {chain} {connmark_match(mark_base)} -j ACCEPT"
@@ -289,7 +301,7 @@ def _is_unconditional_drop(table: Firewall, rule: FirewallRule) -> bool:
 
 def _is_non_terminating(table: Firewall, rule: FirewallRule) -> bool:
     """Return True if neither the rule nor its target chain can accept or drop a packet."""
-    if rule.action in (ACCEPT, DROP, UNKNOWN):
+    if rule.action in (ACCEPT, DROP) or is_unknown(table, rule):
         return False
     return all(_is_non_terminating(table, inner) for inner in _get_target_rules(table, rule))
 

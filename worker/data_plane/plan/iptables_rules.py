@@ -20,6 +20,8 @@ _FIELDS = {
     "-p": "protocol",
     "-s": "source",
     "-d": "target",
+    "--src-range": "source",
+    "--dst-range": "target",
     "-i": "enters",
     "-o": "leaves",
     "--dport": "port",
@@ -78,22 +80,25 @@ def parse_chain_names(saved: str) -> frozenset[str]:
     return frozenset(chain for table in parse_tables(saved) for chain in table.policies)
 
 
-def parse_filter_table(saved: str, *, tool: str) -> Firewall:
-    """Parse the `filter` table, the only one intended to drop packets. `tool` names it in messages."""
-    policies: dict[str, str] = {}
-    rules: dict[str, list[FirewallRule]] = {}
-    for table in parse_tables(saved):
-        if table.name == "filter":
-            policies = table.policies
-            rules = {chain: [] for chain in policies}
-            for line in table.rules:
-                rules[line.split(" ", 2)[1]].append(parse_rule(line))
-            break
+def parse_filter_table(saved: str, *, tool: str, previous: Firewall | None = None) -> Firewall:
+    """Parse the `filter` table, the only one intended to drop packets. `tool` names it in messages.
+
+    Rules and chains that are also in `previous` are reused, because parsing a blocklist is slow.
+    """
+    table = next((table for table in parse_tables(saved) if table.name == "filter"), SavedTable("", {}, []))
+    lines: dict[str, list[str]] = {chain: [] for chain in table.policies}
+    for line in table.rules:
+        lines[line.split(" ", 2)[1]].append(line)
     chains = {}
-    for name, policy in policies.items():
-        chains[name] = FirewallChain(
-            rules=tuple(rules[name]), hook=_HOOKS.get(name, ""), policy=_TARGETS.get(policy, ACCEPT)
+    for name, policy in table.policies.items():
+        old = (previous.chains if previous else {}).get(name, FirewallChain())
+        known = {rule.text: rule for rule in old.rules}
+        new = FirewallChain(
+            rules=tuple(known.get(line) or parse_rule(line) for line in lines[name]),
+            hook=_HOOKS.get(name, ""),
+            policy=_TARGETS.get(policy, ACCEPT),
         )
+        chains[name] = old if new == old else new
     return Firewall(name=tool, chains=chains)
 
 
@@ -134,6 +139,10 @@ def _parse_conditions(tokens: list[str]) -> Iterator[Condition]:
             continue
         if tokens[index : index + 3] == _SYN_MATCH:
             yield Condition(field="state", values=("new",), negated=negated)
+            negated, index = False, index + 3
+            continue
+        if option == "--match-set" and tokens[index + 2 : index + 3] == ["src"]:
+            yield Condition(field="source", values=(f"@{tokens[index + 1]}",), negated=negated)
             negated, index = False, index + 3
             continue
         value = tokens[index + 1] if index + 1 < len(tokens) else ""

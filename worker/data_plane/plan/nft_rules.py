@@ -4,6 +4,7 @@ Skips Shoal's own tables, and chains managed by iptables, which `iptables-save` 
 parameter selects the address family (`ip` or `ip6`); tables for the other family are ignored.
 """
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -53,6 +54,8 @@ _CONDITIONAL_OR_PASSIVE = (
 _PASSIVE_TEXT = ("flow add ", "flow offload ", "last ")
 """Statements of that kind that some versions of nft print as text."""
 _IPTABLES_CHAINS = frozenset({"INPUT", "FORWARD", "OUTPUT", "PREROUTING", "POSTROUTING"})
+_OTHER = "*"
+"""The catch-all element of a set or map. It also stands for a value that cannot be interpreted."""
 Values = tuple[str, ...]
 
 
@@ -112,20 +115,26 @@ def parse_ruleset(
         tables.setdefault(table_key, {})[name] = FirewallChain(hook=hook, policy=policy)
 
     named_sets = {table_key: _collect_named_sets(items, table_key) for table_key in tables}
+    rules = defaultdict[tuple[tuple[str, str], str], list[FirewallRule]](list)
     for rule in _filter_by_kind(items, "rule"):
-        table_key, name = _get_table_key(rule), rule["chain"]
-        chains = tables.setdefault(table_key, {})
-        previous = chains.get(name, FirewallChain())
-        parsed = _parse_rule(rule, named_sets.get(table_key, _NamedSets()))
-        handle = rule.get("handle", 0)
-        rules = (*previous.rules, *(msgspec.structs.replace(item, handle=handle) for item in parsed))
-        chains[name] = msgspec.structs.replace(previous, rules=rules)
+        table_key = _get_table_key(rule)
+        rules[table_key, rule["chain"]] += _parse_rule(rule, named_sets.get(table_key, _NamedSets()))
+    for table_key, chains in tables.items():
+        for name, empty in chains.items():
+            chains[name] = msgspec.structs.replace(empty, rules=tuple(rules[table_key, name]))
 
     return [
         Firewall(name=f"nft table {family} {name}", table=f"{family} {name}", chains=chains)
         for (family, name), chains in tables.items()
         if _is_relevant_table(family, name, ip) and any(chain.hook for chain in chains.values())
     ]
+
+
+def build_unknown_table(table: str) -> Firewall:
+    """Return a stand-in for a table that cannot be listed. Shoal changes nothing in it."""
+    rules = (FirewallRule(text="cannot be listed", action=UNKNOWN),)
+    chains = {hook: FirewallChain(rules=rules, hook=hook) for hook in ("input", "forward")}
+    return Firewall(name=f"nft table {table}", chains=chains)
 
 
 def find_rule_handles(ruleset_json: bytes, comment_prefix: str) -> Iterator[tuple[str, int]]:
@@ -178,19 +187,22 @@ def _parse_rule(rule: Mapping[str, Json], named_sets: _NamedSets) -> Iterator[Fi
     """Yield the parsed rule, or one rule per element if it uses a verdict map."""
     conditions: list[Condition] = []
     text = f"{rule['chain']}: {rule.get('comment') or _format_rule(rule['expr'])}"
+    handle = rule.get("handle", 0)
     for statement in rule["expr"]:
         match statement:
             case {"match": value}:
                 conditions += _parse_conditions(value, named_sets)
             case {"vmap": value}:
-                yield from _expand_verdict_map(text, tuple(conditions), value, named_sets)
+                yield from _expand_verdict_map(text, handle, tuple(conditions), value, named_sets)
             case dict() if _CONDITIONAL_OR_PASSIVE.issuperset(statement) and not _is_xt_target(statement):
                 conditions += (
                     Condition(field=kind) for kind in statement if _is_uncertain(kind, statement[kind])
                 )
             case _:
                 action, chain = _parse_verdict(statement)
-                yield FirewallRule(text=text, conditions=tuple(conditions), action=action, chain=chain)
+                yield FirewallRule(
+                    text=text, conditions=tuple(conditions), action=action, chain=chain, handle=handle
+                )
 
 
 def _parse_verdict(statement: Json) -> tuple[str, str]:
@@ -238,7 +250,11 @@ def _has_stateful_statement(set_statement: Mapping[str, Json]) -> bool:
 
 
 def _expand_verdict_map(
-    text: str, conditions: tuple[Condition, ...], value: Mapping[str, Json], named_sets: _NamedSets
+    text: str,
+    handle: int,
+    conditions: tuple[Condition, ...],
+    value: Mapping[str, Json],
+    named_sets: _NamedSets,
 ) -> Iterator[FirewallRule]:
     """Yield one rule per element of a verdict map."""
     for element, verdict in _get_verdict_pairs(value.get("data"), named_sets):
@@ -249,6 +265,7 @@ def _expand_verdict_map(
             conditions=(*conditions, *_parse_conditions(match, named_sets)),
             action=action,
             chain=chain,
+            handle=handle,
         )
 
 
@@ -281,6 +298,7 @@ def _parse_conditions(match: Mapping[str, Json], named_sets: _NamedSets) -> Iter
         is_supported = is_supported and right[1:] in named_sets.sets
     else:
         values = tuple(f"{value}{mask}" for value in _flatten_values(right))
+    is_supported = is_supported and _OTHER not in values
     yield Condition(field=field if is_supported else "unknown", values=values, negated=op == "!=")
 
 
@@ -321,10 +339,12 @@ def _parse_payload_field(protocol: str, field: str) -> tuple[str, str]:
 def _flatten_values(right: Json) -> Iterator[str]:
     """Yield an expression's values as strings, flattening sets and formatting ranges and prefixes."""
     match right:
+        case str():
+            yield right
         case list():
             for value in right:
                 yield from _flatten_values(value)
-        case {"set": values}:
+        case {"set": values} | {"|": values}:
             yield from _flatten_values(values)
         case {"range": bounds}:
             yield "-".join(map(str, bounds))
@@ -333,13 +353,15 @@ def _flatten_values(right: Json) -> Iterator[str]:
         case {"elem": element}:
             yield from _flatten_values(element.get("val"))
         case dict():
-            return
+            yield _OTHER
         case _:
             yield str(right)
 
 
 def _format_rule(expressions: Sequence[Json]) -> str:
     """Format a rule that has no comment: its verdict if it is unconditional, otherwise truncated JSON."""
+    # Counters would make every report differ from the last.
+    expressions = [item for item in expressions if isinstance(item, str) or "counter" not in item]
     if len(expressions) == 1:
         verdict = str(next(iter(expressions[0]), ""))
         if verdict in _VERDICTS:

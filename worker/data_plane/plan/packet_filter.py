@@ -3,18 +3,28 @@
 If a condition is unsupported or depends on an unknown packet field, both outcomes are explored. A drop is
 certain only if every path ends in a drop. In particular, an accept, return or jump that may or may not match
 makes later drops uncertain.
+
+The cost is bounded. Each chain is indexed by the addresses and interfaces that its rules name, so a packet
+meets neither a blocklist nor the rules for other bridges. After `MAX_STEPS` rules, the result is uncertain.
 """
 
-from collections.abc import Mapping, Sequence
-from ipaddress import ip_address, ip_network
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cached_property
 
 import msgspec
 
 from shoal_common.api.values import Value
+from worker.data_plane.plan.address_lists import AddressList, is_specific, list_spellings
 
 ACCEPT, DROP, RETURN, JUMP, GOTO = "accept", "drop", "return", "jump", "goto"
 UNKNOWN = "unknown"
 """The action of a rule that Shoal cannot interpret. It may accept the packet, drop it or do nothing."""
+MAX_STEPS = 2000
+_MAX_DEPTH = 30
+_PROTOCOLS = {"icmp": "1", "tcp": "6", "udp": "17"}
+"""nft prints numbers on a host without /etc/protocols."""
+_ADDRESS_FIELDS, _INTERFACE_FIELDS = ("source", "target"), ("enters", "leaves")
 
 
 class Packet(Value, frozen=True, kw_only=True):
@@ -37,7 +47,7 @@ class Packet(Value, frozen=True, kw_only=True):
     ipv6: bool = False
 
 
-class Condition(Value, frozen=True, kw_only=True):
+class Condition(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """One match condition of a rule."""
 
     field: str
@@ -48,8 +58,12 @@ class Condition(Value, frozen=True, kw_only=True):
     """
     negated: bool = False
 
+    @cached_property
+    def addresses(self) -> AddressList:
+        return AddressList(self.values)
 
-class FirewallRule(Value, frozen=True, kw_only=True):
+
+class FirewallRule(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """A parsed rule. `text` identifies it in messages."""
 
     text: str
@@ -62,13 +76,71 @@ class FirewallRule(Value, frozen=True, kw_only=True):
     handle: int = 0
     """Identifies a rule of a native nftables table."""
 
+    @cached_property
+    def key(self) -> tuple[str, str, object]:
+        """The field and the one address or interface that the rule applies to, and the rest of the rule.
 
-class FirewallChain(Value, frozen=True, kw_only=True):
+        All three are empty if it names none.
+        """
+        for field in (*_ADDRESS_FIELDS, *_INTERFACE_FIELDS):
+            for condition in self.conditions:
+                if condition.field != field or condition.negated or len(condition.values) != 1:
+                    continue
+                (value,) = condition.values
+                if is_specific(value) if field in _ADDRESS_FIELDS else not value.endswith("*"):
+                    rest = (other for other in self.conditions if other is not condition)
+                    return field, value, (self.action, self.chain, *rest)
+        return "", "", ()
+
+
+class FirewallChain(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """A chain. Base chains have a hook and a policy."""
 
     rules: tuple[FirewallRule, ...] = ()
     hook: str = ""
     policy: str = ACCEPT
+
+    @cached_property
+    def _index(self) -> Mapping[str, tuple[dict[str, list[int]], dict[object, int]]]:
+        """For each field of `FirewallRule.key`, the positions by value, and each kind of rule's first."""
+        index = defaultdict[str, tuple[dict[str, list[int]], dict[object, int]]](lambda: ({}, {}))
+        for position, rule in enumerate(self.rules):
+            if rule.action:
+                field, value, rest = rule.key
+                by_value, firsts = index[field]
+                by_value.setdefault(value, []).append(position)
+                firsts.setdefault(rest, position)
+        return index
+
+    @cached_property
+    def _firsts_for_any_port(self) -> Mapping[str, Collection[int]]:
+        """Also merges rules that differ in their port. Docker adds one for each port of a published range."""
+        merged = defaultdict[str, dict[object, int]](dict)
+        for field, (_, firsts) in self._index.items():
+            for position in firsts.values():
+                rule = self.rules[position]
+                rest = (item.field if item.field in (field, "port") else item for item in rule.conditions)
+                merged[field].setdefault((rule.action, rule.chain, *rest), position)
+        return {field: firsts.values() for field, firsts in merged.items()}
+
+    def select_rules(self, packet: Packet) -> Iterator[FirewallRule]:
+        """Return the rules that can affect the packet, in order."""
+        positions: list[int] = []
+        for field, (by_value, firsts) in self._index.items():
+            value = getattr(packet, field, "")
+            if field and not value:
+                # Each of these rules may match, and those that differ only in this field add no outcome.
+                positions += firsts.values() if packet.port else self._firsts_for_any_port[field]
+            elif field in _ADDRESS_FIELDS:
+                for spelling in by_value.keys() & list_spellings(value):
+                    positions += by_value[spelling]
+            else:
+                positions += by_value.get(value, ())
+        return map(self.rules.__getitem__, sorted(positions))
+
+    def list_distinct_rules(self) -> Iterator[FirewallRule]:
+        """Return the rules that have an action, with one of those that differ only in key and port."""
+        return self.select_rules(Packet(protocol="", port=0))
 
 
 class Firewall(Value, frozen=True, kw_only=True):
@@ -115,7 +187,7 @@ def _evaluate_base_chain(
     firewall: Firewall, name: str, chain: FirewallChain, packet: Packet
 ) -> PacketVerdict:
     """Evaluate a base chain, including its policy."""
-    outcomes = _evaluate_chain(firewall, chain, packet, chain.hook)
+    outcomes = _evaluate_chain(firewall, chain, packet, chain.hook, steps=iter(range(MAX_STEPS)))
     if RETURN in outcomes:
         # The packet can reach the end of the chain, where the policy applies.
         outcomes[chain.policy] = f"drop policy of chain {name}"
@@ -146,7 +218,13 @@ def _detect_tool(firewall: Firewall, rule: str) -> str:
 
 
 def _evaluate_chain(
-    firewall: Firewall, chain: FirewallChain, packet: Packet, hook: str, depth: int = 0
+    firewall: Firewall,
+    chain: FirewallChain,
+    packet: Packet,
+    hook: str,
+    *,
+    steps: Iterator[int],
+    depth: int = 0,
 ) -> dict[str, str]:
     """Map each possible outcome for the packet in this chain to a rule that causes it.
 
@@ -154,9 +232,9 @@ def _evaluate_chain(
     that matches for certain is reported.
     """
     outcomes: dict[str, str] = {}
-    for rule in chain.rules:
-        if not rule.action:
-            continue
+    for rule in chain.select_rules(packet):
+        if next(steps, None) is None or depth > _MAX_DEPTH:
+            return dict.fromkeys((ACCEPT, DROP), "too many rules to evaluate") | outcomes
         matches = [_match_condition(condition, packet, hook) for condition in rule.conditions]
         if False in matches:
             continue
@@ -164,10 +242,12 @@ def _evaluate_chain(
 
         results = {rule.action: rule.text}
         returns = False
-        if rule.action == UNKNOWN:
+        if is_unknown(firewall, rule):
             results, returns = {ACCEPT: rule.text, DROP: rule.text}, True
         elif rule.action in (JUMP, GOTO):
-            results = _evaluate_target(firewall, rule, packet, hook, depth)
+            results = _evaluate_chain(
+                firewall, firewall.chains[rule.chain], packet, hook, steps=steps, depth=depth + 1
+            )
             # A jump can return to the next rule, but a goto cannot.
             returns = rule.action == JUMP and results.pop(RETURN, None) is not None
         if is_certain and not returns:
@@ -176,14 +256,25 @@ def _evaluate_chain(
     return {RETURN: "", **outcomes}
 
 
-def _evaluate_target(
-    firewall: Firewall, rule: FirewallRule, packet: Packet, hook: str, depth: int
-) -> dict[str, str]:
-    """Evaluate the chain that a rule jumps to. An unknown chain is treated as empty."""
-    target = firewall.chains.get(rule.chain)
-    if target is None or depth > 30:
-        return {RETURN: ""}
-    return _evaluate_chain(firewall, target, packet, hook, depth + 1)
+def is_unknown(firewall: Firewall, rule: FirewallRule) -> bool:
+    """Return True if the rule's effect is unknown. iptables prints a target such as NFQUEUE like a chain."""
+    return rule.action == UNKNOWN or (bool(rule.chain) and rule.chain not in firewall.chains)
+
+
+def list_unknown_rules(firewalls: Sequence[Firewall]) -> list[str]:
+    """Describe the rules with an unknown effect that incoming or forwarded packets can meet."""
+    found = []
+    for firewall in firewalls:
+        pending = [name for name, chain in firewall.chains.items() if chain.hook in ("input", "forward")]
+        seen = set(pending)
+        while pending:
+            for rule in firewall.chains[pending.pop()].list_distinct_rules():
+                if is_unknown(firewall, rule):
+                    found.append(f"{firewall.name}: {rule.text}")
+                elif rule.chain and rule.chain not in seen:
+                    seen.add(rule.chain)
+                    pending.append(rule.chain)
+    return sorted(set(found))
 
 
 # -- Conditions ----------------------------------------------------------------------------------------------
@@ -196,11 +287,14 @@ def _match_condition(condition: Condition, packet: Packet, hook: str) -> bool | 
         case "protocol" if packet.ipv6 and "ip6" in values:
             return None
         case "protocol":
-            matched = packet.protocol in values or "all" in values
+            matched = any(
+                name in values for name in (packet.protocol, _PROTOCOLS.get(packet.protocol), "all")
+            )
         case "port":
             matched = _match_port(packet.port, values)
         case "source" | "target":
-            matched = _match_address(getattr(packet, condition.field), values)
+            address = getattr(packet, condition.field)
+            matched = condition.addresses.match(address) if address else None
         case "enters" | "leaves":
             matched = _match_interface(getattr(packet, condition.field), values)
         case "state":
@@ -223,23 +317,15 @@ def _match_condition(condition: Condition, packet: Packet, hook: str) -> bool | 
 
 
 def _match_port(port: int, values: Sequence[str]) -> bool | None:
-    if not port:
+    if not port or len(values) > MAX_STEPS:
         return None
     for value in values:
         first, _, last = value.partition("-")
-        if first.isdigit() and int(first) <= port <= int(last or first):
+        if not (first + last).isdecimal():  # A service name.
+            return None
+        if int(first or 0) <= port <= int(last or first):
             return True
     return False
-
-
-def _match_address(address: str, values: Sequence[str]) -> bool | None:
-    if not address:
-        return None
-    parsed_address = ip_address(address)
-    try:
-        return any(parsed_address in ip_network(value, strict=False) for value in values)
-    except ValueError:
-        return None
 
 
 def _match_interface(interface: str, values: Sequence[str]) -> bool | None:

@@ -51,6 +51,9 @@ class FakeDatapath:
     async def get_relayed_bytes(self) -> Mapping[tuple[str, str], int]:
         return self.relayed
 
+    async def wait_for_firewall(self, *, setup_only: bool) -> bool:
+        return False
+
     async def wait_for_disruption(self) -> None:
         await asyncio.get_running_loop().create_future()
 

@@ -311,7 +311,7 @@ async def test_only_healthy_nodes_of_large_clusters_repair_less_often(tmp_path, 
     datapath.result = result
 
     class RecordingPlane(DataPlane):
-        async def repair(self):
+        async def _repair(self):
             repaired_after.append(clock.monotonic())
 
     peers = tuple(msgspec.structs.replace(ME, node_id=f"node{n}", number=n) for n in range(1, nodes + 1))
@@ -329,3 +329,23 @@ async def test_dns_server_that_cannot_start_fails_the_trial(stage: Stage, plane:
     stage.datapath.result = ReconcileResult(complete=True, host_problems=(problem,))
     await plane.repair()
     assert await plane.find_fault() == problem
+
+
+async def test_endpoint_updates_continue_while_a_task_waits_for_the_firewall(tmp_path: Path) -> None:
+    is_waiting, is_checked = asyncio.Event(), asyncio.Event()
+
+    class SlowFirewall(FakeDatapath):
+        async def wait_for_firewall(self, *, setup_only: bool) -> bool:
+            if plane.state.tasks:
+                is_waiting.set()
+                await is_checked.wait()
+            return False
+
+    plane = Stage(tmp_path, SlowFirewall()).plane()
+    async with plane, asyncio.timeout(30), asyncio.TaskGroup() as group:
+        await plane.update(UPDATE)
+        preparing = group.create_task(plane.prepare(assigned("t1", NET)))
+        await is_waiting.wait()
+        assert await plane.update(msgspec.structs.replace(UPDATE, version=6)) == 6
+        assert not preparing.done()
+        is_checked.set()

@@ -12,9 +12,10 @@ from worker.data_plane.plan.host_firewall import (
     TaskBridge,
     analyze_firewall,
     are_engine_rules_flushed,
+    find_restricted_ports,
+    find_restriction,
     has_engine_rules,
     has_same_rules,
-    is_port_open_to_all,
     render_engine_accept,
     render_engine_accept_removal,
     render_rule_removal,
@@ -54,6 +55,10 @@ def kept(saved: str, sample: Sample, here: HostTraffic = HERE) -> str:
 
 def met(sample: Sample, saved: str, hook: str, packet: Packet) -> PacketVerdict:
     return evaluate_packet(sample.firewalls(saved), hook, packet)
+
+
+def is_port_open_to_all(firewalls, traffic: HostTraffic, port: int) -> bool:
+    return find_restriction(find_restricted_ports(firewalls, traffic), port) is None
 
 
 def order(saved: str, hook: str) -> list[str]:
@@ -383,6 +388,26 @@ def test_a_port_that_a_rule_closes_to_some_is_known_as_nobody_may_get_round_that
         ).firewalls
         assert not is_port_open_to_all(firewalls, HERE, 8401)
         assert is_port_open_to_all(firewalls, HERE, 8402) is others
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_open"),
+    [
+        (["-s 192.0.2.9/32 -j DROP", "-s 224.0.0.0/3 -j DROP"], True),
+        (["-s 192.0.2.0/24 -p tcp -m tcp --dport 8401 -j REJECT"], True),
+        (["-m set --match-set banned src -j DROP"], True),
+        (["-m iprange --src-range 192.0.2.1-192.0.2.9 -j DROP"], True),
+        (["-m set ! --match-set office src -j DROP"], False),
+        (["-i eth0 -j DROP", "-s 192.0.2.0/24 -j RETURN"], False),
+        (["-s 0.0.0.0/1 -j DROP"], False),
+        (["-m iprange --src-range 0.0.0.0-192.0.1.255 -j DROP"], False),
+        (["-m geoip --source-country XX -j DROP"], False),
+        (["-j NFQUEUE --queue-num 0"], False),
+    ],
+)
+def test_ban_leaves_ipv6_open_but_allowlist_or_unknown_rule_closes_it(rules, is_open) -> None:
+    saved = after(SAVED, "\n".join(f"-I DOCKER-USER {rule}" for rule in rules))
+    assert is_port_open_to_all(analyze_firewall(saved, [], HERE).firewalls, HERE, 8401) is is_open
 
 
 # -- IPv6 ----------------------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from worker.data_plane.plan import iptables_rules, nft_rules
-from worker.data_plane.plan.packet_filter import Packet, PacketVerdict, evaluate_packet
+from worker.data_plane.plan.packet_filter import MAX_STEPS, Packet, PacketVerdict, evaluate_packet
 
 VXLAN = Packet(protocol="udp", port=4789, source="10.0.0.2", target="10.0.0.1", enters="eth0")
 WEB = Packet(
@@ -385,3 +385,26 @@ def test_only_tables_that_filter_are_looked_into() -> None:
     )
     assert nft_rules.find_filter_tables(printed, iptables_chains=["INPUT"]) == ("ip mine", "inet mine")
     assert nft_rules.find_filter_tables(printed, iptables_chains=()) == ("ip filter", "ip mine", "inet mine")
+
+
+# -- large rulesets ------------------------------------------------------------------------------------------
+@pytest.mark.parametrize(("source", "count"), [("", 1), ("10.0.0.2", 0), ("45.0.7.1", 1)])
+def test_packet_meets_at_most_one_rule_of_a_blocklist(source: str, count: int) -> None:
+    bans = (f"-A INPUT -s 45.0.{number}.0/24 -p udp --dport {number} -j DROP" for number in range(200))
+    chain = iptables_rules.parse_filter_table(iptables(*bans), tool="iptables").chains["INPUT"]
+    assert len(list(chain.select_rules(Packet(protocol="udp", port=0, source=source)))) == count
+
+
+def test_verdict_is_uncertain_after_too_many_rules() -> None:
+    rules = ["-A INPUT -j mine"] * 50 + ["-A mine -p tcp -j DROP"] * (MAX_STEPS // 50)
+    verdict = evaluate_packet(
+        [iptables_rules.parse_filter_table(iptables(*rules), tool="iptables")], "input", VXLAN
+    )
+    assert (verdict.dropped, verdict.certain) == (True, False)
+
+
+def test_unchanged_rules_are_not_parsed_again() -> None:
+    old, new = "-A INPUT -s 45.0.0.1/32 -j DROP", "-A INPUT -s 45.0.0.2/32 -j DROP"
+    before = iptables_rules.parse_filter_table(iptables(old), tool="iptables")
+    after = iptables_rules.parse_filter_table(iptables(new, old), tool="iptables", previous=before)
+    assert after.chains["INPUT"].rules[1] is before.chains["INPUT"].rules[0]
