@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import dns.message
@@ -12,6 +13,7 @@ import pytest
 from shoal_common.aio.supervise import background
 from shoal_common.api.network.addresses import derive_ipv6
 from shoal_common.api.network.endpoint import OverlayNetwork
+from shoal_common.api.reports import IPV6_CLOSED_PREFIX
 from shoal_common.api.specs import PortConfig
 from testkit.netlab import Host
 from testkit.plane_rig import Machines, Rig, network, rig
@@ -73,7 +75,6 @@ async def test_services_and_published_ports_lead_to_all_tasks_which_see_their_cl
     assert set(await reached(client, vip(cluster, "web"))) == {(task, own(client)) for task in everyone}
 
     world = cluster.outside()
-    # The daemon itself carries on the connections of its host to that host.
     async with background(one.plane.run):
         for node in (one, two, three):
             answers = await reached(world, node.ipv6[0], PUBLISHED)
@@ -155,6 +156,35 @@ async def test_nobody_else_reaches_a_task_and_what_others_remove_comes_back(clus
     await two.plane.repair()
     assert (await fetch_greeting(friend.inside, own(task)))[0] == task.id
     assert {name for name, _ in await reached(friend, vip(cluster, "web"))} == {task.id, friend.id}
+
+
+async def test_relayed_clients_survive_a_restart_and_a_ban_but_not_an_allowlist(cluster: Rig) -> None:
+    one, world = cluster.nodes[0], cluster.outside()
+    cluster.service("web", network(1), ports=[WEB])
+    task = await cluster.run("web", one)
+    await cluster.echo(task, PORT)
+    visit = partial(fetch_greeting, world.inside, one.ipv6[0], PUBLISHED)
+    connection, _ = await open_echo_connection(world.inside, one.ipv6[0], PUBLISHED)
+    await one.stop()
+    assert (await visit())[0] == task.id
+    await one.start()
+    assert await connection.echoes()
+    connection.close()
+
+    chain = "chain forward { type filter hook forward priority 0; ip saddr 192.0.2.9 drop; }"
+    one.host.run("nft", f"table ip office {{ {chain}; }}")
+    try:
+        await one.plane.repair()
+        assert ((await visit())[0], one.trouble) == (task.id, ())
+        one.host.run("nft", "add rule ip office forward iifname eth0 ip saddr != 192.0.2.0/24 drop")
+        await one.plane.repair()
+        assert [text.startswith(f"{IPV6_CLOSED_PREFIX}port {PUBLISHED},") for text in one.trouble] == [True]
+        with pytest.raises(ConnectionResetError):
+            await visit()
+    finally:
+        one.host.run("nft", "delete table ip office")
+    await one.plane.repair()
+    assert ((await visit())[0], one.trouble) == (task.id, ())
 
 
 async def test_a_host_that_would_lose_its_own_address_gets_no_such_network(cluster: Rig) -> None:

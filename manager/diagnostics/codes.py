@@ -44,6 +44,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "runs-replaced": "job_always_replaced",
     "run-failed": "job_failed",
     "run-missed": "job_missed",
+    "ipv6-closed": "ipv6_closed",
     "node-trouble": "node_error",
     "nodes-apart": "nodes_unreachable",
     "node-outdated": "node_too_old",

@@ -174,6 +174,18 @@ class HelperProcess:
         self._process.watch(hello.pid)
         return True
 
+    async def adopt(self) -> bool:
+        """Return True if a helper with this protocol is running. Stop one with any other protocol."""
+        try:
+            if (await self._open()).protocol == self._protocol:
+                return True
+            await self.stop()
+        except (OSError, EOFError) as error:
+            return isinstance(error, TimeoutError)  # It is busy, and `connect` will find out what it is.
+        finally:
+            await self.close()
+        return False
+
     async def _spawn_successor(self, pid: int) -> None:
         with _duplicate_listeners(pid, self._inherited_ports) as (pidfd, listeners):
             if listeners:

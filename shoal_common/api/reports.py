@@ -28,6 +28,8 @@ SSH_SERVER = "the host's SSH server"
 """The `program` of a conflict with an SSH port, whether or not the server is running."""
 SSH_PROGRAMS = ("sshd", "dropbear")
 SSH_PORT_ADVICE = "Publish a different port. Shoal leaves the SSH port free, so that you can always log in"
+IPV6_CLOSED_PREFIX = "IPv6 clients are refused on published "
+"""Prefix of the note that an IPv4 allowlist closes ports to IPv6."""
 DISK_PROBLEM = "the disk of {path} is "
 """Prefix template of the problem reported when a disk is full or read-only."""
 LOOP_FAILURE_PREFIX = "the leader's "

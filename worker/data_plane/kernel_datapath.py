@@ -1,8 +1,8 @@
 """Kernel datapath, for nodes on which the daemon may program the kernel.
 
 The kernel forwards packets using nftables rules, VXLAN devices and routes (`kernel`). Helper processes serve
-DNS (`dns`) and encrypted networks (`crypt`). The daemon itself proxies only IPv6 and loopback connections to
-published ports.
+DNS (`dns`), encrypted networks (`crypt`) and IPv6 clients of IPv4 services (`userspace`). The daemon itself
+proxies only loopback connections to published ports.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 from random import sample
 from typing import TypeVar
@@ -39,9 +40,14 @@ from worker.data_plane.plan.host_firewall import find_restriction
 from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.data_plane.plan.published_ports import LOOPBACK, Port, PortConflicts, PublishedPort, SshListener
 from worker.data_plane.plan.service_state import ServiceState, ServiceTracker
-from worker.data_plane.problem_reporter import describe_lost_address, describe_port_conflicts
-from worker.data_plane.userspace.driver import stop_leftover_balancer
-from worker.data_plane.userspace.relay import Client, Relay, Target, select_ipv4_loopback
+from worker.data_plane.problem_reporter import (
+    describe_lost_address,
+    describe_port_conflicts,
+    describe_restricted_ports,
+)
+from worker.data_plane.userspace.driver import Ipv6RelayDriver
+from worker.data_plane.userspace.ipv6_relay import RelayPlan
+from worker.data_plane.userspace.relay import Client, Relay, Target
 from worker.data_plane.web.driver import lookup_proxy_user
 from worker.interfaces import BridgeNetwork
 
@@ -100,7 +106,6 @@ class KernelDatapath:
         self._is_on_trial = is_on_trial
         self._is_behind_nat = is_behind_nat
         self._node_id = node_id
-        self._runtime = runtime
         self._clock = clock
         self._namespace = namespace
         self._services = ServiceTracker()
@@ -125,7 +130,10 @@ class KernelDatapath:
         """All kernel calls run on this thread, because they block and switch network namespaces."""
         self._kernel: KernelReconciler | None = None
         self._ports = PortReservations(namespace)
-        self._ipv6_relay: Relay[int] = Relay(namespace, self._select_ipv4_targets)
+        self._ipv6_relay = Ipv6RelayDriver(runtime, namespace)
+        self._ipv6_ports = frozenset[int]()
+        self._ipv6_inputs: object = None
+        self._ipv6_notes: tuple[str, ...] = ()
         self._loopback_relay: Relay[Port] = Relay(namespace, self._select_loopback_targets)
         self._loopback_targets: Mapping[Port, tuple[Target, ...]] = {}
         self._firewall = HostFirewallReport()
@@ -142,11 +150,13 @@ class KernelDatapath:
     # -- lifecycle -------------------------------------------------------------------------------------------
     async def open(self) -> None:
         self._change_monitor = ChangeMonitor(self._namespace)
-        await stop_leftover_balancer(self._runtime)
+        await self._ipv6_relay.open()
+        self._ports.ipv6_listeners = self._ipv6_relay.listeners
 
     async def close(self) -> None:
         """Release sockets and threads. Kernel forwarding, DNS and encryption keep running."""
         await self._dns.close()
+        await self._ipv6_relay.close()
         await self.encryption.close()
         if self._change_monitor is not None:
             self._change_monitor.close()
@@ -164,15 +174,14 @@ class KernelDatapath:
     async def clear(self, mark_base: int) -> None:
         await self._dns.stop()
         await self.encryption.stop()
-        await stop_leftover_balancer(self._runtime)
+        await self._ipv6_relay.stop()
         self._release_ports()
         self._desired = EMPTY_KERNEL_PLAN
         await self._checker.stop()
         await self._run_in_worker(lambda kernel: kernel.clear(mark_base))
 
     def _release_ports(self) -> None:
-        """Stop the relays and release the port reservations."""
-        self._ipv6_relay.serve({})
+        """Stop the loopback relay and release the port reservations."""
         self._loopback_relay.serve({})
         self._ports.close()
         self._reserved = None
@@ -184,6 +193,7 @@ class KernelDatapath:
     async def wait_for_disruption(self) -> None:
         await wait_first(
             self._dns.wait_for_exit,
+            self._ipv6_relay.wait_for_exit,
             self.encryption.wait_for_exit,
             self._wait_for_external_change,
             self._checker.wait_for_report,
@@ -244,20 +254,6 @@ class KernelDatapath:
     async def wait_for_pending_connections(self) -> None:
         """Return immediately. The kernel forwards a connection's handshake, so none is ever pending."""
 
-    async def _select_ipv4_targets(
-        self, port: int, connection: socket.socket, client: Client
-    ) -> tuple[Target, ...]:
-        """Return the IPv4 targets for an incoming IPv6 connection.
-
-        IPv6 bypasses the host's IPv4 firewall rules, so external connections are rejected if any such rule
-        restricts the port.
-        """
-        # A local client's source address equals the destination address.
-        is_local = client[0] == connection.getsockname()[0]
-        if not is_local and self._is_restricted(port):
-            return ()
-        return await select_ipv4_loopback(port, connection, client)
-
     def _is_restricted(self, port: int) -> bool:
         """Return True if IPv4 rules close the port to the public, or have not been inspected yet."""
         restricted = self._firewall.restricted
@@ -290,20 +286,29 @@ class KernelDatapath:
         )
         self._checker.request(result.traffic, recheck=recheck)
         encryption_errors = await self.encryption.apply(plan.encryption, data_keys, recheck=recheck)
-        self._serve_relays(plan)
+        self._serve_loopback(plan)
+        await self._serve_ipv6(state, recheck=recheck)
         # Update DNS after the kernel, so that names never resolve to unprogrammed VIPs.
         programmed = frozenset(plan.sandboxes.keys() - result.sandbox_errors.keys())
         dns_problems = await self._update_dns(state, services, bridges, programmed=programmed)
         if plan.node is not None and (
             plan.node.dns_port != self._dns.port or plan.node.ipv6_relayed_ports != self._relayed_ports(state)
         ):
-            # Reprogram the rules: the DNS server changed ports after a conflict, or a port could not be
-            # reserved on IPv6.
+            # Reprogram the rules: the DNS server changed ports after a conflict, or the IPv6 relay
+            # has bound a port.
             plan, services, conflicts, result = await self._run_in_worker(
                 lambda kernel: self._program(kernel, state, gateway, recheck=False)
             )
         host_problems = tuple(
-            filter(None, (self._address_problem, self._ipv6_problem, result.forwarding_error))
+            filter(
+                None,
+                (
+                    self._address_problem,
+                    self._ipv6_problem,
+                    self._ipv6_relay.problem,
+                    result.forwarding_error,
+                ),
+            )
         )
         port_problems = describe_port_conflicts(services, conflicts)
         return ReconcileResult(
@@ -314,6 +319,7 @@ class KernelDatapath:
             host_problems=(
                 *host_problems,
                 *self._firewall.problems,
+                *self._ipv6_notes,
                 *port_problems,
                 *dns_problems,
                 *self.encryption.problems,
@@ -327,11 +333,26 @@ class KernelDatapath:
             },
         )
 
-    def _serve_relays(self, plan: KernelPlan) -> None:
-        """Relay the connections that the kernel cannot NAT: IPv6, and 127.0.0.1 to other nodes."""
+    async def _serve_ipv6(self, state: NodeNetworkState, *, recheck: bool) -> None:
+        """Give the relay its ports. Until the firewall is checked, the previous daemon's verdicts apply."""
+        local_peer = state.view.peers.get(self._node_id)
+        has_address = bool(local_peer and local_peer.ipv6)
+        ports, restricted = self._ipv6_ports, self._firewall.restricted
+        if not recheck and self._ipv6_inputs == (ports, restricted, has_address):
+            return
+        public = None if restricted is None else frozenset(filterfalse(self._is_restricted, ports))
+        await self._ipv6_relay.apply(
+            RelayPlan(ports=ports, public=public), has_address=has_address, recheck=recheck
+        )
+        self._ipv6_inputs = ports, restricted, has_address
+        self._ports.ipv6_listeners = self._ipv6_relay.listeners
+        self._relayed = None, frozenset()
+        self._ipv6_notes = describe_restricted_ports(ports, restricted or ()) if has_address else ()
+
+    def _serve_loopback(self, plan: KernelPlan) -> None:
+        """Relay the connections that the kernel cannot NAT: those from 127.0.0.1 to other nodes."""
         if self._relays_served_for is not self._reserved:
             self._relays_served_for = self._reserved
-            self._ipv6_relay.serve(self._ports.ipv6_listeners)
             self._loopback_targets = {
                 port.key: tuple(
                     Target(address, port.port, primary=port.find_primary(address))
@@ -406,6 +427,7 @@ class KernelDatapath:
         result = kernel.apply(plan, task_namespaces, recheck=recheck)
         if is_reserving:
             self._ports.listen()
+            self._ipv6_ports = self._ports.list_ipv6_ports()
             self._relayed = None, frozenset()
         self._reserved = reserved
         return plan, services, conflicts, result
@@ -439,10 +461,10 @@ class KernelDatapath:
             )
 
     def _relayed_ports(self, state: NodeNetworkState) -> frozenset[Port] | None:
-        """Return the ports whose IPv6 connections the daemon must relay, or None for all ports.
+        """Return the ports whose IPv6 connections need the relay, or None for all ports.
 
         An IPv4 firewall rule may restrict a port. The kernel does not apply that rule to IPv6, but the relay
-        does (`_select_ipv4_targets`).
+        does.
         """
         if self._ipv6_problem != "" or not self._uses_ipv6(state):
             return None

@@ -1,13 +1,16 @@
 """Deduplicated reporting of host networking problems to the log and, through the node, to the cluster."""
 
 import logging
+from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from shoal_common.api.reports import LOST_ADDRESS_PREFIX, PORT_CONFLICT
+from shoal_common.api.reports import IPV6_CLOSED_PREFIX, LOST_ADDRESS_PREFIX, PORT_CONFLICT
+from worker.data_plane.plan.host_firewall import RestrictedPorts, find_restriction
 from worker.data_plane.plan.published_ports import PortConflicts
 from worker.data_plane.plan.service_state import ServiceState
 
 log = logging.getLogger(__name__)
+_MAX_LISTED_PORTS = 10
 
 
 def describe_port_conflicts(services: ServiceState, conflicts: PortConflicts) -> tuple[str, ...]:
@@ -27,6 +30,22 @@ def describe_port_conflicts(services: ServiceState, conflicts: PortConflicts) ->
             PORT_CONFLICT.format(port=f"{number}/{protocol}", service=service, program=process_name)
         )
     return tuple(messages)
+
+
+def describe_restricted_ports(ports: Iterable[int], restricted: Sequence[RestrictedPorts]) -> tuple[str, ...]:
+    """Return a note on the ports that some IPv4 clients can reach, but no IPv6 client."""
+    found = ((port, find_restriction(restricted, port)) for port in sorted(ports))
+    causes = {
+        str(port): restriction.cause for port, restriction in found if restriction and restriction.cause
+    }
+    if not causes:
+        return ()
+    first, *others = causes
+    listed = ", ".join([*causes][:_MAX_LISTED_PORTS]) + (
+        " and more" if len(causes) > _MAX_LISTED_PORTS else ""
+    )
+    subject = f"ports {listed}" if others else f"port {first}"
+    return (f"{IPV6_CLOSED_PREFIX}{subject}, because they would bypass an IPv4 rule ({causes[first]})",)
 
 
 def describe_lost_address(address: str) -> str:

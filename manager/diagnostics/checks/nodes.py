@@ -23,6 +23,7 @@ from shoal_common.api.ingress.web import INGRESS_UNAVAILABLE_PREFIX
 from shoal_common.api.network.wireguard import WIREGUARD_PORT
 from shoal_common.api.objects import Node
 from shoal_common.api.reports import (
+    IPV6_CLOSED_PREFIX,
     LOOP_FAILURE_PREFIX,
     LOST_ADDRESS_PREFIX,
     MANAGER_FAILURE_PREFIX,
@@ -118,6 +119,17 @@ def _check_node_reports(nodes: Sequence[Node], outdated: Sequence[Node]) -> Iter
                 continue
             by_message.setdefault(message, []).append(node)
     for message, reporters in by_message.items():
+        if message.startswith(IPV6_CLOSED_PREFIX):
+            yield Problem(
+                type_key=f"ipv6-closed {message}",
+                kind=Kind.NODE,
+                ids=_list_ids(reporters),
+                title=f"{_format_names(reporters)} cannot serve restricted ports over IPv6",
+                reason=message,
+                is_note=True,
+                details={"nodes": _list_hostnames(reporters)},
+            )
+            continue
         verb = "reports a problem" if len(reporters) == 1 else "report the same problem"
         yield Problem(
             type_key=f"node-trouble {_NUMBER_PATTERN.sub('#', message)}",

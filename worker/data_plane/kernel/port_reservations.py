@@ -11,7 +11,7 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -46,7 +46,8 @@ class PortReservations:
         self._conflicts = NO_CONFLICTS
         self._ssh_listeners: frozenset[SshListener] = frozenset()
         self._pending_listen: list[tuple[Port, socket.socket]] = []
-        self.ipv6_listeners: dict[int, socket.socket] = {}
+        self.ipv6_listeners: Mapping[int, int] = {}
+        """The inodes of the IPv6 relay's sockets, by port."""
         self.loopback_listeners: dict[Port, socket.socket] = {}
         """Duplicated sockets on which the daemon accepts connections to 127.0.0.1. See
         `PublishedPort.is_relayed`.
@@ -133,8 +134,6 @@ class PortReservations:
                 pending.close()
                 if self._sockets.get(port) is pending:
                     del self._sockets[port]
-                elif self.ipv6_listeners.get(port[2]) is pending:
-                    del self.ipv6_listeners[port[2]]
         self._pending_listen.clear()
         for port, sock in self._sockets.items():
             if sock is not None and port[0] == "tcp" and port not in self.loopback_listeners:
@@ -166,7 +165,8 @@ class PortReservations:
 
         # Either the port is in use, or Shoal never binds it.
         if sock is None:
-            sockets = list_bound_sockets(protocol, number)
+            own = self.ipv6_listeners.get(number)
+            sockets = [bound for bound in list_bound_sockets(protocol, number) if bound.inode != own]
             conflicting = [bound_socket for bound_socket in sockets if _covers_address(bound_socket, host_ip)]
             if conflicting:
                 self._sockets.pop(port, None)
@@ -181,21 +181,18 @@ class PortReservations:
         if sock is not None and protocol == "tcp":
             self._pending_listen.append((port, sock))
 
-        if any(":" in address and ssh_port == number for address, ssh_port in self._ssh_listeners):
-            return
-        # IPv6 connections that are not DNATed arrive at this socket, and the daemon proxies them.
-        if protocol == "tcp" and not host_ip and number not in (*self.ipv6_listeners, DNS_PORT):
-            with suppress(OSError):  # Serve only IPv4 if IPv6 is disabled or the IPv6 port is in use.
-                self.ipv6_listeners[number] = bind_port(socket.AF_INET6, protocol, "", number)
-                self._pending_listen.append((port, self.ipv6_listeners[number]))
+    def list_ipv6_ports(self) -> frozenset[int]:
+        """Return the ports on which the relay accepts the IPv6 connections that are not DNATed."""
+        ports = frozenset(
+            number for protocol, host_ip, number in self._sockets if protocol == "tcp" and not host_ip
+        )
+        return ports - {DNS_PORT, *(number for address, number in self._ssh_listeners if ":" in address)}
 
     def _release(self, port: Port) -> None:
         self.loopback_listeners.pop(port, None)
         sock = self._sockets.pop(port)
         if sock is not None:
             sock.close()
-        if port[0] == "tcp" and not port[1]:
-            self.ipv6_listeners.pop(port[2], None)  # The relay closes the socket.
 
     def close(self) -> None:
         self._reserve_ipv6_udp(())

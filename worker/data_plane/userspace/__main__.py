@@ -19,6 +19,7 @@ from shoal_common.aio.helper_control import ControlSocket
 from shoal_common.aio.helper_process import Stop
 from shoal_common.aio.supervise import background
 from worker.data_plane.userspace.balancer import Balancer
+from worker.data_plane.userspace.ipv6_relay import RELAY_PROTOCOL, Ipv6Relay, RelayPlan
 from worker.data_plane.userspace.plan import PROTOCOL, BalancerPlan
 
 _MAX_CONNECTIONS = 16384
@@ -36,9 +37,11 @@ def main() -> None:
     parser.add_argument(
         "--control", type=Path, required=True, help="Unix socket for port and backend updates from the daemon"
     )
+    parser.add_argument("--ipv6-relay", action="store_true", help="Only relay IPv6 clients to IPv4")
     options = parser.parse_args()
+    run = serve_ipv6 if options.ipv6_relay else serve
     try:
-        uvloop.run(serve(options.control, max_connections=_configure_connection_limit()))
+        uvloop.run(run(options.control, max_connections=_configure_connection_limit()))
     except OSError as error:
         sys.exit(f"shoal-balance: {error}")
     # Unlink last: when the socket disappears, the daemon assumes that this process has exited and starts a
@@ -70,6 +73,20 @@ async def serve(control: Path, *, max_connections: int) -> None:
 
     listener = ControlSocket(control, protocol=PROTOCOL, handler=handle_message)
     async with listener.open(), background(balancer.run):
+        await listener.wait_stopped()
+
+
+async def serve_ipv6(control: Path, *, max_connections: int) -> None:
+    """Like `serve`, for a node whose kernel balances the connections."""
+    relay = Ipv6Relay(None, max_connections=max_connections)
+    decoder = msgspec.msgpack.Decoder(RelayPlan | Stop)
+
+    async def handle_message(content: bytes) -> bytes | None:
+        message: RelayPlan | Stop = decoder.decode(content)
+        return None if isinstance(message, Stop) else msgspec.msgpack.encode(relay.apply(message))
+
+    listener = ControlSocket(control, protocol=RELAY_PROTOCOL, handler=handle_message)
+    async with listener.open(), background(relay.run):
         await listener.wait_stopped()
 
 

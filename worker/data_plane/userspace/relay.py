@@ -4,11 +4,13 @@ With the kernel datapath, it proxies IPv6 clients to IPv4 overlays. With the use
 it handles all TCP connections to published ports.
 
 This is the only path on which a Shoal process handles the traffic and tasks do not see the client's address.
-Connections are limited, so that clients cannot exhaust the process's file descriptors.
+Connections are limited, so that clients cannot exhaust the process's file descriptors. Each port leaves a
+fifth of what is available to it, so one service cannot use up the connections of the others.
 """
 
 import asyncio
 import socket
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -21,8 +23,9 @@ from worker.data_plane.userspace.pump import copy_bidirectional, reset_on_close
 
 Key = TypeVar("Key")
 Client = tuple[str, int]
-DEFAULT_MAX_CONNECTIONS = 512
+DEFAULT_MAX_CONNECTIONS = 640
 """Connections beyond the limit wait in the listen backlog."""
+_CONNECTIONS_PER_FREE_SLOT = 4
 _CONNECT_TIMEOUT = 10.0
 _FAILOVER_TIMEOUT = 1.5
 """Connect timeout, in seconds, when another target remains to be tried."""
@@ -74,7 +77,9 @@ class Relay(Generic[Key]):
         self._listeners: dict[Key, socket.socket] = {}
         self._accept_tasks: dict[Key, asyncio.Task[None]] = {}
         self._task_group: asyncio.TaskGroup | None = None
-        self._slots = asyncio.Semaphore(max_connections)
+        self._free_slots = max_connections
+        self._connections = Counter[Key]()
+        self._slot_freed = asyncio.Event()
         self._pending_connects: set[asyncio.Future[None]] = set()
         """One future per accepted connection that is still connecting to a target."""
         self._targets: dict[asyncio.Task[None], Target] = {}
@@ -117,16 +122,19 @@ class Relay(Generic[Key]):
     async def wait_for_pending_connects(self) -> None:
         """Wait until every current connection, queued or accepted, has reached a target or failed."""
         if self._task_group is not None:
-            await self._drain_backlogs(self._task_group)
+            self._drain_backlogs(self._task_group)
         if self._pending_connects:
             await asyncio.wait(tuple(self._pending_connects))
 
-    async def _drain_backlogs(self, group: asyncio.TaskGroup) -> None:
+    def _has_room(self, key: Key) -> bool:
+        """An idle listener holds no slot, so each one can exceed the limit by one connection."""
+        return self._connections[key] < _CONNECTIONS_PER_FREE_SLOT * self._free_slots
+
+    def _drain_backlogs(self, group: asyncio.TaskGroup) -> None:
         for key, listener in self._listeners.items():
             with suppress(OSError):  # BlockingIOError means that the backlog is empty.
-                while not self._slots.locked():
+                while self._has_room(key):
                     client, source = listener.accept()
-                    await self._slots.acquire()  # Never blocks, because a slot is free.
                     self._spawn_connection(group, key, client, source[:2])
 
     def _start_accept_loops(self) -> None:
@@ -142,36 +150,38 @@ class Relay(Generic[Key]):
     async def _accept_loop(self, group: asyncio.TaskGroup, listener: socket.socket, key: Key) -> None:
         """Accept connections on one listener, up to the connection limit. Retry after errors."""
         while True:
-            await self._slots.acquire()
+            while not self._has_room(key):
+                self._slot_freed.clear()
+                await self._slot_freed.wait()
             try:
                 client, source = await accept(listener)
             except OSError:  # The client aborted, or file descriptors are exhausted.
-                self._slots.release()
                 await asyncio.sleep(_ACCEPT_RETRY_DELAY)
-            except BaseException:
-                self._slots.release()
-                raise
             else:
                 self._spawn_connection(group, key, client, source[:2])
 
     def _spawn_connection(
         self, group: asyncio.TaskGroup, key: Key, client: socket.socket, source: Client
     ) -> None:
+        self._connections[key] += 1
+        self._free_slots -= 1
         connected = asyncio.get_running_loop().create_future()
         self._pending_connects.add(connected)
         task = group.create_task(
             self._proxy_connection(key, client, source, connected), name=f"relay to {key}"
         )
-        task.add_done_callback(lambda _: self._finish_connection(task, client, connected))
+        task.add_done_callback(lambda _: self._finish_connection(key, task, client, connected))
 
     def _finish_connection(
-        self, task: asyncio.Task[None], client: socket.socket, connected: asyncio.Future[None]
+        self, key: Key, task: asyncio.Task[None], client: socket.socket, connected: asyncio.Future[None]
     ) -> None:
         """Release a connection's resources. Also runs if its task was canceled before it started."""
         self._targets.pop(task, None)
         client.close()
         self._resolve_pending(connected)
-        self._slots.release()
+        self._connections[key] -= 1
+        self._free_slots += 1
+        self._slot_freed.set()
 
     def _resolve_pending(self, connected: asyncio.Future[None]) -> None:
         if connected in self._pending_connects:

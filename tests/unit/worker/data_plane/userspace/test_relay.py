@@ -4,6 +4,7 @@ chosen before.
 
 import asyncio
 import socket
+from contextlib import ExitStack
 
 import uvloop
 
@@ -104,3 +105,24 @@ def test_the_port_of_a_removed_listener_is_free_at_once() -> None:
             await asyncio.sleep(0.01)
 
     uvloop.run(move_listener())
+
+
+async def test_crowded_port_leaves_connections_for_the_others() -> None:
+    accepted = asyncio.Queue[str]()
+
+    async def hold(key: str, _connection: socket.socket, _client: Client) -> list[Target]:
+        accepted.put_nowait(key)
+        return await asyncio.get_running_loop().create_future()
+
+    relay: Relay[str] = Relay(None, hold, max_connections=20)
+    listeners = {name: socket.create_server(("127.0.0.1", 0)) for name in ("crowded", "quiet")}
+    for listener in listeners.values():
+        listener.setblocking(False)
+    relay.serve(listeners)
+    with ExitStack() as clients:
+        async with background(relay.run), asyncio.timeout(30):
+            for name, count, served in (("crowded", 25, 16), ("quiet", 3, 3)):
+                for _ in range(count):
+                    clients.enter_context(socket.create_connection(listeners[name].getsockname()))
+                assert [await accepted.get() for _ in range(served)] == [name] * served
+            relay.serve({})
