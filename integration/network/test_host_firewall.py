@@ -328,7 +328,7 @@ DEFAULT_DENY = {
     "nftables map": format_input_chain("policy drop; tcp dport vmap { 21 : drop, 22 : accept }"),
     "nftables reject": format_input_chain("pkttype host limit rate 5/second reject; counter reject"),
     "nftables inline chain": format_input_chain(
-        "policy drop; tcp dport 22 jump { ip saddr 192.0.2.0/24 accept; drop; }"
+        "tcp dport 22 jump { ip saddr 192.0.2.0/24 accept; drop; }; reject"
     ),
     "line breaks in a comment": (
         "iptables -A INPUT -s 192.0.2.7 -m comment --comment 'office\r\n*nat' -j DROP; "
