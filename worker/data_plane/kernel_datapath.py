@@ -214,7 +214,7 @@ class KernelDatapath:
         # This cannot wait: a restarting engine has flushed its table and is unresponsive until it is
         # repopulated.
         if self._desired.node_table is not None:
-            await self._run_in_worker(
+            self._checker.had_engine_table = await self._run_in_worker(
                 lambda kernel: kernel.ensure_engine_accept_rule(self._desired.mark_base)
             )
 

@@ -38,6 +38,8 @@ class FirewallChecker:
         self._setup: asyncio.Future[HostFirewallReport] | None = None
         """The first check that covers all current bridges."""
         self.report = HostFirewallReport()
+        self.had_engine_table = False
+        """True if Docker's nftables table has existed, perhaps only between two checks."""
         self.own_port_id = 0
         """The netlink socket that changes the elements of Shoal's own table."""
         self._changed = asyncio.Event()
@@ -109,6 +111,7 @@ class FirewallChecker:
             watch = FirewallWatch(self._namespace, self._clock, ip=ip, own_port_id=self.own_port_id)
             self._resources.callback(watch.close)
             self._firewalls[ip] = HostFirewall(self._namespace, ip=ip, watch=watch)
+        self._firewalls["ip"].had_engine_rules |= self.had_engine_table
         # Avoid libnftables, which has global state and is in use on the data plane's thread.
         open_nft = CommandRuleset if shutil.which("nft") else open_ruleset
         with closing(open_nft(self._namespace)) as nft:

@@ -70,7 +70,7 @@ class HostFirewall:
         self._namespace = namespace
         self._ip = ip
         self._engine_table = f"{ip} {ENGINE_TABLE.removeprefix('ip ')}"
-        self._had_engine_rules = False
+        self.had_engine_rules = False
         self._watch = watch
         self._checked: HostTraffic | None = None
         """The traffic that `_report` is valid for. None forces a check."""
@@ -133,7 +133,7 @@ class HostFirewall:
             suppress(NftError),
         ):  # The table does not exist, or the engine is replacing it.
             listing = nft.run(f"list table {self._engine_table}")
-            self._had_engine_rules = True
+            self.had_engine_rules = True
             command = render_engine_accept(listing, mark_base, self._engine_table)
             if command:
                 nft.run(command)
@@ -160,8 +160,8 @@ class HostFirewall:
             others.insert(0, self._parse_iptables(legacy, f"{self._ip}tables-legacy"))
         analysis = analyze_firewall(iptables, others, traffic)
         self._log_unknown_rules(analysis.firewalls)
-        flushed = are_engine_rules_flushed(saved, others, had_rules=self._had_engine_rules)
-        self._had_engine_rules = self._had_engine_rules or has_engine_rules(saved, others)
+        flushed = are_engine_rules_flushed(saved, others, had_rules=self.had_engine_rules)
+        self.had_engine_rules = self.had_engine_rules or has_engine_rules(saved, others)
 
         problems = list(analysis.problems)
         if flushed:

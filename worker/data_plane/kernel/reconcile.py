@@ -261,10 +261,12 @@ class KernelReconciler:
         """Return True if this reconciler committed all of these transactions in the node's namespace."""
         return self._node_table.has_committed(generations)
 
-    def ensure_engine_accept_rule(self, mark_base: int) -> None:
+    def ensure_engine_accept_rule(self, mark_base: int) -> bool:
+        """Return True if any call has found Docker's nftables table."""
         self._firewall.ensure_engine_accept_rule(self._node_table.ruleset, mark_base)
         if self._has_ipv6:
             self._ipv6_firewall.ensure_engine_accept_rule(self._node_table.ruleset, mark_base)
+        return self._firewall.had_engine_rules
 
     def find_missing_bridges(self, bridges: Sequence[BridgeNetwork]) -> list[BridgeNetwork]:
         """Return the engine networks whose bridge interface was deleted."""
