@@ -213,6 +213,11 @@ async def test_nothing_is_left_after_the_last_task_and_after_leaving(cluster: Ri
             "networks": node.engine.docker("network", "ls", "--format", "{{.Name}}"),
         }
 
+    async def count_descriptors() -> int:
+        for node in cluster.nodes:  # A running firewall check has some open.
+            await node.datapath.wait_for_firewall(setup_only=False)
+        return len(os.listdir("/proc/self/fd"))
+
     idle_port = PortConfig(protocol="tcp", published_port=8082, target_port=PORT)
     cluster.service("idle", network(9, ipv6=True), ports=[idle_port])
     await cluster.tell()
@@ -222,8 +227,8 @@ async def test_nothing_is_left_after_the_last_task_and_after_leaving(cluster: Ri
         return all("veth" not in traces(node)["links"] for node in cluster.nodes)
 
     await eventually(are_idle, what="both nodes are idle")
+    descriptors = await count_descriptors()
     idle = [traces(node) for node in cluster.nodes]
-    descriptors = len(os.listdir("/proc/self/fd"))
     cluster.service("web", network(1, ipv6=True), network(2), ports=[WEB])
     cluster.service("alone", ports=[PortConfig(protocol="tcp", published_port=8081, target_port=PORT)])
     for containers in (True, False):
@@ -247,7 +252,7 @@ async def test_nothing_is_left_after_the_last_task_and_after_leaving(cluster: Ri
         del cluster.services[name]
     await cluster.tell()  # with the services go the sockets that held their ports
     assert (
-        len(os.listdir("/proc/self/fd")) <= descriptors + 4
+        await count_descriptors() <= descriptors + 4
     )  # to each name server a connection, and one to its process
 
     for node in cluster.nodes:

@@ -137,7 +137,8 @@ class KernelDatapath:
         self._loopback_relay: Relay[Port] = Relay(namespace, self._select_loopback_targets)
         self._loopback_targets: Mapping[Port, tuple[Target, ...]] = {}
         self._firewall = HostFirewallReport()
-        """Host firewall state as of the last pass."""
+        """Host firewall state as of the start of the last pass."""
+        self._applied_firewall = self._firewall
         self._checker = FirewallChecker(namespace, clock)
         self._change_monitor: ChangeMonitor | None = None
         self._dns = DnsServerClient(
@@ -201,7 +202,7 @@ class KernelDatapath:
 
     async def wait_for_firewall(self, *, setup_only: bool) -> bool:
         await self._checker.wait(setup_only=setup_only)
-        return self._checker.report is not self._firewall
+        return self._checker.report is not self._applied_firewall
 
     async def _wait_for_external_change(self) -> None:
         """Sleep for `EXTERNAL_CHANGE_INTERVAL`, then wait until another process has changed nftables."""
@@ -299,6 +300,7 @@ class KernelDatapath:
             plan, services, conflicts, result = await self._run_in_worker(
                 lambda kernel: self._program(kernel, state, gateway, recheck=False)
             )
+        self._applied_firewall = self._firewall
         host_problems = tuple(
             filter(
                 None,

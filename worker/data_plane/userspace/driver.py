@@ -135,6 +135,7 @@ class Ipv6RelayDriver:
         """Release all ports."""
         if self._control.exists():
             await self._process.stop()
+        self._control.with_suffix(".log").unlink(missing_ok=True)
         await self.close()
 
     async def close(self) -> None:
