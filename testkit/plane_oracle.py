@@ -14,6 +14,7 @@ from shoal_common.api.ids import Id
 from shoal_common.kernel.netns import enter_netns, get_netns_path
 from worker.data_plane.plan.balancing import AFFINITY_BUCKETS, DRAW_MAP, index_key
 from worker.data_plane.plan.desired import KernelPlan, build_kernel_plan
+from worker.data_plane.plan.lanes import format_lane_key
 from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.data_plane.plan.object_names import TABLE
 from worker.data_plane.plan.service_state import ServiceTracker
@@ -21,7 +22,7 @@ from worker.data_plane.plan.tables import Table, collect_elements
 
 Elements = dict[str, dict[str, str]]
 """Elements by set name."""
-_BALANCING_SETS = ("backends", "one", "refused", "seat", "arrived")
+_BALANCING_SETS = ("backends", "one", "refused", "seat", "lane", "arrived")
 """Prefixes of the sets that depend only on the network state, and not on the host."""
 
 
@@ -73,6 +74,8 @@ def describe(elements: Elements) -> dict[tuple[str, str], object]:
                 pools.setdefault((name, owner), {})[index] = value
             elif name.startswith("sizes"):
                 pools.setdefault((name.replace("sizes", "backends"), key), {})
+            elif name.startswith("lane"):
+                assert key in elements["lanes"], f"{key} has a source address, but no task"
             elif name != DRAW_MAP:
                 meaning[name, key] = value
     for (name, owner), pool in pools.items():
@@ -83,10 +86,19 @@ def describe(elements: Elements) -> dict[tuple[str, str], object]:
         assert pool.keys() == set(indexes), f"{name} {owner} has size {count}, but {len(pool)} indexes"
         destinations = [pool[index] for index in indexes]
         meaning[name, owner] = sorted(destinations) if count else tuple(destinations)
+        if name.startswith("backends_n_tcp") and (lanes := _list_lanes(elements, owner)):
+            expected = {f"{format_lane_key(lane)} . {owner}": to for lane, to in enumerate(destinations, 1)}
+            assert lanes == expected, f"the lanes of {owner} differ from its backends"
+            sources = elements["lane_sources"]
+            meaning["lanes", owner] = sorted((to, sources.get(key, "")) for key, to in lanes.items())
         if name in ("backends", "backends6"):
             fallback = meaning.pop((name.replace("backends", "one"), owner))
             assert fallback in destinations, f"the fallback of {owner} is not one of its backends"
     return meaning
+
+
+def _list_lanes(elements: Elements, port: str) -> dict[str, str]:
+    return {key: value for key, value in elements.get("lanes", {}).items() if key.endswith(f" . {port}")}
 
 
 def list_destinations(table: Table, chain: str, port: int) -> object:

@@ -13,6 +13,7 @@ from shoal_common.api.network.endpoint import DataKey
 from shoal_common.api.values import Value
 from worker.data_plane.bridges import BridgeManager, HostInterfaces
 from worker.data_plane.plan.node_state import NodeNetworkState
+from worker.data_plane.plan.service_state import ServiceState
 
 DNS_UNAVAILABLE_PREFIX = "DNS resolution is unavailable on this node: "
 
@@ -39,6 +40,8 @@ class ReconcileResult(Value, frozen=True, kw_only=True):
     """
     affinity_slots: Mapping[int, Collection[int]] = msgspec.field(default={}, name="Seats")
     """Task numbers for each HTTP ingress port with session affinity, as planned in `plan.published_ports`."""
+    services: ServiceState | None = None
+    """The backends that are now in effect, which HTTP ingress must follow. None if that is unknown."""
 
 
 class Datapath(HostInterfaces, Protocol):

@@ -327,6 +327,7 @@ class KernelDatapath:
                 *self.encryption.problems,
             ),
             firewalled=self._firewall.firewalled or bool(result.forwarding_error),
+            services=None if result.node_error else services,
             affinity_slots={
                 port.port: port.sticky_slots
                 for sticky in self._overview.sticky

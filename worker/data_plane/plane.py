@@ -359,7 +359,7 @@ class DataPlane:
         changing = {key for key in state.used_networks if self._bridges.is_changing(key)}
 
         web_state, services = self._web_answers, state.view.services.values()
-        # HTTP ingress knows nothing about tasks, apart from their protocols and the slots of sticky sessions.
+        # Routes don't depend on tasks, apart from their protocols and the slots of sticky sessions.
         web_inputs = web_state, state.ssh_listeners, state.view.peers
         known, self._web_pass = self._web_pass, None
         if known is None or recheck or self._ingress.problems or not known.is_current(state.view, web_inputs):
@@ -388,6 +388,8 @@ class DataPlane:
                 peer_addresses=list_ingress_peers(state.view, self._node_id),
                 recheck=recheck,
             )
+        if has_hostnames and result.services is not None:
+            await self._ingress.follow_tasks(result.services)
         self._web_pass = _WebPass(state.view.services, web_inputs, has_hostnames)
 
         self._problem_reporter.report(

@@ -141,7 +141,9 @@ class UserspaceDatapath:
             )
         except HelperUnavailable as error:
             return ReconcileResult(other_errors=(str(error),), host_problems=self._collect_problems(services))
-        return ReconcileResult(complete=True, host_problems=self._collect_problems(services))
+        return ReconcileResult(
+            complete=True, services=services, host_problems=self._collect_problems(services)
+        )
 
     def _collect_problems(self, services: ServiceState) -> tuple[str, ...]:
         """Return the node's limitations and problems, for reporting to the managers."""

@@ -12,7 +12,7 @@ import msgspec
 from shoal_common.api.ids import Id
 from shoal_common.api.network.addresses import extract_ipv4
 from shoal_common.api.values import Value
-from worker.data_plane.plan.published_ports import DNS_PORT, Port, PortConflicts, PublishedPort
+from worker.data_plane.plan.published_ports import DNS_PORT, LOOPBACK, Port, PortConflicts, PublishedPort
 from worker.data_plane.plan.roles import Primaries
 from worker.data_plane.plan.shards import diff_keys, diff_maps
 
@@ -202,4 +202,7 @@ def find_demoted_port_flows(
 def _find_served_port(flow: Flow, ports: Mapping[Port, ServedPort]) -> ServedPort:
     """Return the port that the flow is addressed to. A specific host IP takes precedence over a wildcard."""
     exact_match = ports.get((flow.protocol, flow.destination, flow.port))
+    if exact_match is None and flow.destination.startswith("127.") and flow.reply_source != flow.destination:
+        # The HTTP ingress proxy has connected through a lane or a sticky slot.
+        exact_match = ports.get((flow.protocol, LOOPBACK, flow.port))
     return exact_match or ports.get((flow.protocol, "", flow.port), NOT_SERVED)

@@ -70,6 +70,12 @@ def _describe_table(table: Table) -> list[object]:
                 # Any backend can be the fallback.
                 valid = {(key.rpartition(" . ")[0], destination) for key, destination in sets[name].items()}
                 described[fallbacks] = {item[0]: item in valid or item[1] for item in sets[fallbacks].items()}
+        if "lanes" in sets:
+            described["lanes"] = sets["lanes"].keys(), len(sets["lane_sources"])
+            described["lane_sources"] = Counter(
+                (key.rpartition(" . ")[2], destination, sets["lane_sources"].get(key))
+                for key, destination in sets["lanes"].items()
+            )
         chains = {name: chain for name, chain in family.chains.items() if not name.startswith("r_")}
         meaning.append((chains, described))
     return meaning

@@ -4,11 +4,13 @@
 computed.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from shoal_common.api.network.addresses import derive_ipv6
 from shoal_common.api.values import Value
 from worker.data_plane.plan.balancing import Pool
+from worker.data_plane.plan.lanes import format_lane_key, parse_tag
 from worker.data_plane.plan.object_names import ROUTING_MESH_IPV6_SUBNET
 from worker.data_plane.plan.published_ports import (
     ANY_TASK,
@@ -20,8 +22,8 @@ from worker.data_plane.plan.published_ports import (
     PortConflicts,
     PublishedPort,
     get_stage_name,
+    has_slot_sources,
     list_stages,
-    sticky_slot_address,
     sticky_slot_source,
 )
 from worker.data_plane.plan.shards import EMPTY_MAP, ShardedMap, diff_maps
@@ -45,6 +47,12 @@ class _Stage(Value, frozen=True, kw_only=True):
     has_remote: bool
     excluded_nodes: Collection[str]
     has_affinity: bool
+    has_lanes: bool
+
+    @property
+    def tasks(self) -> Mapping[str, str]:
+        """The address of each task, for a pool that names its tasks."""
+        return self.port.tasks if self.has_lanes else self.port.affinity_backends
 
     def get_weight(self, address: str) -> int:
         """Return the number of tasks behind an address, so that local and remote tasks get an equal share."""
@@ -73,19 +81,24 @@ def _build_stage(port: PublishedPort, name: str, ip: str) -> _Stage:
         has_remote=name != LOCAL_TASK and not (port.prefer_local and local),
         excluded_nodes=port.non_mesh_nodes if name == FROM_LOOPBACK else (),
         has_affinity=bool(port.affinity_backends and (local if name == LOCAL_TASK else name == ANY_TASK)),
+        has_lanes=name == ANY_TASK and port.web and port.lane_count > 0,
     )
 
 
 class _Seats(Value, frozen=True, kw_only=True):
-    """The elements of a port's sticky sessions."""
+    """The elements through which the proxy reaches single tasks: a port's sticky sessions, or its lanes."""
 
+    kind: str
+    """The start of the maps' names."""
     subnet: str
     destinations: ShardedMap[str, str] = EMPTY_MAP
     """By the loopback address that the proxy connects to."""
     sources: ShardedMap[str, str] = EMPTY_MAP
     """The source address by which a remote task's node identifies the slot."""
-    local: Mapping[int, str] = {}
-    """The destinations of the local tasks, by slot."""
+    local: Mapping[int, tuple[str, str]] = {}
+    """The source address and destination of each local task, by slot or lane."""
+    seated: Mapping[str, str] = {}
+    """The elements that lead those source addresses to their tasks."""
 
 
 class _PortPools(Value, frozen=True, kw_only=True):
@@ -126,8 +139,9 @@ def build_port_group(
                     pool.elements,
                 )
                 sizes.add(pool.size)
-        if pools.seats is not None:
-            elements |= _list_seat_elements(port, pools.seats)
+        if (seats := pools.seats) is not None:
+            elements[f"{seats.kind}s"], elements[f"{seats.kind}_sources"] = seats.destinations, seats.sources
+            elements["seated"] = seats.seated
         for name, key, value in _list_dispatch_elements(pools, settings):
             dispatch.setdefault(name, {})[key] = value
     # Keep the previous objects, which a diff skips.
@@ -141,7 +155,7 @@ def _list_dispatch_elements(pools: _PortPools, settings: PortSettings) -> list[t
     """Return the (set name, key, value) elements that lead a port's packets to its chains."""
     port = pools.port
     key, verdict = f"{port.protocol} . {port.port}", f"goto {get_stage_name(ANY_TASK, port)}"
-    elements = [("web", str(port.port), "")] if port.web else []
+    elements = [("web", str(port.port), ""), ("seatless", str(port.port), verdict)] if port.web else []
     # Even if the port has a local conflict, because the ingress node has already chosen this node.
     for ip, name in (("ip", "arrived"), ("ip6", "arrived6")):
         if (LOCAL_TASK, ip) in pools.stages and pools.stages[LOCAL_TASK, ip][1].destinations.size:
@@ -176,7 +190,7 @@ def _build_pools(port: PublishedPort, settings: PortSettings, previous: _PortPoo
         for name in list_stages(port, ip):
             stage = _build_stage(port, name, ip)
             stages[name, ip] = stage, _build_pool(stage, previous.stages.get((name, ip)), nodes)
-    seats = _build_seats(port, settings.mesh_subnet, previous) if port.sticky_slots else None
+    seats = _build_seats(*stages[ANY_TASK, "ip"], settings.mesh_subnet, previous) if port.web else None
     return _PortPools(port=port, stages=stages, seats=seats)
 
 
@@ -215,17 +229,18 @@ def _build_pool(stage: _Stage, previous: tuple[_Stage, Pool] | None, addresses: 
     if (
         old is None
         or pool is None
-        or (old.has_remote, old.has_affinity) != (stage.has_remote, stage.has_affinity)
+        or (old.has_remote, old.has_affinity, old.has_lanes)
+        != (stage.has_remote, stage.has_affinity, stage.has_lanes)
     ):
         old, pool = None, Pool(key=str(port.port), has_affinity=stage.has_affinity)
         addresses = (*stage.local, *(port.remote if stage.has_remote else ()))
     elif old.local != stage.local:
         addresses = {*addresses, *set(old.local).symmetric_difference(stage.local)}
-    elif not stage.has_remote and not stage.has_affinity:
+    elif not stage.has_remote and not stage.has_affinity and not stage.has_lanes:
         return pool
     changes: dict[str, str] = {}
-    if stage.has_affinity:
-        tasks, removed = diff_maps({} if old is None else old.port.affinity_backends, port.affinity_backends)
+    if stage.has_affinity or stage.has_lanes:
+        tasks, removed = diff_maps({} if old is None else old.tasks, stage.tasks)
         changes = dict.fromkeys(removed, "")
         for task_id, address in tasks.items():
             changes[task_id] = stage.get_destination(address) if stage.get_weight(address) else ""
@@ -239,38 +254,52 @@ def _build_pool(stage: _Stage, previous: tuple[_Stage, Pool] | None, addresses: 
     return pool.with_backends(changes)
 
 
-# -- Sticky sessions -----------------------------------------------------------------------------------------
-def _build_seats(port: PublishedPort, subnet: str, previous: _PortPools) -> _Seats:
-    seats, slots = previous.seats, previous.port.sticky_slots
-    if seats is None or seats.subnet != subnet:
-        seats, slots = _Seats(subnet=subnet), {}
-    changed, removed = diff_maps(slots, port.sticky_slots)
-    keys = {slot: f"{sticky_slot_address(slot)} . {port.port}" for slot in (*changed, *removed)}
-    local = {slot: destination for slot, destination in seats.local.items() if slot not in keys}
+# -- Lanes and sticky sessions -------------------------------------------------------------------------------
+def _build_seats(stage: _Stage, pool: Pool, subnet: str, previous: _PortPools) -> _Seats:
+    """Return the elements of a web port, given the stage and pool that choose among all of its tasks."""
+    port, kind, seats = stage.port, "lane" if stage.has_lanes else "seat", previous.seats
+    slots: Mapping[int, str]
+    if seats is None or (seats.kind, seats.subnet) != (kind, subnet):
+        seats, slots, old = _Seats(kind=kind, subnet=subnet), {}, Pool(key=pool.key)
+    else:
+        slots, old = previous.port.sticky_slots, previous.stages[ANY_TASK, "ip"][1]
+    if not stage.has_lanes:
+        changed, removed = diff_maps(slots, port.sticky_slots)
+        return _with_seats(
+            seats, stage, {slot: (slot, address) for slot, address in changed.items()}, removed
+        )
+    # A task can also get another destination while it keeps its index.
+    owners, removed = diff_maps(old.owners, pool.owners)
+    for name in diff_maps(old.destinations, pool.destinations)[0]:
+        owners[pool.indexes[name]] = name
+    lanes = {index + 1: (parse_tag(name), port.tasks[name]) for index, name in owners.items()}
+    return _with_seats(seats, stage, lanes, [index + 1 for index in removed])
+
+
+def _with_seats(
+    seats: _Seats, stage: _Stage, changed: Mapping[int, tuple[int, str]], removed: Iterable[int]
+) -> _Seats:
+    """Apply changes by slot or lane. `changed` holds each task's number on the routing mesh and its address."""
+    port, has_sources = stage.port, has_slot_sources(seats.subnet)
+    keys = {number: f"{format_lane_key(number)} . {port.port}" for number in (*changed, *removed)}
+    local = {number: task for number, task in seats.local.items() if number not in keys}
     destinations, sources = {}, {}
-    for slot, address in changed.items():
-        if address in port.local:
-            destinations[keys[slot]] = local[slot] = f"{address} . {port.get_target(address)}"
-        else:
-            destinations[keys[slot]] = f"{address} . {port.port}"
-            if subnet:
-                sources[keys[slot]] = sticky_slot_source(subnet, slot)
+    for number, (tag, address) in changed.items():
+        destination = destinations[keys[number]] = stage.get_destination(address)
+        if has_sources and address in port.local:
+            local[number] = sticky_slot_source(seats.subnet, tag), destination
+        elif has_sources:
+            sources[keys[number]] = sticky_slot_source(seats.subnet, tag)
+    seated = seats.seated
+    if local != seats.local:
+        # A source address that several tasks share is balanced, or one of them would get no requests.
+        users = Counter(source for source, _ in local.values())
+        seated = {f"{source} . {port.port}": task for source, task in local.values() if users[source] == 1}
     return _Seats(
-        subnet=subnet,
+        kind=seats.kind,
+        subnet=seats.subnet,
         destinations=seats.destinations.with_changes(destinations, keys.values()),
         sources=seats.sources.with_changes(sources, keys.values()),
         local=local,
+        seated=seated,
     )
-
-
-def _list_seat_elements(port: PublishedPort, seats: _Seats) -> dict[str, Mapping[str, str]]:
-    return {
-        "seats": seats.destinations,
-        "seat_sources": seats.sources,
-        "seatless": {str(port.port): f"goto {get_stage_name(ANY_TASK, port)}"},
-        "seated": {
-            f"{sticky_slot_source(seats.subnet, slot)} . {port.port}": destination
-            for slot, destination in sorted(seats.local.items())
-            if seats.subnet
-        },
-    }

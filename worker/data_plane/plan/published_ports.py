@@ -11,6 +11,7 @@ routing rule sends replies back through it (see `marks`).
 Ports share their chains. Everything that is specific to a port is a set element (see `port_elements`).
 """
 
+import socket
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from ipaddress import IPv4Network
@@ -20,6 +21,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.values import Value
 from worker.data_plane.plan.balancing import INDEX_EXPR, INDEX_TYPE, draw_expr, index_key
+from worker.data_plane.plan.lanes import LANE_LIMIT, LANE_MASK, LANE_SUBNET
 from worker.data_plane.plan.marks import node_mark, node_mark_mask, shoal_mark
 from worker.data_plane.plan.object_names import BRIDGE_PREFIX, GATEWAY_BRIDGE, ROUTING_MESH_DEVICE, derive_mac
 from worker.data_plane.plan.roles import Primaries
@@ -69,6 +71,8 @@ LOOPBACK = "127.0.0.1"
 PROXY_PORTS = (80, 443)
 """The HTTP and HTTPS ports of the ingress proxy on every node."""
 _STICKY_SUBNET = "127.77.0.0/16"
+SEAT_RANGE, _SEAT_MASK = "127.64.0.0/10", "0.0.255.255"
+"""The proxy may replace the second byte of a slot's address with a generation. See `lanes`."""
 _STICKY_SOURCE_OFFSET = 2048
 """Start of the sticky session source addresses in the routing mesh subnet. Node numbers stay below it."""
 DNS_PORT = 53
@@ -122,6 +126,10 @@ class PublishedPort(Value, frozen=True, kw_only=True):
     """Destination address by slot, for sticky sessions. The proxy selects a task by connecting to its
     `sticky_slot_address`.
     """
+    tasks: Mapping[str, str] = {}
+    """For an HTTP ingress backend port, the tasks behind `local` and `remote`: each one's destination
+    address, by `format_task_key`.
+    """
     primaries: Primaries | None = None
     """For a port that is limited to the primary, the only tasks that keep their established connections."""
     old_targets: Mapping[str, int] = {}
@@ -143,7 +151,18 @@ class PublishedPort(Value, frozen=True, kw_only=True):
             affinity_backends=to_dict(self.affinity_backends),
             ipv6_nodes=to_dict(self.ipv6_nodes),
             sticky_slots=to_dict(self.sticky_slots),
+            tasks=to_dict(self.tasks),
         )
+
+    @property
+    def lane_count(self) -> int:
+        """The number of tasks among which the proxy chooses, or 0 if the choice is not its own."""
+        if not self.web or self.sticky_slots or self.affinity_backends:
+            return 0
+        count = len(self.tasks)
+        if count >= LANE_LIMIT:
+            return 0
+        return min(count, len(self.local)) if self.prefer_local and self.local else count
 
     @property
     def has_ipv6(self) -> bool:
@@ -191,8 +210,14 @@ def sticky_slot_address(slot: int) -> str:
 
 
 def sticky_slot_source(subnet: str, slot: int) -> str:
-    """Return the source address that identifies this slot on the routing mesh."""
-    return str(_parse_subnet(subnet)[_STICKY_SOURCE_OFFSET + slot % (_STICKY_SOURCE_OFFSET - 1)])
+    """Return the source address that identifies a slot or a task's tag on the routing mesh."""
+    offset = _STICKY_SOURCE_OFFSET + slot % (_STICKY_SOURCE_OFFSET - 1)
+    return socket.inet_ntoa((int(_parse_subnet(subnet).network_address) + offset).to_bytes(4))
+
+
+def has_slot_sources(subnet: str) -> bool:
+    """Return True if the routing mesh subnet is known, and has room for `sticky_slot_source`."""
+    return bool(subnet) and _parse_subnet(subnet).num_addresses >= 2 * _STICKY_SOURCE_OFFSET
 
 
 @lru_cache(maxsize=8)
@@ -227,7 +252,7 @@ def build_published_port_chains(
     mark, mask = shoal_mark(mark_base), node_mark_mask(mark_base)
     # Omit the guard chains and their per-packet cost unless HTTP ingress is in use.
     guard = _build_ingress_guard_chains(proxy_uid) if any(port.web for port in ports) else {}
-    nat = _build_nat_chains(mark, sticky=any(port.sticky_slots for port in ports))
+    nat = _build_nat_chains(mark, has_web=bool(guard))
     return (
         build_return_path_chains(mark, mask)
         | nat
@@ -282,20 +307,25 @@ def build_return_path_chains(mark: int, mask: int, *, ip: str = "ip") -> dict[st
     }
 
 
-def _build_nat_chains(mark: int, *, sticky: bool) -> dict[str, Chain]:
+def _build_nat_chains(mark: int, *, has_web: bool) -> dict[str, Chain]:
     """Build the DNAT and masquerade chains.
 
-    `sticky` adds the rules for sticky sessions. A connection to an empty slot goes to another task.
+    `has_web` adds the rules for lanes and sticky sessions. A connection to an empty lane or slot goes to
+    another task.
     """
-    sticky_rules = (
-        f"ip daddr {_STICKY_SUBNET} tcp dport @web ct mark set ct mark | {mark:#x}",
-        f"ip daddr {_STICKY_SUBNET} meta l4proto tcp dnat ip addr . port to ip daddr . tcp dport map @seats",
-        f"ip daddr {_STICKY_SUBNET} tcp dport vmap @seatless",
-    )
-    sticky_snat = (
-        f'oifname "{ROUTING_MESH_DEVICE}" meta l4proto tcp snat to ct original ip daddr . tcp dport map '
-        "@seat_sources"
-    )
+    web_dnat, web_snat = list[str](), list[str]()
+    ranges = (("lane", LANE_SUBNET, LANE_MASK), ("seat", SEAT_RANGE, _SEAT_MASK)) if has_web else ()
+    for name, subnet, mask in ranges:
+        key = f"ip daddr & {mask} . tcp dport"
+        web_dnat += (
+            f"ip daddr {subnet} tcp dport @web ct mark set ct mark | {mark:#x}",
+            f"ip daddr {subnet} meta l4proto tcp dnat ip addr . port to {key} map @{name}s",
+            f"ip daddr {subnet} tcp dport vmap @seatless",
+        )
+        web_snat.append(
+            f'oifname "{ROUTING_MESH_DEVICE}" ct original ip daddr {subnet} meta l4proto tcp '
+            f"snat to ct original {key} map @{name}_sources"
+        )
     host_rules = (
         "ip daddr . meta l4proto . th dport @besides accept",
         "fib daddr type local ip daddr . meta l4proto . th dport vmap @published_at",
@@ -318,7 +348,7 @@ def _build_nat_chains(mark: int, *, sticky: bool) -> dict[str, Chain]:
         "c_out": Chain(
             hook="type nat hook output priority -100",
             rules=(
-                *(sticky_rules if sticky else ()),
+                *web_dnat,
                 "ip daddr 127.0.0.0/8 ip daddr != 127.0.0.1 accept",
                 host_rules[0],
                 f"ip daddr {LOOPBACK} meta l4proto . th dport vmap @loopback",
@@ -330,7 +360,7 @@ def _build_nat_chains(mark: int, *, sticky: bool) -> dict[str, Chain]:
         "c_post": Chain(
             hook="type nat hook postrouting priority 90",
             rules=(
-                *((sticky_snat,) if sticky else ()),
+                *web_snat,
                 f"ct mark & {mark:#x} != 0 ct original ip saddr @inside masquerade",
                 # Hairpin: a node that reaches its own task through another node would see its own source
                 # address arrive from outside. If the task has exited, the connection may also be forwarded to
@@ -416,14 +446,14 @@ def build_balancing_chains(ports: Sequence[PublishedPort], mark: int, *, ip: str
     chain is still empty.
     """
     chains, suffix = {}, "6" if ip == "ip6" else ""
-    has_seats = ip == "ip" and any(port.sticky_slots for port in ports)
+    has_seats = ip == "ip" and any(port.web for port in ports)
     first = f"{INDEX_EXPR} set {index_key(0)}"
     for name, protocol in _collect_stages(ports, ip).items():
         # Only newer nftables versions accept plain `dnat to`.
         dnat, number = f"meta l4proto {protocol} dnat {ip} addr . port to", f"{protocol} dport"
         rules = [f"ct mark set ct mark | {mark:#x}"]
         if has_seats and name == f"{LOCAL_TASK}_tcp":
-            # Send a sticky session to its own task. If the slot is empty, the next rules pick another.
+            # Use the task that the other node's proxy has chosen. If it is gone, the next rules pick another.
             rules.append(f"{dnat} ip saddr . {number} map @seated")
         to_backend = f"{dnat} {number} . {INDEX_EXPR} map @backends{suffix}_{name}"
         rules += (first, draw_expr(number, f"sizes{suffix}_{name}"), to_backend, first, to_backend)
@@ -479,8 +509,9 @@ def build_published_port_sets(
     sets = build_balancing_maps(ports)
     if any(port.web for port in ports):
         sets["web"] = make_set("inet_service")
-    if any(port.sticky_slots for port in ports):
         sets |= {
+            "lanes": make_map("ipv4_addr . inet_service : ipv4_addr . inet_service"),
+            "lane_sources": make_map("ipv4_addr . inet_service : ipv4_addr"),
             "seats": make_map("ipv4_addr . inet_service : ipv4_addr . inet_service"),
             "seated": make_map("ipv4_addr . inet_service : ipv4_addr . inet_service"),
             "seatless": make_map("inet_service : verdict"),

@@ -24,6 +24,7 @@ from shoal_common.api.network.endpoint import (
 from shoal_common.api.services.roles import PRIMARY, REPLICA, ROLE_SUFFIXES
 from shoal_common.api.specs import PortConfig
 from shoal_common.api.values import Value
+from worker.data_plane.plan.lanes import format_task_key
 from worker.data_plane.plan.node_state import LocalTask, NodeNetworkState
 from worker.data_plane.plan.object_names import routing_mesh_address
 from worker.data_plane.plan.protocols import Protocols
@@ -395,6 +396,8 @@ def _list_destination_facts(
         facts.append(((group, "ipv6_nodes"), destination, None))
     if service.affinity == CLIENT_IP:
         facts.append(((group, "affinity_backends"), backend.task_id, destination))
+    if service.web is not None:
+        facts.append(((group, "tasks"), format_task_key(backend), destination))
     if standing.sticky_slot is not None:
         facts.append(((group, "sticky_slots"), standing.sticky_slot, destination))
     return facts
@@ -505,6 +508,7 @@ def _build_published_ports(
             sticky_slots=get_destinations(port, "sticky_slots")
             if port.published_port in web_ports
             else EMPTY_MAP,
+            tasks=get_destinations(port, "tasks") if port.published_port in web_ports else EMPTY_MAP,
             primaries=dict(get_total("claims")) if group == PRIMARY else None,
             old_targets=dict(
                 sorted(get_total("old_targets", format_port_key(port.protocol, port.published_port)))

@@ -18,6 +18,7 @@ from shoal_common.api.reports import SSH_SERVER
 from shoal_common.kernel.ports import bind_port, is_local_address
 from worker.data_plane.kernel.connections import list_bound_sockets
 from worker.data_plane.kernel.port_reservations import describe_socket_owners
+from worker.data_plane.plan.lanes import parse_lane
 from worker.data_plane.plan.published_ports import Port, would_block_ssh
 from worker.data_plane.userspace import proxy_protocol
 from worker.data_plane.userspace.datagrams import Datagram, UdpProxy
@@ -128,19 +129,21 @@ class Balancer:
         # Only connections to the relay port start with a PROXY header.
         try:
             if key not in _get_relay_ports(self._selector.plan):
-                return await self._wait_for_targets(self._build_client_request(key, client))
+                return await self._wait_for_targets(
+                    self._build_client_request(key, client), parse_lane(connection.getsockname()[0])
+                )
             async with asyncio.timeout(_HEADER_TIMEOUT):
                 request = self._selector.validate_relayed(await _read_header(connection), client[0])
         except ValueError:
             return []
         return await self._wait_for_targets(request)
 
-    async def _wait_for_targets(self, request: RelayHeader) -> list[Target]:
+    async def _wait_for_targets(self, request: RelayHeader, lane: int = 0) -> list[Target]:
         if request.from_peer:
             with suppress(TimeoutError):
                 async with self._clock.timeout(_BACKEND_WAIT_TIMEOUT):
                     await self._plans.wait_until(lambda _: bool(self._selector.select(request)))
-        return self._selector.select(request)
+        return self._selector.select(request, lane)
 
     def _parse_datagram(self, key: Port, content: bytes, client: Client) -> Datagram:
         if key not in _get_relay_ports(self._selector.plan):

@@ -44,17 +44,20 @@ class TargetSelector:
         }
         self._cooldown_until[target[:2]] = now + FAILURE_COOLDOWN
 
-    def select(self, request: RelayHeader) -> list[Target]:
-        """Return the targets for a request, in the order to try them."""
+    def select(self, request: RelayHeader, lane: int = 0) -> list[Target]:
+        """Return the targets for a request, in the order to try them. For `lane`, see `plan.lanes`."""
         port = self._published.get(request.port)
         # Only ingress proxies may connect to an HTTP ingress backend port, because they enforce
         # authentication.
         if port is None or (port.web and request.client not in (LOOPBACK, *self.plan.kernel_peers)):
             return []
-        now = self._clock.monotonic()
+        now, chosen = self._clock.monotonic(), ""
+        if 0 < lane <= port.lane_count:
+            # With `prefer_local`, only the local tasks have lanes.
+            chosen = sorted(port.tasks.values(), key=lambda address: address not in port.local)[lane - 1]
         return sorted(
             self._iter_targets(port, request),
-            key=lambda target: self._cooldown_until.get(target[:2], 0.0) > now,
+            key=lambda target: (self._cooldown_until.get(target[:2], 0.0) > now, target[0] != chosen),
         )
 
     def _iter_targets(self, port: PublishedPort, request: RelayHeader) -> Iterator[Target]:

@@ -10,6 +10,7 @@ others with `req.fhdr`. Everything here and in `rules.lua` must work on `driver.
 import hashlib
 from collections.abc import Iterator
 from http import HTTPStatus
+from ipaddress import IPv4Address
 
 import msgspec
 
@@ -24,7 +25,9 @@ from shoal_common.api.ingress.web import (
     URL_CHECK_PATH,
 )
 from shoal_common.api.values import Value
-from worker.data_plane.plan.published_ports import PROXY_PORTS
+from worker.data_plane.plan.lanes import LANE_LIMIT, LANE_SUBNET
+from worker.data_plane.plan.published_ports import LOOPBACK, PROXY_PORTS, SEAT_RANGE
+from worker.data_plane.web.lane_map import LANES_MAP, encode_lanes
 from worker.data_plane.web.metrics import (
     BUCKET_FACTOR,
     BUCKETS_MAP,
@@ -131,9 +134,18 @@ _IS_INSECURE = "!{ var(txn.scheme) -m str https }"
 _NEEDS_TLS = f"{_IS_INSECURE} {{ var(txn.site) -m sub :{SECURE_FLAG} }}"
 _REDIRECT_TO_TLS = "http-request redirect code 308 location https://%[var(txn.host)]%[pathq]"
 _AVG_REUSE = 100
-"""Average number of requests per backend connection. A connection is pinned to one task, so recycling
-connections lets new tasks receive traffic.
+"""Average number of requests per backend connection. Recycling evens out the shares if another node has not
+followed the lane, because it is older, has the userspace datapath, or did not know the task yet.
 """
+_NO_LANES = encode_lanes(int(IPv4Address(LOOPBACK)), 1)
+_CHOOSE_LANE = f"""  http-request set-var(txn.width) var(txn.port),map_str_int({LANES_MAP},{_NO_LANES}),set-var(txn.lanes),mod({LANE_LIMIT})
+  http-request set-dst rand,mod(txn.width),mul({LANE_LIMIT}),add(txn.lanes),div({LANE_LIMIT})
+"""
+"""Chooses the task of a request that may reuse a connection. For the others, the kernel does."""
+_LEAVE_LANE = f"""  http-request set-dst ipv4({LOOPBACK}) if {{ dst {LANE_SUBNET} }}
+  http-request set-dst dst,regsub(^127.[0-9]+,127.77) if {{ dst {SEAT_RANGE} }}
+"""
+"""A retry may go to any task, unless the request belongs to a sticky session. It needs no generation."""
 _REQUEST_LIMITS = """  tune.bufsize 40960
   tune.http.maxhdr 1030
   tune.h2.initial-window-size 1048576"""
@@ -291,7 +303,7 @@ frontend web
   http-request del-header Connection unless {{ req.hdr(upgrade) -m found }}
   http-request set-header Connection upgrade if {{ req.hdr(upgrade) -m found }}
   http-request set-header X-Forwarded-For %[src]
-  http-request set-header X-Forwarded-Host %[req.fhdr(host)]
+  http-request set-header X-Forwarded-Host %[req.fhdr(host)] unless {trusted} {{ req.fhdr(x-forwarded-host) -m len 1: }}
 {_render_forwarded_port(trusted)}  http-request set-header X-Forwarded-Proto %[var(txn.scheme)]
   http-request set-header X-Real-IP %[src]
   http-request set-header Connection close if {{ rand({_AVG_REUSE}) eq 0 }} !{{ req.hdr(upgrade) -m found }}
@@ -483,13 +495,14 @@ def _render_backends(settings: ProxySettings) -> Iterator[str]:
         f"{_NO_REUSE_OPTIONS}{_REDISPATCH_OPTIONS}"
         f".if version_before(3.0)\n{_WAIT_FOR_SMALL_BODY}  use-server {_LOOP} if !{{ http_first_req }}\n.endif\n"
     )
-    for plain, special, options in (("tasks", "options", _RETRY_OPTIONS), ("once", "options-once", once)):
+    reusing = f"{_RETRY_OPTIONS}{_CHOOSE_LANE}"
+    for plain, special, options in (("tasks", "options", reusing), ("once", "options-once", once)):
         yield _render_variants(plain, f"{options}{servers}")
         yield _render_variants(special, f"{options}{_site_options()}{servers}")
         yield _render_variants(
             f"{special}-{COMPRESS_FLAG}", f"{options}{_site_options()}{compression}{servers}"
         )
-    yield _render_variants(TLS_FLAG, f"{_RETRY_OPTIONS}{_site_options()}{tls_servers}")
+    yield _render_variants(TLS_FLAG, f"{reusing}{_site_options()}{tls_servers}")
     yield _render_variants(f"{TLS_FLAG}-once", f"{once}{_site_options()}{tls_servers}")
     # The daemon proxies console requests to an available manager.
     console = f"  no option abortonclose\n{_console_errors()}  use-server {CONSOLE_FLAG} if TRUE\n{_console_server(settings, ' weight 0')}"
@@ -498,7 +511,9 @@ def _render_backends(settings: ProxySettings) -> Iterator[str]:
     yield f"backend {CONSOLE_FLAG}-once\n{once}  option http-buffer-request\n{console}{loop}"
     # gRPC bypasses the loopback frontend, because HTTP/1.1 would lose trailers-only error responses.
     http2_options = f"{_NO_REUSE_OPTIONS}{_WAIT_FOR_SMALL_BODY}  use-server {_LOOP} if !{{ http_first_req }} !{_IS_GRPC}\n"
-    http2_servers = f"{use_task}{_task_server(settings, ' proto h2 weight 0')}{loop_http2}"
+    # The calls on a client's connection share their connections to tasks, despite `_NO_REUSE_OPTIONS`.
+    http2_options += f"{_CHOOSE_LANE}  option redispatch 1\n"
+    http2_servers = f"{use_task}{_lane_servers(settings, ' proto h2')}{loop_http2.rstrip()} weight 0\n"
     yield _render_variants(HTTP2_FLAG, f"{http2_options}{_site_options()}{http2_servers}")
 
 
@@ -516,6 +531,12 @@ def _task_server(settings: ProxySettings, options: str = "") -> str:
     """Return the server line for all tasks, which connects to the request's destination address."""
     source = f" source {settings.source}" if settings.source else ""
     return f"  server task 0.0.0.0:0{options}{source}\n"
+
+
+def _lane_servers(settings: ProxySettings, options: str = "") -> str:
+    """Return the server lines for a backend whose retries go to any task, without passing `_LOOP`."""
+    any_task = _task_server(settings, options).replace("task 0.0.0.0:0", f"any {LOOPBACK}")
+    return f"{_task_server(settings, f'{options} weight 0')}{any_task}"
 
 
 def _console_server(settings: ProxySettings, options: str = "") -> str:
@@ -538,7 +559,7 @@ def _render_loopback(settings: ProxySettings) -> str:
     Unsafe requests use it from the start, except with HAProxy 3, which reports the failure of any new backend
     connection.
     """
-    options = f"""{_NO_REUSE_OPTIONS}  http-response set-var(txn.answered) bool(1)
+    options = f"""{_NO_REUSE_OPTIONS}{_LEAVE_LANE}  http-response set-var(txn.answered) bool(1)
   http-after-response set-header {_GENERATED_HEADER} 1 if !{{ var(txn.answered) -m found }} {{ status ge 500 }}
 """
     return f"""frontend {_LOOP}
@@ -599,12 +620,14 @@ def _render_auth_proxy(settings: ProxySettings) -> str:
   timeout server {_AUTH_TIMEOUT}s
   http-request set-dst ipv4(127.0.0.1)
   http-request set-dst-port req.hdr(x-shoal-port)
-  http-request del-header x-shoal-port
+  http-request set-var(txn.port) req.hdr(x-shoal-port)
+{_CHOOSE_LANE}  http-request del-header x-shoal-port
   http-request set-header Connection close if {{ rand({_AVG_REUSE}) eq 0 }}
 {_auth_errors()}  http-response wait-for-body time {_AUTH_TIMEOUT}s
   http-response return {_error_page(502, "The sign-in page is too large.")} if {is_too_long}
   use-server {CONSOLE_FLAG} if {{ dst_port {CONSOLE_PORT} }}
-{_task_server(settings)}{_console_server(settings, " weight 0")}"""
+  use-server task if TRUE
+{_lane_servers(settings)}{_console_server(settings, " weight 0")}"""
 
 
 def _auth_errors() -> str:
@@ -634,11 +657,13 @@ def _site_options() -> str:
     """Render the rules for basic auth and sticky sessions.
 
     The sticky cookie holds the port and the task's slot. A client without a valid cookie gets a random task.
+    If the request may reuse a connection, the slot's address gets the generation of the port's lanes.
     """
     locked, sticky = (f"{{ var(txn.site) -m sub :{flag} }}" for flag in (BASIC_AUTH_FLAG, STICKY_FLAG))
     is_same_port = "{ var(txn.seat),field(1,.),strcmp(txn.port) eq 0 }"
     is_unauthorized = f"{locked} !{{ var(txn.port),concat(.,txn.sent),map({USERS_MAP}) -m found }}"
     needs_slot = "{ var(txn.count) -m found }"
+    has_task = "{ var(txn.task) -m found }"
     cookie = "shoal=%[var(txn.seat)]; Path=%[var(txn.site),field(2,|)]; HttpOnly"
     # The name of the scheme is case-insensitive (RFC 9110, section 11.1).
     credentials = """'req.fhdr(authorization),regsub("^basic +","Basic ",i),sha2(256),hex,lower'"""
@@ -653,6 +678,9 @@ def _site_options() -> str:
   http-request set-var(txn.place) rand,mod(txn.count) if {needs_slot}
   http-request set-var(txn.seat) var(txn.port),concat(/,txn.place),map({STICKY_MAP}) if {needs_slot}
   http-request set-var(txn.task) var(txn.seat),map({STICKY_MAP}) if {needs_slot}
-  http-request set-dst var(txn.task) if {{ var(txn.task) -m found }}
+  http-request set-dst var(txn.task) if {has_task}
+  http-request set-var(txn.task) var(txn.task),field(3,.,2) if {has_task}
+  http-request set-var(txn.generation) var(txn.lanes),div({LANE_LIMIT**2}),mod(64),add(64) if {has_task}
+  http-request set-dst str(127),concat(.,txn.generation),concat(.,txn.task) if {{ var(txn.generation) -m found }}
   http-response add-header Set-Cookie "{cookie}" if {needs_slot}
 """

@@ -12,6 +12,7 @@ from shoal_common.api.reports import SSH_SERVER
 from worker.data_plane.plan.node_state import EndpointView
 from worker.data_plane.plan.protocols import resolve_site
 from worker.data_plane.plan.published_ports import PROXY_PORTS, SshListener, would_block_ssh
+from worker.data_plane.plan.service_state import ServiceState
 from worker.data_plane.web.console_socket import ConsoleForwarder, ConsoleSocket, reject_connection
 from worker.data_plane.web.driver import ProxyUnavailable, WebProxy, lookup_proxy_owner
 from worker.data_plane.web.plan import StickyBackends, build_console_ca_bundle
@@ -140,6 +141,14 @@ class IngressController:
         if applied is not None and await self._proxy.try_change_sticky_backends(applied[2], sticky_backends):
             self._applied = (*applied[:2], sticky_backends, *applied[3:])
         return self._applied is not None
+
+    async def follow_tasks(self, services: ServiceState) -> None:
+        """Make the next request go to the current backends. Call this after they have been programmed."""
+        try:
+            await self._proxy.update_lanes(services)
+        except ProxyUnavailable as error:
+            self.problems = self.problems or (f"{INGRESS_UNAVAILABLE_PREFIX}{error}",)
+            self._applied = None
 
     async def _sync_console_socket(self, console: str) -> tuple[str, ...]:
         """Open the console socket if the console has a hostname, else close it. Returns any problems."""

@@ -25,6 +25,7 @@ from shoal_common.system.replaced_code import list_replaced_libraries
 from worker.data_plane.kernel.connections import list_bound_sockets
 from worker.data_plane.kernel.port_reservations import describe_socket_owners
 from worker.data_plane.plan.published_ports import PROXY_PORTS
+from worker.data_plane.plan.service_state import ServiceState
 from worker.data_plane.web.configuration import (
     CHROOT_DIR,
     CRT_LIST_FILE,
@@ -34,6 +35,7 @@ from worker.data_plane.web.configuration import (
     ProxySettings,
     render_haproxy_config,
 )
+from worker.data_plane.web.lane_map import LANES_MAP, LaneMap, parse_lane_map
 from worker.data_plane.web.metrics import (
     BUCKETS_MAP,
     METRICS_TABLE,
@@ -141,6 +143,7 @@ class WebProxy:
         self._process = DetachedProcess()
         self._maps: dict[str, Mapping[str, str]] = {}
         """Cache of the maps known to be loaded in HAProxy."""
+        self._lanes: LaneMap | None = None
         self.request_pipe = RequestPipe(control.with_suffix(".requests"))
         self.totals_path = directory / "totals"
 
@@ -209,6 +212,7 @@ class WebProxy:
         if not pid:
             self._check_ports_free()
         self._maps.clear()
+        self._lanes = None
         if pid:
             await self._drain_keep_alive_connections(executable)
         self._process.watch(await self._start(executable, config_text, ca_bundle, previous_pid=pid))
@@ -238,6 +242,7 @@ class WebProxy:
         self._process.unwatch()
         self._process.is_alive = False
         self._maps.clear()
+        self._lanes = None
 
     async def _query_pid(self) -> int:
         """Return the PID that the Runtime API reports, or 0 if it does not respond."""
@@ -325,7 +330,7 @@ class WebProxy:
             (self._directory / CHROOT_DIR).mkdir(exist_ok=True)
             (self._directory / CHROOT_DIR).chmod(0o711)  # HAProxy connects to the console socket here
             # HAProxy fails to start if a file referenced by its configuration is missing.
-            for name in (*MAP_NAMES, CRT_LIST_FILE):
+            for name in (*MAP_NAMES, LANES_MAP, CRT_LIST_FILE):
                 (self._directory / name).touch(mode=0o600)
             self._write_atomic(LUA_FILE, RULES_SCRIPT)
             self._write_atomic(BUCKETS_MAP, render_buckets_map().encode())
@@ -463,6 +468,20 @@ class WebProxy:
             return False
         self._maps[STICKY_MAP] = entries
         return True
+
+    async def update_lanes(self, services: ServiceState) -> None:
+        """Tell a running HAProxy about the ports whose tasks have changed. Raises ProxyUnavailable.
+
+        Lanes are not saved. Until a new process has them, it connects to the ports themselves.
+        """
+        lanes, self._lanes = self._lanes, None
+        if not self._process.is_alive:
+            return
+        lanes = lanes or LaneMap(parse_lane_map(await self._send_command(f"show map {LANES_MAP}")))
+        for batch in _batch_lines(lanes.update(services)):
+            if error := (await self._send_command(";".join(batch.splitlines()))).strip():
+                raise ProxyUnavailable(f"HAProxy rejected a change of tasks: {error.splitlines()[0]}")
+        self._lanes = lanes
 
     async def _list_certificates(self) -> dict[str, tuple[str, ...]]:
         """Return the hostnames of each loaded certificate, keyed by file name."""

@@ -28,7 +28,7 @@ for _, names in ipairs({
   PER_CONNECTION,
   set("expect accept-encoding range if-match if-none-match if-modified-since if-unmodified-since if-range"),
   set("sec-websocket-key sec-websocket-version sec-websocket-protocol sec-websocket-extensions"),
-  set("host x-forwarded-method x-forwarded-uri x-original-method x-original-url x-shoal-port"),
+  set("host x-forwarded-host x-forwarded-method x-forwarded-uri x-original-method x-original-url x-shoal-port"),
 }) do
   for name in pairs(names) do
     NOT_FORWARDED[name] = ""
@@ -274,6 +274,8 @@ local function build_auth_request(txn, rules, uri)
   local method = txn.f:method()
   local url = txn:get_var("txn.scheme") .. "://" .. txn.f:req_fhdr("host") .. uri
   return "GET " .. rules.ask[1] .. " HTTP/1.1\r\nhost: " .. rules.host[1] .. "\r\nx-shoal-port: " .. rules.port[1]
+    -- The service picks its policy by this name, and a trusted proxy may pass on one that its client has made up.
+    .. "\r\nx-forwarded-host: " .. txn.f:req_fhdr("host")
     .. "\r\nx-forwarded-method: " .. method .. "\r\nx-forwarded-uri: " .. uri
     .. "\r\nx-original-method: " .. method .. "\r\nx-original-url: " .. url .. headers,
     url
