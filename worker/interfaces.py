@@ -675,6 +675,9 @@ class Sandbox(Protocol):
     async def count_connections(self, task_id: Id) -> int:
         """Return the number of open connections routed through services, or 0 if the task has exited."""
 
+    async def wait_for_requests(self, task_id: Id) -> None:
+        """Wait until the HTTP ingress requests that may be open on a deregistered task have ended."""
+
     async def get_listeners(self, task_id: Id, pid: int) -> Listeners | None:
         """Return the TCP ports that the task is listening on, or None if unknown."""
 

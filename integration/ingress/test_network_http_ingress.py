@@ -44,6 +44,7 @@ class Named(Echo):
     """Says by which task it answers."""
 
     task = ""
+    disable_nagle_algorithm = True
 
     def extra(self) -> dict[str, object]:
         return {"task": self.task}
@@ -124,8 +125,43 @@ async def test_a_client_with_a_cookie_stays_with_its_task_through_every_node_unt
         seat = Path(jar).read_text().split()[-1]
         among_others = await asked(world, two.host, "-b", with_cookies(f"shoal={seat}"))
         assert among_others.keys() == {task}
+        for node in (one, two):
+            assert await browse(world, node.host, "-b", jar, times=8) == {task}
         gone = next(one for one in tasks if one.id == task)
         await cluster.set_ready(gone, ready=False)
         (after,) = await asked(world, three.host, "-b", jar, "-c", jar, times=4)
         assert after != task
         assert (await asked(world, one.host, "-b", jar)).keys() == {after}
+
+
+async def browse(client: Host, node: Host, *flags: str, times: int = 60) -> set[str]:
+    """Return the tasks that answer on one kept-alive connection. Every request must succeed."""
+    options = curl_flags("-H", "Host: app.example.org", *flags)
+    urls = f"http://{node.address}/[1-{times}]"
+    output = await asyncio.to_thread(client.run, "curl", "-s", "-m", str(WAIT_TIMEOUT), *options, urls)
+    tasks = re.findall(r'"task": "([^"]*)"', output)
+    assert len(tasks) == times, output[-500:]
+    return set(tasks)
+
+
+async def test_kept_alive_requests_follow_each_change_of_tasks(cluster: Rig) -> None:
+    one, two, three = cluster.nodes
+    cluster.service("app", *([network(1)] if two.linked else []), ports=[BEHIND], web=site("app.example.org"))
+    # Another node can't choose among the tasks of a node with the userspace datapath.
+    tasks = [await cluster.run("app", node, serve=False) for node in (one, two, two if two.linked else three)]
+    world, everyone = cluster.lab.host("world", "10.99.0.9/24"), {task.id for task in tasks}
+    with serving(*tasks[:2]):
+        with serving(tasks[2]):
+            for task in tasks:
+                for ready in (False, True):
+                    await cluster.set_ready(task, ready=ready)
+                    for node in (one, two):
+                        assert await browse(world, node.host) == everyone - (set() if ready else {task.id})
+            await one.stop()
+            assert await browse(world, one.host) == everyone
+            await one.start()
+            await one.plane.deregister(tasks[0].id)  # before it has heard from a manager
+            assert await browse(world, one.host) == everyone - {tasks[0].id}
+            await one.plane.reregister(tasks[0].id)
+        await cluster.set_ready(tasks[2], ready=False)
+        assert await browse(world, one.host) == everyone - {tasks[2].id}

@@ -40,6 +40,9 @@ from testkit.browsers import CHROME, COOKIES, FIREFOX, curl_flags, with_cookies
 from testkit.certificates import self_signed
 from testkit.netlab import Host, Lab, lab_skip_reason
 from testkit.waits import WAIT_TIMEOUT, wait_until
+from worker.data_plane.plan.published_ports import PublishedPort
+from worker.data_plane.plan.service_entries import ServiceEntries
+from worker.data_plane.plan.service_state import NO_SERVICES, ServiceState, with_service_entries
 from worker.data_plane.web.controller import IngressController
 from worker.data_plane.web.driver import PROXY_SOCKET, ProxyUnavailable, WebProxy, lookup_proxy_owner
 from worker.data_plane.web.plan import build_console_ca_bundle
@@ -139,6 +142,13 @@ def site(port: int, *places: str, users: tuple[str, ...] = (), compress: bool = 
         for host, _, path in [place.partition("/")]
     )
     return WebSite(routes=routes, ports={80: port}, users=users, compress=compress)
+
+
+def with_lanes(*ports: int) -> ServiceState:
+    """Return a state in which each of these backend ports has two tasks."""
+    tasks = {"1/a": "10.96.0.2", "2/b": "10.96.0.3"}
+    published = (PublishedPort(protocol="tcp", port=port, target=80, web=True, tasks=tasks) for port in ports)
+    return with_service_entries(NO_SERVICES, {"s": ServiceEntries(published=tuple(published))})
 
 
 def curl(host: Host, url: str, *flags: str, browser: Mapping[str, str] = CHROME) -> str:
@@ -951,4 +961,6 @@ async def test_grpc_reaches_tasks_that_are_asked_by_http2(
     for call, status_code in (("echo", 0), ("fail", 5)):
         said = await asyncio.to_thread(curl, host, f"https://chat.example.org/test/{call}", *flags)
         assert f"grpc-status: {status_code}" in said
+        # Nothing listens on the lanes, so the next call needs a retry.
+        await proxy.update_lanes(with_lanes(CHAT))
     server.stop(None).wait()

@@ -10,7 +10,8 @@ import subprocess
 import threading
 import time
 from collections import Counter
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
+from itertools import product
 
 import pytest
 from msgspec.structs import replace
@@ -73,6 +74,13 @@ class Application(Echo):
             self.wfile.write(f"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n{framing}".encode())
             self.cuts.acquire(timeout=WAIT_TIMEOUT)
             self.close_connection = True
+        elif self.path.startswith("/stream/"):
+            self.wfile.write(f"HTTP/1.1 200 OK\r\nContent-Type: text/{self.path[8:]}\r\n\r\n1\n".encode())
+            self.cuts.acquire(timeout=WAIT_TIMEOUT)
+            self.close_connection = True
+        elif self.path == "/auth-host":
+            hosts = ",".join(self.headers.get_all("X-Forwarded-Host"))
+            self.wfile.write(f"HTTP/1.1 200 OK\r\nRemote-User: {hosts}\r\nContent-Length: 0\r\n\r\n".encode())
         elif self.path == "/auth":
             self.check_user(self.headers["X-User"])
         elif self.path[1:4].isdigit():
@@ -523,3 +531,54 @@ async def test_url_check_is_redirected_but_not_restricted_or_counted(host, proxy
     assert curl(host, f"https://{address}").split() == [URL_CHECK_MARKER, "https"]
     assert "key=" not in await proxy._send_command(f"show table {METRICS_TABLE}")
     assert status(host, "https://app/api") == "401"
+
+
+async def test_only_a_trusted_proxy_sets_the_forwarded_host_and_never_for_the_auth_service(host, proxy):
+    login = WebLogin(service="auth", port=80, path="/auth-host")
+    sites = [
+        replace(site(APP), routes=(restricted("app", login=login),)),
+        replace(site(API, "auth"), service="auth"),
+    ]
+    forwarded = {"X-Forwarded-Host": "www"}
+    for is_trusted, headers, expected in (
+        (True, forwarded, "www"),
+        (True, {}, "app"),
+        (False, forwarded, "app"),
+    ):
+        await proxy.configure(
+            sites, WebProxyConfig(trusted_proxies={host.address: "headers"} if is_trusted else {})
+        )
+        with connect(host) as connection:
+            seen = json.loads(send(connection, "app", **headers)[1])
+        assert (seen["x-forwarded-host"], seen["remote-user"]) == (expected, "app")
+
+
+async def test_open_requests_exclude_idle_connections_websockets_and_event_streams(host, proxy):
+    await serve(proxy, app=site(APP, "app"), api=site(API, "api"), chat=site(CHAT, "chat.example.org"))
+    with ExitStack() as cleanup:
+        for end in await test_web_proxy.talking(host):
+            cleanup.enter_context(end)
+        # Before HAProxy 3.0, a POST that is not its connection's first request takes the loop.
+        for method, (name, kind) in product(("GET", "POST"), (("app", "event-stream"), ("api", "csv"))):
+            connection = cleanup.enter_context(connect(host))
+            send(connection, "app/200")
+            connection.request(method, f"/stream/{kind}", headers={"Host": name, "Accept-Encoding": "gzip"})
+            cleanup.enter_context(connection.getresponse())
+        send(cleanup.enter_context(connect(host)), "app/200")
+        requests = await proxy.list_open_requests()
+        assert list(requests.values()) == [API, API]
+        for stream in requests:
+            assert await proxy.list_open_requests(stream) == {stream: API}
+        Application.cuts.release(4)
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        while stream in await proxy.list_open_requests(stream):
+            await asyncio.sleep(0.02)
+
+
+async def test_request_whose_task_refuses_it_is_retried_on_any_task(host, proxy):
+    """Without the kernel's rules, all lanes refuse connections, and only the port itself is served."""
+    route = restricted("app", login=WebLogin(service="auth", port=80, path="/200"))
+    await serve(proxy, app=replace(site(APP), routes=(route,)), auth=site(API, "auth"))
+    await proxy.update_lanes(test_web_proxy.with_lanes(APP, API))
+    with connect(host) as connection:
+        assert [send(connection, "app/200", method)[0] for method in ("GET", "GET", "POST")] == [200] * 3

@@ -63,6 +63,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     registry_auth: str = ""
     # 5 s, the default of `--drain-timeout`.
     drain_timeout: int = 5_000_000_000
+    request_timeout: int = 0
+    """For a stopping task, the time until which open HTTP ingress requests extend `drain_timeout`."""
     endpoint_version: int = 0
     """For a stopping task, the first endpoint version that excludes it. The task stops only after every ready
     node has applied that version.
@@ -363,7 +365,25 @@ class UpgradeOrder(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=Tr
     """Nanoseconds."""
 
 
+class AwaitRequests(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=22, tag_field="t"):
+    """Asks another node to report when the requests that its proxy has open on these ports have ended."""
+
+    node_id: Id
+    """The recipient. The leader relays the message, and replaces this with the sender."""
+    task_id: Id
+    """The stopping task that waits."""
+    ports: tuple[int, ...]
+
+
+class RequestsEnded(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=23, tag_field="t"):
+    """The answer to `AwaitRequests`, which is relayed in the same way."""
+
+    node_id: Id
+    task_id: Id
+
+
 MaintenanceOrder = RebootOrder | UpgradeOrder
+RequestsMessage = AwaitRequests | RequestsEnded
 
 ToNode = (
     Welcome
@@ -376,6 +396,7 @@ ToNode = (
     | OpenStreamRequest
     | RebootOrder
     | UpgradeOrder
+    | RequestsMessage
 )
 
 
@@ -492,7 +513,7 @@ class DescriptionChanged(
     description: NodeDescription
 
 
-FromNode = Hello | NodeHeartbeat | Statuses | EndpointsApplied | DescriptionChanged
+FromNode = Hello | NodeHeartbeat | Statuses | EndpointsApplied | DescriptionChanged | RequestsMessage
 
 
 # -- Logs ----------------------------------------------------------------------------------------------------

@@ -406,6 +406,8 @@ INTERNAL_PORTS = Feature(17, "waiting for a backend's exposed ports")
 """PortHistory.internal. Implicit: below this level, a backend without checks is ready when it starts."""
 PAST_READINESS = Feature(17, "recording that a task was ready")
 """Task.was_ready. Implicit: below this level, it is not set."""
+REQUEST_DRAINING = Feature(17, "waiting for the open requests of a stopping task")
+"""AssignedTask.request_timeout and RequestsMessage. Implicit: below this level, they are not sent."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

@@ -100,5 +100,10 @@ class Datapath(HostInterfaces, Protocol):
         addresses.
         """
 
+    async def find_forwarding_nodes(self, address: str, ports: Collection[int]) -> Collection[int] | None:
+        """Return the numbers of the nodes that have connections to a local task over the routing mesh,
+        through these published TCP ports. None if that is unknown.
+        """
+
     async def wait_for_pending_connections(self) -> None:
         """Wait until in-flight connections have reached their tasks, so that they can be counted."""

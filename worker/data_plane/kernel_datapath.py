@@ -28,6 +28,7 @@ from worker.data_plane.crypt.driver import EncryptionController, choose_encrypti
 from worker.data_plane.datapath import DNS_UNAVAILABLE_PREFIX, ReconcileResult
 from worker.data_plane.dns.client import DnsServerClient
 from worker.data_plane.kernel.change_monitor import ChangeMonitor
+from worker.data_plane.kernel.conntrack import find_open_zones
 from worker.data_plane.kernel.firewall_checker import FirewallChecker
 from worker.data_plane.kernel.host_firewall import HostFirewallReport
 from worker.data_plane.kernel.interfaces import remove_interfaces_by_address, route_replies
@@ -251,6 +252,10 @@ class KernelDatapath:
 
     async def get_relayed_bytes(self) -> Mapping[tuple[str, str], int]:
         return await self._run_in_worker(KernelReconciler.read_relayed_bytes)
+
+    async def find_forwarding_nodes(self, address: str, ports: Collection[int]) -> Collection[int] | None:
+        # A dump can be slow, and must not hold up the worker thread.
+        return await asyncio.to_thread(find_open_zones, self._namespace, address, ports)
 
     async def wait_for_pending_connections(self) -> None:
         """Return immediately. The kernel forwards a connection's handshake, so none is ever pending."""

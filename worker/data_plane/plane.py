@@ -59,6 +59,7 @@ from worker.data_plane.web.controller import (
 from worker.data_plane.web.driver import PROXY_SOCKET, WebProxy
 from worker.data_plane.web.metrics import SiteMetrics
 from worker.data_plane.web.monitor import RequestMonitor
+from worker.data_plane.web.open_requests import OpenRequests
 from worker.interfaces import (
     ContainerState,
     EngineError,
@@ -132,6 +133,7 @@ class DataPlane:
         self._proxy = proxy
         self._ingress = IngressController(proxy, console_handler)
         self._requests = RequestMonitor(proxy, clock)
+        self.open_requests = OpenRequests(proxy, clock, node_id)
         self._web_pass: _WebPass | None = None
         self._is_resync = False
         """True from the first to the last part of a complete update."""
@@ -222,6 +224,7 @@ class DataPlane:
             Auxiliary(self._ingress.run, "console forwarder", "the console is unreachable through this node"),
             Auxiliary(self._repair_loop, "network repair", "changes by other programs are not repaired"),
             Auxiliary(self._reset_loop, "connection reset", "connections to lost tasks stay open"),
+            Auxiliary(self.open_requests.run, "request watch", "web tasks take up to 30 s to stop"),
         )
 
     async def run(self) -> None:
@@ -698,6 +701,26 @@ class DataPlane:
             local_task.namespace,
             (*local_task.addresses.values(), local_task.gateway_address),
         )
+
+    async def wait_for_requests(self, task_id: Id) -> None:
+        """Wait for the requests that may be open on the task, unless that would prolong an outage."""
+        view, local_task = self._state.view, self._state.tasks.get(task_id)
+        service = None if local_task is None else view.services.get(local_task.service_id)
+        if service is None or service.web is None:
+            return
+        if not any(
+            (other.ready or other.fallback) and other.task_id != task_id for other in service.backends
+        ):
+            return
+        ports = sorted(service.web.ports.values())
+        numbers = await self._datapath.find_forwarding_nodes(self._get_traffic_address(task_id), ports)
+        nodes = [
+            peer.node_id
+            for peer in view.peers.values()
+            if peer.serves_http_ingress
+            and (numbers is None or peer.number in numbers or not peer.in_routing_mesh)
+        ]
+        await self.open_requests.wait(task_id, ports, {self._node_id, *nodes})
 
     async def get_listeners(self, task_id: Id, pid: int) -> Listeners | None:
         """Return the TCP ports that are open in the network namespace of the task's process."""

@@ -160,6 +160,10 @@ class UserspaceDatapath:
         """Return no counters: WireGuard requires the kernel datapath."""
         return {}
 
+    async def find_forwarding_nodes(self, address: str, ports: Collection[int]) -> Collection[int] | None:  # noqa: ARG002 - required by the interface
+        """Return None: only the helper process knows its clients."""
+        return None
+
     async def wait_for_pending_connections(self) -> None:
         with suppress(HelperUnavailable):  # without a helper there are no connections
             await self._balancer.wait_for_pending_connects()

@@ -902,11 +902,24 @@ class TaskRunner:
         return winner == 0
 
     async def _wait_drained(self) -> None:
-        """Wait for open connections to close, up to the service's drain timeout."""
-        clock = self._context.clock
-        deadline = clock.monotonic() + self.task.drain_timeout / SECOND
-        while clock.monotonic() < deadline and await self._context.sandbox.count_connections(self.task.id):
-            await clock.sleep(DRAIN_POLL_INTERVAL)
+        """Wait for open connections to close, up to the drain timeout. Open HTTP requests may take longer."""
+        clock, sandbox, task = self._context.clock, self._context.sandbox, self.task
+        started_at = clock.monotonic()
+
+        async def wait_closed(timeout: int) -> None:
+            while clock.monotonic() < started_at + timeout / SECOND and await sandbox.count_connections(
+                task.id
+            ):
+                await clock.sleep(DRAIN_POLL_INTERVAL)
+                # A host shutdown allows only for the drain timeout.
+                if self._context.should_stop_for_shutdown(task):
+                    timeout = task.drain_timeout
+
+        if task.request_timeout and await sandbox.count_connections(task.id):
+            await wait_first(
+                lambda: sandbox.wait_for_requests(task.id), lambda: wait_closed(task.request_timeout)
+            )
+        await wait_closed(task.drain_timeout)
 
     async def _pre_stop(self, action: do.PreStop) -> None:
         """Run the pre-stop hooks, and report their end and any failure."""

@@ -135,7 +135,8 @@ OPTIONS = (
         "drain-timeout",
         "DrainTimeout",
         ValueSyntax.DURATION,
-        "Time to let open connections drain before stopping a task (ms|s|m|h)",
+        "Time to let open connections drain before stopping a task (ms|s|m|h). If unset, a start-first "
+        "web service also gives open requests 30s",
         default="5s",
         for_teams=True,
         inherited_by=Inheritor.ALL,

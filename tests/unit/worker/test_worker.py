@@ -405,6 +405,25 @@ async def test_connections_that_stay_open_are_cut_after_the_drain_timeout(stage:
         assert stage.states("t1")[-1] == "shutdown"
 
 
+@pytest.mark.parametrize(("request_seconds", "stops_at"), [(1, 5), (8, 8), (99, 12)])
+async def test_open_request_extends_the_drain_until_it_ends_or_times_out(
+    stage: Stage, request_seconds: int, stops_at: int
+) -> None:
+    async with stage.daemon() as daemon:
+        await daemon.complete(CONNECTED)
+        daemon.sandbox.connections["t1"] = 2
+        ended = daemon.sandbox.requests_ended["t1"] = asyncio.Event()
+        await daemon.step(
+            replace(STOPPING, drain_timeout=5 * SECOND, request_timeout=12 * SECOND), settle=0.5
+        )
+        for second in range(1, stops_at + 1):
+            assert stage.states("t1")[-1] == "running"
+            if second == request_seconds:
+                ended.set()
+            await stage.clock.advance(1)
+        assert stage.states("t1")[-1] == "shutdown"
+
+
 # -- others meddle -------------------------------------------------------------------------------------------
 async def test_a_restart_by_somebody_else_fails_the_task_and_is_stopped(stage: Stage) -> None:
     async with stage.daemon() as daemon:

@@ -7,6 +7,8 @@ the IPv4 addresses, so that `plan.flows` can treat both families alike.
 import socket
 import struct
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing
+from pathlib import Path
 from typing import NamedTuple
 
 from shoal_common.kernel.netlink import (
@@ -38,6 +40,7 @@ _CLOSED_STATES = (b"\x07", b"\x08")
 _FILTER_SOURCE, _FILTER_PROTOCOL, _FILTER_DESTINATION_PORT = 1 << 0, 1 << 3, 1 << 5
 _IPS_SEEN_REPLY, _IPS_DST_NAT = 1 << 1, 1 << 5
 _ENOENT = 2
+_NETLINK_NETFILTER = 12
 _PROTOCOL_NUMBERS = {TCP: socket.IPPROTO_TCP, UDP: socket.IPPROTO_UDP}
 _PROTOCOL_NAMES = {number: name for name, number in _PROTOCOL_NUMBERS.items()}
 _GET_ELEMENTS = 0xA0D  # NFT_MSG_GETSETELEM of the nf_tables subsystem
@@ -90,6 +93,23 @@ def dump_flows(netlink: Netlink, query: FlowQuery, family: int = socket.AF_INET)
         # Older kernels ignore the filter.
         if flow.protocol == query.protocol:
             yield flow
+
+
+def find_open_zones(namespace: Path | None, address: str, ports: Iterable[int]) -> set[int] | None:
+    """Return the zones of the open TCP flows that lead from these ports to `address`, or None after an error.
+
+    A flow's zone is the number of the node that has forwarded it.
+    """
+    try:
+        with closing(Netlink(_NETLINK_NETFILTER, namespace=namespace)) as netlink:
+            return {
+                int.from_bytes(parse_attributes(parse_attributes(flow.raw_key, 4)[_ORIGINAL])[_TUPLE_ZONE])
+                for port in ports
+                for flow in dump_flows(netlink, FlowQuery(protocol=TCP, port=port, reply_source=address))
+                if flow.is_forwarded and not flow.is_closed
+            }
+    except OSError:
+        return None
 
 
 def _read_tcp_state(fields: Mapping[int, bytes]) -> bytes:

@@ -279,7 +279,7 @@ def _build_seats(stage: _Stage, pool: Pool, subnet: str, previous: _PortPools) -
 def _with_seats(
     seats: _Seats, stage: _Stage, changed: Mapping[int, tuple[int, str]], removed: Iterable[int]
 ) -> _Seats:
-    """Apply changes by slot or lane. `changed` holds each task's number on the routing mesh and its address."""
+    """Apply changes by slot or lane. `changed` holds each task's slot or tag, and its address."""
     port, has_sources = stage.port, has_slot_sources(seats.subnet)
     keys = {number: f"{format_lane_key(number)} . {port.port}" for number in (*changed, *removed)}
     local = {number: task for number, task in seats.local.items() if number not in keys}

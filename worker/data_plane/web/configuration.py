@@ -67,6 +67,7 @@ from worker.data_plane.web.request_log import (
     UPLOAD_CAUSE,
 )
 from worker.data_plane.web.rules import CONSOLE_PORT, RATE_LIMIT_KEY, RULES_SCRIPT
+from worker.data_plane.web.streams import MARK_EVENT_STREAM
 
 CRT_LIST_FILE = "certificates"
 """HAProxy crt-list of the certificates and their hostnames."""
@@ -444,7 +445,7 @@ def _render_response_rules() -> str:
     return f"""{_IF_LUA}  http-response lua.answer if {{ var(txn.edits_response) -m found }}
 .endif
   http-response set-header Cache-Control no-store if {is_generated}
-{_render_accounting("http-response", "status")}{_render_sampling()}  http-response allow if {{ status lt 400 }}
+{MARK_EVENT_STREAM}{_render_accounting("http-response", "status")}{_render_sampling()}  http-response allow if {{ status lt 400 }}
   http-response set-var(txn.cause) str(proxy) if {is_generated}
   http-response del-header {_GENERATED_HEADER}
   http-after-response set-var(res.count) sc_inc_gpc0(0) if {is_uncounted} {{ status 401:499 }}
@@ -559,7 +560,7 @@ def _render_loopback(settings: ProxySettings) -> str:
     Unsafe requests use it from the start, except with HAProxy 3, which reports the failure of any new backend
     connection.
     """
-    options = f"""{_NO_REUSE_OPTIONS}{_LEAVE_LANE}  http-response set-var(txn.answered) bool(1)
+    options = f"""{_NO_REUSE_OPTIONS}{_LEAVE_LANE}{MARK_EVENT_STREAM}  http-response set-var(txn.answered) bool(1)
   http-after-response set-header {_GENERATED_HEADER} 1 if !{{ var(txn.answered) -m found }} {{ status ge 500 }}
 """
     return f"""frontend {_LOOP}

@@ -59,6 +59,7 @@ from worker.data_plane.web.plan import (
 )
 from worker.data_plane.web.request_log import RequestPipe
 from worker.data_plane.web.rules import RULES_SCRIPT
+from worker.data_plane.web.streams import Stream, parse_open_requests
 
 PROXY_SOCKET = "web.sock"
 PROXY_DIR = ".web"
@@ -522,12 +523,14 @@ class WebProxy:
         """Send one Runtime API command and return the response. Raises ProxyUnavailable."""
         try:
             async with asyncio.timeout(_COMMAND_TIMEOUT):
-                reader, writer = await asyncio.open_unix_connection(str(self._control_socket))
-                try:
-                    writer.write(f"{command}\n".encode())
-                    return (await reader.read()).decode(errors="replace")
-                finally:
-                    writer.close()
+                # Each change of a task sends a command, and asyncio's streams would add to its cost.
+                with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as connection:
+                    loop, response = asyncio.get_running_loop(), bytearray()
+                    connection.connect(str(self._control_socket))  # never waits on a Unix socket
+                    await loop.sock_sendall(connection, f"{command}\n".encode())
+                    while chunk := await loop.sock_recv(connection, _MAX_COMMAND_BYTES):
+                        response += chunk
+                    return response.decode(errors="replace")
         except OSError as error:  # includes TimeoutError
             raise ProxyUnavailable(f"HAProxy is not responding: {error}") from error
 
@@ -539,6 +542,14 @@ class WebProxy:
         response = await self._send_command("prompt\n" + "\n".join((*commands, "quit")))
         # HAProxy prints a ">" prompt per command and a "+" prompt per payload line.
         return [part.lstrip("+ ") for part in response.split("\n> ")[1:-1]]
+
+    async def list_open_requests(self, only: Stream | None = None) -> Mapping[Stream, int]:
+        """Return the backend port of each open request, or of one. Raises ProxyUnavailable."""
+        if not self._process.is_alive:
+            return {}
+        if only is not None:
+            return parse_open_requests(await self._send_command(f"show sess {only.address}"))
+        return await asyncio.to_thread(parse_open_requests, await self._send_command("show sess all"))
 
     async def fetch_counters(self) -> CounterReading | None:
         """Return the request counters since HAProxy started, or None if it is not responding."""

@@ -1,0 +1,56 @@
+"""A stopping task waits for the requests that were open on its ports, on each node that it asks."""
+
+import asyncio
+
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
+from shoal_common.api.assignment import AwaitRequests, RequestsEnded
+from worker.data_plane.web.driver import ProxyUnavailable
+from worker.data_plane.web.open_requests import REPEAT_INTERVAL, OpenRequests
+from worker.data_plane.web.streams import Stream
+
+
+class Proxy:
+    def __init__(self, requests):
+        self.requests = requests
+
+    async def list_open_requests(self, only=None):
+        if self.requests is None:
+            raise ProxyUnavailable
+        return {
+            key: port for key, port in self.requests.items() if only is None or only.address == key.address
+        }
+
+
+async def test_wait_ends_with_the_last_request_that_was_open_on_the_port():
+    slow, other_service = {Stream("a", "1"): 80}, {Stream("c", "3"): 81}
+    clock, proxy = ManualClock(), Proxy(slow | {Stream("b", "2"): 80} | other_service)
+    requests = OpenRequests(proxy, clock, "n1")
+    async with background(requests.run):
+        waiting = asyncio.create_task(requests.wait("t1", [80], ["n1"]))
+        for current in (proxy.requests, slow | other_service, None):
+            proxy.requests = current
+            await clock.advance(4)
+            assert not waiting.done()
+        proxy.requests = {Stream("a", "4"): 80} | other_service
+        await clock.advance(0.5)
+        assert waiting.done()
+
+
+async def test_question_is_repeated_to_the_nodes_that_have_not_answered():
+    clock, sent = ManualClock(), []
+    requests = OpenRequests(Proxy({}), clock, "n1")
+
+    async def record():
+        async for message in requests.messages():
+            sent.append(message)
+
+    async with background(record):
+        waiting = asyncio.create_task(requests.wait("t1", [80], ["n2", "n3"]))
+        await clock.advance(1)
+        requests.receive(RequestsEnded(node_id="n2", task_id="t1"))
+        requests.receive(RequestsEnded(node_id="n3", task_id="another"))
+        await clock.advance(REPEAT_INTERVAL)
+        assert sent == [AwaitRequests(node_id=node, task_id="t1", ports=(80,)) for node in ("n2", "n3", "n3")]
+        requests.receive(RequestsEnded(node_id="n3", task_id="t1"))
+        await waiting

@@ -1,0 +1,100 @@
+"""Tells a stopping task's node when the requests that the proxies have sent to it have ended.
+
+That node sees only connections, and can't tell a slow response from an idle connection or an event stream. It
+therefore asks the nodes that have connections to the task, through the leader. Each one notes the requests
+that its proxy has open on the service's ports, and answers once those have ended. A proxy does not know which
+task the kernel has chosen, so they can include requests to other replicas.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Collection, Mapping
+from contextlib import suppress
+from typing import Protocol
+
+from shoal_common.aio.clock import Clock
+from shoal_common.aio.watched_value import WatchedValue
+from shoal_common.api.assignment import AwaitRequests, RequestsEnded, RequestsMessage
+from shoal_common.api.ids import Id
+from worker.data_plane.web.driver import ProxyUnavailable
+from worker.data_plane.web.streams import Stream
+
+POLL_INTERVAL = 0.2
+REPEAT_INTERVAL = 3.0
+"""Seconds until a question is repeated, because it is lost with a session or a daemon."""
+
+
+class RequestSource(Protocol):
+    async def list_open_requests(self, only: Stream | None = None) -> Mapping[Stream, int]:
+        """Return the backend port of each open request. Raises ProxyUnavailable."""
+
+
+class OpenRequests:
+    """Asks for this node's tasks, and answers for its proxy. Implements `worker.session.RequestExchange`."""
+
+    def __init__(self, proxy: RequestSource, clock: Clock, node_id: Id) -> None:
+        self._proxy, self._clock, self._node_id = proxy, clock, node_id
+        self._awaited: dict[Id, WatchedValue[frozenset[Id]]] = {}
+        """The nodes that have yet to answer, by local task."""
+        self._asked_at: dict[AwaitRequests, float] = {}
+        self._watched: dict[AwaitRequests, list[Stream]] = {}
+        self._has_questions = asyncio.Event()
+        self._outbox: asyncio.Queue[RequestsMessage] | None = None
+
+    async def wait(self, task_id: Id, ports: Collection[int], nodes: Collection[Id]) -> None:
+        """Wait until the requests that the nodes now have open on these backend ports have ended."""
+        awaited = self._awaited[task_id] = WatchedValue(frozenset(nodes))
+        try:
+            while awaited.value:
+                for node_id in sorted(awaited.value):
+                    self._send(AwaitRequests(node_id=node_id, task_id=task_id, ports=tuple(ports)))
+                with suppress(TimeoutError):
+                    async with self._clock.timeout(REPEAT_INTERVAL):
+                        await awaited.wait_until(lambda remaining: not remaining)
+        finally:
+            del self._awaited[task_id]
+
+    def receive(self, message: RequestsMessage) -> None:
+        if isinstance(message, AwaitRequests):
+            self._asked_at[message] = self._clock.monotonic()
+            self._has_questions.set()
+        elif (awaited := self._awaited.get(message.task_id)) is not None:
+            awaited.set(awaited.value - {message.node_id})
+
+    async def messages(self) -> AsyncIterator[RequestsMessage]:
+        """Yield the messages for other nodes, for the duration of one session."""
+        outbox = self._outbox = asyncio.Queue()
+        while True:
+            yield await outbox.get()
+
+    def _send(self, message: RequestsMessage) -> None:
+        if message.node_id == self._node_id:
+            self.receive(message)
+        elif self._outbox is not None:
+            self._outbox.put_nowait(message)
+
+    async def run(self) -> None:
+        """Answer questions until canceled."""
+        while True:
+            await self._has_questions.wait()
+            # A question is no longer repeated once its task has stopped.
+            oldest = self._clock.monotonic() - 3 * REPEAT_INTERVAL
+            self._asked_at = {question: at for question, at in self._asked_at.items() if at > oldest}
+            self._watched = {key: streams for key, streams in self._watched.items() if key in self._asked_at}
+            with suppress(ProxyUnavailable):  # a busy proxy may still have requests
+                await self._answer()
+            if not self._asked_at:
+                self._has_questions.clear()
+            await self._clock.sleep(POLL_INTERVAL)
+
+    async def _answer(self) -> None:
+        # The whole list can take megabytes, so new questions share it, and then watch one request at a time.
+        if new := self._asked_at.keys() - self._watched.keys():
+            requests = await self._proxy.list_open_requests()
+            for question in new:
+                self._watched[question] = [key for key, port in requests.items() if port in question.ports]
+        for question, streams in list(self._watched.items()):
+            while streams and streams[-1] not in await self._proxy.list_open_requests(streams[-1]):
+                streams.pop()
+            if not streams:
+                del self._watched[question], self._asked_at[question]
+                self._send(RequestsEnded(node_id=question.node_id, task_id=question.task_id))

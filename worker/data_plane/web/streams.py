@@ -1,0 +1,26 @@
+"""Finds the open requests in HAProxy's `show sess` output, which calls each one a stream. No I/O."""
+
+import re
+from typing import NamedTuple
+
+MARK_EVENT_STREAM = "  http-response set-nice 1 if { res.fhdr(content-type) -m beg -i text/event-stream }\n"
+"""The output has no headers or variables, but it shows the scheduling priority. One step is negligible."""
+_HEADING = re.compile(r"^(0x[0-9a-f]+): \[[^\]]*\] id=(\d+)", re.MULTILINE)
+_BACKEND_PORT = re.compile(r"^ +server=\S+ \(id=\d+\) addr=127\.[\d.]+:(\d+)", re.MULTILINE)
+_ENDLESS = re.compile(r"^ +(task=\S+ \(state=\S+ nice=1 |txn=.* status=101 )", re.MULTILINE)
+
+
+class Stream(NamedTuple):
+    address: str
+    """Selects the stream in a command. A later stream can have the same address."""
+    serial: str
+
+
+def parse_open_requests(output: str) -> dict[Stream, int]:
+    """Return the backend port of each request to a task, except for WebSockets and event streams."""
+    _, *parts = _HEADING.split(output)
+    return {
+        Stream(address, serial): int(port[1])
+        for address, serial, details in zip(parts[::3], parts[1::3], parts[2::3], strict=True)
+        if (port := _BACKEND_PORT.search(details)) and not _ENDLESS.search(details)
+    }
