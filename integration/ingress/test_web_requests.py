@@ -3,6 +3,7 @@
 import asyncio
 import http.client
 import json
+import os
 import re
 import socket
 import ssl
@@ -582,3 +583,13 @@ async def test_request_whose_task_refuses_it_is_retried_on_any_task(host, proxy)
     await proxy.update_lanes(test_web_proxy.with_lanes(APP, API))
     with connect(host) as connection:
         assert [send(connection, "app/200", method)[0] for method in ("GET", "GET", "POST")] == [200] * 3
+
+
+async def test_replaced_process_exits_and_its_successor_gets_the_lanes(proxy, tmp_path):
+    services, previous = test_web_proxy.with_lanes(APP), await proxy._query_pid()
+    await proxy.update_lanes(services)
+    (tmp_path / "web" / "haproxy.cfg").write_text("# of an earlier version")
+    assert await proxy.ensure_running()
+    await proxy.update_lanes(services)
+    assert f" {APP} " in await proxy._send_command("show map lanes")
+    await asyncio.to_thread(wait_until, lambda: not os.path.exists(f"/proc/{previous}/exe"), what="it exits")

@@ -26,6 +26,7 @@ from worker.data_plane.kernel.connections import list_bound_sockets
 from worker.data_plane.kernel.port_reservations import describe_socket_owners
 from worker.data_plane.plan.published_ports import PROXY_PORTS
 from worker.data_plane.plan.service_state import ServiceState
+from worker.data_plane.web.command_channel import CommandChannel
 from worker.data_plane.web.configuration import (
     CHROOT_DIR,
     CRT_LIST_FILE,
@@ -145,6 +146,7 @@ class WebProxy:
         self._maps: dict[str, Mapping[str, str]] = {}
         """Cache of the maps known to be loaded in HAProxy."""
         self._lanes: LaneMap | None = None
+        self._channel = CommandChannel(control)
         self.request_pipe = RequestPipe(control.with_suffix(".requests"))
         self.totals_path = directory / "totals"
 
@@ -214,6 +216,7 @@ class WebProxy:
             self._check_ports_free()
         self._maps.clear()
         self._lanes = None
+        self._channel.close()
         if pid:
             await self._drain_keep_alive_connections(executable)
         self._process.watch(await self._start(executable, config_text, ca_bundle, previous_pid=pid))
@@ -244,6 +247,7 @@ class WebProxy:
         self._process.is_alive = False
         self._maps.clear()
         self._lanes = None
+        self._channel.close()
 
     async def _query_pid(self) -> int:
         """Return the PID that the Runtime API reports, or 0 if it does not respond."""
@@ -479,9 +483,14 @@ class WebProxy:
         if not self._process.is_alive:
             return
         lanes = lanes or LaneMap(parse_lane_map(await self._send_command(f"show map {LANES_MAP}")))
-        for batch in _batch_lines(lanes.update(services)):
-            if error := (await self._send_command(";".join(batch.splitlines()))).strip():
-                raise ProxyUnavailable(f"HAProxy rejected a change of tasks: {error.splitlines()[0]}")
+        for command in lanes.update(services):
+            try:
+                async with asyncio.timeout(_COMMAND_TIMEOUT):
+                    response = await self._channel.send(command)
+            except (OSError, EOFError) as error:  # includes TimeoutError
+                raise ProxyUnavailable(f"HAProxy is not responding: {error}") from error
+            if response:
+                raise ProxyUnavailable(f"HAProxy rejected a change of tasks: {response.splitlines()[0]}")
         self._lanes = lanes
 
     async def _list_certificates(self) -> dict[str, tuple[str, ...]]:
@@ -523,7 +532,7 @@ class WebProxy:
         """Send one Runtime API command and return the response. Raises ProxyUnavailable."""
         try:
             async with asyncio.timeout(_COMMAND_TIMEOUT):
-                # Each change of a task sends a command, and asyncio's streams would add to its cost.
+                # Each change of a sticky task sends a command, and asyncio's streams would add to its cost.
                 with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as connection:
                     loop, response = asyncio.get_running_loop(), bytearray()
                     connection.connect(str(self._control_socket))  # never waits on a Unix socket

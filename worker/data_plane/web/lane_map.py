@@ -4,6 +4,7 @@ An entry does not grow with its service, so a change of tasks is one short comma
 """
 
 from collections.abc import Mapping
+from itertools import chain
 
 from worker.data_plane.plan.lanes import GENERATIONS, LANE_LIMIT, get_lane_address
 from worker.data_plane.plan.published_ports import PublishedPort
@@ -39,9 +40,9 @@ class LaneMap:
         """Return the commands that make the proxy follow `services`."""
         before, self._services = self._services, services
         commands = []
-        for number in diff_maps(before.ports, services.ports)[0]:
-            for port in services.list_ports(number):
-                if port.web and _get_routing(port) not in map(_get_routing, before.list_ports(number)):
+        for number, owners in diff_maps(before.ports, services.ports)[0].items():
+            for port in chain.from_iterable(owners.values()):
+                if port.web and not any(_is_same_routing(old, port) for old in before.list_ports(number)):
                     commands.append(self._advance(port))
         return commands
 
@@ -50,9 +51,13 @@ class LaneMap:
         generation = self._generations[port.port] = (self._generations.get(port.port, -1) + 1) % GENERATIONS
         count = port.lane_count
         value = encode_lanes(get_lane_address(generation, 1 if count else 0), count or 1)
-        return f"{verb} map {LANES_MAP} {port.port} {value}\n"
+        return f"{verb} map {LANES_MAP} {port.port} {value}"
 
 
-def _get_routing(port: PublishedPort) -> tuple[object, ...]:
-    """Return everything that decides where a new connection leads."""
-    return port.web, port.tasks, port.sticky_slots, port.lane_count, port.target, port.old_targets
+def _is_same_routing(old: PublishedPort, new: PublishedPort) -> bool:
+    """Compare everything that decides where a new connection leads."""
+    return (
+        old.tasks == new.tasks
+        and (old.web, old.lane_count, old.sticky_slots) == (new.web, new.lane_count, new.sticky_slots)
+        and (old.target, old.old_targets) == (new.target, new.old_targets)
+    )
