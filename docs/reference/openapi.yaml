@@ -2882,6 +2882,7 @@ components:
         File: {type: string}
         Line: {type: [integer, 'null']}
         AlwaysPull: {type: boolean, description: Resolve the image's tag again even if it is unchanged.}
+        OmitsFilesInPlace: {type: boolean}
         OmitsRestart: {type: boolean, description: True if a Compose file sets no restart policy.}
         AwaitedBy:
           type: array
@@ -2927,6 +2928,7 @@ components:
           properties:
             Text: {type: string}
             Variables: {type: object, additionalProperties: {type: [string, 'null']}}
+            EnvFiles: {type: [array, 'null'], items: {type: string}}
             UnsetVariables: {type: array, items: {type: string}}
             IsProject: {type: boolean}
             Directory: {type: string, description: HOST:PATH. Empty keeps the stored value.}
@@ -3271,6 +3273,10 @@ components:
           description: Values that look like passwords or match a secret are null.
         Author: {type: string}
         Directory: {type: string, description: 'HOST:PATH of a Compose project''s last deploy.'}
+        EnvFiles:
+          type: [array, 'null']
+          items: {type: string}
+          description: The files that supplied that deploy's variables, or null if they are unknown.
         IsProject: {type: boolean}
         DeployedAt: {type: string, format: date-time}
         Version: {type: integer}

@@ -182,3 +182,27 @@ def test_up_follows_a_local_tag(manager, project, define, archive):
     container = project("ps", "-q")
     project("up", "-d")
     assert project("ps", "-q") == container
+
+
+def test_restart_takes_values_only_from_the_deployed_env_file(project, tmp_path):
+    api = {**SERVICE, "network_mode": "none", "secrets": ["key", "note"]}
+    secrets = {"key": {"environment": "PAYMENT_KEY"}, "note": {"file": "note"}}
+    services = {"api": api, "tool": {**api, "depends_on": ["api"], "profiles": ["tools"]}}
+    files = {"compose.yaml": json.dumps({"name": "pflags", "services": services, "secrets": secrets})}
+    files |= {".env": "PAYMENT_KEY=live", "staging": "PAYMENT_KEY=test", "note": "1"}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+
+    def read():
+        return project("exec", "api", "cat", "/run/secrets/key", "/run/secrets/note").strip()
+
+    project("--env-file", "staging", "up", "-d")
+    project("stop")
+    project("run", "tool", "true")
+    assert read() == "test1"
+    (tmp_path / "note").write_text("2")
+    project("restart", "api")
+    assert read() == "test2"
+    (tmp_path / "staging").write_text("PAYMENT_KEY=edited")
+    project("--env-file", "staging", "restart", "api")
+    assert read() == "edited2"

@@ -37,6 +37,8 @@ class StackFile(Value, frozen=True, kw_only=True):
     """Display name, such as USER@HOST. Defaults to the authenticated caller."""
     unset_variables: tuple[str, ...] = ()
     """Variables that the file uses but that have no value. Dropping a stored value requires confirmation."""
+    env_files: tuple[str, ...] | None = None
+    """See `StackSpec.env_files`."""
 
 
 class ValueSource(Value, frozen=True, kw_only=True):

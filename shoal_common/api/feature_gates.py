@@ -289,6 +289,8 @@ def _feature_for_sync(sync: GitOpsState) -> Feature:
 
 
 def _feature_for_deploy(command: DeployStack) -> Feature:
+    if command.spec.env_files is not None:
+        return features.ENV_FILES
     if command.values:
         return features.VALUE_CHANGES
     if command.following is not None and command.following.repository.has_checkout_options:
@@ -496,6 +498,8 @@ def _feature_for_history(change: Change) -> Feature:
 
 
 def _feature_for_stack(stack: Stack) -> Feature:
+    if stack.spec.env_files is not None:
+        return features.ENV_FILES
     if stack.sync_logins:
         return features.SYNC_LOGINS
     if stack.values:

@@ -402,6 +402,8 @@ URL_CHECKS = Feature(16, "checking that a URL reaches the cluster")
 """Implicit: the proxy of an older node would pass the check to the application, so none is sent."""
 KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
+ENV_FILES = Feature(17, "recording a project's env files")
+"""StackSpec.env_files. Implicit: below this level, it is not set."""
 INTERNAL_PORTS = Feature(17, "waiting for a backend's exposed ports")
 """PortHistory.internal. Implicit: below this level, a backend without checks is ready when it starts."""
 PAST_READINESS = Feature(17, "recording that a task was ready")

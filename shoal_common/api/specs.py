@@ -411,6 +411,8 @@ class StackSpec(Value, frozen=True, kw_only=True):
     """True if the file uses Compose semantics rather than stack file semantics."""
     directory: str = ""
     """Directory of a project's last `up`, as HOST:PATH; empty if unknown."""
+    env_files: tuple[str, ...] | None = None
+    """The files that supplied its variables, relative to the directory if inside it. None if unknown."""
 
 
 class IPAMConfig(Value, frozen=True, kw_only=True):

@@ -14,6 +14,7 @@ from manager.store.stack_compression import decompress_services
 from node_agent.docker_api.http.timestamps import format_rfc3339
 from node_agent.docker_api.resources.views import Json, normalize_for_diff
 from shoal_common.api.errors import NotFound
+from shoal_common.api.features import ENV_FILES
 from shoal_common.api.images.images import directory_image_tag
 from shoal_common.api.objects import DeployedService, Network, Service, Stack
 from shoal_common.api.specs import STACK_LABEL
@@ -74,6 +75,7 @@ def stack_file_to_json(snapshot: Snapshot, name: str) -> Json:
         "Variables": dict(stack.spec.variables),
         "Author": stack.spec.author,
         "Directory": stack.spec.directory,
+        **({"EnvFiles": stack.spec.env_files} if snapshot.feature_level >= ENV_FILES.level else {}),
         "IsProject": stack.spec.is_project,
         "DeployedAt": format_rfc3339(stack.deployed_at),
         "Version": stack.version,

@@ -58,7 +58,7 @@ from shoal_common.api.commands import (
     UpdateService,
 )
 from shoal_common.api.errors import Conflict, Forbidden, InvalidArgument, OutOfSequence, ShoalError, TooLarge
-from shoal_common.api.features import VALUE_CHANGES
+from shoal_common.api.features import ENV_FILES, VALUE_CHANGES
 from shoal_common.api.ids import Id
 from shoal_common.api.registry_logins import merge_saved_logins
 from shoal_common.api.services.extensions import Extensions
@@ -255,6 +255,8 @@ class StackDeployer:
             if rejection is None:
                 plan = stack_logins.describe_logins(planned.plan, accepted, rejected)
                 plan = await asyncio.to_thread(_confirm_values, before, manifest, plan, received_at)
+                if _has_new_env_files(before, manifest):
+                    plan = replace(plan, is_file_changed=True)
                 return planned._replace(plan=plan), before
             # A concurrent deploy can cause any rejection, for example by creating one of the services.
             is_same = _get_version(await self._swarm.read(), stack) == _get_version(before, stack)
@@ -381,7 +383,14 @@ def _build_stack_spec(snapshot: Snapshot, manifest: Manifest, author: str) -> St
         author=file.author or author,
         is_project=file.is_project,
         directory=file.directory or ("" if stored is None else stored.spec.directory),
+        env_files=file.env_files if snapshot.feature_level >= ENV_FILES.level else None,
     )
+
+
+def _has_new_env_files(snapshot: Snapshot, manifest: Manifest) -> bool:
+    """Return True if a checkout's `up` must be committed to record its env files."""
+    stored, files = snapshot.stacks.get(manifest.stack), _build_stack_spec(snapshot, manifest, "").env_files
+    return bool(stored and manifest.file.directory and files not in (None, stored.spec.env_files or ()))
 
 
 def _confirm_values(snapshot: Snapshot, manifest: Manifest, plan: Plan, now: int) -> Plan:

@@ -119,14 +119,14 @@ def deploy_and_wait(
     options: UpOptions,
     *,
     prompts: Collection[str],
+    keep_deployed: Callable[[RenderedStack], RenderedStack],
 ) -> None:
     """Deploy the services that another command needs, and wait for them to start. Protected files stay."""
     selection = Selection(options.policies.only)
 
     def render() -> RenderedStack:
-        return render_project(
-            session, project, images, options, files=prepare_files(session, project, selection)
-        )
+        files = prepare_files(session, project, selection)
+        return keep_deployed(render_project(session, project, images, options, files=files))
 
     pending, result = deploy(session, render, prompts=prompts, is_incidental=True)
     if result is not None:

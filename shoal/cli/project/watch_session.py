@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from contextvars import copy_context
 from pathlib import Path
@@ -18,6 +18,7 @@ from shoal.cli.session import Session
 from shoal.client.builder.context import read_dockerignore
 from shoal.client.errors import CliError
 from shoal.client.waiting import WaitLimit
+from shoal.deploy.pending import RenderedStack
 from shoal.deploy.plan import REPLICA_OUTAGE, STALE_VALUES, UNREACHABLE_DATA, UNUSED_DATA
 from shoal.deploy.project import build, built_images
 from shoal.deploy.project.build_tags import Holds
@@ -27,7 +28,11 @@ from stack_specs.compose.model import Build
 from stack_specs.compose.project import Project
 
 
-def create_project_watcher(session: Session, project: Project) -> ProjectWatcher:
+def create_project_watcher(
+    session: Session,
+    project: Project,
+    keep_deployed: Callable[[RenderedStack], RenderedStack] = lambda rendered: rendered,
+) -> ProjectWatcher:
     """Create a watcher for the project's `develop.watch` rules. Raises CliError if there are none."""
     dockerignores = {}
     for service in project.model.services.values():
@@ -70,6 +75,7 @@ def create_project_watcher(session: Session, project: Project) -> ProjectWatcher
                 {name: image},
                 options,
                 prompts=(UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE, STALE_VALUES),
+                keep_deployed=keep_deployed,
             )
         except ServicesNotRunning as error:
             session.warn(error.cause)

@@ -220,6 +220,7 @@ def _build_stack_file(project: Project, converted: ConvertedProject, source: Dep
     )
     if source not in (DeploymentSource.CLI, DeploymentSource.GIT):
         return file
+    file = replace(file, env_files=list_env_files(project))
     # With a `.env` file, variables are assumed to be unset on purpose. A sync's stored one isn't on disk.
     env_file = f"{project.directory}/.env"
     if not (env_file in project.variable_files or os.path.exists(env_file)):
@@ -227,6 +228,13 @@ def _build_stack_file(project: Project, converted: ConvertedProject, source: Dep
     if source is DeploymentSource.GIT:
         return file
     return with_checkout(file, project)
+
+
+def list_env_files(project: Project) -> tuple[str, ...]:
+    """Name the files that supply variables, alike in all checkouts. A link stands for its target."""
+    root = os.path.join(os.path.realpath(project.directory), "")
+    paths = (os.path.realpath(path) if os.path.isfile(path) else path for path in project.variable_files)
+    return tuple(os.fsencode(path.removeprefix(root)).decode(errors="replace") for path in paths)
 
 
 def with_checkout(file: StackFile, project: Project) -> StackFile:

@@ -148,6 +148,13 @@ def _start(session: Session, parsed: ParsedArguments) -> None:
     _reject_paused(session, project, services.keys() - starting.keys())
 
 
+def start_as_deployed(session: Session, project: DeployedProject, services: Mapping[str, Json]) -> None:
+    """Start those of the services that are not running, without deploying anything."""
+    specs = _fetch_start_specs(session, project, services)
+    if starting := {name: spec for name, spec in specs.items() if spec != services[name]["Spec"]}:
+        _update_and_wait(session, project, "Starting", starting)
+
+
 def _reject_paused(session: Session, project: DeployedProject, names: Iterable[str]) -> None:
     """Raise CliError for a paused container, whose task the managers report as running."""
     from shoal.cli.commands.projects.project_views import list_from_nodes  # noqa: PLC0415 - only for `start`
@@ -223,7 +230,7 @@ def _deploy_file_edits(
     """
     if local_project is None or not any(_has_project_files(project.services[name]) for name in specs):
         return False
-    from shoal.cli.project.restart import restart_with_files  # noqa: PLC0415 - only needed for services with files
+    from shoal.cli.commands.projects.restart import restart_with_files  # noqa: PLC0415 - only needed for services with files
 
     return restart_with_files(session, parsed.flags, local_project, project, specs, action=action)
 

@@ -17,7 +17,9 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
+from shoal.cli.commands.projects.foreign_values import ForeignValues, fetch_foreign_values
 from shoal.cli.commands.projects.project import PROJECT_FLAGS, load_project
+from shoal.cli.commands.projects.project_lifecycle import start_as_deployed
 from shoal.cli.confirmations import check_data_location, check_plan, confirm_one_off
 from shoal.cli.containers.attach import AttachOptions, check_tty_input
 from shoal.cli.framework.command import Command, Waits
@@ -168,9 +170,23 @@ def _start_dependencies(
     dependencies = () if flags.is_enabled("no-deps") else project.model.services.keys() - {name}
     if flags.text("pull") == "never":
         require_present_images(session, project, (name, *dependencies))
+    deployed = fetch_deployed_project(session, project.model.name)
+    foreign = ForeignValues()
+    if deployed.services:  # any of them may share a secret with a new dependency
+        foreign = fetch_foreign_values(session, flags, project, deployed.services)
+    if foreign.variables:
+        session.warn(f"! Only new containers get this command's {foreign.describe()}")
+        existing = {key: service for key, service in deployed.services.items() if key in dependencies}
+        start_as_deployed(session, deployed, existing)
+        dependencies = {*dependencies} - existing.keys()
     options = UpOptions(replace(COMPOSE_POLICIES, only=tuple(dependencies)))
     deploy_and_wait(
-        session, project, images, options, prompts=() if flags.is_enabled("yes") else INCIDENTAL_PROMPTS
+        session,
+        project,
+        images,
+        options,
+        prompts=() if flags.is_enabled("yes") else INCIDENTAL_PROMPTS,
+        keep_deployed=foreign.keep_deployed,
     )
 
 

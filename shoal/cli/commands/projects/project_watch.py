@@ -5,14 +5,16 @@ from __future__ import annotations
 from threading import Event
 
 from shoal.cli.commands.projects import up
+from shoal.cli.commands.projects.foreign_values import ForeignValues, fetch_foreign_values
 from shoal.cli.commands.projects.project import PROJECT_FLAGS, load_project
 from shoal.cli.framework.command import Command, Waits
 from shoal.cli.project.failures import ServicesNotRunning
 from shoal.cli.project.watch_session import create_project_watcher
 from shoal.cli.prompts import YES
 from shoal.cli.session import Session
+from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, Flag, ParsedArguments
-from shoal.deploy.deployed import check_manager
+from shoal.deploy.deployed import check_manager, fetch_deployed_project
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -21,7 +23,16 @@ def _watch(session: Session, parsed: ParsedArguments) -> None:
     flags = parsed.flags
     project = load_project(session, flags, parsed.args)
     check_manager(session)
-    watcher = create_project_watcher(session, project)
+    foreign = ForeignValues()
+    if flags.is_enabled("no-up"):
+        deployed = fetch_deployed_project(session, project.model.name).services
+        watched = {
+            key for key, service in project.model.services.items() if service.develop
+        } & deployed.keys()
+        foreign = fetch_foreign_values(session, flags, project, {key: deployed[key] for key in watched})
+        if foreign.variables:
+            raise CliError(f"watching could replace the deployed {foreign.describe()}")
+    watcher = create_project_watcher(session, project, foreign.keep_deployed)
     if not flags.is_enabled("no-up"):
         try:
             up.up.handler(session, ParsedArguments(flags.with_value("detach", True), parsed.args))

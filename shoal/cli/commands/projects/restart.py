@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from shoal.cli.commands.projects.foreign_values import fetch_foreign_values
 from shoal.cli.project import rollout
 from shoal.cli.session import Session
 from shoal.client.flags.parser import Flags
@@ -34,9 +35,16 @@ def restart_with_files(
             "instead"
         )
         return False
+    services = {key: deployed.services[key] for key in specs}
+    foreign = fetch_foreign_values(session, flags, project, services, only_files=True)
+    if foreign.variables:
+        session.warn_once(f"! Keeping the deployed files that depend on {foreign.describe()}")
+    selected = [key for key in specs if ("binds", key) not in foreign.variables]
+    if not selected:
+        return False
     assume_yes = flags.is_enabled("yes")
     selection = Selection(
-        specs.keys(), "restart", confirm=rollout.make_file_prompt(session, assume_yes=assume_yes)
+        selected, "restart", confirm=rollout.make_file_prompt(session, assume_yes=assume_yes)
     )
 
     def render() -> RenderedStack:
@@ -46,7 +54,7 @@ def restart_with_files(
                 f"! {', '.join(sorted(files.rolled_back))}: the files stay as the last rollback left them. "
                 f"To deploy the local ones, run `{Suggestion('up')}`"
             )
-        return render_restart(project, files, deployed.services, specs, session.env)
+        return foreign.keep_deployed(render_restart(project, files, deployed.services, specs, session.env))
 
     try:
         pending, result = rollout.deploy(
