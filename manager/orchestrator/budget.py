@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.drift import EvictionReason, get_placement_constraints, with_template
+from manager.orchestrator.kept_version import reconcile_versions
 from manager.orchestrator.policies import is_updating
 from manager.orchestrator.primary_order import (
     find_primary_slots,
@@ -22,7 +23,6 @@ from manager.orchestrator.primary_order import (
     is_updated_too_early,
     observe_primary,
 )
-from manager.orchestrator.slots import reconcile_slot
 from manager.store.disruption import (
     Budget,
     BudgetState,
@@ -75,9 +75,9 @@ def reconcile_within_budget(
     """Like `slots.reconcile_slot`, but leave the slot alone if the budget forbids stopping its task."""
     budget = context.get_budget(service)
     if budget is None:
-        return reconcile_slot(slot, tasks, service, context)
+        return reconcile_versions(slot, tasks, service, context)
     checkpoint = len(context.changes)
-    is_replaced = reconcile_slot(slot, tasks, service, context)
+    is_replaced = reconcile_versions(slot, tasks, service, context)
     stops = [
         task
         for task in _iter_stopped(context.changes[checkpoint:], context)

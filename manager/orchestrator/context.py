@@ -29,11 +29,12 @@ from manager.orchestrator.drift import (
 )
 from manager.orchestrator.identity import StartGate
 from manager.orchestrator.late_failures import HeartbeatCheck, Judge
-from manager.orchestrator.policies import is_successor
+from manager.orchestrator.policies import is_successor, is_updating
 from manager.orchestrator.port_history import build_port_history
 from manager.orchestrator.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.slot_table import SlotTable
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
+from manager.orchestrator.working_version import is_awaiting_release
 from manager.store.disruption import Budget, BudgetState, find_budget
 from manager.store.identity import is_on_down_node
 from manager.store.indexes import Slot, TemplateKey, slot_of
@@ -137,6 +138,7 @@ class ReconcileContext:
         self._port_histories: dict[TemplateKey, PortHistory | None] = {}
         self._start_gates: dict[Id, StartGate] = {}
         self._release_cache: dict[Id, bool] = {}
+        self._awaiting_cache: dict[TemplateKey, bool] = {}
         self._unschedulable_cache: dict[TemplateKey, bool] = {}
 
     @property
@@ -381,6 +383,17 @@ class ReconcileContext:
         if key not in self._wait_reason_cache:
             self._wait_reason_cache[key] = get_wait_reason(self.snapshot, service)
         return self._wait_reason_cache[key]
+
+    def is_awaiting_release(self, service: Service) -> bool:
+        """Return True during an update, unless a new task works, or has outlasted its monitor period."""
+        key = (service.id, service.template_version)
+        if key not in self._awaiting_cache:
+            progress = self.volatile.get_update_progress(service)
+            has_served = is_updating(service) and any(
+                slot not in progress.failed and slot not in progress.unready_at for slot in progress.ready_at
+            )
+            self._awaiting_cache[key] = not has_served and is_awaiting_release(self.snapshot, service)
+        return self._awaiting_cache[key]
 
     def is_replica_blocked(self, service: Service, slot: Slot, prepared: Task | None = None) -> bool:
         """Return True if the slot is a stateful replica that may not start a new or prepared task yet."""

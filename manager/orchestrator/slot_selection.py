@@ -128,6 +128,10 @@ def _invalidate(table: SlotTable, service: Service, context: ReconcileContext) -
     if rules != table.rules:
         table.rules, table.fallback = rules, None
         table.mark_dirty(table.classes)
+    if context.is_awaiting_release(service) != table.is_awaiting_release:
+        table.is_awaiting_release = not table.is_awaiting_release
+        for slot_class, members in table.members.items():
+            table.mark_dirty(() if slot_class.is_steady and not slot_class.has_work else members)
     if table.failed:
         table.mark_dirty(
             sorted(table.failed.difference(context.volatile.get_update_progress(service).failed))

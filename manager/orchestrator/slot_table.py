@@ -69,6 +69,7 @@ class SlotTable:
         """The inputs that can give any slot work, but rarely do."""
         self.surroundings: object = None
         """The further inputs that the classes of unsteady slots depend on."""
+        self.is_awaiting_release = False
         self.fallback: Service | None = None
         self.backlog = inf
         """The number of dirty slots that the last pass left, if any."""

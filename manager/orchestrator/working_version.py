@@ -15,6 +15,7 @@ from manager.orchestrator.drift import (
     has_equivalent_template,
     is_task_unreachable,
     make_up_to_date_predicate,
+    satisfies_placement,
     with_template,
 )
 from manager.orchestrator.policies import (
@@ -27,6 +28,7 @@ from manager.orchestrator.policies import (
 from manager.store.indexes import Slot, slot_of
 from manager.store.readiness_checks import has_trial
 from manager.store.revisions import is_failing_requests
+from manager.store.serving import is_serving
 from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from manager.store.stopped import is_stopped
@@ -198,6 +200,22 @@ def is_unproven(snapshot: Snapshot, service: Service) -> bool:
     if service.update_status is None and is_new and any(task.is_desired for task in latest):
         return True
     return _failed_from_the_start(snapshot, service, latest)
+
+
+def is_awaiting_release(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if an update is in progress or paused, and none of its new tasks works."""
+    if not is_updating(service) and not is_paused(service):
+        return False
+    ready = snapshot.select_tasks(
+        service.id,
+        lambda task: task.is_desired and task.is_ready and has_equivalent_template(snapshot, task, service),
+    )
+    return not any(
+        is_serving(snapshot, task)
+        and not is_recovering(snapshot, task)
+        and satisfies_placement(snapshot, task, service)
+        for task in ready
+    )
 
 
 def has_failed_early(snapshot: Snapshot, service: Service) -> bool:

@@ -1,0 +1,171 @@
+"""Restarts an old task as its own version until the release serves in its place. Pure.
+
+While a slot's new task can't take over, the slot's old and new tasks are reconciled apart, each against its
+own template. The ordinary rules of `slots` then restart the old task, or move it off a drained or lost node.
+A slot that the update hasn't reached keeps its version until any task of the release has served.
+
+A kept version always has a desired task, so it outlasts elections, the task history and further releases. It
+never starts on data that a newer image has opened.
+"""
+
+from collections.abc import Sequence
+
+from manager.orchestrator.context import ReconcileContext, filter_desired
+from manager.orchestrator.drift import EvictionReason, has_equivalent_template, may_hold_data, with_template
+from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
+from manager.orchestrator.slots import is_unprepared, reconcile_slot
+from manager.orchestrator.working_version import find_previous_version, is_working
+from manager.store.indexes import Slot
+from manager.store.replicas import get_anonymous_volumes
+from manager.store.rollback_decisions import exclude_trial_task
+from manager.store.serving import is_serving
+from manager.store.snapshot import Snapshot
+from manager.store.update_order import is_rolling_back, should_start_first
+from manager.store.volumes import is_slot_pinned
+from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.states import TaskState, UpdateState
+
+
+def reconcile_versions(
+    slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext
+) -> bool:
+    """Like `slots.reconcile_slot`, but replace an old task with one of its own version if that is kept."""
+    desired = filter_desired(exclude_trial_task(service, tasks))
+    old = [task for task in desired if not context.is_up_to_date(task, service)]
+    new = [task for task in desired if task not in old]
+    kept = _find_kept_version(slot, old, new, service, context) if old else None
+    if kept is None:
+        return reconcile_slot(slot, tasks, service, context)
+    start_first = should_start_first(context.snapshot, service, *slot[1:])
+    if not has_newer_data(context.snapshot, slot, kept):
+        if reconcile_slot(slot, tuple(task for task in tasks if task not in new), kept, context):
+            return True
+    elif not (new and start_first) or any(map(_is_started, old)):
+        return reconcile_slot(slot, tasks, service, context)
+    # Otherwise the old task waits, because the new one may yet exit without having been ready.
+    return bool(new) and reconcile_slot(
+        slot,
+        tuple(task for task in tasks if task not in old),
+        service,
+        context,
+        target_state=TaskState.RUNNING if start_first else TaskState.READY,
+    )
+
+
+def _find_kept_version(
+    slot: Slot, old: Sequence[Task], new: Sequence[Task], service: Service, context: ReconcileContext
+) -> Service | None:
+    """Return the service with the template of its old tasks, or None if these need no rules of their own."""
+    snapshot, eviction = context.snapshot, context.get_eviction_reason(old[0], service)
+    if len(old) == 1 and len(new) <= 1 and eviction is None and is_serving(snapshot, old[0]):
+        return None
+    if any(_can_take_over(task, service, context) for task in new):
+        return None
+    if not slot[1] and eviction is EvictionReason.NODE_INELIGIBLE:
+        return None  # a global task can't move
+    # An update doesn't wait for a global service's slot on a lost node.
+    is_being_updated = (bool(new) or len(old) > 1) and (bool(slot[1]) or eviction is None)
+    if not is_being_updated and not context.is_awaiting_release(service):
+        return None
+    task = find_kept_task(old, service, snapshot)
+    return task and with_template(snapshot, service, task.template_version)
+
+
+def _can_take_over(new: Task, service: Service, context: ReconcileContext) -> bool:
+    if should_start_first(context.snapshot, service, new.slot, new.node_id):
+        return is_serving(context.snapshot, new)
+    was_rejected = new.state.is_terminal and new.desired_state is TaskState.READY
+    return not was_rejected and not is_unprepared(new, service, context)
+
+
+def _is_started(task: Task) -> bool:
+    return task.desired_state is TaskState.RUNNING and not task.state.is_terminal
+
+
+def find_kept_task(old: Sequence[Task], service: Service, snapshot: Snapshot) -> Task | None:
+    """Return the one of a slot's outdated tasks whose version served, or None if none is worth keeping."""
+    stored = snapshot.services[service.id]
+    if stored.template_version != service.template_version or stored.canaries or _is_returning(stored):
+        return None
+    previous = find_previous_version(snapshot, service)
+    current = snapshot.templates[service.id, service.template_version]
+
+    def is_candidate(task: Task) -> bool:
+        template = snapshot.template_of(task)
+        # These options belong to the service, so an old template can't restore them.
+        if (template.stateful, template.companion_of) != (current.stateful, current.companion_of):
+            return False
+        # The release may be the fix for a crash loop that began before it.
+        is_looping = task.quick_failures >= CRASH_LOOP_THRESHOLD and not task.has_recovered
+        return not is_looping or task.created_at > service.update_started_at > 0
+
+    def rank(task: Task) -> tuple[bool, bool, int]:
+        is_previous = previous is not None and has_equivalent_template(snapshot, task, previous)
+        return is_working(snapshot, task), is_previous, -task.template_version
+
+    return max(filter(is_candidate, old), key=rank, default=None)
+
+
+def _is_returning(service: Service) -> bool:
+    """Return True during a rollback, whose outdated tasks have the version that failed."""
+    return service.update_status is not None and service.update_status.state is UpdateState.ROLLBACK_STARTED
+
+
+def find_restarting_task(tasks: tuple[Task, ...], service: Service, snapshot: Snapshot) -> Task | None:
+    """Return the kept task beside an earlier release's task. The next release must not stop it either."""
+    desired = filter_desired(tasks)
+    if len({task.template_version for task in desired}) < 2:
+        return None
+    return find_kept_task(desired, service, snapshot)
+
+
+def find_vacated_version(slot: Slot, service: Service, context: ReconcileContext) -> Service | None:
+    """Return the version that served in a global service's slot before a drain, if it is still kept."""
+    snapshot = context.snapshot
+    if is_rolling_back(service) or not context.is_awaiting_release(service):
+        return None
+    previous = find_previous_version(snapshot, service)
+    if previous is None or snapshot.services[service.id].canaries or context.get_wait_reason(previous):
+        return None
+    has_served = any(
+        task.has_run and has_equivalent_template(snapshot, task, previous)
+        for task in snapshot.tasks_of_slot(*slot)
+    )
+    is_eligible = all(context.is_node_eligible(slot[2], each) for each in (service, previous))
+    return previous if has_served and is_eligible else None
+
+
+# -- data ----------------------------------------------------------------------------------------------------
+def has_newer_data(snapshot: Snapshot, slot: Slot, version: Service) -> bool:
+    """Return True if another image has opened the slot's data since `version` last started there.
+
+    A database converts its files when it starts. Other slots don't count, because replicas that write to one
+    directory at the same time are not databases.
+    """
+    template, tasks = snapshot.templates[version.id, version.template_version], snapshot.tasks_of_slot(*slot)
+    image = template.spec.container.image
+    own = [task for task in tasks if snapshot.template_of(task).spec.container.image == image]
+    last_start = max((task.created_at for task in own if task.has_run), default=0)
+    # An old task stops once a new one is ready, so no new one has been.
+    was_never_ready = any(task.is_desired for task in own)
+
+    def has_opened(task: Task) -> bool:
+        if not task.state.is_terminal:
+            return task.state >= TaskState.STARTING
+        return not was_never_ready and task.has_run and task.created_at >= last_start
+
+    is_pinned = bool(
+        template.stateful
+        or is_slot_pinned(snapshot, version, slot[1])
+        or get_anonymous_volumes(snapshot, template, slot)
+    )
+    sources = _get_writable_sources(template)
+    return any(
+        has_opened(task) and (is_pinned or sources & _get_writable_sources(snapshot.template_of(task)))
+        for task in tasks
+        if task not in own
+    )
+
+
+def _get_writable_sources(template: Template) -> set[str]:
+    return {mount.source for mount in template.spec.container.mounts if may_hold_data(mount)}
