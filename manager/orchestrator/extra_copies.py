@@ -14,9 +14,9 @@ from math import inf
 
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext, filter_desired
-from manager.orchestrator.drift import is_task_unreachable
 from manager.orchestrator.policies import is_updating
 from manager.store.indexes import Slot
+from manager.store.serving import is_serving
 from manager.store.sidecars import find_sidecars
 from manager.store.silence import is_on_silent_node
 from manager.store.snapshot import Snapshot
@@ -106,8 +106,7 @@ def _allows_copy(task: Task, service: Service, context: ReconcileContext) -> boo
 def _serves_elsewhere(snapshot: Snapshot, service_id: Id) -> bool:
     """Return True if the service has a ready task, other than an extra copy, on a node that responds."""
     return any(
-        not (is_on_silent_node(snapshot, task) or is_task_unreachable(snapshot, task))
-        and _find_original(snapshot, task) is None
+        is_serving(snapshot, task) and _find_original(snapshot, task) is None
         for task in snapshot.select_tasks(service_id, lambda task: task.is_desired and task.is_ready)
     )
 

@@ -17,6 +17,7 @@ from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulabl
 from manager.orchestrator.working_version import has_crashed
 from manager.store.indexes import Slot, slot_of
 from manager.store.revisions import unpack_content
+from manager.store.serving import is_serving
 from manager.store.silence import is_on_silent_node
 from manager.store.snapshot import Snapshot
 from manager.store.unconfirmed_tasks import has_writable_mounts
@@ -123,7 +124,7 @@ class Outages:
         snapshot = self._snapshot
         others = self._list_related(service)
         tasks = (task for other in others for task in snapshot.tasks_of(other.id).values())
-        return {task.node_id for task in tasks if _is_serving(snapshot, task)}
+        return {task.node_id for task in tasks if is_serving(snapshot, task)}
 
     def _list_related(self, service: Service) -> Sequence[Service]:
         members = (other for group in _iter_groups(service) for other in self._list_members(group))
@@ -187,10 +188,6 @@ def has_data(snapshot: Snapshot, service: Service) -> bool:
     return template is not None and (template.stateful or has_writable_mounts(template))
 
 
-def _is_serving(snapshot: Snapshot, task: Task) -> bool:
-    return task.is_desired and task.is_ready and not _is_cut_off(snapshot, task)
-
-
 def _is_cut_off(snapshot: Snapshot, task: Task) -> bool:
     return is_task_unreachable(snapshot, task) or is_on_silent_node(snapshot, task)
 
@@ -202,7 +199,7 @@ def _find_outage(snapshot: Snapshot, service: Service) -> _Outage | None:
     slots: dict[Slot, list[Task]] = {}
     for task in sorted(snapshot.tasks_of(service.id).values(), key=creation_order):
         slots.setdefault(slot_of(task), []).append(task)
-    down = [tasks for tasks in slots.values() if not any(_is_serving(snapshot, task) for task in tasks)]
+    down = [tasks for tasks in slots.values() if not any(is_serving(snapshot, task) for task in tasks)]
     if len(down) < len(slots):
         down = [tasks for tasks in down if service.extensions.stateful and tasks[-1].is_desired]
     elif not down:

@@ -22,6 +22,7 @@ from manager.orchestrator import budget, canaries, modes, rebalance, update
 from manager.orchestrator.context import MAX_VISITS_PER_PASS, ReconcileContext, filter_desired
 from manager.orchestrator.drift import is_node_schedulable, is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.policies import is_paused, is_updating
+from manager.orchestrator.scale_down import get_replica_serving
 from manager.orchestrator.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.slot_table import SlotClass, SlotTable
 from manager.orchestrator.slots import is_slot_occupied, mark_recovered_tasks
@@ -29,6 +30,7 @@ from manager.orchestrator.working_version import is_working
 from manager.store.disruption import get_main_service
 from manager.store.indexes import Slot, slot_of
 from manager.store.rollback_decisions import is_trying_previous
+from manager.store.serving import get_serving
 from manager.store.sidecars import find_sidecars
 from manager.store.silence import is_on_silent_node
 from manager.store.update_order import get_update_config, should_start_first
@@ -248,6 +250,7 @@ class _Classifier:
             is_outdated=is_outdated,
             is_moving=len(desired) > 1 and rebalance.find_pending_replacement(tasks) is not None,
             has_canary=has_canary,
+            serving=get_replica_serving(context.snapshot, desired),
             details=(
                 is_replaced,
                 is_excluded,
@@ -298,6 +301,7 @@ class _Classifier:
             task.may_start,
             task.has_current_files,
             is_working(snapshot, task),
+            get_serving(snapshot, task),
             is_task_unreachable(snapshot, task),
             is_on_silent_node(snapshot, task),
             is_task_unschedulable(task),

@@ -15,6 +15,7 @@ from math import inf
 from typing import NamedTuple
 
 from manager.store.indexes import Slot, slot_of
+from manager.store.serving import Serving
 from manager.store.snapshot import EMPTY_SNAPSHOT, Changes, Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task
@@ -41,6 +42,7 @@ class SlotClass(NamedTuple):
     is_outdated: bool
     is_moving: bool
     has_canary: bool
+    serving: Serving
     details: Hashable
 
 

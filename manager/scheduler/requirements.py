@@ -97,7 +97,7 @@ def build_requirements(template: Template) -> Requirements:
         # Dynamically assigned ports cannot conflict.
         host_ports=tuple(_to_host_port(port) for port in template.host_ports if port.published_port),
         max_replicas=placement.max_replicas,
-        preferences=_get_spread_labels(placement),
+        preferences=get_spread_labels(placement),
     )
     return NO_REQUIREMENTS if requirements == NO_REQUIREMENTS else requirements
 
@@ -144,7 +144,7 @@ def _merge_node_requirements(requirements: NodeRequirements, sidecar: NodeRequir
     )
 
 
-def _get_spread_labels(placement: Placement) -> tuple[str, ...]:
+def get_spread_labels(placement: Placement) -> tuple[str, ...]:
     spreads = (preference.spread for preference in placement.preferences)
     return tuple(spread.spread_descriptor for spread in spreads if spread is not None)
 

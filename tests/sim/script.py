@@ -41,8 +41,8 @@ THEMES = {
     "reboots": "reboot_nodes stateful volume depends-on failover on-disconnect change_leader kill_daemon",
     "autoscaling": "autoscale set_load named-gpu one-per-node",
 }
-BLIPS = "blips"
-"""A theme with its own generator, which is never combined with another."""
+BLIPS, SERVING = "blips", "serving"
+"""Themes with their own generators, which are never combined with another."""
 THEME_DRAWS = (*THEMES, "failover")
 """Failover has the most preconditions, so it is drawn twice as often."""
 DISCONNECTING_FAULTS = ("partition", "partition", "partition", "partition_one_way", "reboot", "shut_down")
@@ -85,7 +85,32 @@ class Script(NamedTuple):
 def generate_script(seed, theme=None):
     if theme == BLIPS or (theme is None and seed % 20 == 19):
         return _generate_blips(seed)
+    if theme == SERVING:
+        return _generate_serving(seed)
     return Generator(seed, theme).generate()
+
+
+def _generate_serving(seed):
+    """A service is scaled, updated or drained just after one of its replicas has stopped serving."""
+    rng = Random(f"serving {seed}")
+    order = rng.choice(("start-first", "stop-first"))
+    definition = {"image": "app:1", "replicas": 4, "order": order, "readiness.http": "80/ready"}
+    steps = [Step(0.5, "create_service", {"new_service": "web", "definition": definition})]
+    for turn in range(2, 7):
+        image = f"{rng.choice(('app', 'slow', rng.choice(BROKEN_IMAGES)))}:{turn}"
+        arguments = {
+            "service": "web",
+            "host": "host of web",
+            "seconds": rng.choice((15, 30)),
+            "flag": rng.random() < 0.5,
+            "labels": {},
+            "changes": rng.choice(({"image": image}, {"replicas": rng.randint(1, 4)})),
+        }
+        fault = rng.choice(("fail_checks", "kill_container", "pause_daemon", "partition"))
+        action = "drain" if turn == 2 + seed % 5 else "update_service"
+        for delay, name in ((rng.choice((5, 12)), fault), (rng.choice((3, 8, 12)), action)):
+            steps.append(Step(delay, name, {key: arguments[key] for key in STEP_TYPES[name].parameters}))
+    return Script(Settings(seed=seed, managers=1, workers=3), (*steps, Step(10, "set_load", {"load": 0})))
 
 
 def _generate_blips(seed):

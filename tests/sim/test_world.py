@@ -78,6 +78,14 @@ def test_every_generated_command_is_accepted_and_every_rare_event_occurs():
 
 
 @pytest.mark.slow
+def test_serving_tasks_are_stopped_last():
+    output = run("--theme=serving", "--seeds=3")
+    assert all(
+        f"serving {event}" in output for event in ("replicas removed", "replicas updated", "tasks replaced")
+    )
+
+
+@pytest.mark.slow
 def test_a_script_file_replays_its_seed_exactly(tmp_path):
     (tmp_path / "script.txt").write_text(f"# comment\n{generate_script(4, 'moves')}")
     original = run("--first=4", "--theme=moves", "--trace")

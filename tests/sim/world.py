@@ -35,6 +35,7 @@ from tests.sim.invariants.consensus import ConsensusChecker, ManagerObserver
 from tests.sim.invariants.containers import ContainerChecker
 from tests.sim.invariants.deployments import DeploymentChecker
 from tests.sim.invariants.releases import ReleaseChecker
+from tests.sim.invariants.serving import ServingChecker
 from tests.sim.invariants.store import StoreChecker
 from tests.sim.invariants.violation import Violation
 from tests.sim.invariants.volumes import Ledger
@@ -103,6 +104,7 @@ class World:
             self.containers,
             DeploymentChecker(self),
             ReleaseChecker(self),
+            ServingChecker(self),
             self.ledger,
         ]
         self.blips = BlipChecker(self)
