@@ -71,6 +71,10 @@ class ManualClock:
     def wall(self) -> int:
         return self._wall
 
+    def stall(self, seconds: float) -> None:
+        """Let time pass while nothing runs, as in a suspended process. Does not wake sleepers."""
+        self._set_time(self._now + seconds)
+
     def set_wall(self, wall: int) -> None:
         """Step the wall clock, as an operator or NTP would. Does not wake sleepers."""
         self._wall = wall
@@ -119,7 +123,7 @@ class ManualClock:
             sleeper = min(due)
             self._sleepers.remove(sleeper)
             when, _, future = sleeper
-            self._set_time(when)
+            self._set_time(max(when, self._now))
             if not future.done():
                 future.set_result(None)
             await self._run_ready_tasks()

@@ -322,6 +322,16 @@ async def test_grace_periods_do_not_add_to_the_timeout(swarm):
         assert swarm.node_state("n1") is NodeState.DOWN
 
 
+async def test_silent_node_keeps_its_remaining_time_after_a_stall_of_the_leader(swarm):
+    async with swarm.dispatching("n1", "n2") as [_, other]:
+        await swarm.pass_time(5, other)
+        swarm.clock.stall(30)
+        await swarm.pass_time(12, other)
+        assert swarm.node_state("n1") is NodeState.DISCONNECTED
+        await swarm.pass_time(5, other)
+        assert swarm.node_state("n1") is NodeState.DOWN
+
+
 def test_stall_of_the_leader_is_not_held_against_a_node():
     liveness = LivenessTracker(timeout=3)
     liveness.record_heartbeat("n1", at=0)
