@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from manager.deployments.unopened_ports import find_unopened_ports
 from manager.jobs.states import get_active_run, get_effective_mode
 from manager.orchestrator.budget_waits import find_update_wait
+from manager.orchestrator.client_waits import explain_client_wait
 from manager.orchestrator.dependencies import (
     count_completions,
     creation_order,
@@ -103,9 +104,13 @@ class ServiceProgress(Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def is_suspended(self) -> bool:
-        """True if the service waits for a user, a budget or its monitor period, so no deadline applies."""
+        """True if the service waits for a user, a budget, clients or monitoring, so no deadline applies."""
         waits_for_user = self.state in (ProgressState.PAUSED, ProgressState.AWAITING_PROMOTION)
-        return waits_for_user or self.code in (UpdateCode.DISRUPTION_BUDGET, ProgressCode.MONITORING_ERRORS)
+        return waits_for_user or self.code in (
+            UpdateCode.DISRUPTION_BUDGET,
+            ProgressCode.MONITORING_ERRORS,
+            ProgressCode.AWAITING_CLIENTS,
+        )
 
 
 class _Replica(Struct, frozen=True, gc=False):
@@ -555,6 +560,8 @@ def _describe_pending(
     if (wait := find_update_wait(snapshot, service)) and wait.is_external:
         code, message = str(UpdateCode.DISRUPTION_BUDGET), describe_decision(wait)
         return replace(progress, state=ProgressState.WAITING, code=code, message=message)
+    if reason := explain_client_wait(snapshot, service):
+        return replace(progress, code=str(ProgressCode.AWAITING_CLIENTS), message=reason)
     pending = [
         task
         for replica in replicas

@@ -33,6 +33,7 @@ from manager.image_updates.reasons import explain_image_updates
 from manager.jobs.messages import explain_schedule
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.budget_waits import find_update_wait
+from manager.orchestrator.client_waits import explain_client_wait
 from manager.orchestrator.dependencies import count_completions, describe_missing_dependency, get_wait_reason
 from manager.orchestrator.drift import get_placement_constraints, is_node_schedulable
 from manager.orchestrator.peer_discovery import explain_discovery_deadlock
@@ -478,7 +479,16 @@ def _describe_update_progress(snapshot: Snapshot, service: Service, at: int) -> 
     # A paused update does not promote its canaries, even when promotion is due.
     if at and remaining > 0 and service.extensions.update_promote_after and is_updating(service):
         message += PROMOTION_COUNTDOWN + _format_rounded_duration(remaining)
-    return "; ".join(filter(None, (message, explain_insufficient_capacity(snapshot, service))))
+    return "; ".join(
+        filter(
+            None,
+            (
+                message,
+                explain_insufficient_capacity(snapshot, service),
+                explain_client_wait(snapshot, service),
+            ),
+        )
+    )
 
 
 def _format_rounded_duration(nanoseconds: int) -> str:

@@ -127,6 +127,8 @@ class ReconcileContext:
         """The visited tasks that are running after a quick failure."""
         self.needs_copy: dict[tuple[Id, Id], bool] = {}
         """The decisions of `extra_copies`, by service and silent node."""
+        self.has_absent_client: dict[TemplateKey, bool] = {}
+        """The findings of `client_waits`, by outdated template."""
         self._guarded_services: set[Id] = set()
         # Per-pass caches, since many tasks share a template or node.
         self._constraints_cache: dict[TemplateKey, tuple[Constraint, ...]] = {}

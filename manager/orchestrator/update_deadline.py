@@ -6,7 +6,7 @@ finish.
 
 The deadline resets whenever a new task starts or becomes ready, or a pre-start hook exits, so it does not
 limit the total duration of a large update. It is suspended while the disruption budget is used up by a node
-or a volume operation, because a rollback would have to wait as well.
+or a volume operation, because a rollback would have to wait as well, and during `client_waits`.
 """
 
 from datetime import timedelta
@@ -14,6 +14,7 @@ from datetime import timedelta
 from msgspec.structs import replace
 
 from manager.orchestrator.budget_waits import find_update_wait
+from manager.orchestrator.client_waits import explain_client_wait
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.dependencies import (
     creation_order,
@@ -145,7 +146,9 @@ def _track_progress(service: Service, context: ReconcileContext) -> float:
             len(progress.started_at),
             ready,
         ),
-        is_suspended=is_rolled_out or (wait is not None and wait.is_external),
+        is_suspended=is_rolled_out
+        or (wait is not None and wait.is_external)
+        or bool(explain_client_wait(snapshot, service)),
     )
 
 

@@ -89,7 +89,7 @@ def _build_note(result: Result) -> ProgressBar | None:
     row = result.progress
     if result.is_failed:
         return None
-    if row.has_canaries or row.code == "disruption_budget":
+    if row.has_canaries or row.code in ("disruption_budget", ProgressCode.AWAITING_CLIENTS):
         return ProgressBar("", row.update_message.removeprefix("update in progress; "))
     if row.code == ProgressCode.MONITORING_ERRORS:
         return ProgressBar("verify", row.message)
