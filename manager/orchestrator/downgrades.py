@@ -9,16 +9,19 @@ from collections.abc import Sequence
 from itertools import takewhile
 
 from manager.orchestrator.dependencies import creation_order
+from manager.orchestrator.drift import may_hold_data
 from manager.orchestrator.release_scope import get_build, has_check, has_same_build
 from manager.orchestrator.working_version import is_recovering
 from manager.store.databases import has_database_program, list_data_mounts, resembles_database
 from manager.store.indexes import Slot, slot_of
+from manager.store.replicas import get_anonymous_volumes
 from manager.store.revisions import is_blamed, unpack_content
 from manager.store.snapshot import Snapshot
+from manager.store.volumes import is_slot_pinned
 from manager.web.routes import get_allocated_routes
 from shoal_common.api.features import PAST_READINESS
 from shoal_common.api.images.images import has_build_tag
-from shoal_common.api.objects import Service, Task
+from shoal_common.api.objects import Service, Task, Template
 from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY
 from shoal_common.api.specs import SECOND, ServiceSpec
 from shoal_common.api.stacks.deployments import Revision
@@ -77,6 +80,47 @@ def find_downgrades(snapshot: Snapshot, target: Revision) -> dict[str, str]:
         for spec in ([specs[name]] if name in specs else removed)
         if (reason := explain_downgrade(snapshot, service, spec, failed))
     }
+
+
+def has_newer_data(snapshot: Snapshot, slot: Slot, version: Service) -> bool:
+    """Return True if another image has opened the slot's data since `version` last started there.
+
+    A database converts its files when it starts. Other slots don't count, because replicas that write to one
+    directory at the same time are not databases.
+    """
+    template, tasks = snapshot.templates[version.id, version.template_version], snapshot.tasks_of_slot(*slot)
+    sources = _get_writable_sources(template)
+    is_pinned = bool(
+        template.stateful
+        or is_slot_pinned(snapshot, version, slot[1])
+        or get_anonymous_volumes(snapshot, template, slot)
+    )
+    if not sources and not is_pinned:
+        return False
+    own = [task for task in tasks if _has_image_of(snapshot, task, version.spec)]
+    last_start = max((task.created_at for task in own if task.has_run), default=0)
+    # An old task stops once a new one is ready, so no new one has been.
+    was_never_ready = any(task.is_desired for task in own)
+    # Any service may be an unknown database, unless it is a website or its versions are meant to overlap.
+    if (was_never_ready or get_allocated_routes(version)) and not (
+        template.stateful or _is_database(version)
+    ):
+        return False
+
+    def has_opened(task: Task) -> bool:
+        if not task.state.is_terminal:
+            return task.state >= TaskState.STARTING
+        return not was_never_ready and task.has_run and task.created_at >= last_start
+
+    return any(
+        has_opened(task) and (is_pinned or sources & _get_writable_sources(snapshot.template_of(task)))
+        for task in tasks
+        if task not in own
+    )
+
+
+def _get_writable_sources(template: Template) -> set[str]:
+    return {mount.source for mount in template.spec.container.mounts if may_hold_data(mount)}
 
 
 # -- services ------------------------------------------------------------------------------------------------

@@ -11,18 +11,17 @@ never starts on data that a newer image has opened.
 from collections.abc import Sequence
 
 from manager.orchestrator.context import ReconcileContext, filter_desired
-from manager.orchestrator.drift import EvictionReason, has_equivalent_template, may_hold_data, with_template
+from manager.orchestrator.downgrades import has_newer_data
+from manager.orchestrator.drift import EvictionReason, has_equivalent_template, with_template
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
 from manager.orchestrator.slots import is_unprepared, reconcile_slot
 from manager.orchestrator.working_version import find_previous_version, is_working
 from manager.store.indexes import Slot
-from manager.store.replicas import get_anonymous_volumes
 from manager.store.rollback_decisions import exclude_trial_task
 from manager.store.serving import is_serving
 from manager.store.snapshot import Snapshot
 from manager.store.update_order import is_rolling_back, should_start_first
-from manager.store.volumes import is_slot_pinned
-from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import TaskState, UpdateState
 
 
@@ -133,39 +132,3 @@ def find_vacated_version(slot: Slot, service: Service, context: ReconcileContext
     )
     is_eligible = all(context.is_node_eligible(slot[2], each) for each in (service, previous))
     return previous if has_served and is_eligible else None
-
-
-# -- data ----------------------------------------------------------------------------------------------------
-def has_newer_data(snapshot: Snapshot, slot: Slot, version: Service) -> bool:
-    """Return True if another image has opened the slot's data since `version` last started there.
-
-    A database converts its files when it starts. Other slots don't count, because replicas that write to one
-    directory at the same time are not databases.
-    """
-    template, tasks = snapshot.templates[version.id, version.template_version], snapshot.tasks_of_slot(*slot)
-    image = template.spec.container.image
-    own = [task for task in tasks if snapshot.template_of(task).spec.container.image == image]
-    last_start = max((task.created_at for task in own if task.has_run), default=0)
-    # An old task stops once a new one is ready, so no new one has been.
-    was_never_ready = any(task.is_desired for task in own)
-
-    def has_opened(task: Task) -> bool:
-        if not task.state.is_terminal:
-            return task.state >= TaskState.STARTING
-        return not was_never_ready and task.has_run and task.created_at >= last_start
-
-    is_pinned = bool(
-        template.stateful
-        or is_slot_pinned(snapshot, version, slot[1])
-        or get_anonymous_volumes(snapshot, template, slot)
-    )
-    sources = _get_writable_sources(template)
-    return any(
-        has_opened(task) and (is_pinned or sources & _get_writable_sources(snapshot.template_of(task)))
-        for task in tasks
-        if task not in own
-    )
-
-
-def _get_writable_sources(template: Template) -> set[str]:
-    return {mount.source for mount in template.spec.container.mounts if may_hold_data(mount)}

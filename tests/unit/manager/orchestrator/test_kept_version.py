@@ -55,6 +55,8 @@ class Site(World):
             return state
         if image == "exits" and task.state is TaskState.RUNNING:
             return TaskState.FAILED
+        if image == "unstartable" and state is TaskState.RUNNING:
+            return TaskState.REJECTED
         return {"missing": TaskState.REJECTED, "pulls": TaskState.PREPARING}.get(image, state)
 
     def do(self, *changes):
@@ -156,13 +158,28 @@ def test_crash_loop_from_before_the_release_is_not_kept():
     assert site.images() == ["hangs"] * 2
 
 
-def test_old_version_waits_while_a_new_image_has_its_data_open():
-    site = Site(mounts=(DATA,))
+def test_application_that_shares_its_uploads_with_the_release_returns():
+    site = Site(mounts=(replace(DATA, target="/uploads"),))
+    site.release("hangs")
+    site.end("good")
+    assert site.serving() == ["good"]
+
+
+def test_old_database_waits_while_a_new_image_has_its_data_open():
+    site = Site(mounts=(replace(DATA, target="/var/lib/mysql"),))
     site.release("hangs")
     site.end("good", ENDED_BY_RESTART)
     assert site.serving() == []
     site.end("hangs")
     assert site.serving() == ["good"]
+
+
+@pytest.mark.parametrize(("mounts", "expected"), [((), ["good"]), ((DATA,), [])])
+def test_release_that_cannot_start_does_not_revert_past_newer_data(mounts, expected):
+    site = Site(order="stop-first", mounts=mounts, history=5)
+    site.release("hangs")
+    site.release("unstartable")
+    assert site.serving() == expected
 
 
 @pytest.mark.parametrize(("mounts", "expected"), [((), ["good", "good"]), ((DATA,), ["good", "hangs"])])
