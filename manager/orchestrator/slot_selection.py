@@ -299,6 +299,7 @@ class _Classifier:
             task.state,
             task.is_ready,
             task.may_start,
+            task.quick_failures > 0,
             task.has_current_files,
             is_working(snapshot, task),
             get_serving(snapshot, task),

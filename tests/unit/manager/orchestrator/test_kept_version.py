@@ -25,6 +25,7 @@ SIZES = {
     "two": {"replicas": 2},
     "global": {"mode": ServiceMode(global_=GlobalMode())},
 }
+SIZE_CASES = ["one", *(pytest.param(size, marks=pytest.mark.slow) for size in ("two", "global"))]
 RELEASES = [
     ("exits", "start-first"),
     ("hangs", "start-first"),
@@ -90,7 +91,7 @@ class Site(World):
         return sorted(self.image(task) for task in self.tasks() if is_serving(self.now, task))
 
 
-@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("size", SIZE_CASES)
 @pytest.mark.parametrize(("image", "order"), RELEASES)
 def test_old_version_returns_after_each_end_and_yields_to_a_fix(size, image, order):
     site = Site(size, order)
@@ -105,7 +106,7 @@ def test_old_version_returns_after_each_end_and_yields_to_a_fix(size, image, ord
     assert site.status()[0] == "completed"
 
 
-@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("size", SIZE_CASES)
 @pytest.mark.parametrize(("image", "order"), RELEASES)
 def test_second_bad_release_keeps_an_old_task_that_is_restarting(size, image, order):
     site = Site(size, order)
@@ -118,7 +119,7 @@ def test_second_bad_release_keeps_an_old_task_that_is_restarting(size, image, or
     assert site.serving() == before
 
 
-@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("size", SIZE_CASES)
 @pytest.mark.parametrize(("image", "order"), RELEASES)
 @pytest.mark.parametrize("change", [{"state": NodeState.DOWN}, {"availability": Availability.DRAIN}])
 def test_old_version_survives_the_loss_or_drain_of_each_node(size, image, order, change):

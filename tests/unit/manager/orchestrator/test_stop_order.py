@@ -88,6 +88,21 @@ def test_update_begins_with_the_replica_that_does_not_serve(world, fault):
     assert [task.slot for task in world.tasks() if world.image(task) == "b"] == [2]
 
 
+@pytest.mark.parametrize(("fault", "is_postponed"), [("silent", True), ("unready", False)])
+def test_prepared_stop_waits_for_a_lost_replica_but_not_for_one_that_needs_the_update(fault, is_postponed):
+    world = World(2)
+    first, second = start(world, replicas=2)
+    world.update(web("b", replicas=2))
+    for step in (world.orchestrate, world.equip, world.place):
+        step()
+    FAULTS[fault](world, second)
+    world.settle()
+    assert (first in world.running()) == is_postponed
+    set_status(world, second.node_id)
+    world.settle()
+    assert world.images() == ["b", "b"]
+
+
 def test_stop_first_update_does_not_count_on_a_new_task_on_a_silent_node():
     world = World(2)
     _, old = start(world, replicas=2)
