@@ -67,7 +67,7 @@ def _find_kept_version(
     if not is_being_updated and not context.is_awaiting_release(service):
         return None
     task = find_kept_task(old, service, snapshot)
-    return task and with_template(snapshot, service, task.template_version)
+    return None if task is None else with_template(snapshot, service, task.template_version)
 
 
 def _can_take_over(new: Task, service: Service, context: ReconcileContext) -> bool:
