@@ -81,7 +81,7 @@ class BridgeManager:
         self._removed = WatchedValue("")
         self._is_host_shutting_down = False
         self._without_stale_endpoints: set[str] = set()
-        """The networks that were checked after the last container left any network."""
+        """The networks that were checked after the last container left them."""
 
     def _get_lock(self, name: str) -> asyncio.Lock:
         """Return the network's lock, which exists only while it is held or awaited."""
@@ -296,9 +296,9 @@ class BridgeManager:
                 remaining.append(key)
         return remaining
 
-    def record_departure(self) -> None:
-        """Note that a container may have left a network."""
-        self._without_stale_endpoints.clear()
+    def record_departure(self, network_ids: Collection[Id]) -> None:
+        """Note that a container may have left these networks, and the gateway bridge."""
+        self._without_stale_endpoints -= {GATEWAY_BRIDGE, *map(engine_network_name_for, network_ids)}
 
     async def remove_stale_endpoints(self) -> None:
         """Release what departed containers left on the networks. Raises EngineError."""

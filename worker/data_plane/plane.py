@@ -738,7 +738,7 @@ class DataPlane:
         if local_task is None:
             return
         self._state = node_state.without_task(self._state, task_id)
-        self._bridges.record_departure()
+        self._bridges.record_departure(local_task.addresses)
         # Remove the rules and devices that depend on the bridges first.
         await self._reconcile()
         keys: list[str] = list(local_task.addresses)
@@ -777,5 +777,7 @@ class DataPlane:
         }
         updated = {**retained, **attachments}
         if updated != previous:
-            self._bridges.record_departure()
+            for key, task in previous.items():
+                if updated.get(key) != task:
+                    self._bridges.record_departure(task.addresses)
             await self._set_state(msgspec.structs.replace(self._state, tasks=updated))

@@ -256,6 +256,10 @@ async def test_stale_endpoint_is_removed_after_a_task_ends_and_the_disk_has_spac
     stage.engine.stale.add(BRIDGE)
     await plane.repair()
     assert stage.engine.stale, "an idle node does not inspect its networks"
+    await plane.prepare(assigned("t3"), [])
+    await plane.remove("t3")
+    await plane.repair()
+    assert stage.engine.stale, "the task was not on this network"
     stage.engine.refusal = "no space left on device"
     await plane.remove("t1")
     await plane.repair()
