@@ -2883,6 +2883,7 @@ components:
         Line: {type: [integer, 'null']}
         AlwaysPull: {type: boolean, description: Resolve the image's tag again even if it is unchanged.}
         OmitsFilesInPlace: {type: boolean}
+        OmitsFilesInPlace: {type: boolean, description: True if the option `files_in_place` is only a default.}
         OmitsRestart: {type: boolean, description: True if a Compose file sets no restart policy.}
         AwaitedBy:
           type: array
