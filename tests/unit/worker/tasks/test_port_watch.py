@@ -58,7 +58,7 @@ async def test_required_port_is_awaited_without_timeout(stage: Stage, health: st
 
 @pytest.mark.parametrize("readiness", [None, Readiness(test=("TCP", "80"))])
 @pytest.mark.parametrize("is_accepted", [True, False])
-async def test_route_needs_a_process_that_accepts(
+async def test_routed_task_is_ready_only_if_it_accepts_connections(
     stage: Stage, readiness: Readiness | None, is_accepted: bool
 ) -> None:
     async with stage.daemon() as daemon:
@@ -189,7 +189,9 @@ async def test_busy_server_stays_ready(stage: Stage) -> None:
     ],
     ids=["unwatched", "gvisor"],
 )
-async def test_closed_port_is_ignored_if_it_proves_nothing(stage: Stage, task: AssignedTask) -> None:
+async def test_closed_port_is_ignored_if_unwatched_or_hidden_by_gvisor(
+    stage: Stage, task: AssignedTask
+) -> None:
     async with stage.daemon() as daemon:
         await serve(stage, daemon, task)
         await listen(stage, set(), 30)
@@ -288,7 +290,9 @@ async def test_health_check_still_replaces_a_project_task_that_closed_its_port(s
 @pytest.mark.parametrize(
     ("error", "is_ready"), [(ConnectionRefusedError(), False), (ConnectionResetError(), True)]
 )
-async def test_refused_connection_is_not_accepted(stage: Stage, error: OSError, is_ready: bool) -> None:
+async def test_refused_connection_keeps_the_task_unready_but_a_reset_does_not(
+    stage: Stage, error: OSError, is_ready: bool
+) -> None:
     async with stage.daemon() as daemon:
         stage.ports["t1"] = frozenset({80})
         daemon.sandbox.answers[80] = error
