@@ -8,8 +8,10 @@ from msgspec.structs import replace
 from manager.controlapi.control import admit
 from node_agent.docker_api.resources.revision_outcomes import describe_probation
 from shoal_common.api.commands import RemoveService, RollbackStack
+from shoal_common.api.reports import ContainerStatus
 from shoal_common.api.services.extensions import Dependency
 from shoal_common.api.specs import SECOND, ContainerSpec, Mount, UpdateConfig
+from shoal_common.api.states import UpdateState
 from testkit.assertions import mentions
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.rig import service, with_rig
@@ -101,6 +103,17 @@ async def test_exit_of_an_earlier_attempt_does_not_count_against_the_next_image(
     await rig.deploy(service("web", "crash-3"), with_volume("db", "slow"), rollback_on_failure=True)
     await sleep(20)
     assert (rig.image("web"), rig.image("db")) == ("v1", "slow")
+
+
+@with_rig
+async def test_paused_update_does_not_revert_to_the_old_image_after_a_rejection(rig):
+    config = replace(ROLLS_BACK, monitor=30 * SECOND)
+    versions = ([with_volume("db", image, update_config=config)] for image in ("old", "v2"))
+    await release(rig, *versions, wait=10, rollback_on_failure=False)
+    rig.outage = "unstartable"
+    await rig.report("db", container=ContainerStatus(container_id="exited"))
+    await sleep(30)
+    assert (rig.get("db").update_status.state, rig.serving("db")) == (UpdateState.PAUSED, [])
 
 
 @with_rig
