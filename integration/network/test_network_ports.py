@@ -166,6 +166,7 @@ async def test_a_port_published_on_one_address_is_there_and_nowhere_else(cluster
 
 async def test_a_published_port_answers_by_ipv6(cluster: Rig) -> None:
     one, two = cluster.nodes
+    one.ipv6 = ()  # The daemon then relays connections to ::1 itself.
     cluster.service("web", network(1), ports=[WEB])
     task = await cluster.run("web", two)
     loop = asyncio.get_running_loop()
