@@ -137,6 +137,8 @@ class ContainerState(Value, frozen=True, kw_only=True):
     """True if the container runs, but the engine lost control of it during an engine restart."""
     was_stopped_by_engine: bool = False
     """True if the engine stopped the container during a restart, when no events could be received."""
+    may_be_interrupted: bool = False
+    """True if the container exited unobserved, at or before an engine restart that stops all containers."""
     reports_signals: bool = False
     """For a stopped container, whether the engine had an event for each signal that a client sent to it."""
     stop_signal: int = 15

@@ -102,6 +102,36 @@ def test_tasks_are_replaced_without_live_restore(node, engine, tmp_path, has_cra
     wait_starts(tmp_path, app=2, job=2, after=1)
 
 
+@pytest.mark.parametrize(
+    "event", ["restart", *(pytest.param(name, marks=pytest.mark.soak) for name in ("crash", "finish"))]
+)
+def test_exits_while_the_daemon_is_stopped_are_judged_by_evidence(node, engine, tmp_path, event):
+    create(node, tmp_path, "app", "--restart-condition", "on-failure")
+    create(node, tmp_path, "job", *JOB, "--restart-delay", "0s")
+    wait_starts(tmp_path, app=1, job=1)
+    wait_state(node, "app", "running")
+    job = wait_state(node, "job", "running")
+    node.stop()
+    if event == "finish":
+        finish(tmp_path, "job", job)
+    else:
+        engine.kill() if event == "crash" else engine.stop()
+        engine.start()
+    node.start("--engine", f"unix://{engine.socket}")
+    wait_state(node, "job", "complete" if event == "finish" else "failed")
+    if event == "restart":
+        wait_until(
+            lambda: "may have been interrupted" in str(node.get("/shoal/status")), what="it is reported"
+        )
+    wait_starts(tmp_path, app=1 if event == "finish" else 2, job=2 if event == "crash" else 1)
+    if event != "crash":
+        assert {status["State"] for status in list_statuses(node, "job")} <= {
+            "complete",
+            "failed",
+            "shutdown",
+        }
+
+
 def test_nothing_runs_twice_with_live_restore(node, engine, tmp_path):
     engine.restart("--live-restore")
     try:

@@ -24,7 +24,7 @@ from manager.store.snapshot import Snapshot
 from manager.store.volumes import format_node_name, is_same_host
 from shoal_common.api.network.port_mismatch import format_port_list
 from shoal_common.api.objects import Node, Task, Volume
-from shoal_common.api.services.exit_reasons import PROCESS_EXITED, format_task_error
+from shoal_common.api.services.exit_reasons import ENDED_UNKNOWN, PROCESS_EXITED, format_task_error
 from shoal_common.api.specs import SECOND, Mode, Mount
 from shoal_common.api.states import Availability, NodeState, TaskState
 from shoal_common.text.humanize import format_utc_time
@@ -446,6 +446,8 @@ def explain_no_restart(snapshot: Snapshot, task: Task) -> str:
         if other.job_iteration == task.job_iteration and is_successor:
             return ""
 
+    if task.end_cause == ENDED_UNKNOWN:
+        return "not restarted: it may have finished its work, so check its logs before you run it again"
     policy = policies.get_restart_policy(
         snapshot.template_of(task).spec, snapshot.services.get(task.service_id)
     )

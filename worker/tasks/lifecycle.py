@@ -19,9 +19,11 @@ from shoal_common.api.services.exit_reasons import (
     ENDED_BY_NODE,
     ENDED_BY_OPERATOR,
     ENDED_BY_RESTART,
+    ENDED_UNKNOWN,
     HOST_SHUTDOWN,
     MAIN_TASK_EXITED,
     NODE_DISCONNECTED,
+    SIGNAL_EXIT_CODES,
     UNHEALTHY,
 )
 from shoal_common.api.services.fencing import ON_DISCONNECT_STOP
@@ -68,6 +70,7 @@ from worker.tasks.status_messages import (
     EXTERNAL_START_ERROR,
     EXTERNAL_STOP_ERROR,
     PROCESS_EXITED_ERROR,
+    RESULT_UNKNOWN_ERROR,
     format_exit_error,
     format_late_exit,
     format_missing_files_error,
@@ -235,7 +238,7 @@ def _next_run_action(
             exit_code=SIGKILL_EXIT_CODE,
             end_cause=ENDED_BY_NODE,
         )
-    if _was_stopped_by_engine(record, container, observations):
+    if _was_stopped_by_engine(record, container, observations) or _was_interrupted(task, record, container):
         return Report(
             state=TaskState.FAILED,
             message=record.status.message,
@@ -387,6 +390,18 @@ def _was_stopped_by_engine(
     )
 
 
+def _was_interrupted(task: AssignedTask, record: TaskRecord, container: ContainerState | None) -> bool:
+    """Return True if an unobserved engine restart explains an exit: by a signal, or of a server."""
+    if container is None or not container.may_be_interrupted or container.oom_killed or record.end_cause:
+        return False
+    policy, status = task.spec.restart_policy, record.status
+    runs_once = (
+        policy is not None and policy.condition == "none" and not (status.open_ports or status.internal_ports)
+    )
+    is_server = task.desired_state is not TaskState.COMPLETE and not runs_once
+    return is_server or container.exit_code in SIGNAL_EXIT_CODES
+
+
 def _was_killed(task: AssignedTask, container: ContainerState | None, observations: Observations) -> bool:
     """Return True if the process was killed by SIGKILL, or its exit code is unknown and not needed."""
     if observations.is_exit_code_unknown:
@@ -465,6 +480,14 @@ def _build_exit_report(task: AssignedTask, record: TaskRecord, container: Contai
                 message=record.status.message,
                 err=EXTERNAL_STOP_ERROR,
                 exit_code=_INTERRUPTED_EXIT_CODE,
+            )
+        if container.may_be_interrupted and not record.end_cause:
+            return Report(
+                state=TaskState.FAILED,
+                message=record.status.message,
+                err=RESULT_UNKNOWN_ERROR,
+                exit_code=_INTERRUPTED_EXIT_CODE,
+                end_cause=ENDED_UNKNOWN,
             )
         return Report(state=TaskState.COMPLETE, message="finished")
     err = format_exit_error(container, task.spec.resources)

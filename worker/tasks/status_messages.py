@@ -24,6 +24,10 @@ EXTERNAL_STOP_ERROR = "task: container was stopped outside of Shoal"
 EXTERNAL_RESTART_ERROR = "task: container was restarted outside of Shoal"
 ENGINE_LOST_CONTAINER_ERROR = "task: the engine lost control of the container during an engine restart"
 ENGINE_STOPPED_ERROR = "task: the container engine was stopped or restarted"
+RESULT_UNKNOWN_ERROR = (
+    "task: exited with code 0, but may have been interrupted, because the container engine restarted while "
+    "shoald was stopped"
+)
 PROCESS_EXITED_ERROR = PROCESS_EXITED
 EXIT_CODE_UNKNOWN_ERROR = (
     f"{PROCESS_EXITED}; its exit code is unknown, because the engine of the node does not answer"

@@ -350,6 +350,10 @@ class DockerEngine:
             finished_at = parse_engine_time((details.get("State") or {}).get("FinishedAt") or "")
             if await self._missed_stops.fetch_was_stopped(container.id, finished_at):
                 return replace(container, was_stopped_by_engine=True)
+            history = await self._missed_stops.fetch_unwatched_history(finished_at)
+            if history.has_restarted_since(container.id, parse_engine_time(container.started_at)):
+                was_stopped = (container.id, "stop") in history.kinds
+                return replace(container, was_stopped_by_engine=was_stopped, may_be_interrupted=True)
             return replace(container, reports_signals=True)
         return container
 

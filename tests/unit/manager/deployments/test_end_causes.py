@@ -19,6 +19,7 @@ EFFECTS = {
     "never_started": (False, "failed"),
     "operator": (False, "successful"),
     "signal": (False, "successful"),
+    "unknown": (False, "successful"),
     "restart": (True, "successful"),
     "engine": (True, "successful"),
     "node": (True, "successful"),
@@ -76,3 +77,12 @@ async def test_worker_that_used_to_stay_up_fails_its_release_by_exiting(rig, cas
     await rig.deploy(service("mailer", case), rollback_on_failure=True)
     await sleep(70)
     assert rig.serving("mailer") == ["v1"]
+
+
+@with_rig
+async def test_task_with_an_unknown_result_is_not_retried(rig):
+    await rig.deploy(service("app", restart=RestartPolicy(condition="on-failure")))
+    await sleep(10)
+    await rig.report("app", end_cause=exit_reasons.ENDED_UNKNOWN)
+    await sleep(30)
+    assert len(rig.snapshot.tasks) == 1

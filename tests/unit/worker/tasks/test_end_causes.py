@@ -14,6 +14,7 @@ from shoal_common.api.services.exit_reasons import (
     ENDED_BY_RESTART,
     ENDED_BY_SIGNAL,
     ENDED_OUT_OF_MEMORY,
+    ENDED_UNKNOWN,
     ENDED_UNSTARTED,
 )
 from shoal_common.api.specs import SECOND, RestartPolicy
@@ -21,6 +22,7 @@ from shoal_common.api.states import TaskState
 from testkit.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
+from worker.engines.docker.missed_stops import EngineHistory
 from worker.interfaces import ContainerState
 from worker.tasks.actions import Report, Wait
 from worker.tasks.engine_watch import PING_INTERVAL
@@ -188,3 +190,36 @@ def test_exit_code_stands_for_a_signal_only_without_better_evidence(evidence, ca
     report = Report(state=TaskState.FAILED, exit_code=137)
     status = build_task_status(report, record, ContainerState(id="c", **evidence), now=8 * SECOND)
     assert (status.end_cause, status.uptime) == (cause, 7 * SECOND)
+
+
+@pytest.mark.parametrize(
+    ("task", "condition", "ports", "code", "cause"),
+    [
+        (JOB, "on-failure", (), 0, ENDED_UNKNOWN),
+        (JOB, "none", (), 143, ENDED_BY_ENGINE),
+        (JOB, "none", (), 1, ENDED_BY_ITSELF),
+        (assigned(), "on-failure", (), 0, ENDED_BY_ENGINE),
+        (assigned(), "none", (80,), 0, ENDED_BY_ENGINE),
+        (assigned(), "none", (), 0, ENDED_UNKNOWN),
+    ],
+)
+def test_exit_around_an_unobserved_engine_restart_is_no_success(task, condition, ports, code, cause):
+    task = replace(task, spec=replace(task.spec, restart_policy=RestartPolicy(condition=condition)))
+    record = TaskRecord(task_id="t1").advance(TaskStatus(state=TaskState.RUNNING, internal_ports=ports))
+    exited = ContainerState(id="c", exit_code=code, may_be_interrupted=True)
+    status = build_task_status(next_action(task, record, exited, Observations()), record, exited, now=SECOND)
+    assert (status.state, status.end_cause) == (TaskState.FAILED, cause)
+
+
+@pytest.mark.parametrize(
+    ("history", "has_restarted"),
+    [
+        (EngineHistory(is_complete=True), True),
+        (EngineHistory(kinds=frozenset({("c", "start")}), is_complete=True), False),
+        (EngineHistory(started_at=6), True),
+        (EngineHistory(started_at=4), False),
+        (EngineHistory(), False),
+    ],
+)
+def test_engine_restart_needs_evidence(history, has_restarted):
+    assert history.has_restarted_since("c", 5) is has_restarted

@@ -49,6 +49,7 @@ KEYS: dict[str, Any] = {
     "entrypoint": "/init",
     "environment": {"A": "b"},
     "external_links": ["there"],
+    "expose": [3000],
     "extra_hosts": ["db:10.0.0.2"],
     "gpus": "all",
     "group_add": ["mail"],
@@ -105,10 +106,10 @@ KEYS: dict[str, Any] = {
     "working_dir": "/srv",
 }
 OF_THE_CLIENT = {
-    *("attach", "develop", "expose", "profiles", "pull_refresh_after"),
+    *("attach", "develop", "profiles", "pull_refresh_after"),
     *("env_file", "extends", "label_file"),  # the reader has used them
 }
-"""Keys that guide the client, or say nothing on any network."""
+"""Keys that guide the client."""
 
 
 def on_swarm(text: str, mode: int = 0o755, **files: bytes) -> ConvertedProject:
