@@ -116,7 +116,7 @@ async def test_job_that_finishes_as_the_engine_stops_is_complete(stage):
 
 
 @pytest.mark.parametrize(("signal", "cause"), [(SIGTERM, ENDED_BY_OPERATOR), (SIGHUP, ENDED_BY_ITSELF)])
-async def test_stop_signal_from_a_responsive_engine_is_the_operators(stage, signal, cause):
+async def test_stop_signal_from_a_responsive_engine_is_attributed_to_the_operator(stage, signal, cause):
     async with stage.daemon() as daemon:
         await daemon.complete(assigned())
         stage.engine.signal_externally(container(stage), signal)
@@ -142,7 +142,7 @@ def test_exit_is_not_reported_before_its_cause_is_known():
 
 
 @pytest.mark.parametrize("obstacle", ["", "job", "no port", "no restart", "slow engine"])
-def test_only_a_server_moves_without_its_exit_code(obstacle):
+def test_only_a_restartable_server_fails_without_an_exit_code_while_the_engine_is_down(obstacle):
     task = JOB if obstacle == "job" else assigned()
     policy = RestartPolicy(condition="none" if obstacle == "no restart" else "on-failure")
     status = TaskStatus(state=TaskState.RUNNING, open_ports=() if obstacle == "no port" else (80,))
