@@ -9,7 +9,15 @@ from shoal_common.api.changes import Put
 from shoal_common.api.objects import Rebalance
 from shoal_common.api.reports import Standby
 from shoal_common.api.services.extensions import Extensions
-from shoal_common.api.specs import SECOND, Placement, PlacementPreference, SpreadOver, UpdateConfig
+from shoal_common.api.specs import (
+    SECOND,
+    GlobalMode,
+    Placement,
+    PlacementPreference,
+    ServiceMode,
+    SpreadOver,
+    UpdateConfig,
+)
 from shoal_common.api.states import Availability, TaskState
 from tests.unit.manager.orchestrator.conftest import World, web
 from tests.unit.manager.orchestrator.test_silent_nodes import START_FIRST, set_status
@@ -103,10 +111,11 @@ def test_prepared_stop_waits_for_a_lost_replica_but_not_for_one_that_needs_the_u
     assert world.images() == ["b", "b"]
 
 
-def test_stop_first_update_does_not_count_on_a_new_task_on_a_silent_node():
+@pytest.mark.parametrize("size", [{"replicas": 2}, {"mode": ServiceMode(global_=GlobalMode())}])
+def test_stop_first_update_does_not_count_on_a_new_task_on_a_silent_node(size):
     world = World(2)
-    _, old = start(world, replicas=2)
-    world.update(web("b", replicas=2, update_config=UpdateConfig(parallelism=1, delay=SECOND)))
+    _, old = start(world, **size)
+    world.update(web("b", **size, update_config=UpdateConfig(parallelism=1, delay=SECOND)))
     world.settle()
     new, _ = world.running()
     FAULTS["silent"](world, new)
