@@ -12,7 +12,12 @@ from collections.abc import Sequence
 
 from manager.orchestrator.context import ReconcileContext, filter_desired
 from manager.orchestrator.downgrades import has_newer_data
-from manager.orchestrator.drift import EvictionReason, has_equivalent_template, with_template
+from manager.orchestrator.drift import (
+    EvictionReason,
+    has_equivalent_template,
+    is_task_unschedulable,
+    with_template,
+)
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
 from manager.orchestrator.slots import is_unprepared, reconcile_slot
 from manager.orchestrator.working_version import find_previous_version, is_working
@@ -36,7 +41,9 @@ def reconcile_versions(
     if kept is None:
         return reconcile_slot(slot, tasks, service, context)
     start_first = should_start_first(context.snapshot, service, *slot[1:])
-    if not has_newer_data(context.snapshot, slot, kept):
+    if new and start_first and _has_no_room_to_move(old, context.snapshot):
+        pass  # a drain would now stop the old task, although the new one may have taken its room
+    elif not has_newer_data(context.snapshot, slot, kept):
         if reconcile_slot(slot, tuple(task for task in tasks if task not in new), kept, context):
             return True
     elif not (new and start_first) or any(map(_is_started, old)):
@@ -75,6 +82,11 @@ def _can_take_over(new: Task, service: Service, context: ReconcileContext) -> bo
         return is_serving(context.snapshot, new)
     was_rejected = new.state.is_terminal and new.desired_state is TaskState.READY
     return not was_rejected and not is_unprepared(new, service, context)
+
+
+def _has_no_room_to_move(old: Sequence[Task], snapshot: Snapshot) -> bool:
+    stuck = {task.replaces for task in old if is_task_unschedulable(task)}
+    return any(task.id in stuck and is_serving(snapshot, task) for task in old)
 
 
 def _is_started(task: Task) -> bool:

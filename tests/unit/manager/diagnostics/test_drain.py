@@ -87,7 +87,7 @@ def test_a_drain_under_way_says_what_is_left() -> None:
     assert outcomes(asked(world)) == {"web.1": (TaskOutcome.STAYS, "")}
 
 
-def test_what_an_update_has_begun_elsewhere_is_no_other_place_for_the_task() -> None:
+def test_preview_names_the_node_of_the_old_version_during_a_stuck_update() -> None:
     world = World(3)
     config = UpdateConfig(order="start-first", monitor=0)
     world.create(web("a", update_config=config))
@@ -95,8 +95,11 @@ def test_what_an_update_has_begun_elsewhere_is_no_other_place_for_the_task() -> 
     world.script = lambda task: runs(task) if world.image(task) == "a" else None
     world.update(web("b", update_config=config))
     world.settle()
-    (new,) = (task for task in world.wanted() if world.image(task) == "b")
-    assert outcomes(asked(world)) == {"web.1": (TaskOutcome.MOVES, new.node_id)}
+    predicted = outcomes(asked(world))
+    world.change_node("n1", availability=Availability.DRAIN)
+    world.settle()
+    [moved] = world.running()
+    assert predicted == {"web.1": (TaskOutcome.MOVES, moved.node_id)}
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])

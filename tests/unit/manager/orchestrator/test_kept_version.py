@@ -134,6 +134,17 @@ def test_old_version_survives_the_loss_or_drain_of_each_node(size, image, order,
         assert site.serving() == before
 
 
+def test_drained_task_without_room_serves_until_the_new_task_does():
+    site = Site()
+    site.release("pulls")
+    site.change_node("n2", availability=Availability.PAUSE)
+    site.change_node("n1", availability=Availability.DRAIN)
+    assert site.serving() == ["good"]
+    site.script = runs
+    assert site.serving() == ["pulls"]
+    assert len(site.wanted()) == 1
+
+
 def test_old_task_restarts_as_a_release_that_works():
     site = Site("two", delay=3600 * SECOND)
     site.release("better")
