@@ -1,6 +1,6 @@
 """Steady HTTP load from a host outside the cluster.
 
-Some clients use keep-alive, and others open a connection per request.
+Some clients use keep-alive or HTTP/2, and others open a connection per request.
 
 A request fails if the connection is refused or reset, or the response is truncated or takes more than five
 seconds. A server may close an idle keep-alive connection: the client then reconnects, like a browser, and no
@@ -52,6 +52,7 @@ class Traffic:
         target: str = "/?ms={ms}",
         keep_alive_clients: int = 2,
         one_shot_clients: int = 2,
+        http2_clients: int = 0,
         slow_ms: int = 300,
         pause: float = REQUEST_INTERVAL,
         host_name: str = HOST_NAME,
@@ -64,11 +65,10 @@ class Traffic:
         self._target = target
         self._slow_ms = slow_ms
         self._pause = pause
-        self._workers = [
-            (address, keep_alive)
-            for address in addresses
-            for keep_alive in (*(True,) * keep_alive_clients, *(False,) * one_shot_clients)
-        ]
+        kinds: list[tuple[type[_Client], bool]] = [(_Client, True)] * keep_alive_clients
+        kinds += [(_Client, False)] * one_shot_clients
+        kinds += [(_Http2Client, True)] * http2_clients
+        self._workers = [(address, *kind) for address in addresses for kind in kinds]
         self._excluded: frozenset[str] = frozenset()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="traffic", daemon=True)
@@ -105,11 +105,11 @@ class Traffic:
 
     async def _run_clients(self) -> None:
         async with asyncio.TaskGroup() as group:
-            for address, keep_alive in self._workers:
-                group.create_task(self._run_client(address, keep_alive=keep_alive))
+            for address, kind, keep_alive in self._workers:
+                group.create_task(self._run_client(address, kind, keep_alive=keep_alive))
 
-    async def _run_client(self, address: str, *, keep_alive: bool) -> None:
-        client, count = _Client(address, self._port, self._headers), 0
+    async def _run_client(self, address: str, kind: type["_Client"], *, keep_alive: bool) -> None:
+        client, count = kind(address, self._port, self._headers), 0
         while not self._stop.is_set() and address not in self._excluded:
             count += 1
             start = time.monotonic()
@@ -154,3 +154,52 @@ class _Client:
         if self._writer is not None:
             self._writer.close()
         self._reader = self._writer = None
+
+
+_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _GOAWAY, _WINDOW_UPDATE = 0, 1, 3, 4, 7, 8
+_END_STREAM, _END_HEADERS, _ACK = 1, 4, 1
+_STATUS_200 = b"\x88"
+_MAX_WINDOW = 1 << 30
+
+
+def _frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
+    return len(payload).to_bytes(3) + bytes((kind, flags)) + stream.to_bytes(4) + payload
+
+
+class _Http2Client(_Client):
+    """HTTP/2 without TLS, one stream at a time, for short headers and bodies."""
+
+    _stream = -1
+
+    async def get(self, target: str, *, keep_alive: bool) -> str:
+        if self._reader is None or self._writer is None or self._reader.at_eof():
+            self.close()
+            self._reader, self._writer = await asyncio.open_connection(self._address, self._port)
+            self._writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _frame(_SETTINGS, 0, 0))
+            self._writer.write(_frame(_WINDOW_UPDATE, 0, 0, _MAX_WINDOW.to_bytes(4)))
+            self._stream = -1
+        self._stream += 2
+        lines = (":method: GET", ":scheme: http", f":path: {target}", *self._headers.splitlines())
+        block = body = b""
+        for line in lines:
+            name, _, value = line.encode().partition(b": ")
+            name = b":authority" if name == b"Host" else name.lower()
+            block += bytes((0, len(name), *name, len(value), *value))
+        self._writer.write(_frame(_HEADERS, _END_STREAM | _END_HEADERS, self._stream, block))
+        while True:
+            head = await self._reader.readexactly(9)
+            kind, flags, payload = head[3], head[4], await self._reader.readexactly(int.from_bytes(head[:3]))
+            if kind == _SETTINGS and not flags:
+                self._writer.write(_frame(_SETTINGS, _ACK, 0))
+            elif kind == _GOAWAY and int.from_bytes(payload[:4]) < self._stream:
+                self.close()  # The server has not taken the request, so a browser sends it again.
+                return await self.get(target, keep_alive=keep_alive)
+            elif kind == _RST_STREAM or (kind == _HEADERS and not payload.startswith(_STATUS_200)):
+                raise ValueError(f"HTTP/2 frame {kind}: {payload[:5]!r}")
+            keep_alive &= kind != _GOAWAY
+            body += payload if kind == _DATA else b""
+            if kind in (_DATA, _HEADERS) and flags & _END_STREAM:
+                break
+        if not keep_alive:
+            self.close()
+        return body.decode()

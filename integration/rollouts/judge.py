@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from integration.rollouts.entry_points import FAILED, REJECTED, SUCCESS, EntryPoint
-from integration.rollouts.observer import NO_RESPONSE, Observer, get_propagation_time
+from integration.rollouts.observer import HEADERS, NO_RESPONSE, Observer, get_propagation_time, open_browsers
 from integration.rollouts.releases import Release
 from integration.rollouts.rig import Indicator, Rig
 from testkit.api_client import filtered
@@ -45,14 +45,14 @@ def run_cell(rig: Rig, app: str, kind: type[EntryPoint], release: Release) -> tu
             entry.addresses,
             port=80,
             host_name=entry.new.hostname,
-            # The proxy can tell that a client has given up only if it sends what browsers and curl do.
-            headers=("User-Agent: observer", "Accept: */*"),
+            headers=HEADERS,
             keep_alive_clients=0,
             # Each request to a release that hangs takes five seconds, and an error rate needs dozens.
             one_shot_clients=(10 if release.hangs else 2) // len(entry.addresses),
             pause=1.5 if release.hangs else 0.5,
         )
-        observer = Observer(cleanup.enter_context(traffic))
+        browsers = open_browsers(rig.client, entry.addresses, entry.new.hostname)
+        observer = Observer(cleanup.enter_context(traffic), cleanup.enter_context(browsers))
         judge = Judge(entry, observer, commands)
         try:
             judge.run()
@@ -123,9 +123,13 @@ class Judge:
     def _judge_success(self, command: Callable[[], int], responses: Set[str], seconds: float) -> None:
         code, start, end = self._execute(command, seconds + SLACK_SECONDS)
         # An unchanged repeat must not disturb the application at all.
-        seen = self._observer.watch(start if self._step == "repeat" else end + get_propagation_time())
+        settled_at = end + get_propagation_time()
+        seen = self._observer.watch(start if self._step == "repeat" else settled_at)
         assert seen == responses, f"exit code {code}, but visitors see {seen} instead of {responses}"
         self._check_exit_code(code, SUCCESS, seen)
+        self._require_soon(
+            lambda: self._observer.have_same_tasks(settled_at), "browsers reach other tasks than new clients"
+        )
         delay = end - self._observer.find_steady_time(responses, start)
         self.require(delay < self._monitor + scale_for_load(SLACK_SECONDS), f"ended {delay:.0f} s late")
         if self._entry.changes_spec:

@@ -12,7 +12,20 @@ UNPUSHED_IMAGE = f"{REGISTRY}/app:unpushed"
 ON_MANAGER = "node.role==manager"
 NETWORKS = ("first", "second")
 MAX_ERROR_RATE = "5%"
-_SERVE = "httpd -f -p 80 -h /tmp"
+TASK_SEPARATOR = " from "
+"""Between the version and a random name of the task in a response. A hostname can outlive its task."""
+SLOW_SECONDS = 12
+"""The duration of a request for /slow, which exceeds the default drain timeout."""
+_RESPOND = (
+    f'body="$(cat /tmp/index.html){TASK_SEPARATOR}$(cat /tmp/task)"; '
+    'while [ -z "$last" ] && read -r _ path _; do status=200; '
+    "while read -r line && [ ${#line} -gt 1 ]; do case $line in ?onnection:?close*) last=1;; esac; done; "
+    f"case $path in /ready) [ -e /tmp/ready ] || status=404;; /slow) sleep {SLOW_SECONDS};; esac; "
+    r'printf "HTTP/1.1 $status Done\r\nContent-Length: ${#body}\r\n\r\n$body"; : >/tmp/visited; done'
+)
+"""Serves one connection. Like most servers, and unlike BusyBox's, it keeps the connection open."""
+_SERVE = f"nc -{'l' * 16} -p 80 -e ash /tmp/respond"
+"""Each `l` adds one to the listen backlog."""
 _HANG = "exec nc -ll -p 80 -e sed d"
 _OTHER_ADDRESS = "$(ip route | awk '/^default/ {used = $5} / src / && $3 != used {print $NF}')"
 """The address on the network without the default route, which gets no traffic from the proxies."""
@@ -50,7 +63,7 @@ class Release(NamedTuple):
 
 def _fail_after(seconds: int, action: str, *, cycle: float = 0) -> Release:
     """A release that doesn't restart counts from its first response, so that a slow start can't hide it."""
-    await_visitor = "-v 2>/tmp/log & until grep -qs response:200 /tmp/log; do sleep 0.5; done;"
+    await_visitor = "& until [ -e /tmp/visited ]; do sleep 0.5; done;"
     script = f"{_SERVE} {'&' if cycle else await_visitor} sleep {seconds}; {action}"
     return Release(script, seconds=seconds, serves_briefly=True, fails_late=True, cycle=cycle)
 
@@ -58,7 +71,7 @@ def _fail_after(seconds: int, action: str, *, cycle: float = 0) -> Release:
 RELEASES = {
     "crashes_after_20s": _fail_after(20, "exit 1", cycle=26),
     "keeps_exiting": _fail_after(15, "exit 0", cycle=21),
-    "stops_listening": _fail_after(13, "killall httpd; exec sleep 9999"),
+    "stops_listening": _fail_after(13, "killall nc ash; exec sleep 9999"),
     "hangs": Release(_HANG, hangs=True, fails_late=True),
     "hangs_with_limit": Release(_HANG, hangs=True, has_error_limit=True),
     "listens_late": Release(f"sleep 40; exec {_SERVE}", works=True, seconds=40),
@@ -94,7 +107,8 @@ class Version(NamedTuple):
 
     @property
     def script(self) -> str:
-        return f"printf {self.response} >/tmp/index.html; touch /tmp/ready; {self.release.script}"
+        files = f"printf {self.response} >/tmp/index.html; printf %s '{_RESPOND}' >/tmp/respond"
+        return f"{files}; printf $RANDOM.$RANDOM >/tmp/task; touch /tmp/ready; {self.release.script}"
 
     @property
     def migration(self) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from integration.rollouts.judge import run_cell
 from integration.rollouts.releases import RELEASES
 from integration.rollouts.rig import Rig
 from integration.rollouts.table import ENTRY_POINTS
+from integration.rollouts.task_changes import CHECKS
 from testkit.console_rig import CHROMIUM
 from testkit.netlab import engine_skip_reason
 
@@ -39,14 +40,15 @@ TABLE = [
 def results(request):
     if reason := engine_skip_reason() or ("" if CHROMIUM else "needs chromium-headless-shell"):
         pytest.skip(reason)
-    cells = [
-        (item.callspec.params["entry"], item.callspec.params["release"])
+    selected = [
+        item.callspec.params
         for item in request.session.items
         if item.path == request.path and not item.get_closest_marker("skip")
     ]
     with ExitStack() as cleanup:
         clusters, futures = {}, {}
-        for number, (entry, release) in enumerate(cells):
+        for number, params in enumerate(selected):
+            entry, release = params.get("entry", "compose_up"), params.get("release")
             kind = ENTRY_POINTS[entry]
             if (owner := entry if kind.own_nodes else "") not in clusters:
                 rig = Rig(f"rollouts{len(clusters)}", (kind.own_nodes or 2) - 1, cleanup)
@@ -54,6 +56,9 @@ def results(request):
                 cleanup.callback(pool.shutdown, cancel_futures=True)
                 clusters[owner] = rig, pool
             rig, pool = clusters[owner]
+            if check := params.get("check"):
+                futures[check] = pool.submit(CHECKS[check], rig)
+                continue
             futures[entry, release] = pool.submit(run_cell, rig, f"app{number:03}", kind, RELEASES[release])
         yield futures
 
@@ -64,3 +69,8 @@ def test_reports_agree_with_observer(results, entry, release):
     if disagreements:
         pytest.fail("\n".join((*disagreements, timeline)), pytrace=False)
     print(timeline)
+
+
+@pytest.mark.parametrize("check", CHECKS)
+def test_requests_follow_the_tasks(results, check):
+    results[check].result()
