@@ -55,7 +55,7 @@ docs: setup  ## Parts of make check: Build the manual in build/docs, and check i
 	$(PY) packaging/docs/check_site.py $(SITE)
 
 # testkit/suites.py runs these parts in order, and those that are joined by + side by side. It sets REPORT.
-TEST_PARTS := test-fast test-smoke
+TEST_PARTS := test-fast+test-smoke
 REST_PARTS := test-integration+test-slow+check-static test-unprivileged
 PYTEST = $(PY) -m pytest -q -p testkit.pytest_failures $(if $(REPORT),-rN --junitxml=$(REPORT))
 QUICK := not soak and not slow

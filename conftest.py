@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from shoal_common.rpc.environment import configure_grpc_environment
 from testkit.host_settings import isolate_from_host
@@ -69,6 +70,10 @@ def pytest_collection(session: pytest.Session) -> Generator[None, object, object
     """Do without the garbage collector while the tests are read: nothing of them is garbage."""
     gc.disable()
     config = session.config
+    if not config.getoption("hypothesis_profile", None):
+        # Hypothesis would parse every loaded module for constants to try, and has no setting for that. It
+        # takes longer than the collection, and makes the examples depend on unrelated code.
+        providers.is_local_module_file = lambda _: False
     target = Path(config.args[0].partition("::")[0])
     with _first_worker_first(target) if hasattr(config, "workerinput") and target.is_dir() else nullcontext():
         return (yield)
