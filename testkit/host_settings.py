@@ -34,6 +34,8 @@ _INSTALLER_PATHS = (
     ".pyenv",
 )
 """Some tests install packages, for which they need the user's mirrors and interpreters."""
+REGISTRY_SUBNET = "198.18.0.0/29"
+"""The addresses of the test registry, which no proxy can reach."""
 _DOCKER_SETTINGS = Path("/etc/docker/daemon.json")
 
 
@@ -45,6 +47,9 @@ def isolate_from_host() -> Path:
     for name in list(filter(_PERSONAL_VARIABLES.fullmatch, os.environ)):
         del os.environ[name]
     os.environ.update({"HOME": str(home), _HOME_VARIABLE: str(home), "GIT_CONFIG_NOSYSTEM": "1"})
+    if any(name.lower() == "https_proxy" for name in os.environ):
+        direct = os.environ.get("no_proxy") or os.environ.get("NO_PROXY") or ""
+        os.environ.update(dict.fromkeys(("no_proxy", "NO_PROXY"), f"{direct},{REGISTRY_SUBNET}".lstrip(",")))
     if os.path.exists(_DOCKER_SETTINGS) and not privilege_skip_reason():
         _hide_directory(_DOCKER_SETTINGS.parent)  # a managed dockerd inherits these settings
     return home

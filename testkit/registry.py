@@ -49,6 +49,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
 from testkit.certificates import trusted_authority
+from testkit.host_settings import REGISTRY_SUBNET
 from testkit.netlab import Host, terminate_process
 from testkit.waits import is_listening, wait_until
 
@@ -58,7 +59,6 @@ OTHER_REGISTRY, OTHER_PASSWORD = "198.18.0.4:5000", "other-secret"
 _SERVERS = (REGISTRY, TOKEN_SERVER, BLOB_STORE, OTHER_REGISTRY)
 PLATFORMS = ("linux/arm64/v8", "linux/amd64")
 TAGS_PER_PAGE = 2
-_SUBNET = "198.18.0.0/29"
 _SERVICE = "registry.test"
 _OCI = "application/vnd.oci.image"
 _CHUNK = 1 << 20
@@ -86,7 +86,7 @@ def serve_registry(hosts: Sequence[Host], directory: Path) -> Iterator[str]:
         listeners = []
         for host in dict.fromkeys(hosts):
             # Unlike an interface address, a local route is not a candidate for the node's own address.
-            host.run("ip", "route", "replace", "local", _SUBNET, "dev", "lo")
+            host.run("ip", "route", "replace", "local", REGISTRY_SUBNET, "dev", "lo")
             for server in _SERVERS:
                 address, _, port = server.partition(":")
                 with host.inside():
