@@ -70,7 +70,7 @@ def pytest_collection(session: pytest.Session) -> Generator[None, object, object
     """Do without the garbage collector while the tests are read: nothing of them is garbage."""
     gc.disable()
     config = session.config
-    if not config.getoption("hypothesis_profile", None):
+    if "not slow" in config.option.markexpr:  # only in `make test`
         # Hypothesis would parse every loaded module for constants to try, and has no setting for that. It
         # takes longer than the collection, and makes the examples depend on unrelated code.
         providers.is_local_module_file = lambda _: False
