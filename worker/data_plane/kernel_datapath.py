@@ -333,6 +333,7 @@ class KernelDatapath:
             ),
             firewalled=self._firewall.firewalled or bool(result.forwarding_error),
             services=None if result.node_error else services,
+            is_on_trial=self._is_on_trial,
             affinity_slots={
                 port.port: port.sticky_slots
                 for sticky in self._overview.sticky

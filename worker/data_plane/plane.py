@@ -392,7 +392,7 @@ class DataPlane:
                 recheck=recheck,
             )
         if has_hostnames and result.services is not None:
-            await self._ingress.follow_tasks(result.services)
+            await self._ingress.follow_tasks(result.services, result.is_on_trial)
         self._web_pass = _WebPass(state.view.services, web_inputs, has_hostnames)
 
         self._problem_reporter.report(

@@ -659,6 +659,7 @@ def _site_options() -> str:
 
     The sticky cookie holds the port and the task's slot. A client without a valid cookie gets a random task.
     If the request may reuse a connection, the slot's address gets the generation of the port's lanes.
+    Without lanes, its second byte remains 77.
     """
     locked, sticky = (f"{{ var(txn.site) -m sub :{flag} }}" for flag in (BASIC_AUTH_FLAG, STICKY_FLAG))
     is_same_port = "{ var(txn.seat),field(1,.),strcmp(txn.port) eq 0 }"
@@ -681,7 +682,7 @@ def _site_options() -> str:
   http-request set-var(txn.task) var(txn.seat),map({STICKY_MAP}) if {needs_slot}
   http-request set-dst var(txn.task) if {has_task}
   http-request set-var(txn.task) var(txn.task),field(3,.,2) if {has_task}
-  http-request set-var(txn.generation) var(txn.lanes),div({LANE_LIMIT**2}),mod(64),add(64) if {has_task}
+  http-request set-var(txn.generation) var(txn.lanes),div({LANE_LIMIT**2}),add(13),mod(64),add(64) if {has_task}
   http-request set-dst str(127),concat(.,txn.generation),concat(.,txn.task) if {{ var(txn.generation) -m found }}
   http-response add-header Set-Cookie "{cookie}" if {needs_slot}
 """
