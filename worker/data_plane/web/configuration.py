@@ -138,6 +138,11 @@ _AVG_REUSE = 100
 """Average number of requests per backend connection. Recycling evens out the shares if another node has not
 followed the lane, because it is older, has the userspace datapath, or did not know the task yet.
 """
+_SPARE_CONNECTIONS = 32
+"""Idle connections to keep beyond the number of concurrent requests, because each serves only its own lane.
+
+Many more could occupy all workers of a server that has one for each connection.
+"""
 _NO_LANES = encode_lanes(int(IPv4Address(LOOPBACK)), 1)
 _CHOOSE_LANE = f"""  http-request set-var(txn.width) var(txn.port),map_str_int({LANES_MAP},{_NO_LANES}),set-var(txn.lanes),mod({LANE_LIMIT})
   http-request set-dst rand,mod(txn.width),mul({LANE_LIMIT}),add(txn.lanes),div({LANE_LIMIT})
@@ -273,6 +278,7 @@ def render_haproxy_config(settings: ProxySettings) -> str:
   {GRACEFUL_CLOSE_OPTION}
 .endif
   retries 3
+  default-server pool-low-conn {_SPARE_CONNECTIONS}
   http-error {_error_page(502)}
   http-error {_error_page(503)} hdr Retry-After 5
   http-error {_error_page(504)}
