@@ -21,7 +21,7 @@ from testkit.commands import CommandFailed
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
-RELEASES = {"1.1.0": "639618d", "1.2.0": "a1fab2bb3"}
+RELEASES = {"1.1.0": "639618d", "1.2.0": "a1fab2bb3", "1.3.0": "0b4512d2e"}
 STICKY = ("--mount", "type=volume,src=data,dst=/data,volume-label=io.shoal.sticky=true")
 
 

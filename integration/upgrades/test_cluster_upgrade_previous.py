@@ -1,4 +1,4 @@
-"""`shoal cluster upgrade` takes three managers and a worker from 1.2.0 to this version, under traffic.
+"""`shoal cluster upgrade` takes three managers and a worker from 1.3.0 to this version, under traffic.
 
 The cluster runs a project, a stack and a Git sync, which must all outlast the upgrade and their next
 deployment. The tests run in order, each on the previous result.
@@ -27,6 +27,8 @@ services:
     image: localhost/web
     pull_policy: build
     ports: ["8000:80"]
+    expose: [80]
+    volumes: [./conf/key:/etc/site.conf:ro]
     deploy: {{mode: global}}
     x-shoal: {{web: [{HOST_NAME}=80], readiness: {{http: 80/name}}}}
   migrate: {{image: localhost/box, command: "true"}}
@@ -35,6 +37,7 @@ services:
     init: true
     command: sleep 100000
     restart: unless-stopped
+    expose: [5432]
     depends_on: {{migrate: {{condition: service_completed_successfully}}}}
     pre_start: [{{command: "true"}}]
     env_file: .env
@@ -63,7 +66,7 @@ def cloud(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def old_client(cloud):
-    return earlier.install_release(cloud, "1.2.0")
+    return earlier.install_release(cloud, "1.3.0")
 
 
 @pytest.fixture(scope="module")

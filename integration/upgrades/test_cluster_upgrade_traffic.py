@@ -22,7 +22,7 @@ from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.engine]
-OLD_COMMITS = os.environ.get("SHOAL_UPGRADE_FROM", f"8244fef {RELEASES['1.2.0']}").split()
+OLD_COMMITS = os.environ.get("SHOAL_UPGRADE_FROM", f"8244fef {RELEASES['1.3.0']}").split()
 SERVER = ("sh", "-c", "hostname >/index.html; exec httpd -f -p 8000 -h /")
 CLIENT = (
     "sh",
