@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from manager.queries.storage.volumes import get_pinned_volumes_with_sidecars
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_pinned_volumes_with_sidecars
 from shoal_common.api.labels import DRAIN_FORCE
 from shoal_common.api.objects import Task, Volume
 from shoal_common.api.specs import replica_count
@@ -66,7 +66,7 @@ def check_stateful_identity(snapshot: Snapshot) -> None:
 def check_disruption_budget(before: Snapshot, after: Snapshot) -> None:
     """Raise AssertionError if a log entry voluntarily takes a service beyond its `--max-unavailable`.
 
-    The snapshots must be consecutive. This deliberately shares no code with `manager.store.disruption`.
+    The snapshots must be consecutive. This deliberately shares no code with `manager.queries.availability.disruption`.
     """
     if before.tasks is after.tasks and before.volumes is after.volumes:
         return

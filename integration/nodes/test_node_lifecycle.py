@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from manager.store.serving import SHUTDOWN_MESSAGE
+from manager.queries.availability.serving import SHUTDOWN_MESSAGE
 from node_agent.membership.rejoin_hints import UNKNOWN_AFTER_RECOVERY
 from testkit.api_client import send_request
 from testkit.assertions import fails_with, mentions

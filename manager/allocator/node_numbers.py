@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from manager.store.peers import iter_free_node_numbers
+from manager.queries.nodes.peers import iter_free_node_numbers
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.ids import Id

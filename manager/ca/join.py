@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manager.ca.trust import get_trust_bundle
-from manager.store.peers import MAX_NODE_NUMBER, iter_free_node_numbers
+from manager.queries.nodes.peers import MAX_NODE_NUMBER, iter_free_node_numbers
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.contracts import NodeJoinRequest

@@ -18,7 +18,7 @@ from manager.ca.join import (
 )
 from manager.ca.trust import get_intermediates, get_issuing_ca, get_trust_bundle
 from manager.loops.commit import commit_with_retry
-from manager.store.peers import get_bootstrap_peers
+from manager.queries.nodes.peers import get_bootstrap_peers
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from shoal_common.aio.clock import Clock

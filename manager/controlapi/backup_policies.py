@@ -13,15 +13,15 @@ from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.backup_repository import require_backup_repository
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.jobs.cron import validate_schedule
-from manager.store.apply import apply_change_set
-from manager.store.backup_policies import (
+from manager.queries.backups.backup_policies import (
     find_policy_services,
     get_backup_policy,
     with_service_settings,
 )
+from manager.queries.storage.volumes import service_mounts_volume
+from manager.store.apply import apply_change_set
 from manager.store.service_keys import has_backup_options
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import service_mounts_volume
 from shoal_common.api.changes import Change, ChangeSet, Put, Remove
 from shoal_common.api.commands import (
     AsUser,

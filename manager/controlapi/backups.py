@@ -11,12 +11,11 @@ from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.backup_repository import check_cluster_active, require_backup_repository
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.controlapi.volumes import check_volume_idle, check_volume_name
-from manager.store.backup_policies import get_restore_command
-from manager.store.damaged_backups import mark_backup
-from manager.store.service_backups import list_placed_volumes
-from manager.store.snapshot import Snapshot
-from manager.store.volume_stacks import record_volume_stacks
-from manager.store.volumes import (
+from manager.queries.backups.backup_policies import get_restore_command
+from manager.queries.backups.damaged_backups import mark_backup
+from manager.queries.backups.service_backups import list_placed_volumes
+from manager.queries.storage.volume_stacks import record_volume_stacks
+from manager.queries.storage.volumes import (
     VolumeUsers,
     downgrade_volume_changes,
     find_dump_tasks,
@@ -25,6 +24,7 @@ from manager.store.volumes import (
     may_be_last_copy,
     service_mounts_volume,
 )
+from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Put, RecordRequest
 from shoal_common.api.commands import BackUpVolume, RestoreService, RestoreVolume, StopVolumeJob
 from shoal_common.api.errors import Conflict, FailedPrecondition, NotFound

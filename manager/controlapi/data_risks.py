@@ -9,13 +9,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manager.controlapi.admission import Admission
+from manager.queries.availability.disruption import is_reported_ready
+from manager.queries.availability.roles import list_primaries
+from manager.queries.services.replicas import keeps_anonymous_volumes
+from manager.queries.storage.volume_data import get_data_volumes, is_mounted
+from manager.queries.storage.volumes import VolumeUsers
 from manager.store.apply import apply_change_set
-from manager.store.disruption import is_reported_ready
-from manager.store.replicas import keeps_anonymous_volumes
-from manager.store.roles import list_primaries
 from manager.store.snapshot import Snapshot
-from manager.store.volume_data import get_data_volumes, is_mounted
-from manager.store.volumes import VolumeUsers
 from shoal_common.api.changes import ChangeSet, Put
 from shoal_common.api.errors import Conflict
 from shoal_common.api.ids import Id

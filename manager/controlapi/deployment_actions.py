@@ -14,8 +14,8 @@ from manager.controlapi.control import admit
 from manager.controlapi.rollback_images import CheckImages, check_no_images
 from manager.orchestrator.downgrades import find_downgrades
 from manager.orchestrator.outages import has_data
+from manager.queries.stacks.revisions import require_revision
 from manager.store.proposer import Proposer
-from manager.store.revisions import require_revision
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from shoal_common.api.changes import Change, Expect, Put

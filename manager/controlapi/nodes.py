@@ -8,9 +8,9 @@ from manager.controlapi.admission import Admission, admit_update, check_labels
 from manager.controlapi.networks import release_node_attachments
 from manager.controlapi.rebuild import can_rebuild
 from manager.controlapi.wireguard import check_wireguard_port
-from manager.store.identity import iter_replica_nodes
+from manager.queries.availability.identity import iter_replica_nodes
+from manager.queries.storage.volumes import has_fixed_primary, has_replica_on, may_be_last_copy
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import has_fixed_primary, has_replica_on, may_be_last_copy
 from shoal_common.api.changes import Expect, RecordRequest, Remove, TaskChange
 from shoal_common.api.commands import RemoveNode, UpdateNode
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfSequence

@@ -11,10 +11,10 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from manager.store.replicas import get_task_hostname
+from manager.queries.services.replicas import get_task_hostname
+from manager.queries.storage.volumes import get_slot_pinned_volumes, has_fixed_primary
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
-from manager.store.volumes import get_slot_pinned_volumes, has_fixed_primary
 from shoal_common.api.errors import FailedPrecondition
 from shoal_common.api.objects import Service, Volume
 from shoal_common.api.services.stateful import replica_hostname

@@ -17,14 +17,20 @@ from manager.deployments.rollout import plan_rollout
 from manager.orchestrator.autoscaled_replicas import resolve_replica_count
 from manager.orchestrator.downgrades import find_downgrades
 from manager.orchestrator.working_version import is_unproven
-from manager.store.file_deliveries import get_tree_versions, iter_tree_mounts
-from manager.store.image_versions import get_spec_image
-from manager.store.revisions import RevisionContent, has_failed, is_revisioned, pack_content, unpack_content
-from manager.store.secret_versions import get_file_references, with_latest_versions
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.services.image_versions import get_spec_image
+from manager.queries.services.secret_versions import get_file_references, with_latest_versions
+from manager.queries.services.stopped import as_started
+from manager.queries.stacks.revisions import (
+    RevisionContent,
+    has_failed,
+    is_revisioned,
+    pack_content,
+    unpack_content,
+)
+from manager.queries.stacks.stack_compression import decompress_services
+from manager.queries.storage.file_deliveries import get_tree_versions, iter_tree_mounts
 from manager.store.snapshot import DataKey, Snapshot
-from manager.store.stack_compression import decompress_services
-from manager.store.stopped import as_started
-from manager.store.update_order import is_rolling_back
 from shoal_common.api.changes import Change, Expect, Put, Remove
 from shoal_common.api.commands import DeployStack
 from shoal_common.api.features import REVISION_DETAILS, REVISION_ORIGINS, ROLLBACK_DECISIONS, UNDONE_REVISIONS

@@ -30,13 +30,13 @@ from manager.deployments.migrations import list_one_shot_services, list_skipped_
 from manager.deployments.probation import end_probation
 from manager.orchestrator.dependencies import find_all_dependencies
 from manager.orchestrator.downgrades import find_downgrades
+from manager.queries.services.references import PREDEFINED_NETWORKS
+from manager.queries.services.secret_versions import get_file_references, with_data_versions
+from manager.queries.services.stopped import is_stopped
+from manager.queries.stacks.revisions import RevisionContent, require_revision, unpack_content
 from manager.secrets.secret_consumers import iter_secret_consumers
-from manager.store.references import PREDEFINED_NETWORKS
-from manager.store.revisions import RevisionContent, require_revision, unpack_content
 from manager.store.secret_history import get_version_data
-from manager.store.secret_versions import get_file_references, with_data_versions
 from manager.store.snapshot import Snapshot
-from manager.store.stopped import is_stopped
 from manager.web.kept_access import add_needed_services, keep_access_rules
 from manager.web.routes import get_traefik_config_names, get_traefik_routes
 from shoal_common.api.commands import (

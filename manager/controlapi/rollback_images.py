@@ -17,7 +17,7 @@ from manager.controlapi.rollback import Rollback, build_rollback, unavailable_er
 from manager.controlapi.rollback_files import AskNode, ChangedMounts, preview_files
 from manager.deployments.images import observe_images
 from manager.deployments.migrations import list_skipped_jobs
-from manager.store.revisions import unpack_content
+from manager.queries.stacks.revisions import unpack_content
 from manager.store.snapshot import Snapshot
 from manager.streams.image_broker import MAX_CONCURRENT_QUERIES
 from shoal_common.aio.clock import Clock

@@ -10,10 +10,10 @@ from itertools import combinations
 from typing import NamedTuple
 
 from manager.orchestrator.drift import get_placement_constraints
-from manager.store.databases import DataDirectory, list_served_directories, starts_server
-from manager.store.declared_services import list_declared_services
+from manager.queries.services.stopped import is_stopped
+from manager.queries.stacks.declared_services import list_declared_services
+from manager.queries.storage.databases import DataDirectory, list_served_directories, starts_server
 from manager.store.snapshot import Snapshot
-from manager.store.stopped import is_stopped
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.errors import Conflict

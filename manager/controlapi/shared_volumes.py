@@ -10,12 +10,12 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from manager.store.databases import has_database_program, list_data_directories
-from manager.store.replicas import has_replica_volumes
+from manager.queries.services.replicas import has_replica_volumes
+from manager.queries.services.stopped import as_started
+from manager.queries.storage.databases import has_database_program, list_data_directories
+from manager.queries.storage.volumes import get_slot_pinned_volumes, resolve_volume_name
 from manager.store.snapshot import Snapshot
-from manager.store.stopped import as_started
 from manager.store.templates import build_task_template
-from manager.store.volumes import get_slot_pinned_volumes, resolve_volume_name
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, Mode, Mount, replica_count, service_mode
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path, sticky_path_error

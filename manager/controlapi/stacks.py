@@ -24,14 +24,14 @@ from manager.controlapi.second_servers import check_deployment
 from manager.controlapi.service_warnings import is_warning_resolved
 from manager.controlapi.volumes import check_volume_idle
 from manager.deployments.migrations import list_skipped_jobs, set_migration_state, should_migrate
+from manager.queries.services.secret_versions import list_held_back_files
+from manager.queries.services.stopped import as_started
+from manager.queries.stacks.revisions import unpack_content
+from manager.queries.stacks.stack_compression import compress_services, decompress_services
 from manager.secrets.secret_consumers import iter_repository_consumers, require_valid_secret
 from manager.store.apply import apply_change_set
 from manager.store.kinds import kind_of
-from manager.store.revisions import unpack_content
-from manager.store.secret_versions import list_held_back_files
 from manager.store.snapshot import Snapshot
-from manager.store.stack_compression import compress_services, decompress_services
-from manager.store.stopped import as_started
 from shoal_common.api.changes import Change, ChangeSet, Expect, ExpectPorts, Put, RecordRequest, Remove
 from shoal_common.api.commands import (
     Command,

@@ -1,16 +1,20 @@
 """Admission rules for the storage of stateful services. Pure.
 
-`manager.store.stateful_volumes` decides whether a change would hide data. This module turns the answer into
-errors and warnings, and records where the data of replica 1 is.
+`manager.queries.storage.stateful_volumes` decides whether a change would hide data. This module turns the
+answer into errors and warnings, and records where the data of replica 1 is.
 """
 
 from collections.abc import Iterator
 
-from manager.store.sidecars import find_main_service, find_sidecars
+from manager.queries.services.sidecars import find_main_service, find_sidecars
+from manager.queries.storage.stateful_volumes import (
+    find_data_conflicts,
+    find_volume_mounters,
+    list_numbered_volumes,
+)
+from manager.queries.storage.volumes import VolumeUsers, resolve_volume_name
 from manager.store.snapshot import Snapshot
-from manager.store.stateful_volumes import find_data_conflicts, find_volume_mounters, list_numbered_volumes
 from manager.store.templates import build_task_template
-from manager.store.volumes import VolumeUsers, resolve_volume_name
 from shoal_common.api.changes import Put
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument
 from shoal_common.api.objects import Service, Volume

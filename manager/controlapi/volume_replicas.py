@@ -10,15 +10,15 @@ from msgspec.structs import replace
 from manager.controlapi.admission import Admission
 from manager.controlapi.volume_moves import check_target_node, resolve_volume_group
 from manager.controlapi.volumes import check_volume_idle
-from manager.store.sidecars import find_main_service
-from manager.store.snapshot import Snapshot
-from manager.store.volumes import (
+from manager.queries.services.sidecars import find_main_service
+from manager.queries.storage.volumes import (
     VolumeUsers,
     format_node_name,
     is_primary_available,
     may_be_last_copy,
     without_replica,
 )
+from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Put, RecordRequest
 from shoal_common.api.commands import DisableVolumeReplication, ReplicateVolume
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
@@ -215,7 +215,7 @@ def find_unfenced_service(snapshot: Snapshot, volume: Volume) -> str:
     """Return the name of a service that uses the volume without `--on-disconnect stop`, or "".
 
     Only the configuration is checked. A failover also needs the node's confirmation
-    (`manager.store.fencing`).
+    (`manager.queries.storage.fencing`).
     """
     for service in find_services_using_volume(snapshot, volume):
         template = snapshot.templates.get((service.id, service.template_version))

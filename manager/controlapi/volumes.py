@@ -15,13 +15,11 @@ from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.backup_repository import BACKUP_SETUP_COMMAND, get_backup_settings
 from manager.controlapi.shared_volumes import find_shared_volumes
 from manager.controlapi.stateful_volumes import warn_replica_storage
-from manager.store.identity import is_on_down_node
-from manager.store.sidecars import can_host_sidecars
-from manager.store.snapshot import Snapshot
-from manager.store.stopped import as_started
-from manager.store.templates import build_task_template
-from manager.store.volume_data import is_held_only_by_history, is_unused_missing_path
-from manager.store.volumes import (
+from manager.queries.availability.identity import is_on_down_node
+from manager.queries.services.sidecars import can_host_sidecars
+from manager.queries.services.stopped import as_started
+from manager.queries.storage.volume_data import is_held_only_by_history, is_unused_missing_path
+from manager.queries.storage.volumes import (
     VolumeUsers,
     find_canary_conflict,
     format_node_name,
@@ -41,6 +39,8 @@ from manager.store.volumes import (
     should_retain_record,
     without_replica,
 )
+from manager.store.snapshot import Snapshot
+from manager.store.templates import build_task_template
 from shoal_common.api.changes import Change, Put, RecordRequest, Remove, TaskChange
 from shoal_common.api.commands import ReleaseVolumeCopy, RemoveVolumeCopy, SetVolumePrimary
 from shoal_common.api.constraints import InvalidConstraint, matches_constraints, parse_constraints

@@ -5,8 +5,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manager.orchestrator.downgrades import find_downgrades
-from manager.store.revisions import is_revisioned, unpack_content
-from manager.store.secret_versions import get_file_references, with_data_versions
+from manager.queries.services.secret_versions import get_file_references, with_data_versions
+from manager.queries.stacks.revisions import is_revisioned, unpack_content
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.objects import Service

@@ -12,8 +12,8 @@ from functools import partial
 from typing import NamedTuple
 
 from manager.orchestrator.dependencies import creation_order
-from manager.store.image_versions import get_spec_image
-from manager.store.revisions import unpack_content
+from manager.queries.services.image_versions import get_spec_image
+from manager.queries.stacks.revisions import unpack_content
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.streams.image_sources import (

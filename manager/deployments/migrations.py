@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from manager.orchestrator.dependencies import COMPLETED
-from manager.store.revisions import unpack_content
+from manager.queries.stacks.revisions import unpack_content
 from manager.store.snapshot import Snapshot
 from shoal_common.api.features import SKIPPED_JOBS
 from shoal_common.api.objects import DeployedService, Service, UpdateStatus

@@ -16,8 +16,8 @@ from manager.orchestrator.dependencies import find_all_dependencies
 from manager.orchestrator.policies import get_verification_period
 from manager.orchestrator.update_deadline import format_timeout, get_progress_timeout, has_running_job
 from manager.orchestrator.volatile_state import ClockReading
-from manager.store.file_deliveries import find_failed_delivery, is_awaiting_files
-from manager.store.rollback_decisions import has_followed
+from manager.queries.services.rollback_decisions import has_followed
+from manager.queries.storage.file_deliveries import find_failed_delivery, is_awaiting_files
 from manager.store.snapshot import Snapshot
 from shoal_common.api.features import LATE_FAILURES
 from shoal_common.api.ids import Id

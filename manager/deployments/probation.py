@@ -24,7 +24,7 @@ from manager.orchestrator.late_failures import (
 from manager.orchestrator.late_rollback import can_roll_back, is_judged_by_trial
 from manager.orchestrator.outages import Outages
 from manager.orchestrator.working_version import group_current_tasks
-from manager.store.rollback_decisions import get_decision, has_followed, is_trying_previous
+from manager.queries.services.rollback_decisions import get_decision, has_followed, is_trying_previous
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service

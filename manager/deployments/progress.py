@@ -42,16 +42,16 @@ from manager.orchestrator.policies import (
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks, get_sidecar_template
 from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
 from manager.orchestrator.working_version import describe_exit, has_quit, is_routine_exit
-from manager.store.disruption import describe_decision
-from manager.store.file_deliveries import is_awaiting_files, iter_tree_mounts
+from manager.queries.availability.disruption import describe_decision
+from manager.queries.availability.readiness_checks import find_trial_failure, get_trial_result, has_trial
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.services.rollback_decisions import get_undone_decision
+from manager.queries.services.secret_versions import with_latest_versions
+from manager.queries.services.sidecars import find_main_service, is_orphaned_sidecar
+from manager.queries.services.stopped import is_stopped
+from manager.queries.storage.file_deliveries import is_awaiting_files, iter_tree_mounts
 from manager.store.indexes import Slot, slot_of
-from manager.store.readiness_checks import find_trial_failure, get_trial_result, has_trial
-from manager.store.rollback_decisions import get_undone_decision
-from manager.store.secret_versions import with_latest_versions
-from manager.store.sidecars import find_main_service, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
-from manager.store.stopped import is_stopped
-from manager.store.update_order import is_rolling_back
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.ids import Id
 from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT, format_port_list

@@ -19,17 +19,17 @@ from manager.orchestrator.context import ReconcileKey
 from manager.orchestrator.drift import should_drain_start_first
 from manager.orchestrator.primary_order import ELECTION_TIMEOUT
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
-from manager.scheduler import plan as scheduler
-from manager.scheduler.explain import NodeRejection, RejectionCache
-from manager.store.apply import apply_change_set
-from manager.store.indexes import Slot, slot_of
-from manager.store.sidecars import find_sidecars
-from manager.store.snapshot import Snapshot
-from manager.store.volumes import (
+from manager.queries.services.sidecars import find_sidecars
+from manager.queries.storage.volumes import (
     get_movable_volumes,
     get_pinned_volumes,
     is_awaiting_volume_move,
 )
+from manager.scheduler import plan as scheduler
+from manager.scheduler.explain import NodeRejection, RejectionCache
+from manager.store.apply import apply_change_set
+from manager.store.indexes import Slot, slot_of
+from manager.store.snapshot import Snapshot
 from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate, plan_evacuation
 from shoal_common.api.changes import Change, ChangeSet, Put
 from shoal_common.api.errors import Internal

@@ -7,10 +7,10 @@ from msgspec import Struct
 from manager.orchestrator.budget_waits import find_eviction_waits, find_update_wait
 from manager.orchestrator.dependencies import get_wait_reason
 from manager.orchestrator.drift import is_node_down, may_be_running, should_drain_start_first
-from manager.store.disruption import Decision, describe_decision, find_budget
+from manager.queries.availability.disruption import Decision, describe_decision, find_budget
+from manager.queries.availability.volume_stops import StopRequest, find_refusal
+from manager.queries.storage.volumes import is_awaiting_volume_move
 from manager.store.snapshot import Snapshot
-from manager.store.volume_stops import StopRequest, find_refusal
-from manager.store.volumes import is_awaiting_volume_move
 from shoal_common.api.errors import Details
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.states import Availability, TaskState

@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 from manager.controlapi.rebuild import can_rebuild
 from manager.orchestrator.identity import StartGate, count_ordered_replicas, count_startable_replicas
-from manager.store.identity import find_lost_holders, is_on_down_node
+from manager.queries.availability.identity import find_lost_holders, is_on_down_node
+from manager.queries.storage.volumes import format_node_name
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import format_node_name
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import replica_count
 from shoal_common.api.states import TaskState

@@ -1,7 +1,7 @@
 """Explains why a service with a primary check has no primary, or several. No I/O."""
 
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
-from manager.store.roles import list_primaries
+from manager.queries.availability.roles import list_primaries
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
 from shoal_common.api.states import Kind, TaskState

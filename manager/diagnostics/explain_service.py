@@ -40,6 +40,9 @@ from manager.orchestrator.peer_discovery import explain_discovery_deadlock
 from manager.orchestrator.policies import is_updating
 from manager.orchestrator.secret_versions.usage import explain_version_status
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks
+from manager.queries.availability.disruption import describe_decision, find_budget
+from manager.queries.availability.update_order import should_start_first
+from manager.queries.availability.volume_stops import find_stop_requests
 from manager.scheduler.explain import (
     NodeRejection,
     RejectionCache,
@@ -49,11 +52,8 @@ from manager.scheduler.explain import (
     lacks_generic_resources,
 )
 from manager.secrets.secret_consumers import get_current_secret_error, iter_service_consumers
-from manager.store.disruption import describe_decision, find_budget
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import should_start_first
-from manager.store.volume_stops import find_stop_requests
 from manager.web import auth_checks
 from manager.web.certificates.messages import describe_issuance_status
 from manager.web.certificates.plan import find_managed_names

@@ -17,11 +17,11 @@ from manager.orchestrator.dependencies import creation_order, get_wait_reason
 from manager.orchestrator.drift import is_node_down
 from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.working_version import has_left_port_unserved, has_quit
+from manager.queries.storage.volumes import format_node_name, is_same_host
 from manager.scheduler.explain import lacks_generic_resources
 from manager.scheduler.volume_affinity import VolumeAffinityResolver, format_primary_node
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import format_node_name, is_same_host
 from shoal_common.api.network.port_mismatch import format_port_list
 from shoal_common.api.objects import Node, Task, Volume
 from shoal_common.api.services.exit_reasons import ENDED_UNKNOWN, PROCESS_EXITED, format_task_error

@@ -4,7 +4,7 @@ It depends on the service's current options, so it is chosen when the error is d
 """
 
 from manager.diagnostics.problem import Remediation
-from manager.store.image_versions import get_spec_image
+from manager.queries.services.image_versions import get_spec_image
 from manager.store.snapshot import Snapshot
 from shoal_common.api.images.image_updates import try_parse_update_policy
 from shoal_common.api.images.images import image_digest

@@ -14,10 +14,10 @@ from manager.diagnostics.lost_images import CACHE_TTL, LOOKUP_TIMEOUT, LocateCop
 from manager.diagnostics.problem import Problem, Remediation
 from manager.diagnostics.pull_failures import suggest_login
 from manager.orchestrator.drift import get_placement_constraints
+from manager.queries.services.image_versions import get_spec_image
+from manager.queries.storage.volumes import is_bound_to_primary
 from manager.scheduler.filters import supports_platform
-from manager.store.image_versions import get_spec_image
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import is_bound_to_primary
 from manager.streams.image_sources import list_image_sharing_nodes, list_other_platforms
 from shoal_common.aio.clock import Clock
 from shoal_common.api.constraints import matches_constraints

@@ -13,8 +13,8 @@ from manager.dispatcher.nodes import is_node_lost
 from manager.dispatcher.peers import data_plane_settings
 from manager.dispatcher.service_endpoints import task_to_backend
 from manager.dispatcher.shared_addresses import find_address_sharers
-from manager.store.peers import build_peer
-from manager.store.secret_versions import get_hot_reload_option
+from manager.queries.nodes.peers import build_peer
+from manager.queries.services.secret_versions import get_hot_reload_option
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Changes, Snapshot
 from manager.web.routes import get_allocated_routes

@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from manager.store.peers import build_peer, build_wireguard_plan
+from manager.queries.nodes.peers import build_peer, build_wireguard_plan
 from manager.store.snapshot import Snapshot
 from shoal_common.api.network.endpoint import Peer
 from shoal_common.api.network.wireguard import WireGuardPlan

@@ -5,8 +5,8 @@ It decides which tasks wait, and relays the messages of `worker.data_plane.web.o
 
 from msgspec.structs import replace
 
+from manager.queries.availability.update_order import should_start_first
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import should_start_first
 from shoal_common.api.assignment import RequestsEnded, RequestsMessage
 from shoal_common.api.features import REQUEST_DRAINING
 from shoal_common.api.ids import Id

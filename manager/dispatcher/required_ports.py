@@ -1,8 +1,8 @@
 """The ports on which a task must listen to become ready, and to stay ready. Pure."""
 
-from manager.store.sidecars import find_sidecars
+from manager.queries.availability.update_order import get_update_config
+from manager.queries.services.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import get_update_config
 from manager.web.routes import get_allocated_routes
 from shoal_common.api.network.port_mismatch import EXPOSE_LABEL, PortHistory, parse_tcp_ports
 from shoal_common.api.objects import Service, Task

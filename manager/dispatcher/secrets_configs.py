@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from manager.queries.services.secret_versions import get_file_references
 from manager.store.secret_history import get_version_data
-from manager.store.secret_versions import get_file_references
 from manager.store.snapshot import DataKey, Snapshot
 from shoal_common.api.assignment import AssignedConfig, AssignedSecret
 from shoal_common.api.ids import Id

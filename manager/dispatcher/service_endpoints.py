@@ -1,7 +1,7 @@
 """Builds a service's endpoint: its DNS names, VIPs, published ports and backends.
 
-A task is a backend from assignment until termination. `manager.store.serving` decides whether it is ready, a
-fallback, or neither.
+A task is a backend from assignment until termination. `manager.queries.availability.serving` decides whether
+it is ready, a fallback, or neither.
 """
 
 from bisect import bisect_left
@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from manager.dispatcher import web
 from manager.dispatcher.nodes import is_node_lost
 from manager.dispatcher.shared_addresses import get_routed_addresses, is_backend
-from manager.store.readiness_checks import get_check
-from manager.store.replicas import expand_for_task, get_compose_name, get_project_id
-from manager.store.roles import get_role
-from manager.store.serving import Serving, get_serving, is_node_up
+from manager.queries.availability.readiness_checks import get_check
+from manager.queries.availability.roles import get_role
+from manager.queries.availability.serving import Serving, get_serving, is_node_up
+from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
+from manager.queries.services.replicas import expand_for_task, get_compose_name, get_project_id
 from manager.store.snapshot import Snapshot
-from manager.store.unconfirmed_tasks import has_writable_mounts
 from manager.web.port_moves import get_backend_ports, get_backend_protocols, has_protocol_changes
 from shoal_common.aio.time_slicing import Steps, iter_batches, run_at_once
 from shoal_common.api.ids import Id

@@ -5,9 +5,9 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from manager.queries.nodes import peers
 from manager.secrets.secret_consumers import get_usable_secret_data
 from manager.secrets.web_secrets import get_allowed_auth_digests, parse_basic_auth, parse_certificate_bundle
-from manager.store import peers
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web import routes as web_routes

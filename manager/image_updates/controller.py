@@ -12,7 +12,7 @@ from manager.image_updates import plan
 from manager.image_updates.selection import ImageSelector, Registries, placement_platforms, required_platforms
 from manager.loops.commit import commit_with_retry
 from manager.loops.leader_loop import Proposal
-from manager.store.image_versions import get_spec_image
+from manager.queries.services.image_versions import get_spec_image
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store

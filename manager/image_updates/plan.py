@@ -15,7 +15,7 @@ from manager.controlapi.audit import build_audit_entry
 from manager.controlapi.control import admit
 from manager.image_updates.selection import Selection
 from manager.jobs.cron import ParsedSchedule, parse_schedule_or_never
-from manager.store.image_versions import get_spec_image, is_automatic_update, with_image
+from manager.queries.services.image_versions import get_spec_image, is_automatic_update, with_image
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.commands import UpdateService

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from manager.image_updates.plan import get_update_schedule
 from manager.image_updates.versions import required_policy
 from manager.jobs.cron import load_timezone_or_utc, parse_timezone_prefix
-from manager.store.image_versions import get_spec_image
+from manager.queries.services.image_versions import get_spec_image
 from manager.store.snapshot import Snapshot
 from shoal_common.api.images.image_updates import (
     AUTO_UPDATE_AT,

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from manager.image_updates import versions
-from manager.store.image_versions import get_spec_image
+from manager.queries.services.image_versions import get_spec_image
 from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import matches_platform, normalize_architecture
 from shoal_common.api.errors import NotFound, ShoalError

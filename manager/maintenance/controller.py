@@ -11,11 +11,11 @@ from manager.loops.commit import try_commit
 from manager.maintenance.reboot import plan_reboot
 from manager.maintenance.rolling import LeaderView, store_operation
 from manager.maintenance.upgrade import plan_upgrade
-from manager.store.maintenance import get_maintenance
+from manager.queries.nodes.maintenance import get_maintenance
+from manager.queries.storage.volumes import format_node_name
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.store.volumes import format_node_name
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.stall_detector import StallDetector
 from shoal_common.api.assignment import MaintenanceOrder

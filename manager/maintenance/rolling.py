@@ -9,9 +9,9 @@ from datetime import timedelta
 from msgspec import Struct
 from msgspec.structs import replace
 
-from manager.store.roles import list_primaries
+from manager.queries.availability.roles import list_primaries
+from manager.queries.storage.volumes import format_node_name
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import format_node_name
 from shoal_common.api.assignment import MaintenanceOrder
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.ids import Id

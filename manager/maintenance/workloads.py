@@ -16,7 +16,7 @@ from manager.orchestrator.drift import (
     may_be_running,
 )
 from manager.orchestrator.policies import get_rebalance_parallelism
-from manager.store.disruption import (
+from manager.queries.availability.disruption import (
     Budget,
     assess_budget,
     decide_disruption,

@@ -1,4 +1,4 @@
-"""Enforcement of the disruption budget (`manager.store.disruption`). Pure.
+"""Enforcement of the disruption budget (`manager.queries.availability.disruption`). Pure.
 
 The orchestrator is the only controller that stops tasks voluntarily, and it does so in two places:
 
@@ -23,7 +23,7 @@ from manager.orchestrator.primary_order import (
     is_updated_too_early,
     observe_primary,
 )
-from manager.store.disruption import (
+from manager.queries.availability.disruption import (
     Budget,
     BudgetState,
     Condition,
@@ -34,9 +34,13 @@ from manager.store.disruption import (
     is_reported_ready,
     is_running,
 )
+from manager.queries.availability.volume_stops import find_stop_requests, plan_stop_tasks
+from manager.queries.storage.volumes import (
+    get_pinned_volumes_with_sidecars,
+    is_draining_volumes,
+    is_slot_pinned,
+)
 from manager.store.indexes import Slot, slot_of
-from manager.store.volume_stops import find_stop_requests, plan_stop_tasks
-from manager.store.volumes import get_pinned_volumes_with_sidecars, is_draining_volumes, is_slot_pinned
 from shoal_common.api.changes import Change, Expect, TaskChange
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.ids import Id

@@ -10,7 +10,7 @@ from manager.orchestrator.drift import should_drain_start_first
 from manager.orchestrator.policies import is_updating
 from manager.orchestrator.primary_order import find_primary_slots
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
-from manager.store.disruption import (
+from manager.queries.availability.disruption import (
     Decision,
     assess_budget,
     decide_disruption,
@@ -18,10 +18,10 @@ from manager.store.disruption import (
     is_forced_drain,
     is_reported_ready,
 )
+from manager.queries.availability.update_order import should_start_first
+from manager.queries.storage.volumes import may_be_pinned
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import should_start_first
-from manager.store.volumes import may_be_pinned
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import TaskState
 

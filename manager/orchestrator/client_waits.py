@@ -12,9 +12,9 @@ from manager.orchestrator.drift import is_node_down
 from manager.orchestrator.policies import is_paused, is_updating
 from manager.orchestrator.release_scope import was_restored
 from manager.orchestrator.volatile_state import ClientWait
-from manager.store.serving import Serving, get_serving, is_serving
+from manager.queries.availability.serving import Serving, get_serving, is_serving
+from manager.queries.availability.update_order import is_rolling_back
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import is_rolling_back
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.states import TaskState
 

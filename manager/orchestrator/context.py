@@ -35,13 +35,17 @@ from manager.orchestrator.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.slot_table import SlotTable
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.orchestrator.working_version import is_awaiting_release
-from manager.store.disruption import Budget, BudgetState, find_budget
-from manager.store.identity import is_on_down_node
+from manager.queries.availability.disruption import Budget, BudgetState, find_budget
+from manager.queries.availability.identity import is_on_down_node
+from manager.queries.services.replicas import choose_replica_hostname
+from manager.queries.services.sidecars import is_orphaned_sidecar
+from manager.queries.storage.volumes import (
+    get_pinned_volumes_with_sidecars,
+    is_awaiting_volume_move,
+    is_volume_blocked,
+)
 from manager.store.indexes import Slot, TemplateKey, slot_of
-from manager.store.replicas import choose_replica_hostname
-from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_pinned_volumes_with_sidecars, is_awaiting_volume_move, is_volume_blocked
 from shoal_common.api.changes import Change, Expect, Put, Remove, TaskChange
 from shoal_common.api.constraints import Constraint, matches_constraints
 from shoal_common.api.features import AFFINITY_INDEXES

@@ -12,12 +12,12 @@ from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import may_hold_data
 from manager.orchestrator.release_scope import get_build, has_check, has_same_build
 from manager.orchestrator.working_version import is_recovering
-from manager.store.databases import has_database_program, list_data_mounts, resembles_database
+from manager.queries.services.replicas import get_anonymous_volumes
+from manager.queries.stacks.revisions import is_blamed, unpack_content
+from manager.queries.storage.databases import has_database_program, list_data_mounts, resembles_database
+from manager.queries.storage.volumes import is_slot_pinned
 from manager.store.indexes import Slot, slot_of
-from manager.store.replicas import get_anonymous_volumes
-from manager.store.revisions import is_blamed, unpack_content
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import is_slot_pinned
 from manager.web.routes import get_allocated_routes
 from shoal_common.api.features import PAST_READINESS
 from shoal_common.api.images.images import has_build_tag

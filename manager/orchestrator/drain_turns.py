@@ -9,11 +9,11 @@ from collections.abc import Iterable
 
 from manager.orchestrator.context import Slots
 from manager.orchestrator.primary_order import sort_primary_last
-from manager.store.disruption import find_budget, is_running
+from manager.queries.availability.disruption import find_budget, is_running
+from manager.queries.availability.roles import is_primary
+from manager.queries.storage.volumes import get_pinned_volumes_with_sidecars
 from manager.store.indexes import Slot
-from manager.store.roles import is_primary
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_pinned_volumes_with_sidecars
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.states import Availability

@@ -15,14 +15,14 @@ from math import inf
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext, filter_desired
 from manager.orchestrator.policies import is_updating
+from manager.queries.availability.serving import is_serving
+from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
+from manager.queries.availability.update_order import should_start_first
+from manager.queries.nodes.silence import is_on_silent_node
+from manager.queries.services.sidecars import find_sidecars
+from manager.queries.storage.volumes import has_local_volumes
 from manager.store.indexes import Slot
-from manager.store.serving import is_serving
-from manager.store.sidecars import find_sidecars
-from manager.store.silence import is_on_silent_node
 from manager.store.snapshot import Snapshot
-from manager.store.unconfirmed_tasks import has_writable_mounts
-from manager.store.update_order import should_start_first
-from manager.store.volumes import has_local_volumes
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.fencing import ON_DISCONNECT_STOP

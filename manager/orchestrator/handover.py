@@ -22,13 +22,18 @@ from manager.orchestrator.drift import (
 )
 from manager.orchestrator.policies import allows_clean_exit, get_restart_policy
 from manager.orchestrator.volatile_state import HandoverWait
-from manager.store.disruption import assess_budget, decide_disruption, is_forced_drain, is_reported_ready
+from manager.queries.availability.disruption import (
+    assess_budget,
+    decide_disruption,
+    is_forced_drain,
+    is_reported_ready,
+)
+from manager.queries.availability.update_order import should_start_first
+from manager.queries.nodes.maintenance import get_node_reboot
+from manager.queries.nodes.silence import is_on_silent_node
+from manager.queries.storage.volumes import is_slot_pinned
 from manager.store.indexes import Slot, slot_of
-from manager.store.maintenance import get_node_reboot
-from manager.store.silence import is_on_silent_node
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import should_start_first
-from manager.store.volumes import is_slot_pinned
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.specs import SECOND
 from shoal_common.api.stacks.deployments import DEFAULT_PROGRESS_DEADLINE

@@ -2,7 +2,8 @@
 
 A replica's new task may be prepared at any time, but starts only when `StartGate` allows it. The two places
 that let a task start, `ReconcileContext.create_task` and `slots._start_if_due`, both ask the gate, so the
-rule does not depend on why the task is replaced. `manager.store.identity` defines who holds an identity.
+rule does not depend on why the task is replaced. `manager.queries.availability.identity` defines who holds an
+identity.
 
 Ordered start instead delays the creation of a replica's first task. Preparing it would create its volumes,
 and so make it look like a replica that has run before.
@@ -17,9 +18,9 @@ from manager.orchestrator.drift import (
     is_task_unreachable,
     may_be_running,
 )
-from manager.store.identity import find_leftover_holders, holds_identity
+from manager.queries.availability.identity import find_leftover_holders, holds_identity
+from manager.queries.storage.volumes import get_slot_pinned_volumes
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_slot_pinned_volumes
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.specs import replica_count

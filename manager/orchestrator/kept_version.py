@@ -21,11 +21,11 @@ from manager.orchestrator.drift import (
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
 from manager.orchestrator.slots import is_unprepared, reconcile_slot
 from manager.orchestrator.working_version import find_previous_version, is_working
+from manager.queries.availability.serving import is_serving
+from manager.queries.availability.update_order import is_rolling_back, should_start_first
+from manager.queries.services.rollback_decisions import exclude_trial_task
 from manager.store.indexes import Slot
-from manager.store.rollback_decisions import exclude_trial_task
-from manager.store.serving import is_serving
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import is_rolling_back, should_start_first
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import TaskState, UpdateState
 

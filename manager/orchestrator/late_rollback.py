@@ -30,10 +30,10 @@ from manager.orchestrator.update import (
 )
 from manager.orchestrator.update_deadline import MAX_CAUSE_LENGTH
 from manager.orchestrator.working_version import PROBATION_PERIOD, describe_exit, has_failed_early
-from manager.store.references import ROLLBACK
-from manager.store.rollback_decisions import get_decision, get_outcome, is_trying_previous
+from manager.queries.availability.update_order import get_update_config, is_rolling_back
+from manager.queries.services.references import ROLLBACK
+from manager.queries.services.rollback_decisions import get_decision, get_outcome, is_trying_previous
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import get_update_config, is_rolling_back
 from shoal_common.api.changes import Put
 from shoal_common.api.features import ROLLBACK_DECISIONS
 from shoal_common.api.objects import Service

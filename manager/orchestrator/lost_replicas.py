@@ -5,7 +5,7 @@ lease does not prove otherwise: the host may have lost its watchdog together wit
 """
 
 from manager.orchestrator.context import ReconcileContext
-from manager.store.identity import is_on_down_node
+from manager.queries.availability.identity import is_on_down_node
 from shoal_common.api.changes import TaskChange
 from shoal_common.api.objects import Service
 from shoal_common.api.reports import TaskStatus

@@ -2,7 +2,7 @@
 
 A check that has passed takes effect. One that has failed is rolled back if that is the service's failure
 action. Otherwise it keeps running, and the update continues if it passes after all. See
-`manager.store.readiness_checks`.
+`manager.queries.availability.readiness_checks`.
 """
 
 from msgspec.structs import replace
@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.policies import is_paused, is_updating
 from manager.orchestrator.update import fail_update, get_failure_action, iter_rollback_blockers
-from manager.store import readiness_checks as checks
-from manager.store.references import ROLLBACK
+from manager.queries.availability import readiness_checks as checks
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.services.references import ROLLBACK
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import is_rolling_back
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressCode
 from shoal_common.api.update_codes import UpdateFailure

@@ -15,13 +15,13 @@ from typing import NamedTuple
 from manager.orchestrator.dependencies import creation_order, find_all_dependencies
 from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.working_version import has_crashed
+from manager.queries.availability.serving import is_serving
+from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
+from manager.queries.nodes.silence import is_on_silent_node
+from manager.queries.stacks.revisions import unpack_content
+from manager.queries.storage.volumes import get_pinned_volumes, is_volume_blocked
 from manager.store.indexes import Slot, slot_of
-from manager.store.revisions import unpack_content
-from manager.store.serving import is_serving
-from manager.store.silence import is_on_silent_node
 from manager.store.snapshot import Snapshot
-from manager.store.unconfirmed_tasks import has_writable_mounts
-from manager.store.volumes import get_pinned_volumes, is_volume_blocked
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, Volume
 from shoal_common.api.specs import STACK_LABEL, replica_count

@@ -8,9 +8,9 @@ from collections.abc import Callable, Hashable, Sequence
 
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import list_equivalent_versions
+from manager.queries.availability.update_order import get_update_config, is_rolling_back
 from manager.store.cohorts import get_cohort_key
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import get_update_config, is_rolling_back
 from manager.web.port_moves import find_task_moves
 from shoal_common.api.features import INTERNAL_PORTS, PORT_HISTORY
 from shoal_common.api.network.port_mismatch import PortHistory

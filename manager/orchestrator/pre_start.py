@@ -24,10 +24,10 @@ from manager.orchestrator.dependencies import (
 from manager.orchestrator.policies import UNSTARTED, is_paused
 from manager.orchestrator.slots import is_task_final
 from manager.orchestrator.update import fail_update
-from manager.store.stopped import is_stopped
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.services.stopped import is_stopped
+from manager.queries.storage.volumes import resolve_volume_name
 from manager.store.templates import NO_EXTENSIONS, build_task_template
-from manager.store.update_order import is_rolling_back
-from manager.store.volumes import resolve_volume_name
 from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
 from shoal_common.api.objects import JobStatus, Service, Task
 from shoal_common.api.registry_logins import format_logins, get_registry, get_saved_login

@@ -4,9 +4,9 @@ import re
 
 from manager.orchestrator.dependencies import HEALTHY, find_all_dependencies, get_pre_start_job
 from manager.orchestrator.outages import has_data
-from manager.store.image_versions import is_automatic_update
-from manager.store.references import ROLLBACK
-from manager.store.revisions import is_revisioned
+from manager.queries.services.image_versions import is_automatic_update
+from manager.queries.services.references import ROLLBACK
+from manager.queries.stacks.revisions import is_revisioned
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, ServiceSpec

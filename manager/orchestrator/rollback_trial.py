@@ -24,12 +24,12 @@ from manager.orchestrator.working_version import (
     has_crashed,
     is_routine_exit,
 )
+from manager.queries.availability.update_order import should_start_first
+from manager.queries.nodes.silence import is_on_silent_node
+from manager.queries.services.rollback_decisions import get_decision, is_trying_previous
+from manager.queries.services.sidecars import find_sidecars
 from manager.store.indexes import Slot
-from manager.store.rollback_decisions import get_decision, is_trying_previous
-from manager.store.sidecars import find_sidecars
-from manager.store.silence import is_on_silent_node
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import should_start_first
 from shoal_common.api.features import ROLLBACK_DECISIONS
 from shoal_common.api.objects import Service, Task, UpdateStatus
 from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF

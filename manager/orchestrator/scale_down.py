@@ -9,11 +9,11 @@ from collections.abc import Iterable, Mapping, Set
 from typing import NamedTuple
 
 from manager.orchestrator.primary_order import find_primary_slots
+from manager.queries.availability.disruption import get_main_service
+from manager.queries.availability.serving import Serving, get_serving
+from manager.queries.services.replicas import get_anonymous_volumes, get_project_id
 from manager.scheduler.requirements import get_spread_labels
-from manager.store.disruption import get_main_service
 from manager.store.indexes import Slot
-from manager.store.replicas import get_anonymous_volumes, get_project_id
-from manager.store.serving import Serving, get_serving
 from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import get_node_attribute
 from shoal_common.api.ids import Id

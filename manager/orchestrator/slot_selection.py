@@ -27,13 +27,13 @@ from manager.orchestrator.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.slot_table import SlotClass, SlotTable
 from manager.orchestrator.slots import is_slot_occupied, mark_recovered_tasks
 from manager.orchestrator.working_version import is_working
-from manager.store.disruption import get_main_service
+from manager.queries.availability.disruption import get_main_service
+from manager.queries.availability.serving import get_serving
+from manager.queries.availability.update_order import get_update_config, should_start_first
+from manager.queries.nodes.silence import is_on_silent_node
+from manager.queries.services.rollback_decisions import is_trying_previous
+from manager.queries.services.sidecars import find_sidecars
 from manager.store.indexes import Slot, slot_of
-from manager.store.rollback_decisions import is_trying_previous
-from manager.store.serving import get_serving
-from manager.store.sidecars import find_sidecars
-from manager.store.silence import is_on_silent_node
-from manager.store.update_order import get_update_config, should_start_first
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.canaries import count_canaries
 from shoal_common.api.specs import Mode, ServiceMode, replica_count

@@ -14,8 +14,8 @@ from itertools import islice
 from math import inf
 from typing import NamedTuple
 
+from manager.queries.availability.serving import Serving
 from manager.store.indexes import Slot, slot_of
-from manager.store.serving import Serving
 from manager.store.snapshot import EMPTY_SNAPSHOT, Changes, Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task

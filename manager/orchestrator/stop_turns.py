@@ -9,9 +9,9 @@ from collections.abc import Set
 
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.drift import is_task_unschedulable
+from manager.queries.availability.serving import is_serving
+from manager.queries.availability.update_order import get_update_config, should_start_first
 from manager.store.indexes import Slot
-from manager.store.serving import is_serving
-from manager.store.update_order import get_update_config, should_start_first
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import TaskState, UpdateState
 

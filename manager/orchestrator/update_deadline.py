@@ -26,10 +26,10 @@ from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulabl
 from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.policies import get_canary_period
 from manager.orchestrator.update import fail_update, get_failure_action, with_update_failure
-from manager.store.image_versions import is_automatic_update
-from manager.store.references import ROLLBACK
+from manager.queries.availability.update_order import get_update_config
+from manager.queries.services.image_versions import is_automatic_update
+from manager.queries.services.references import ROLLBACK
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import get_update_config
 from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.specs import SECOND

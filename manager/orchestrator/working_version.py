@@ -25,13 +25,13 @@ from manager.orchestrator.policies import (
     is_paused,
     is_updating,
 )
+from manager.queries.availability.readiness_checks import has_trial
+from manager.queries.availability.serving import is_serving
+from manager.queries.services.sidecars import is_orphaned_sidecar
+from manager.queries.services.stopped import is_stopped
+from manager.queries.stacks.revisions import is_failing_requests
 from manager.store.indexes import Slot, slot_of
-from manager.store.readiness_checks import has_trial
-from manager.store.revisions import is_failing_requests
-from manager.store.serving import is_serving
-from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
-from manager.store.stopped import is_stopped
 from manager.store.templates import build_task_template
 from manager.web.routes import get_allocated_routes
 from shoal_common.api.features import LATE_FAILURES

@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from manager.ca.authority import CAKeyPair
 from manager.ca.rotation import with_new_root
+from manager.queries.availability.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
+from manager.queries.storage.volumes import without_replica
 from manager.raft.core.configuration import Configuration, MemberId
 from manager.raft.core.entries import Command, StoredState
 from manager.raft.interfaces import Storage
@@ -17,8 +19,6 @@ from manager.raft.proposer import StoreMachine
 from manager.raft.recovery import build_recovery_batch, next_index
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
-from manager.store.volumes import without_replica
 from shoal_common.api.changes import Change, ChangeSet, Put, encode_entry
 from shoal_common.api.contracts import ManagerReport, ObjectSummary
 from shoal_common.api.errors import FailedPrecondition

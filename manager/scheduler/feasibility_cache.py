@@ -6,11 +6,11 @@ rebuilds it when the map changes.
 
 from collections import Counter
 
+from manager.queries.storage.volumes import is_draining_volumes
 from manager.scheduler.filters import Filter, check_node_filters
 from manager.scheduler.requirements import NO_NODE_REQUIREMENTS, NodeRequirements
 from manager.store.snapshot import Snapshot
 from manager.store.tables import Map
-from manager.store.volumes import is_draining_volumes
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node
 from shoal_common.api.states import Availability, NodeState

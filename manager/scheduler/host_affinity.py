@@ -6,13 +6,13 @@ its constraints tie to another node still runs.
 
 from collections import Counter
 
+from manager.queries.services.replicas import get_project_id
+from manager.queries.storage.volumes import get_slot_pinned_volumes
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import check_node_filters
 from manager.scheduler.requirements import build_requirements
 from manager.store.indexes import slot_of
-from manager.store.replicas import get_project_id
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_slot_pinned_volumes
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Task, Template
 from shoal_common.api.specs import STACK_LABEL

@@ -11,6 +11,22 @@ from operator import attrgetter
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
+from manager.queries.availability.unconfirmed_tasks import (
+    find_unconfirmed_nodes,
+    format_unconfirmed_reason,
+    has_writable_mounts,
+    may_have_unconfirmed_task,
+)
+from manager.queries.availability.update_order import is_rolling_back, should_start_first
+from manager.queries.services.rollback_decisions import get_trial_task_id
+from manager.queries.services.sidecars import find_sidecars
+from manager.queries.storage.databases import awaits_removed_server
+from manager.queries.storage.volumes import (
+    get_pinned_volumes_with_sidecars,
+    has_local_volumes,
+    is_awaiting_volume_move,
+    may_be_pinned,
+)
 from manager.scheduler.feasibility_cache import FeasibilityCache, is_schedulable
 from manager.scheduler.filters import Filter, check_node_filters, format_scheduling_error
 from manager.scheduler.host_affinity import HostAffinityResolver
@@ -30,25 +46,9 @@ from manager.scheduler.volume_affinity import (
     describe_node_unavailability,
     format_primary_node,
 )
-from manager.store.databases import awaits_removed_server
 from manager.store.indexes import TemplateKey, slot_of
-from manager.store.rollback_decisions import get_trial_task_id
-from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
-from manager.store.unconfirmed_tasks import (
-    find_unconfirmed_nodes,
-    format_unconfirmed_reason,
-    has_writable_mounts,
-    may_have_unconfirmed_task,
-)
-from manager.store.update_order import is_rolling_back, should_start_first
 from manager.store.usage import counts_as_replica, holds_resources
-from manager.store.volumes import (
-    get_pinned_volumes_with_sidecars,
-    has_local_volumes,
-    is_awaiting_volume_move,
-    may_be_pinned,
-)
 from shoal_common.api.changes import Change, Expect, TaskChange
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Task, Template

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from manager.store.roles import get_primary, get_role
+from manager.queries.availability.roles import get_primary, get_role
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name, is_node_lost
 from shoal_common.api.errors import FailedPrecondition, Unavailable

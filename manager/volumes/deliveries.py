@@ -10,11 +10,11 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from manager.store.file_deliveries import build_delivery_request, is_awaiting_files
+from manager.queries.storage.file_deliveries import build_delivery_request, is_awaiting_files
+from manager.queries.storage.volumes import format_node_name, is_volume_blocked
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.store.volumes import format_node_name, is_volume_blocked
 from manager.volumes.jobs import STEP_RETRY_DELAY, VolumeJobRunner
 from shoal_common.aio.clock import Clock
 from shoal_common.api.changes import Change, Put

@@ -12,10 +12,10 @@ for the other kind again, and opens a new window.
 from collections.abc import Iterable
 from functools import cached_property
 
-from manager.store.disruption import find_budgets, get_main_service
+from manager.queries.availability.disruption import find_budgets, get_main_service
+from manager.queries.storage.volumes import VolumeUsers
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.store.volumes import VolumeUsers
 from manager.volumes.jobs import STEP_RETRY_DELAY, VolumeJobRunner
 from shoal_common.aio.clock import Clock
 

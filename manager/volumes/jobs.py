@@ -13,10 +13,10 @@ from typing import Any, Protocol, TypeVar
 
 from manager.loops.commit import commit_with_retry, try_commit
 from manager.loops.leader_loop import Proposal
+from manager.queries.storage.volumes import downgrade_volume_changes
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.store.volumes import downgrade_volume_changes
 from manager.volumes.steps import Wait
 from shoal_common.aio.clock import Clock, align_interval
 from shoal_common.aio.stall_detector import StallDetector

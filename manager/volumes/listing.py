@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from manager.queries.services.replicas import expand_for_task, get_replica_mounts, keeps_anonymous_volumes
+from manager.queries.storage.volumes import VolumeUsers, get_pinned_volumes
 from manager.store.indexes import slot_of
-from manager.store.replicas import expand_for_task, get_replica_mounts, keeps_anonymous_volumes
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import VolumeUsers, get_pinned_volumes
 from shoal_common.api.objects import Task, Volume
 from shoal_common.api.services.templates import TemplateError
 from shoal_common.api.specs import Mount

@@ -13,10 +13,10 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from manager.loops.commit import try_commit
+from manager.queries.storage.volumes import format_node_name, should_retain_record
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.store.volumes import format_node_name, should_retain_record
 from shoal_common.aio.clock import Clock, align_interval
 from shoal_common.aio.stall_detector import StallDetector
 from shoal_common.api.changes import Change, Put, Remove

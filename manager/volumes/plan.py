@@ -15,16 +15,21 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from manager.store.indexes import slot_of
-from manager.store.replicas import (
+from manager.queries.services.replicas import (
     get_anonymous_volumes,
     get_project_id,
     get_task_hostname,
     keeps_anonymous_volumes,
 )
+from manager.queries.storage.volume_stacks import get_volume_stacks, record_volume_stacks
+from manager.queries.storage.volumes import (
+    VolumeUsers,
+    get_pinned_volumes,
+    may_be_pinned,
+    resolve_volume_name,
+)
+from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
-from manager.store.volume_stacks import get_volume_stacks, record_volume_stacks
-from manager.store.volumes import VolumeUsers, get_pinned_volumes, may_be_pinned, resolve_volume_name
 from shoal_common.api.changes import Put
 from shoal_common.api.features import REPLICA_IDENTITY, VOLUME_PROJECTS
 from shoal_common.api.ids import Id

@@ -10,9 +10,9 @@ from typing import TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from manager.store.disruption import describe_decision
+from manager.queries.availability.disruption import describe_decision
+from manager.queries.availability.volume_stops import find_refusal
 from manager.store.snapshot import Snapshot
-from manager.store.volume_stops import find_refusal
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Task
 from shoal_common.api.storage.volumes import StaleCopy

@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from manager.queries.services.template_equivalence import are_equivalent_templates
 from manager.store.indexes import get_published_ports
 from manager.store.snapshot import Snapshot
-from manager.store.template_equivalence import are_equivalent_templates
 from manager.store.templates import build_task_template
 from manager.web.routes import (
     get_allocated_routes,

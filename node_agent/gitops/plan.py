@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.diagnostics.problem import format_name_list
-from manager.store.revisions import find_rollback_cause, is_deployed_from_git
+from manager.queries.stacks.revisions import find_rollback_cause, is_deployed_from_git
 from manager.store.snapshot import Snapshot
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.plan import DRIFT, LOST_VARIABLES, OTHER_SERVICES, PRUNE_ALL, SHARED_VOLUME

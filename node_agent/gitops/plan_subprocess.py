@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from manager.queries.stacks.revisions import is_deployed_from_git
 from manager.secrets.secret_consumers import (
     SecretParser,
     get_credential_parser,
     get_usable_secret_data,
     parse_age_key,
 )
-from manager.store.revisions import is_deployed_from_git
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.resources.gitops_setup import get_local_files
 from node_agent.gitops.git import Checkout, RepositoryError

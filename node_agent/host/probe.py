@@ -1,7 +1,7 @@
 """Liveness probe for the host of a node whose daemon is unresponsive."""
 
 from manager.dispatcher.peers import data_plane_settings
-from manager.store.peers import build_peer
+from manager.queries.nodes.peers import build_peer
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from worker.data_plane.peer_monitor import probe_node

@@ -9,7 +9,7 @@ from manager.allocator.capacity import iter_utilization_warnings
 from manager.ca.user_ca import get_user_ca, issue_server_certificate
 from manager.deployments.images import ImageIndex
 from manager.manager import Manager
-from manager.store.volumes import filter_sticky_volumes
+from manager.queries.storage.volumes import filter_sticky_volumes
 from node_agent.config import Config
 from node_agent.docker_api.http.audit_context import AUDIT_ACTOR, TEAM_USER
 from node_agent.docker_api.manager_types import Command, RepositoryBackup, Snapshot

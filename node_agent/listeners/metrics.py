@@ -10,8 +10,8 @@ from prometheus_client.registry import Collector
 
 from manager.deployments.progress import count_replicas
 from manager.diagnostics.codes import PROBLEM_CODES
+from manager.queries.backups.damaged_backups import is_last_backup_damaged
 from manager.raft.status import RaftStatus
-from manager.store.damaged_backups import is_last_backup_damaged
 from manager.store.snapshot import Snapshot
 from manager.volumes.cluster_backups.coverage import get_enabled_backups
 from manager.web.certificates.selection import iter_host_certificates

@@ -17,10 +17,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Protocol
 
+from manager.queries.availability.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from manager.recovery.recovery import is_fenced
 from manager.recovery.split_brain import should_claimant_continue
 from manager.store.snapshot import Snapshot
-from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from shoal_common.aio.clock import Clock, align_interval
 from shoal_common.api.contracts import ManagerReport, ManagerReportRequest, RivalCluster
 from shoal_common.api.errors import ShoalError

@@ -133,7 +133,7 @@ blocked.
 """
 BACKUP_MAINTENANCE = Feature(8, "retaining all backups or trusting a suspect backup")
 """Volume fields for suspect backups, pre-restore data and failed removals. Implicit except for `trust`: below
-this level, they are not stored (see `manager.store.volumes`).
+this level, they are not stored (see `manager.queries.storage.volumes`).
 """
 
 # -- Level 9 -------------------------------------------------------------------------------------------------

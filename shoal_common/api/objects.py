@@ -312,9 +312,11 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
     The engine generated them for a project, or they predate a change of `stateful`.
     """
     kept_checks: Mapping[int, Readiness | None] = {}
-    """Earlier readiness checks that tasks keep, by template version. See `manager.store.readiness_checks`."""
+    """Earlier readiness checks that tasks keep, by template version. See
+    `manager.queries.availability.readiness_checks`.
+    """
     rollback_decision: RollbackDecision | None = None
-    """Read it with `manager.store.rollback_decisions`."""
+    """Read it with `manager.queries.services.rollback_decisions`."""
     hooks_edited_at: int = 0
     """The `force_update` count that an edit of the pre-start hooks has set. Read `hook_generation`."""
 
@@ -425,7 +427,8 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     main_task_id: Id = field(default="", name="Beside")
     """For a sidecar task, its main task. The sidecar runs on the same node and stops with it."""
     hostname: str = ""
-    """Shoal extension: the default hostname of a project's replica. See `manager.store.replicas`."""
+    """Shoal extension: the default hostname of a project's replica. See `manager.queries.services.replicas`.
+    """
     peer_count: int = 0
     """For a stateful task, the service's replica count when the task was created."""
     port_history: PortHistory | None = None
@@ -625,7 +628,7 @@ class Stack(Value, frozen=True, kw_only=True, tag="stack", tag_field="t"):
     spec: StackSpec = StackSpec()
     deployed_at: int = 0
     services: bytes = b""
-    """Map of service name to `DeployedService`, packed by `manager.store.stack_compression`."""
+    """Map of service name to `DeployedService`, packed by `manager.queries.stacks.stack_compression`."""
     gitops: GitOpsState | None = field(default=None, name="Following")
     previous: "Stack | None" = field(default=None, name="Before")
     """The rollback target that older leaders stored for a Git commit. Dropped by the next deploy."""
@@ -708,19 +711,20 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     claim: VolumeClaim | None = None
     """Set once a replica of a stateful service is scheduled with the volume."""
     stacks: tuple[str, ...] = ()
-    """Stacks whose data the volume holds. Read it through `manager.store.volume_stacks`."""
+    """Stacks whose data the volume holds. Read it through `manager.queries.storage.volume_stacks`."""
     project: str | None = None
     """The project whose `down --volumes` deletes it. Empty once that project has made it external."""
     task_hostnames: Mapping[str, str] = {}
     """The stable hostname under which each service last used the data, by service name."""
     backup_policy: BackupPolicy | None = None
-    """Read it through `manager.store.backup_policies`, which adds the services' current settings."""
+    """Read it through `manager.queries.backups.backup_policies`, which adds the services' current settings.
+    """
     restore_signal: RestoreSignal | None = None
     """Set if the data of a stateful replica derives from a restore of its service or of the cluster."""
     skipped_backup: SkippedBackup | None = None
     """Set in a restored cluster until the user restores that backup."""
     damaged_backups: tuple[str, ...] = ()
-    """The IDs of backups that could not be read. See `manager.store.damaged_backups`."""
+    """The IDs of backups that could not be read. See `manager.queries.backups.damaged_backups`."""
     delivery: FileDelivery | None = None
     """Set until the volume has the files of its project's current revision."""
 

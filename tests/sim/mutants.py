@@ -85,21 +85,21 @@ MUTANTS = {
     ),
     # Stateful services.
     "ignore-budget": Mutant(
-        "manager.store.disruption:decide_disruption",
+        "manager.queries.availability.disruption:decide_disruption",
         "if not disrupted:",
         "if True:",
         "disruption-budget",
         "max-unavailable",
     ),
     "budget-ignores-down-replicas": Mutant(
-        "manager.store.disruption:decide_disruption",
+        "manager.queries.availability.disruption:decide_disruption",
         "dict(state.unavailable)",
         "{}",
         "disruption-budget",
         "max-unavailable partition",
     ),
     "replace-lost-replica": Mutant(
-        "manager.store.identity:holds_identity",
+        "manager.queries.availability.identity:holds_identity",
         "task.node_id not in snapshot.nodes",
         "(task.node_id not in snapshot.nodes or is_on_down_node(snapshot, task))",
         "unique-identity",

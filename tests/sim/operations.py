@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.backups import find_colocated_volumes
 from manager.diagnostics.checks.status import build_cluster_status
-from manager.store.service_backups import list_placed_volumes
+from manager.queries.backups.service_backups import list_placed_volumes
 from manager.volumes.backups.nodes import RepositoryBackup
 from node_agent.docker_api.resources.service_restores import (
     RestoreSelection,

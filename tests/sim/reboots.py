@@ -2,7 +2,7 @@
 
 import asyncio
 
-from manager.store.maintenance import get_maintenance
+from manager.queries.nodes.maintenance import get_maintenance
 from shoal_common.api.operations.maintenance import MaintenanceState, RebootPhase
 from tests.sim.faults import shut_down
 from tests.sim.invariants.violation import Violation

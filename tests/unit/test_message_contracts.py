@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX
-from manager.store.serving import SHUTDOWN_MESSAGE
-from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
+from manager.queries.availability.serving import SHUTDOWN_MESSAGE
+from manager.queries.availability.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from manager.volumes.listing import _explain_not_sticky
 from shoal_common.api import reports, states
 from shoal_common.api.ingress import web

@@ -1,8 +1,8 @@
 """Tries out a changed readiness check on a running task, and reports whether it passes.
 
 The result doesn't affect the task's traffic. The leader decides when the check takes effect; see
-`manager.store.readiness_checks`. The trial runs beside the task's reconcile loop, so that a new check that
-hangs cannot delay the one in effect.
+`manager.queries.availability.readiness_checks`. The trial runs beside the task's reconcile loop, so that a
+new check that hangs cannot delay the one in effect.
 """
 
 from shoal_common.aio.supervise import wait_first

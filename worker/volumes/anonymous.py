@@ -2,7 +2,7 @@
 
 The engine would create a new volume for each container and remove it with the container. In a Compose project
 or a stateful service, the volume belongs to the replica, so it is named before the container is created. See
-`manager.store.replicas`.
+`manager.queries.services.replicas`.
 """
 
 import posixpath

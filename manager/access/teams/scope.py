@@ -17,10 +17,10 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from manager.queries.storage.volume_stacks import get_volume_stacks
 from manager.store.indexes import IndexDraft
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from manager.store.tables import Map
-from manager.store.volume_stacks import get_volume_stacks
 from manager.web.routes import get_allocated_routes
 from shoal_common.api.access.root_ca import RootCA
 from shoal_common.api.access.teams import Team, TeamRole, Teams

@@ -10,11 +10,11 @@ from manager.controlapi.backups import format_skipped_restore_command
 from manager.controlapi.volume_moves import resolve_pinned_volume
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.jobs.cron import load_timezone_or_utc, parse_schedule_or_never, parse_timezone_prefix
-from manager.store.backup_policies import get_backup_policy, get_stored_policy
-from manager.store.damaged_backups import is_last_backup_damaged
+from manager.queries.backups.backup_policies import get_backup_policy, get_stored_policy
+from manager.queries.backups.damaged_backups import is_last_backup_damaged
+from manager.queries.storage.volume_data import find_data_in_use
+from manager.queries.storage.volumes import format_node_name
 from manager.store.snapshot import Snapshot
-from manager.store.volume_data import find_data_in_use
-from manager.store.volumes import format_node_name
 from manager.volumes.backups.plan import group_by_failure, has_failed_backup
 from manager.volumes.cluster_backups.coverage import (
     Omission,

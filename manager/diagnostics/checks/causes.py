@@ -19,9 +19,9 @@ from manager.diagnostics.checks.deployments import (
 from manager.diagnostics.checks.rollbacks import explain_rollbacks
 from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation
 from manager.orchestrator.peer_discovery import explain_discovery_deadlock
-from manager.store.revisions import find_project
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.stacks.revisions import find_project
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import is_rolling_back
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL

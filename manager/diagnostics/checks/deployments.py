@@ -10,7 +10,7 @@ from manager.deployments.progress import get_service_progress
 from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.services import ROLLBACK_REPORT_PERIOD
 from manager.diagnostics.problem import Problem, Remediation
-from manager.store.revisions import describe_origin, find_rollback_cause, has_failed, is_blamed
+from manager.queries.stacks.revisions import describe_origin, find_rollback_cause, has_failed, is_blamed
 from manager.store.snapshot import Snapshot
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.ids import Id

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 from manager.diagnostics.explain_budget import iter_budget_waits
 from manager.diagnostics.problem import Problem, Remediation
-from manager.store.disruption import Decision, find_budget
+from manager.queries.availability.disruption import Decision, find_budget
+from manager.queries.availability.volume_stops import find_stop_requests
+from manager.queries.storage.volumes import get_pinned_volumes_with_sidecars
 from manager.store.snapshot import Snapshot
-from manager.store.volume_stops import find_stop_requests
-from manager.store.volumes import get_pinned_volumes_with_sidecars
 from shoal_common.api.states import Availability, Kind
 from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion

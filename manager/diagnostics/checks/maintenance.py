@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.maintenance.reboot import find_reboot_obstacle
-from manager.store.maintenance import get_maintenance, is_rebooting
+from manager.queries.nodes.maintenance import get_maintenance, is_rebooting
+from manager.queries.storage.volumes import format_node_name
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import format_node_name
 from shoal_common.api.operations.maintenance import Maintenance, MaintenanceState
 from shoal_common.api.operations.upgrades import REINSTALL_ADVICE
 from shoal_common.api.states import Kind, NodeState

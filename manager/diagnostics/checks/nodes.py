@@ -14,11 +14,11 @@ from manager.ca.trust import get_issuing_ca
 from manager.diagnostics.admission import can_change_role, can_remove_node
 from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX, find_reported_unreachable
 from manager.diagnostics.problem import Problem, Remediation, RemediationAction, format_name_list
+from manager.queries.availability.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
+from manager.queries.nodes.maintenance import is_rebooting, is_upgrading
+from manager.queries.nodes.silence import get_down_after
 from manager.store.indexes import slot_of
-from manager.store.maintenance import is_rebooting, is_upgrading
-from manager.store.silence import get_down_after
 from manager.store.snapshot import Snapshot
-from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from shoal_common.api.ingress.web import INGRESS_UNAVAILABLE_PREFIX
 from shoal_common.api.network.wireguard import WIREGUARD_PORT
 from shoal_common.api.objects import Node

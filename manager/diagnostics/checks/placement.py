@@ -5,11 +5,11 @@ from itertools import chain
 
 from manager.diagnostics.problem import Remediation, RemediationAction
 from manager.orchestrator.drift import get_placement_constraints, is_node_down
+from manager.queries.storage.volumes import VolumeUsers, format_node_name, get_movable_volumes
 from manager.scheduler.explain import NodeRejection, find_bind_mount_node
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.store.snapshot import Snapshot
 from manager.store.usage import holds_resources
-from manager.store.volumes import VolumeUsers, format_node_name, get_movable_volumes
 from shoal_common.api.constraints import matches_constraint, matches_constraints
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Task

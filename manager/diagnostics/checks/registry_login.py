@@ -6,7 +6,7 @@ A service stores the registry password from its deployment, but ECR passwords ex
 import re
 
 from manager.diagnostics.problem import Remediation
-from manager.store.image_versions import get_spec_image
+from manager.queries.services.image_versions import get_spec_image
 from shoal_common.api.objects import Service
 from shoal_common.text.suggestion import Suggestion
 

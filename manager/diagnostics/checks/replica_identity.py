@@ -6,9 +6,9 @@ from manager.diagnostics.explain_identity import LostReplica, find_lost_replicas
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.orchestrator.drift import is_node_schedulable
 from manager.orchestrator.identity import list_candidate_nodes
-from manager.store.identity import iter_replica_nodes
+from manager.queries.availability.identity import iter_replica_nodes
+from manager.queries.storage.volumes import format_node_name, get_pinned_volumes
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import format_node_name, get_pinned_volumes
 from manager.volumes.moves.plan import plan_move_start
 from shoal_common.api.objects import Node, Service
 from shoal_common.api.states import Kind

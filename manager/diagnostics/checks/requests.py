@@ -18,9 +18,9 @@ from manager.diagnostics.problem import Problem, Remediation
 from manager.orchestrator.dependencies import find_all_dependencies
 from manager.orchestrator.error_rate import Observation, select_baseline
 from manager.orchestrator.policies import was_checked_for_errors
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.storage.volumes import get_pinned_volumes
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import is_rolling_back
-from manager.store.volumes import get_pinned_volumes
 from manager.web.routes import get_allocated_routes
 from manager.web.traffic import (
     MIN_ABANDONED,

@@ -5,9 +5,9 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
-from manager.store.backup_revisions import describe_changes_since
+from manager.queries.backups.backup_revisions import describe_changes_since
+from manager.queries.storage.volumes import service_mounts_volume
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import service_mounts_volume
 from shoal_common.api.objects import Service, Volume
 from shoal_common.api.specs import SECOND, STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentState

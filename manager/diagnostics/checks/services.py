@@ -40,12 +40,12 @@ from manager.orchestrator.dependencies import creation_order, get_failed_pre_sta
 from manager.orchestrator.drift import get_placement_constraints, make_up_to_date_predicate
 from manager.orchestrator.policies import NONE, get_restart_policy, is_paused, is_updating
 from manager.orchestrator.update import iter_rollback_blockers
+from manager.queries.availability.readiness_checks import find_trial_failure, has_trial
+from manager.queries.stacks.revisions import find_restorable_project, has_failed
+from manager.queries.storage.volumes import format_node_name
 from manager.scheduler.explain import NodeRejection, explain_rejections
 from manager.store.indexes import slot_of
-from manager.store.readiness_checks import find_trial_failure, has_trial
-from manager.store.revisions import find_restorable_project, has_failed
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import format_node_name
 from shoal_common.api.constraints import Constraint
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import strip_digest

@@ -15,10 +15,10 @@ from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_updating
 from manager.orchestrator.update_deadline import get_progress_timeout
 from manager.orchestrator.working_version import has_crashed, has_left_port_unserved, has_quit, takes_traffic
+from manager.queries.services.rollback_decisions import exclude_trial_task
+from manager.queries.storage.volumes import get_pinned_volumes, is_volume_blocked
 from manager.store.indexes import Slot, slot_of
-from manager.store.rollback_decisions import exclude_trial_task
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_pinned_volumes, is_volume_blocked
 from shoal_common.aio.time_slicing import Steps, iter_batches
 from shoal_common.api.ids import Id
 from shoal_common.api.network.port_mismatch import PortMismatch

@@ -23,7 +23,7 @@ from manager.orchestrator.dependencies import (
 from manager.orchestrator.drift import get_placement_constraints, is_node_schedulable
 from manager.orchestrator.policies import is_updating
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks, get_sidecar_template
-from manager.store.sidecars import find_main_service
+from manager.queries.services.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.objects import Service, Task

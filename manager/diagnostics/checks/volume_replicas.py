@@ -5,8 +5,8 @@ from datetime import UTC, datetime
 
 from manager.diagnostics.checks.failover import check_failover, is_primary_lost
 from manager.diagnostics.problem import Problem, Remediation
+from manager.queries.storage.volumes import format_node_name
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import format_node_name
 from manager.volumes.replication.plan import find_sync_blocker
 from shoal_common.api.objects import Volume
 from shoal_common.api.specs import SECOND

@@ -6,11 +6,11 @@ from manager.controlapi.rebuild import can_rebuild
 from manager.diagnostics.admission import can_set_primary
 from manager.diagnostics.problem import Problem, Remediation
 from manager.orchestrator.drift import is_node_down
+from manager.queries.availability.disruption import get_main_service
+from manager.queries.storage.volume_data import is_unused_missing_path
+from manager.queries.storage.volumes import VolumeUsers, has_replica_on, has_stale_copy
 from manager.scheduler.volume_affinity import format_primary_node
-from manager.store.disruption import get_main_service
 from manager.store.snapshot import Snapshot
-from manager.store.volume_data import is_unused_missing_path
-from manager.store.volumes import VolumeUsers, has_replica_on, has_stale_copy
 from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate
 from shoal_common.api.objects import Node, Volume
 from shoal_common.api.states import Kind

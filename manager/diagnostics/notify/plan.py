@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from manager.diagnostics.checks.forecasts import FORECAST_PREFIX
 from manager.diagnostics.checks.receivers import DROPPED_REPORT_PERIOD, RECEIVER_FAILURE_TYPE
 from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation
-from manager.store.image_versions import is_automatic_update
-from manager.store.revisions import describe_origin, find_service_revision
+from manager.queries.services.image_versions import is_automatic_update
+from manager.queries.stacks.revisions import describe_origin, find_service_revision
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id, IdGenerator
 from shoal_common.api.operations.notifications import (

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
 from manager.orchestrator.secret_versions.plan import plan_version_gc, plan_version_rollout
-from manager.store.secret_versions import find_outdated_references, resolve_file_reference
+from manager.queries.services.secret_versions import find_outdated_references, resolve_file_reference
 from manager.store.snapshot import DataKey, Snapshot
 from shoal_common.aio.clock import Clock
 from shoal_common.api.ids import Id

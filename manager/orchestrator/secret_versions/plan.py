@@ -12,14 +12,14 @@ from msgspec.structs import replace
 
 from manager.orchestrator.canaries import update_canary_state
 from manager.orchestrator.working_version import with_rollback_target
-from manager.secrets.secret_consumers import iter_fallback_versions
-from manager.store.secret_versions import (
+from manager.queries.services.secret_versions import (
     get_file_references,
     resolve_file_reference,
     resolve_hot_reload_option,
     with_data_versions,
     with_latest_versions,
 )
+from manager.secrets.secret_consumers import iter_fallback_versions
 from manager.store.snapshot import DataKey, Snapshot
 from shoal_common.api.changes import Change, Expect, PruneDataVersions, Put
 from shoal_common.api.ids import Id

@@ -5,12 +5,12 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
-from manager.secrets.secret_consumers import iter_secret_consumers
-from manager.store.secret_versions import (
+from manager.queries.services.secret_versions import (
     find_outdated_references,
     get_file_references,
     resolve_file_reference,
 )
+from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Config, Secret, Service, Task

@@ -6,7 +6,7 @@ from typing import Protocol
 import msgspec
 from msgspec import Struct
 
-from manager.store.peers import is_ingress_node
+from manager.queries.nodes.peers import is_ingress_node
 from manager.store.snapshot import Changes, Snapshot
 from shoal_common.api.assignment import LogFormat, LogRange
 from shoal_common.api.features import REQUEST_LOGS, RETAINED_LOGS

@@ -26,15 +26,13 @@ from msgspec.structs import replace
 
 from manager.controlapi.volumes import reassign_primary_node
 from manager.orchestrator.drift import is_node_down
-from manager.store.backup_policies import get_restore_command
-from manager.store.damaged_backups import mark_backup
-from manager.store.disruption import find_budgets
-from manager.store.indexes import slot_of
-from manager.store.revisions import is_revisioned
-from manager.store.roles import get_primary
-from manager.store.snapshot import Snapshot
-from manager.store.volume_stops import plan_stop_tasks
-from manager.store.volumes import (
+from manager.queries.availability.disruption import find_budgets
+from manager.queries.availability.roles import get_primary
+from manager.queries.availability.volume_stops import plan_stop_tasks
+from manager.queries.backups.backup_policies import get_restore_command
+from manager.queries.backups.damaged_backups import mark_backup
+from manager.queries.stacks.revisions import is_revisioned
+from manager.queries.storage.volumes import (
     VolumeUsers,
     find_dump_tasks,
     format_node_name,
@@ -42,6 +40,8 @@ from manager.store.volumes import (
     service_mounts_volume,
     without_replica_on,
 )
+from manager.store.indexes import slot_of
+from manager.store.snapshot import Snapshot
 from manager.volumes.backups.commands import build_load_command
 from manager.volumes.moves.plan import STALE_COPY_RETENTION, find_mounting_tasks, may_be_running
 from manager.volumes.steps import (

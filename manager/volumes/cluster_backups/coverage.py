@@ -10,17 +10,17 @@ is on a single node. Without it, only volumes that are already sticky are covere
 import enum
 from collections.abc import Collection, Iterator, Mapping
 
-from manager.store.backup_policies import get_backup_policy
-from manager.store.replicas import get_replica_mounts, keeps_anonymous_volumes
-from manager.store.service_keys import ServiceKey
-from manager.store.snapshot import Snapshot
-from manager.store.volume_data import find_data_in_use, get_data_volumes
-from manager.store.volumes import (
+from manager.queries.backups.backup_policies import get_backup_policy
+from manager.queries.services.replicas import get_replica_mounts, keeps_anonymous_volumes
+from manager.queries.storage.volume_data import find_data_in_use, get_data_volumes
+from manager.queries.storage.volumes import (
     VolumeUsers,
     get_slot_pinned_volumes,
     get_sticky_label,
     resolve_volume_name,
 )
+from manager.store.service_keys import ServiceKey
+from manager.store.snapshot import Snapshot
 from shoal_common.api.features import FULL_COVERAGE
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import directory_image_tag

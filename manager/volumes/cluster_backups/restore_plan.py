@@ -21,17 +21,17 @@ from manager.orchestrator.dependencies import (
     should_release_resources,
 )
 from manager.orchestrator.drift import is_task_unschedulable
+from manager.queries.availability.disruption import get_main_service
+from manager.queries.backups.backup_policies import get_restore_command
+from manager.queries.backups.service_backups import assign_recorded_backups, list_placed_volumes
+from manager.queries.services.sidecars import find_sidecars
+from manager.queries.storage.volumes import VolumeUsers, service_mounts_volume
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import check_node_filters
 from manager.scheduler.plan import schedule_tasks
 from manager.scheduler.requirements import build_requirements
 from manager.store.apply import apply_change_set
-from manager.store.backup_policies import get_restore_command
-from manager.store.disruption import get_main_service
-from manager.store.service_backups import assign_recorded_backups, list_placed_volumes
-from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import VolumeUsers, service_mounts_volume
 from manager.web.routes import get_allocated_routes, get_console_hostname, list_ingress_nodes
 from shoal_common.api.changes import Change, ChangeSet, Put
 from shoal_common.api.external_addresses import list_public_addresses

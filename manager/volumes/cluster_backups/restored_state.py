@@ -19,12 +19,12 @@ from manager.jobs.states import finish_run, get_active_run
 from manager.orchestrator.dependencies import count_completions, has_pending_hooks
 from manager.orchestrator.drift import has_equivalent_template
 from manager.orchestrator.policies import is_paused
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.backups.service_backups import assign_recorded_backups
+from manager.queries.storage.volume_stacks import record_volume_stacks
+from manager.queries.storage.volumes import without_replica
 from manager.store.apply import apply_change_set
-from manager.store.service_backups import assign_recorded_backups
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import is_rolling_back
-from manager.store.volume_stacks import record_volume_stacks
-from manager.store.volumes import without_replica
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.volumes.backups.selection import (
     UNRECORDED_REASON,

@@ -13,11 +13,11 @@ from typing import Any, Protocol, assert_never
 from msgspec.structs import replace
 
 from manager.controlapi.volumes import remove_terminated_tasks
+from manager.queries.availability.volume_stops import plan_stop_request, plan_stop_tasks
+from manager.queries.storage.volumes import format_node_name
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.store.volume_stops import plan_stop_request, plan_stop_tasks
-from manager.store.volumes import format_node_name
 from manager.volumes.jobs import StepPlanner, VolumeJobRunner
 from manager.volumes.moves import plan
 from manager.volumes.moves.plan import (

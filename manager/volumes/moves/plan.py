@@ -13,7 +13,7 @@ Step results live only in the leader's memory. A new leader restarts the phase, 
 are incremental.
 
 If a disruption budget covers the tasks, the orchestrator starts the switching phase on request (see
-`manager.store.volume_stops`).
+`manager.queries.availability.volume_stops`).
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -25,14 +25,10 @@ from msgspec.structs import replace
 
 from manager.controlapi import volume_moves as moves_admission
 from manager.orchestrator.drift import is_node_down
-from manager.scheduler import plan as scheduler
-from manager.scheduler.explain import explain_rejections
-from manager.store.apply import apply_change_set
-from manager.store.disruption import find_budgets
-from manager.store.snapshot import Snapshot
-from manager.store.stateful_volumes import find_sibling_nodes
-from manager.store.volume_stops import is_forced_move
-from manager.store.volumes import (
+from manager.queries.availability.disruption import find_budgets
+from manager.queries.availability.volume_stops import is_forced_move
+from manager.queries.storage.stateful_volumes import find_sibling_nodes
+from manager.queries.storage.volumes import (
     VolumeUsers,
     format_node_name,
     get_movable_volumes,
@@ -42,9 +38,13 @@ from manager.store.volumes import (
     with_current_template,
     without_replica_on,
 )
-from manager.store.volumes import (
+from manager.queries.storage.volumes import (
     abort_move as abort_volume_move,
 )
+from manager.scheduler import plan as scheduler
+from manager.scheduler.explain import explain_rejections
+from manager.store.apply import apply_change_set
+from manager.store.snapshot import Snapshot
 from manager.streams.image_sources import may_copy_image
 from manager.volumes.steps import (
     MAX_CONSECUTIVE_FAILURES,

@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
+from manager.queries.storage.volumes import format_node_name
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.store.volumes import format_node_name
 from manager.volumes.freezes import FreezeLimit, RecentFreezes
 from manager.volumes.jobs import VolumeJobRunner
 from manager.volumes.moves.controller import SMALL_BLOCKS_MAX_BYTES

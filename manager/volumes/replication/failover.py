@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from manager.controlapi.volume_replicas import find_services_using_volume
 from manager.controlapi.volumes import fail_over_to_replicas
-from manager.store.fencing import FENCE_MARGIN, compute_node_outage
-from manager.store.maintenance import is_rebooting
+from manager.queries.nodes.maintenance import is_rebooting
+from manager.queries.storage.fencing import FENCE_MARGIN, compute_node_outage
+from manager.queries.storage.volumes import VolumeUsers
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import VolumeUsers
 from manager.volumes.moves import plan as moves
 from manager.volumes.replication.plan import require_replica
 from shoal_common.api.changes import Change, Put

@@ -16,9 +16,14 @@ from manager.controlapi.volume_replicas import (
     without_replication,
 )
 from manager.controlapi.volumes import check_volume_idle
-from manager.store.replicas import get_replica_mounts, keeps_anonymous_volumes
+from manager.queries.services.replicas import get_replica_mounts, keeps_anonymous_volumes
+from manager.queries.storage.volumes import (
+    format_node_name,
+    has_replica_on,
+    resolve_volume_name,
+    without_replica,
+)
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import format_node_name, has_replica_on, resolve_volume_name, without_replica
 from manager.volumes.moves import plan as moves
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.errors import FailedPrecondition, ShoalError

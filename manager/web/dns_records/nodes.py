@@ -9,7 +9,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from manager.store.maintenance import get_maintenance
+from manager.queries.nodes.maintenance import get_maintenance
 from manager.store.snapshot import Snapshot
 from manager.web.routes import group_failed_ingress_nodes, list_ingress_nodes
 from shoal_common.api.cluster_spec import WEB_NODES_LABEL

@@ -13,9 +13,9 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Struct
 
+from manager.queries.storage.volumes import get_stale_cutoff, has_copy_on, has_replica_on, has_stale_copy
 from manager.scheduler.task_groups import TaskGroup, place_task_groups
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_stale_cutoff, has_copy_on, has_replica_on, has_stale_copy
 from manager.streams.stream_broker import get_node_name
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from node_agent.docker_api.http.routing import Route

@@ -9,8 +9,8 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.access.teams.git_syncs import assign_sync, explain_revoked_sync
+from manager.queries.stacks.stack_compression import decompress_services
 from manager.store.snapshot import Snapshot
-from manager.store.stack_compression import decompress_services
 from node_agent.docker_api.http.audit_context import TEAM_USER
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from node_agent.docker_api.http.routing import Route

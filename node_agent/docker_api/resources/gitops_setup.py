@@ -11,8 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.access.teams.git_syncs import assign_sync
+from manager.queries.stacks.revisions import is_deployed_from_git
 from manager.secrets.secret_consumers import get_usable_secret_data
-from manager.store.revisions import is_deployed_from_git
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.audit_context import TEAM_USER
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content

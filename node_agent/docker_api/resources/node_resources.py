@@ -8,9 +8,9 @@ from functools import partial
 from urllib.parse import quote, urlencode
 
 from manager.deployments.images import list_current_images, list_node_local_images
+from manager.queries.storage.volume_data import is_held_only_by_history, is_mounted
+from manager.queries.storage.volumes import has_copy_on, has_replica_on, has_stale_copy
 from manager.store.snapshot import Snapshot
-from manager.store.volume_data import is_held_only_by_history, is_mounted
-from manager.store.volumes import has_copy_on, has_replica_on, has_stale_copy
 from manager.streams.stream_broker import get_node_name
 from node_agent.docker_api.http.messages import (
     ApiRequest,

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from manager.store.peers import build_peer
+from manager.queries.nodes.peers import build_peer
 from manager.store.snapshot import Snapshot
 from shoal_common.api.external_addresses import add_public_endpoint, select_external_address
 from shoal_common.api.network.wireguard import parse_endpoint_host

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice
 
+from manager.queries.storage.volume_stacks import get_volume_stacks
 from manager.store.snapshot import Snapshot
-from manager.store.volume_stacks import get_volume_stacks
 from manager.streams.stream_broker import get_node_name
 from node_agent.docker_api.resources.event_log import MAX_PROBLEM_EVENTS, PROBLEM, EventLog
 from node_agent.docker_api.resources.event_merge import Actor, Event

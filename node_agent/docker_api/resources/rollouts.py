@@ -9,7 +9,7 @@ import msgspec
 
 from manager.orchestrator.drift import make_up_to_date_predicate
 from manager.orchestrator.secret_versions.usage import get_versions_by_name
-from manager.store.revisions import find_service_revision
+from manager.queries.stacks.revisions import find_service_revision
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
 from node_agent.docker_api.http.routing import Route

@@ -17,8 +17,8 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.controlapi.normalize import keep_unset_defaults
+from manager.queries.stacks.stack_compression import decompress_services
 from manager.store.snapshot import Snapshot
-from manager.store.stack_compression import decompress_services
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
 from node_agent.docker_api.resources import views
 from node_agent.docker_api.resources.extensions import (

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from msgspec import Struct
 
 from manager.controlapi.control import dry_run_command
-from manager.store.service_backups import (
+from manager.queries.backups.service_backups import (
     ServiceBackups,
     assign_backups,
     find_other_users,

@@ -23,8 +23,8 @@ from manager.controlapi.service_warnings import is_warning_resolved
 from manager.controlapi.shared_volumes import find_shared_volumes
 from manager.diagnostics.explain_service import explain_unschedulable_update
 from manager.loops.features import check_command
+from manager.queries.availability.update_order import find_stop_first_path
 from manager.store.snapshot import Snapshot
-from manager.store.update_order import find_stop_first_path
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources.extensions import find_cleared_backup_options, resolve_extensions

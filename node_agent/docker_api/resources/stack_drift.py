@@ -7,10 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
 
-from manager.store.revisions import has_failed, unpack_content
-from manager.store.secret_versions import list_held_back_files
+from manager.queries.services.secret_versions import list_held_back_files
+from manager.queries.stacks.revisions import has_failed, unpack_content
+from manager.queries.stacks.stack_compression import decompress_services
 from manager.store.snapshot import Snapshot
-from manager.store.stack_compression import decompress_services
 from node_agent.docker_api.http.timestamps import format_rfc3339
 from node_agent.docker_api.resources.views import Json, normalize_for_diff
 from shoal_common.api.errors import NotFound

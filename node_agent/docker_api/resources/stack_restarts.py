@@ -5,8 +5,8 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from manager.queries.stacks.stack_compression import decompress_services
 from manager.store.snapshot import Snapshot
-from manager.store.stack_compression import decompress_services
 from node_agent.docker_api.resources.requests import convert_json
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.plan import Plan

@@ -28,8 +28,13 @@ from manager.deployments.progress import get_service_progress
 from manager.diagnostics.checks.requests import find_request_problem
 from manager.diagnostics.checks.slot_scan import has_crash_loop
 from manager.orchestrator.downgrades import find_downgrades
-from manager.store.revisions import RevisionContent, find_rollback_cause, require_revision, unpack_content
-from manager.store.secret_versions import get_file_references
+from manager.queries.services.secret_versions import get_file_references
+from manager.queries.stacks.revisions import (
+    RevisionContent,
+    find_rollback_cause,
+    require_revision,
+    unpack_content,
+)
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
 from manager.web.url_checks.checker import UrlChecker

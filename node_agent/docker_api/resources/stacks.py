@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.access.teams.git_syncs import assign_sync
-from manager.store.stack_compression import decompress_services
+from manager.queries.stacks.stack_compression import decompress_services
 from node_agent.docker_api.http.audit_context import TEAM_USER
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
 from node_agent.docker_api.http.routing import Route

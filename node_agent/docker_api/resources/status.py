@@ -15,8 +15,8 @@ from manager.diagnostics.checks.urls import check_urls
 from manager.diagnostics.lost_images import LostImageDetector
 from manager.diagnostics.problem import Problem, Remediation, RemediationAction
 from manager.load.utilization_history import Forecast
+from manager.queries.storage.volumes import get_pinned_volumes, is_volume_blocked
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_pinned_volumes, is_volume_blocked
 from manager.streams.image_broker import ImageLocation
 from manager.streams.stream_broker import get_node_name
 from manager.web.traffic import TrafficHistory

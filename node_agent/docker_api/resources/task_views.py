@@ -12,7 +12,7 @@ import msgspec
 
 from manager.diagnostics.explain_task import explain_blocked_start
 from manager.orchestrator.canaries import is_canary
-from manager.store.roles import get_role
+from manager.queries.availability.roles import get_role
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.timestamps import format_rfc3339
 from node_agent.docker_api.resources.swap_fields import add_swap_fields

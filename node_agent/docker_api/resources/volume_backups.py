@@ -12,7 +12,7 @@ from manager.controlapi.backups import (
     format_skipped_restore_command,
     get_primary_node_id,
 )
-from manager.store.backup_revisions import describe_changes_since
+from manager.queries.backups.backup_revisions import describe_changes_since
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name
 from manager.volumes.backups.nodes import RepositoryBackup

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from manager.store.backup_policies import get_backup_policy
+from manager.queries.backups.backup_policies import get_backup_policy
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name
 from manager.volumes.listing import ListedVolume, list_volumes

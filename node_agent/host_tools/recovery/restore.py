@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from manager.ca.authority import CAKeyPair
 from manager.ca.trust import get_issuing_ca
+from manager.queries.nodes.peers import iter_free_node_numbers
 from manager.raft.core.configuration import Configuration, Member, MemberId
 from manager.raft.core.entries import HardState, SnapshotMeta
 from manager.raft.interfaces import Storage
@@ -29,7 +30,6 @@ from manager.recovery.recovery import (
     summarize_objects,
 )
 from manager.store.frames import CorruptSnapshot, SnapshotRestorer
-from manager.store.peers import iter_free_node_numbers
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.resources.requests import resolve_object
 from node_agent.host.addresses import split_port

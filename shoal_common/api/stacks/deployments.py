@@ -142,7 +142,9 @@ class Revision(Value, frozen=True, kw_only=True, tag="revision", tag_field="t"):
     trees: Mapping[str, str] = {}
     """The version of the project's files in each volume. See `shoal_common.api.storage.file_deliveries`."""
     content: bytes = b""
-    """The stack file, services and networks, packed by `manager.store.revisions`. May contain passwords."""
+    """The stack file, services and networks, packed by `manager.queries.stacks.revisions`. May contain
+    passwords.
+    """
 
     @property
     def origin(self) -> Origin:

@@ -1,6 +1,6 @@
 """Checks that an automatic failover is not withheld once its documented conditions hold."""
 
-from manager.store.maintenance import is_rebooting
+from manager.queries.nodes.maintenance import is_rebooting
 from shoal_common.api.features import FENCING
 from shoal_common.api.specs import SECOND, replica_count
 from shoal_common.api.states import NodeState, TaskState

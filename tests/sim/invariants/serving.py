@@ -5,7 +5,7 @@ from collections import deque
 from manager.dispatcher.service_endpoints import task_to_backend
 from manager.orchestrator.drift import make_up_to_date_predicate
 from manager.orchestrator.policies import is_updating
-from manager.store.disruption import find_budget
+from manager.queries.availability.disruption import find_budget
 from manager.store.indexes import slot_of
 from shoal_common.api.specs import START_FIRST
 from shoal_common.api.states import Availability, Kind, TaskState

@@ -7,7 +7,7 @@ from manager.allocator.plan import plan
 from manager.ca.authority import CAKeyPair, create_root_ca, issue_node_certificate
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.ca.join import IssuanceDecision, admit_join, admit_renewal
-from manager.store.peers import MAX_NODE_NUMBER
+from manager.queries.nodes.peers import MAX_NODE_NUMBER
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.changes import Put
 from shoal_common.api.contracts import NodeJoinRequest

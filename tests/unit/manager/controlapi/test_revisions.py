@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from manager.controlapi.revisions import MAX_REVISIONS
 from manager.orchestrator.secret_versions.plan import plan_version_gc
+from manager.queries.stacks.revisions import unpack_content
 from manager.store.frames import SnapshotRestorer, encode
-from manager.store.revisions import unpack_content
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.changes import Put, Scale
 from shoal_common.api.commands import (

@@ -6,7 +6,7 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
-from manager.store.declared_services import list_declared_services
+from manager.queries.stacks.declared_services import list_declared_services
 from shoal_common.api.commands import CreateService, RemoveService
 from shoal_common.api.errors import Conflict
 from shoal_common.api.specs import ContainerSpec, Mount, Placement, StackSpec

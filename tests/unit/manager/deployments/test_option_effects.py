@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from manager.store.readiness_checks import has_trial
+from manager.queries.availability.readiness_checks import has_trial
 from shoal.client.services.extensions import parse_stack_extensions
 from shoal.deploy.planner.existing import ExistingStack
 from shoal.deploy.planner.steps import compute_steps

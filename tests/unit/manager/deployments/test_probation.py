@@ -5,7 +5,7 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
-from manager.store.revisions import find_rollback_cause
+from manager.queries.stacks.revisions import find_rollback_cause
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.objects import NodeStatus
 from shoal_common.api.services.exit_reasons import (

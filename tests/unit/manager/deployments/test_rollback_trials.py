@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from manager.orchestrator import late_failures
 from manager.orchestrator.dependencies import COMPLETED, HEALTHY
 from manager.orchestrator.rollback_trial import MAX_TRIALS
-from manager.store.rollback_decisions import is_trying_previous
+from manager.queries.services.rollback_decisions import is_trying_previous
 from shoal_common.api.changes import TaskChange
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts

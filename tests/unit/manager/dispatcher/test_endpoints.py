@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from manager.dispatcher.affected_sessions import find_affected_objects
 from manager.dispatcher.endpoint_cache import EndpointCache
 from manager.dispatcher.endpoints import build_full_update, build_incremental_update
-from manager.store.serving import SHUTDOWN_MESSAGE
+from manager.queries.availability.serving import SHUTDOWN_MESSAGE
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.changes import Change, Put, Remove, TaskChange
 from shoal_common.api.cluster_spec import WEB_NODES_LABEL

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from manager.store.roles import list_primaries
+from manager.queries.availability.roles import list_primaries
 from shoal_common.api.assignment import ReportedStatus, Statuses
 from shoal_common.api.changes import Put
 from shoal_common.api.reports import TaskStatus

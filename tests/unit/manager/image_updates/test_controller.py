@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from manager.image_updates.controller import ImageUpdater
 from manager.image_updates.selection import ImageInfo
-from manager.store.image_versions import get_spec_image
+from manager.queries.services.image_versions import get_spec_image
 from manager.store.store import Store
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background

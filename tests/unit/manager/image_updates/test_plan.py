@@ -11,7 +11,7 @@ from manager.image_updates.selection import Selection, required_platforms
 from manager.orchestrator.update import AUTO_UPDATE_READY_TIMEOUT
 from manager.orchestrator.update_deadline import AUTO_UPDATE_DEADLINE, HOOK_DEADLINE
 from manager.orchestrator.volatile_state import VolatileState
-from manager.store.image_versions import get_spec_image
+from manager.queries.services.image_versions import get_spec_image
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.commands import UpdateService

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.clusters import update
 from manager.leader.wireguard_migration import find_pending_nodes, plan_migration_phase
-from manager.store.peers import build_peer, build_wireguard_plan
+from manager.queries.nodes.peers import build_peer, build_wireguard_plan
 from manager.store.snapshot import Snapshot
 from node_agent.membership.wireguard import apply_wireguard_assignment, apply_wireguard_plan
 from node_agent.state.directory import NodeMetadata

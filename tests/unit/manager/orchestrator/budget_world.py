@@ -4,8 +4,8 @@ from msgspec.structs import replace
 
 from manager.orchestrator.plan import plan
 from manager.orchestrator.volatile_state import VolatileState
+from manager.queries.availability.volume_stops import plan_stop_request, plan_stop_tasks
 from manager.scheduler.explain import explain_permanent_rejections
-from manager.store.volume_stops import plan_stop_request, plan_stop_tasks
 from manager.volumes.moves import plan as moves
 from manager.volumes.steps import RequestStop, Wait
 from shoal_common.api.changes import Put, TaskChange

@@ -10,10 +10,15 @@ from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.diagnostics.explain_budget import iter_budget_waits, list_pending_evictions
 from manager.orchestrator.budget_waits import find_eviction_waits, find_update_wait
 from manager.orchestrator.primary_order import ELECTION_TIMEOUT
+from manager.queries.availability.disruption import (
+    assess_budget,
+    decide_disruption,
+    describe_decision,
+    find_budget,
+)
+from manager.queries.availability.roles import get_primary
+from manager.queries.availability.volume_stops import find_stop_requests
 from manager.store.apply import apply_change_set
-from manager.store.disruption import assess_budget, decide_disruption, describe_decision, find_budget
-from manager.store.roles import get_primary
-from manager.store.volume_stops import find_stop_requests
 from shoal_common.api.changes import ChangeSet
 from shoal_common.api.commands import PauseUpdate, UpdateNode
 from shoal_common.api.labels import DRAIN_FORCE

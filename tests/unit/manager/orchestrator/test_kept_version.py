@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from manager.orchestrator.volatile_state import VolatileState
 from manager.orchestrator.working_version import with_rollback_target
-from manager.store.serving import is_serving
+from manager.queries.availability.serving import is_serving
 from manager.store.snapshot import EMPTY_SNAPSHOT
 from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.objects import UpdateStatus

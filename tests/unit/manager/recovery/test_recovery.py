@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from manager.diagnostics.checks.nodes import check_nodes
 from manager.dispatcher.nodes import announced_absences, plan_node_updates
+from manager.queries.availability.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from manager.raft.bootstrap import bootstrap
 from manager.raft.core.configuration import Configuration, Member, MemberId
 from manager.recovery.recovery import (
@@ -21,7 +22,6 @@ from manager.recovery.recovery import (
     should_fence,
 )
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
-from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from shoal_common.api.changes import ChangeSet, Put, encode_entry
 from shoal_common.api.contracts import ManagerReport, ObjectSummary
 from shoal_common.api.errors import FailedPrecondition

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from manager.diagnostics.checks.backups import check_backups
-from manager.store.volume_stops import plan_stop_request
+from manager.queries.availability.volume_stops import plan_stop_request
 from manager.volumes.backups import restores
 from manager.volumes.freezes import FreezeLimit
 from manager.volumes.moves import plan as moves

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.service_endpoints import build_service_endpoint
 from manager.orchestrator.canaries import update_canary_state
+from manager.queries.availability.update_order import find_stop_first_path
+from manager.queries.services.replicas import adopt_hostnames, get_replica_mounts
+from manager.queries.storage.volumes import VolumeUsers
 from manager.store.frames import SnapshotRestorer, encode
-from manager.store.replicas import adopt_hostnames, get_replica_mounts
-from manager.store.update_order import find_stop_first_path
-from manager.store.volumes import VolumeUsers
 from manager.volumes.listing import list_volumes
 from manager.volumes.plan import reconcile_volumes
 from shoal_common.api.changes import Put, Remove, TaskChange
@@ -361,7 +361,7 @@ def test_recording_the_volumes_of_many_replicas_takes_linear_work(monkeypatch):
     world.create(db(replicas=40))
     world.settle()
     lookups = Mock(wraps=get_replica_mounts)
-    monkeypatch.setattr("manager.store.volumes.get_replica_mounts", lookups)
+    monkeypatch.setattr("manager.queries.storage.volumes.get_replica_mounts", lookups)
     assert len([*reconcile_volumes(world.now, world.now.tasks)]) == 40
     assert lookups.call_count <= 3 * 40
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from manager.store.volume_stops import plan_stop_tasks
+from manager.queries.availability.volume_stops import plan_stop_tasks
 from manager.volumes.moves.plan import plan_switch
 from shoal_common.api.commands import MoveVolume, SetVolumePrimary
 from shoal_common.api.errors import FailedPrecondition

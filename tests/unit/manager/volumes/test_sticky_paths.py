@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.dispatcher.assign import allow_mountpoint_creation
-from manager.store.volumes import get_pinned_volumes
+from manager.queries.storage.volumes import get_pinned_volumes
 from manager.volumes.listing import list_volumes
 from manager.volumes.monitor import plan_missing_updates
 from manager.volumes.moves import plan

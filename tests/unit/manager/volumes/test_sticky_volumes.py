@@ -8,7 +8,12 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.diagnostics.drain import TaskOutcome, preview_drain
-from manager.store.volumes import VolumeUsers, forget_unstarted_tasks, get_stale_cutoff, has_fixed_primary
+from manager.queries.storage.volumes import (
+    VolumeUsers,
+    forget_unstarted_tasks,
+    get_stale_cutoff,
+    has_fixed_primary,
+)
 from manager.volumes.listing import list_volumes
 from node_agent.docker_api.resources.volumes import volume_to_json
 from shoal_common.api.changes import Put, Remove, TaskChange

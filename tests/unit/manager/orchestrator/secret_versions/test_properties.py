@@ -5,8 +5,8 @@ from hypothesis import strategies as st
 
 from manager.controlapi.control import admit
 from manager.orchestrator.secret_versions.plan import plan_version_gc, plan_version_rollout
+from manager.queries.services.secret_versions import get_file_references
 from manager.store.secret_history import get_version_data
-from manager.store.secret_versions import get_file_references
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import Command, CreateService, Renewal, UpdateSecret, UpdateService

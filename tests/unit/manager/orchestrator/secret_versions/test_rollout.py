@@ -10,8 +10,8 @@ from manager.orchestrator.secret_versions.usage import (
     get_task_versions,
     list_version_usage,
 )
+from manager.queries.services.secret_versions import get_file_references
 from manager.store.secret_history import get_version_data
-from manager.store.secret_versions import get_file_references
 from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.commands import (
     CreateService,

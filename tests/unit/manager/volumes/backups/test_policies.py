@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from manager.store.backup_policies import get_backup_policy
+from manager.queries.backups.backup_policies import get_backup_policy
 from manager.volumes.backups import plan, restores
 from manager.volumes.schedules import find_scheduled_backups
 from shoal_common.api.changes import Put

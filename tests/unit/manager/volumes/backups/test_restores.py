@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from manager.controlapi.backups import find_colocated_volumes
 from manager.controlapi.control import admit
 from manager.orchestrator.volatile_state import VolatileState
-from manager.store.volume_stops import plan_stop_tasks
+from manager.queries.availability.volume_stops import plan_stop_tasks
 from manager.volumes.backups import restores
 from manager.volumes.backups.restores import (
     Finish,

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.dispatcher.assign import build_assigned_task
-from manager.store.service_backups import is_replica_lagging
+from manager.queries.backups.service_backups import is_replica_lagging
 from manager.volumes.backups import restores
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.volumes.backups.restores import Finish, LoadDumps, RestoreProgress, RollBack, StopTasks, Wait

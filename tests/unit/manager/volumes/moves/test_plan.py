@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from manager.controlapi.control import admit
 from manager.controlapi.volumes import release_volume_copy, remove_terminated_tasks
 from manager.diagnostics.drain import preview_drain
-from manager.store.volume_stops import plan_stop_tasks
-from manager.store.volumes import filter_sticky_volumes
+from manager.queries.availability.volume_stops import plan_stop_tasks
+from manager.queries.storage.volumes import filter_sticky_volumes
 from manager.volumes.moves import plan
 from manager.volumes.moves.plan import (
     Abort,

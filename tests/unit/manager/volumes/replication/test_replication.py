@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.queries.storage.volumes import get_stale_cutoff, has_copy_on
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.store.volumes import get_stale_cutoff, has_copy_on
 from manager.volumes.freezes import RecentFreezes
 from manager.volumes.moves import plan as moves
 from manager.volumes.moves.controller import MoveController

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.controlapi.stacks import MAX_STACK_FILE_BYTES
+from manager.queries.stacks.stack_compression import decompress_services
 from manager.store.frames import SnapshotRestorer, encode
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
-from manager.store.stack_compression import decompress_services
 from node_agent.docker_api.resources.stack_drift import stack_file_to_json
 from node_agent.docker_api.resources.stacks import StackFileBody, complete_sync_state, sync_state_to_json
 from shoal.console.stacks import parse_file_change

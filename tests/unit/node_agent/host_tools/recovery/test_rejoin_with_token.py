@@ -18,10 +18,10 @@ from manager.ca.authority import CAKeyPair, create_root_ca, cross_sign, issue_no
 from manager.ca.rotation import with_new_root
 from manager.ca.service import CertificateService
 from manager.diagnostics.checks.nodes import check_nodes
+from manager.queries.availability.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from manager.store.apply import apply_change_set
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
-from manager.store.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from node_agent.host.node_description import build_tls_info
 from node_agent.state.directory import NodeMetadata, StateDirectory
 from shoal_common.aio.clock import SystemClock

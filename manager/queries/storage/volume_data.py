@@ -3,14 +3,14 @@
 Read-only mounts, caches (volumes labeled as not sticky) and uploaded project directories hold no such data.
 """
 
-from manager.store.replicas import get_replica_mounts, keeps_anonymous_volumes
-from manager.store.snapshot import Snapshot
-from manager.store.volumes import (
+from manager.queries.services.replicas import get_replica_mounts, keeps_anonymous_volumes
+from manager.queries.storage.volumes import (
     VolumeUsers,
     get_slot_movable_volumes,
     resolve_volume_name,
     service_mounts_volume,
 )
+from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import directory_image_tag
 from shoal_common.api.objects import Template, Volume

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
+from manager.queries.storage.volumes import get_movable_volumes
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import get_movable_volumes
 from shoal_common.api.changes import Expect
 from shoal_common.api.features import FENCING
 from shoal_common.api.objects import Node, Task, Volume

@@ -13,8 +13,8 @@ These mounts never pin a task:
   volume.
 
 Host paths that the service lists (`shoal_common.api.storage.sticky_paths`) and anonymous volumes of Compose
-projects (`manager.store.replicas`) pin tasks in the same way. Every local volume of a stateful service is
-sticky.
+projects (`manager.queries.services.replicas`) pin tasks in the same way. Every local volume of a stateful
+service is sticky.
 """
 
 import posixpath
@@ -23,14 +23,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from manager.store.indexes import Slot, TemplateKey, slot_of
-from manager.store.replicas import (
+from manager.queries.services.replicas import (
     get_anonymous_volumes,
     get_replica_mounts,
     has_replica_volumes,
     keeps_anonymous_volumes,
 )
-from manager.store.sidecars import find_sidecars, has_sidecar_in_slot
+from manager.queries.services.sidecars import find_sidecars, has_sidecar_in_slot
+from manager.store.indexes import Slot, TemplateKey, slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.changes import Change, Put, Remove

@@ -8,12 +8,9 @@ from collections.abc import Iterator, Mapping
 from posixpath import normpath
 from typing import NamedTuple
 
-from manager.store.indexes import fold_name
-from manager.store.replicas import get_project_id, has_replica_volumes
-from manager.store.sidecars import find_main_service
-from manager.store.snapshot import Snapshot
-from manager.store.templates import build_task_template
-from manager.store.volumes import (
+from manager.queries.services.replicas import get_project_id, has_replica_volumes
+from manager.queries.services.sidecars import find_main_service
+from manager.queries.storage.volumes import (
     VolumeUsers,
     format_node_name,
     get_slot_pinned_volumes,
@@ -21,6 +18,9 @@ from manager.store.volumes import (
     has_fixed_primary,
     resolve_volume_name,
 )
+from manager.store.indexes import fold_name
+from manager.store.snapshot import Snapshot
+from manager.store.templates import build_task_template
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, Template, Volume
 from shoal_common.api.services.sidecars import parse_main_service

@@ -10,9 +10,15 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from manager.store.disruption import Decision, assess_budget, decide_disruption, find_budgets, is_forced_drain
+from manager.queries.availability.disruption import (
+    Decision,
+    assess_budget,
+    decide_disruption,
+    find_budgets,
+    is_forced_drain,
+)
+from manager.queries.storage.volumes import VolumeUsers, is_draining_volumes
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import VolumeUsers, is_draining_volumes
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.features import BACKUP_MAINTENANCE
 from shoal_common.api.ids import Id

@@ -3,15 +3,15 @@
 The orchestrator orders the two tasks accordingly, and the scheduler reserves room for one or both.
 """
 
-from manager.store.indexes import Slot, slot_of
-from manager.store.snapshot import Snapshot
-from manager.store.volumes import (
+from manager.queries.storage.volumes import (
     get_global_replica_volumes,
     get_image_volumes,
     get_slot_pinned_volumes,
     is_slot_pinned,
     predates_image_volumes,
 )
+from manager.store.indexes import Slot, slot_of
+from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import START_FIRST, UpdateConfig

@@ -14,11 +14,11 @@ restarted tasks, restarted daemons and new leaders.
 
 from msgspec.structs import replace
 
-from manager.store.secret_versions import get_hot_reload_option, with_data_versions
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.services.secret_versions import get_hot_reload_option, with_data_versions
+from manager.queries.services.template_equivalence import are_equivalent_templates
 from manager.store.snapshot import Snapshot
-from manager.store.template_equivalence import are_equivalent_templates
 from manager.store.templates import build_task_template
-from manager.store.update_order import is_rolling_back
 from shoal_common.api.features import KEPT_CHECKS
 from shoal_common.api.objects import PastSpec, Service, Task, Template
 from shoal_common.api.reports import TrialResult

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi import nodes
-from manager.store.peers import build_peer
+from manager.queries.nodes.peers import build_peer
 from manager.web.dns_records.nodes import map_ingress_addresses
 from node_agent.listeners.team_listener import list_client_hosts
 from node_agent.membership.wireguard import external_manager_hosts

@@ -1,6 +1,6 @@
 """References that block a rollback: removed objects, and ports that another service now uses."""
 
-from manager.store.references import find_unusable_references
+from manager.queries.services.references import find_unusable_references
 from manager.store.snapshot import EMPTY_SNAPSHOT
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import Config, Network, Secret, Service

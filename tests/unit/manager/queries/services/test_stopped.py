@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from manager.store.stopped import as_started, is_stopped, unmark_if_running
+from manager.queries.services.stopped import as_started, is_stopped, unmark_if_running
 from shoal.deploy.project.lifecycle import build_started_spec
 from shoal_common.api.specs import ServiceSpec
 from shoal_common.api.stacks.project_data import STOPPED_REPLICAS, build_stopped_spec, is_stopped_json

@@ -5,9 +5,9 @@ deployment, a rollback or the removal of a service never ends a schedule or shor
 `manager.controlapi.backup_policies` writes that record.
 """
 
+from manager.queries.storage.volumes import service_mounts_volume
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
-from manager.store.volumes import service_mounts_volume
 from shoal_common.api.objects import Service
 from shoal_common.api.storage.volume_backups import merge_retention
 from shoal_common.api.storage.volumes import BackupPolicy

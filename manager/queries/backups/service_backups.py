@@ -8,10 +8,10 @@ newer and would overwrite the rest: one without a backup is emptied.
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from manager.store.replicas import get_replica_mounts
+from manager.queries.services.replicas import get_replica_mounts
+from manager.queries.storage.stateful_volumes import get_replica_volumes
+from manager.queries.storage.volumes import VolumeUsers, is_primary_available, service_mounts_volume
 from manager.store.snapshot import Snapshot
-from manager.store.stateful_volumes import get_replica_volumes
-from manager.store.volumes import VolumeUsers, is_primary_available, service_mounts_volume
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Volume
 from shoal_common.api.specs import replica_count

@@ -1,0 +1,1 @@
+"""Which tasks serve, and which may stop or run beside their successors."""

@@ -1,0 +1,1 @@
+"""Backup policies, and which backup a restore uses."""

@@ -1,0 +1,1 @@
+"""Nodes' addresses, silence and maintenance."""

@@ -1,0 +1,1 @@
+"""A service's replicas, sidecars, versions and references."""

@@ -1,0 +1,1 @@
+"""Volumes, their owners and nodes, and the databases on them."""
