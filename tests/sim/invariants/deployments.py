@@ -11,6 +11,7 @@ from shoal_common.api.commands import (
     UpdateService,
 )
 from shoal_common.api.stacks.deployments import DeploymentSource, DeploymentState
+from shoal_common.api.states import TaskState
 from tests.sim.invariants.violation import Violation
 from tests.sim.services import STACK, STACK_DEPENDENCIES, get_definition
 
@@ -54,7 +55,7 @@ class DeploymentChecker:
         is_outside = any(
             kind in commands and commands[kind].id in services for kind in (UpdateService, RemoveService)
         )
-        self._check_atomicity(before, after, added, commands.get(DeployStack), is_outside=is_outside)
+        self._check_atomicity(before, after, added, commands, is_outside=is_outside)
         self._check_restarts(before, after, added, is_outside=is_outside)
         self._check_outcomes(before, after, [] if RollbackStack in commands else added)
         is_rotated = UpdateSecret in commands or UpdateConfigObject in commands
@@ -62,7 +63,7 @@ class DeploymentChecker:
         is_changed = is_outside and _get_settings(before) != _get_settings(after)
         self._has_outside_change = is_changed or (self._has_outside_change and not added)
 
-    def _check_atomicity(self, before, after, added, deploy, *, is_outside):
+    def _check_atomicity(self, before, after, added, commands, *, is_outside):
         """The stack changes only by a complete revision, an outside change, or a service's own rollback."""
         old, new, services = get_definitions(before), get_definitions(after), get_services(after)
         if not added:
@@ -76,8 +77,10 @@ class DeploymentChecker:
             return
         *drift, revision = added
         self._revisions |= {item.number: old for item in drift} | {revision.number: new}
-        if deploy is None:
+        if (deploy := commands.get(DeployStack)) is None:
             expected = self._revisions[revision.options.rollback_to]
+            upgraded = () if RollbackStack in commands else _list_upgraded(before, expected)
+            expected = expected | {name: old[name] for name in upgraded if new.get(name) == old[name]}
         else:
             expected = {
                 part.spec.name: get_definition(part) for part in deploy.parts if hasattr(part, "spec")
@@ -166,6 +169,7 @@ class DeploymentChecker:
                 and self._should_roll_back(before, old)
                 and not is_forbidden
                 and not self._has_only_identical_targets(before, new)
+                and not self._would_downgrade(before, new)
                 and new.finished_at != old.finished_at  # otherwise, the next revision ended its probation
             ):
                 expected.append(old.number)
@@ -191,6 +195,14 @@ class DeploymentChecker:
                 "atomic-deployment", f"several deployments are running after entry {after.version}"
             )
 
+    def _would_downgrade(self, snapshot, failed):
+        """A rollback that could only downgrade data doesn't happen, and the user is told so."""
+        return any(
+            f"{name} has started" in failed.message
+            for target in self._revisions.values()
+            for name in _list_upgraded(snapshot, target)
+        )
+
     def _has_only_identical_targets(self, snapshot, failed):
         """A superseded revision with the same services is no way back, and the user is told so."""
         return "Not rolled back" in failed.message and all(
@@ -208,6 +220,18 @@ class DeploymentChecker:
         return not self._has_outside_change and any(
             item.state in targets and item.id != deployment.id for item in snapshot.deployments.values()
         )
+
+
+def _list_upgraded(snapshot, target):
+    """An automatic rollback may keep a service that has started another image than `target` on its data."""
+    return [
+        name
+        for name, service in get_services(snapshot).items()
+        for task in snapshot.tasks_of(service.id).values()
+        if name in target and task.state >= TaskState.READY
+        if (container := snapshot.template_of(task).spec.container).mounts
+        if container.short_image != target[name]["image"]
+    ]
 
 
 def _is_idle(snapshot, service):
