@@ -51,20 +51,22 @@ def check_unready_replica(rig: Rig) -> None:
             wait_until(lambda: len(observer.get_browser_tasks(start)) == 2, what="both answer", every=0.5)
             return observer.get_browser_tasks(start)
 
-        def run_in_first(script: str) -> str:
-            return entry.query("exec", f"{entry.service}.1", "sh", "-c", script).stdout.decode().strip()
+        def run_in(slot: int, script: str) -> str:
+            return entry.query("exec", f"{entry.service}.{slot}", "sh", "-c", script).stdout.decode().strip()
 
-        tasks, first = wait_for_both_tasks(), run_in_first("rm /tmp/ready; cat /tmp/task")
-        assert first in tasks
-        wait_until(
-            lambda: not all(task["Shoal"]["Ready"] for task in rig.manager.tasks(entry.service)),
-            what="the replica is reported as unready",
-            every=2,
-        )
-        seen = observer.watch_browsers(time.monotonic() + get_propagation_time())
-        assert seen == tasks - {first}, f"{seen} answered while {first} was unready"
-        run_in_first("touch /tmp/ready")
-        assert wait_for_both_tasks() == tasks
+        tasks = wait_for_both_tasks()
+        for slot in (1, 2):  # the proxy's idle connection may lead to either
+            unready = run_in(slot, "rm /tmp/ready; cat /tmp/task")
+            assert unready in tasks
+            wait_until(
+                lambda: not all(task["Shoal"]["Ready"] for task in rig.manager.tasks(entry.service)),
+                what="the replica is reported as unready",
+                every=2,
+            )
+            seen = observer.watch_browsers(time.monotonic() + get_propagation_time())
+            assert seen == tasks - {unready}, f"{seen} answered while {unready} was unready"
+            run_in(slot, "touch /tmp/ready")
+            assert wait_for_both_tasks() == tasks
 
 
 def check_slow_requests(rig: Rig) -> None:
