@@ -102,3 +102,24 @@ def test_ten_releases_of_a_slow_api_lose_no_request(rig: Rig, project: Project) 
             wait_for_version(traffic, f"v{version}")
         project.check("restart", "api")
         wait_for_version(traffic, "v10")
+
+
+def test_following_the_advice_of_the_plan_loses_no_request(rig: Rig, project: Project) -> None:
+    def deploy(version: int, settings: str) -> str:
+        text = SHOP % {"host": HOST_NAME, "version": version, "role": "worker", "action": "rollback"}
+        text = text.replace("listen 80", "listen 3000").replace("sleep 15", "sleep 5")
+        project.write(text.replace(", update_config: {order: start-first}}", settings))
+        done = project.run("up", "-d")
+        assert done.returncode == 0
+        return (done.stdout + done.stderr).decode()
+
+    project.write(CONFIG.replace("//api", "//api:3000") % "one;", "nginx.conf")
+    deploy(0, "}")
+    assert mentions(deploy(1, "}"), "start-first", "rollback_config", "expose")
+    advice = ", update_config: &order {order: start-first}, rollback_config: *order}\n    expose: [3000]"
+    with visit(rig, "/api/", "v1") as traffic:
+        for version in (2, 3):
+            deploy(version, advice)
+            wait_for_version(traffic, f"v{version}")
+        project.check("rollback")
+        wait_for_version(traffic, "v2")

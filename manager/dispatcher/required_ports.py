@@ -4,13 +4,12 @@ from manager.queries.availability.update_order import get_update_config
 from manager.queries.services.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_allocated_routes
-from shoal_common.api.network.port_mismatch import EXPOSE_LABEL, PortHistory, parse_tcp_ports
+from shoal_common.api.network.port_mismatch import PortHistory
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.sidecars import NETWORK, parse_main_service
 from shoal_common.api.specs import START_FIRST
 
 _MIN_RANGE_LENGTH = 5
-_MAX_DECLARED_ENTRIES = 32
 
 
 def list_required_ports(snapshot: Snapshot, service: Service, task: Task) -> tuple[int, ...]:
@@ -29,11 +28,6 @@ def list_required_ports(snapshot: Snapshot, service: Service, task: Task) -> tup
     if _has_late_sidecar(snapshot, service, overlaps=overlaps):
         return ()
     return tuple(sorted(required))
-
-
-def list_declared_ports(service: Service) -> tuple[int, ...]:
-    label = service.spec.labels.get(EXPOSE_LABEL)
-    return tuple(sorted(parse_tcp_ports(label.split(",")[:_MAX_DECLARED_ENTRIES]))) if label else ()
 
 
 def list_inherited_ports(snapshot: Snapshot, service: Service, task: Task) -> tuple[int, ...]:

@@ -13,7 +13,7 @@ from manager.store.cohorts import get_cohort_key
 from manager.store.snapshot import Snapshot
 from manager.web.port_moves import find_task_moves
 from shoal_common.api.features import INTERNAL_PORTS, PORT_HISTORY
-from shoal_common.api.network.port_mismatch import PortHistory
+from shoal_common.api.network.port_mismatch import PortHistory, list_declared_ports, list_open_ports
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.specs import START_FIRST
 
@@ -21,8 +21,9 @@ from shoal_common.api.specs import START_FIRST
 def build_port_history(snapshot: Snapshot, service: Service) -> PortHistory | None:
     """Return the history for a new task of the service's current template, or None if there is none."""
     tasks = [task for task, _ in snapshot.sample_tasks(service.id)]
-    if snapshot.feature_level < PORT_HISTORY.level or not any(
-        task.status.open_ports or task.status.internal_ports or task.port_history for task in tasks
+    if snapshot.feature_level < PORT_HISTORY.level or not (
+        any(task.status.open_ports or task.status.internal_ports or task.port_history for task in tasks)
+        or (tasks and _list_added_ports(service))
     ):
         return None
     versions = list_equivalent_versions(snapshot, service)
@@ -77,10 +78,22 @@ def _find_internal_ports(
     is_start_first = any(config.order == START_FIRST for config in configs)
     if not is_start_first or _has_roles(service) or snapshot.feature_level < INTERNAL_PORTS.level:
         return ()
-    known = [task for task in tasks if _is_serving(task) and task.status.internal_ports is not None]
+    serving = [task for task in tasks if _is_serving(task)]
+    known = [task for task in serving if task.status.internal_ports is not None]
+    has_evidence = known or any(
+        task.template_version in versions or task.status.open_ports for task in serving
+    )
+    if serving and not has_evidence:
+        return _list_added_ports(service)
     own = [task for task in known if task.template_version in versions]
     ports = [set(task.status.internal_ports) for task in own or known if task.status.internal_ports]
     return tuple(sorted(set.intersection(*ports))) if ports else ()
+
+
+def _list_added_ports(service: Service) -> tuple[int, ...]:
+    """Return the ports that this release first declares. The old tasks may have them open, unobserved."""
+    earlier = list_declared_ports((service.previous_spec or service.spec).labels)
+    return list_open_ports({*list_declared_ports(service.spec.labels)}.difference(earlier), ())
 
 
 def _is_serving(task: Task) -> bool:

@@ -47,10 +47,11 @@ def warn_about_gaps(
     names = join_names([request.stack_name for request in stopped])
     text = f"requests that need {names} will fail until the new tasks listen, because the old ones stop first"
     if curable := [item.stack_name for item in stopped if can_overlap(item, manifest.objects.services)]:
-        declaration = "`expose` or the image's EXPOSE" if manifest.file.is_project else "the image's EXPOSE"
+        remedy = "list it in `expose`" if manifest.file.is_project else "add a health check"
         text += (
-            f". If two versions can run at once, set `deploy.update_config.order: start-first` for "
-            f"{join_names(curable)}, and list the port in {declaration}"
+            f". If two versions can run at once, set `deploy.update_config.order: start-first` and the same "
+            f"in `rollback_config` for {join_names(curable)}. If the running image has no EXPOSE for the "
+            f"port, {remedy}"
         )
     yield text
 

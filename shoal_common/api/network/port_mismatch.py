@@ -11,6 +11,7 @@ FIRST_PORT_TIMEOUT = 120.0
 """Seconds that a task has to open one of its published ports, or the internal ports of its predecessor."""
 EXPOSE_LABEL = "shoal.expose"
 """Service label with the entries of Compose's `expose`, separated by commas."""
+_MAX_DECLARED_ENTRIES = 32
 _TCP_PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/tcp)?", re.IGNORECASE)
 _MAX_RANGE_LENGTH = 100
 """A longer range is a pool, whose ports open and close for each client."""
@@ -139,6 +140,11 @@ def parse_tcp_ports(entries: Iterable[str]) -> frozenset[int]:
     matches = filter(None, map(_TCP_PORTS.fullmatch, entries))
     ranges = (range(int(match[1]), min(int(match[2] or match[1]), 65535) + 1) for match in matches)
     return frozenset(port for ports in ranges if len(ports) <= _MAX_RANGE_LENGTH for port in ports)
+
+
+def list_declared_ports(service_labels: Mapping[str, str]) -> tuple[int, ...]:
+    label = service_labels.get(EXPOSE_LABEL)
+    return tuple(sorted(parse_tcp_ports(label.split(",")[:_MAX_DECLARED_ENTRIES]))) if label else ()
 
 
 def format_port_list(ports: tuple[int, ...]) -> str:

@@ -78,6 +78,16 @@ def test_update_does_not_wait_where_port_inheritance_does_not_apply(case: str) -
     assert world.list_serving() == ["new", "new"]
 
 
+@pytest.mark.parametrize(("was_declared", "serving"), [(False, "old"), (True, "new")])
+def test_port_that_no_old_task_was_asked_about_is_awaited(was_declared: bool, serving: str) -> None:
+    world, labels = BackendWorld(), {EXPOSE_LABEL: "3000"}
+    world.create(replace(web("old", 1), labels=labels if was_declared else {}))
+    world.wait(6)
+    world.update(replace(web("new", 1, update_config=UpdateConfig(order="start-first")), labels=labels))
+    world.wait(10)
+    assert world.list_serving() == [serving]
+
+
 def test_wait_does_not_count_against_the_progress_deadline() -> None:
     world = BackendWorld()
     world.deploy("old")

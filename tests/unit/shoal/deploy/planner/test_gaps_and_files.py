@@ -5,11 +5,11 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from manager.dispatcher.required_ports import list_declared_ports
 from shoal.deploy.manifest import Manifest, Policies, StackFile
 from shoal.deploy.plan import KEEP, UPDATE, PlanStep
 from shoal.deploy.planner.mounted_files import revise_replaced
 from shoal.deploy.planner.steps import RESTART_NOTE
+from shoal_common.api.network.port_mismatch import list_declared_ports
 from shoal_common.api.objects import Network
 from shoal_common.api.specs import NetworkSpec
 from stack_specs.compose.swarm.project import EMBEDDED_MOUNT, ConversionContext, EmbeddedFile, convert_project
@@ -136,4 +136,4 @@ async def test_expose_reaches_the_service_without_a_restart(tmp_path):
         await rig.apply(mount_file(b"one", {}))
         assert not get_web_step(await rig.plan(exposed)).restart_count
         await rig.apply(exposed)
-        assert list_declared_ports(rig.service("web")) == (3000,)
+        assert list_declared_ports(rig.service("web").spec.labels) == (3000,)
