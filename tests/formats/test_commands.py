@@ -23,6 +23,7 @@ from shoal_common.api.features import (
     DEFAULT_LIMITS,
     DEFERRED_COMMITS,
     DEPLOYMENTS,
+    ENV_FILES,
     FILE_REVISIONS,
     FULL_COVERAGE,
     HTTP2_BACKENDS,
@@ -46,6 +47,7 @@ from shoal_common.api.features import (
     WEB_RULES,
     Feature,
 )
+from shoal_common.api.specs import StackSpec
 from shoal_common.api.stacks.gitops import CHECKOUT_FIELDS
 from tests.formats.commands import members
 
@@ -60,6 +62,7 @@ MEMBERS: dict[str, Feature | None] = {
     "command-12 renewal": DATA_VERSIONS,
     "command-ca tracks_all_issued": CREDENTIAL_REVOCATION,
     "StackSpec directory": PROJECT_DIRECTORIES,
+    "StackSpec env_files": ENV_FILES,
     "Token session": ACCOUNTS,
     "Team notify": TEAM_ALERTS,
     **dict.fromkeys(("Team default_limit_cpu", "Team default_limit_memory"), DEFAULT_LIMITS),
@@ -124,7 +127,11 @@ def test_an_older_leader_gets_no_request_that_it_would_only_partly_understand(wr
     for command in typing.get_args(Command):
         if f"command-{command.__struct_config__.tag}" not in older:
             request = command(
-                **{field.name: "" for field in msgspec.structs.fields(command) if field.required}
+                **{
+                    field.name: StackSpec(name="") if field.type is StackSpec else ""
+                    for field in msgspec.structs.fields(command)
+                    if field.required
+                }
             )
             needs = feature_for_command(request)
             assert needs is not None, command
