@@ -104,6 +104,19 @@ def test_ten_releases_of_a_slow_api_lose_no_request(rig: Rig, project: Project) 
         wait_for_version(traffic, "v10")
 
 
+def test_rollback_restarts_an_api_that_was_killed_during_a_paused_release(rig: Rig, project: Project) -> None:
+    up(project)
+    with visit(rig, "/api/", "v0"):
+        text = SHOP % {"host": HOST_NAME, "version": 1, "role": "manager", "action": "rollback"}
+        project.write(text.replace("sleep 15", "exit 1"))
+        assert project.run("up", "-d").returncode == 2
+    rig.manager.engine("kill", rig.manager.engine("ps", "-q", "--filter", "name=_api"))
+    wait_until(lambda: not project.run("ps", "-q", "api").stdout.strip(), what="the API has ended")
+    project.check("rollback")
+    with visit(rig, "/api/", "v0") as traffic:
+        wait_for_version(traffic, "v0")
+
+
 def test_following_the_advice_of_the_plan_loses_no_request(rig: Rig, project: Project) -> None:
     def deploy(version: int, settings: str) -> str:
         text = SHOP % {"host": HOST_NAME, "version": version, "role": "worker", "action": "rollback"}

@@ -16,7 +16,7 @@ from shoal_common.api.services.exit_reasons import (
     ENDED_BY_OPERATOR,
     ENDED_BY_RESTART,
 )
-from shoal_common.api.specs import SECOND, GlobalMode, Mount, ServiceMode, UpdateConfig
+from shoal_common.api.specs import SECOND, GlobalMode, Mount, RestartPolicy, ServiceMode, UpdateConfig
 from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
 from tests.unit.manager.orchestrator.conftest import World, runs, web
 
@@ -155,6 +155,24 @@ def test_old_task_restarts_as_a_release_that_works():
 def test_rollback_does_not_restart_the_abandoned_version():
     site = Site()
     site.release("pulls", UpdateState.ROLLBACK_STARTED)
+    site.end("good")
+    assert site.serving() == []
+
+
+class SiteWithoutRestarts(Site):
+    def _build_spec(self, image):
+        spec, policy = super()._build_spec(image), RestartPolicy(condition="none")
+        return replace(spec, task_template=replace(spec.task_template, restart_policy=policy))
+
+
+@pytest.mark.parametrize("image", ["exits", "hangs"])
+def test_rollback_starts_an_old_task_that_failed_without_a_restart_policy(image):
+    site = SiteWithoutRestarts(history=5)
+    site.release(image)
+    site.end("good", ENDED_BY_OPERATOR)
+    assert site.serving() == []
+    site.release("good", UpdateState.ROLLBACK_STARTED)
+    assert site.serving() == ["good"]
     site.end("good")
     assert site.serving() == []
 
