@@ -95,11 +95,20 @@ def _check_allocations(snapshot):
         and not task.state.is_terminal
         and not task.canary_of
         and task.id not in trials
+        and not _is_moving_old_version(snapshot, task)
         and not ((original := snapshot.tasks.get(task.stands_in_for)) and not original.state.is_terminal)
     )
     for slot, count in slots.items():
         if count > 2:  # a start-first update or a move adds one
             raise Violation("task-lifecycle", f"slot {slot} has {count} tasks that may run")
+
+
+def _is_moving_old_version(snapshot, task):
+    """A drain can move the task that serves while the release's task waits beside it."""
+    source, service = snapshot.tasks.get(task.replaces), snapshot.services.get(task.service_id)
+    if source is None or service is None or not source.is_desired or source.state.is_terminal:
+        return False
+    return source.template_version == task.template_version != service.template_version
 
 
 def _iter_service_resources(snapshot):

@@ -145,6 +145,29 @@ def test_drained_task_without_room_serves_until_the_new_task_does():
     assert len(site.wanted()) == 1
 
 
+@pytest.mark.parametrize("first", ["hangs", "exits", "pulls"])
+@pytest.mark.parametrize(
+    ("image", "state"), [("hangs:2", UpdateState.UPDATING), ("good", UpdateState.ROLLBACK_STARTED)]
+)
+def test_moving_task_keeps_serving_through_the_next_release_or_rollback(first, image, state):
+    site = Site(nodes=3)
+    (old,), run = site.running(), site.script
+    site.release(first)
+
+    def hold_replacement(task):
+        is_held = task.is_desired and task.id != old.id and site.image(task) == "good"
+        return TaskState.PREPARING if is_held else run(task)
+
+    site.script = hold_replacement
+    site.change_node(old.node_id, availability=Availability.DRAIN)
+    assert site.serving() == ["good"]
+    site.release(image, state)
+    assert site.serving() == ["good"]
+    site.script = run
+    assert site.serving() == ["good"]
+    assert old.id not in {task.id for task in site.running()}
+
+
 def test_old_task_restarts_as_a_release_that_works():
     site = Site("two", delay=3600 * SECOND)
     site.release("better")
