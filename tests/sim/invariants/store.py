@@ -88,27 +88,21 @@ def _check_allocations(snapshot):
         if owners.setdefault(resource, owner) != owner:
             raise Violation("unique-allocation", f"{resource} belongs to {owners[resource]} and {owner}")
     trials = {item.rollback_decision.task_id for item in snapshot.services.values() if item.rollback_decision}
-    slots = Counter(
-        (task.service_id, task.slot or task.node_id)
+    versions = Counter(
+        ((task.service_id, task.slot or task.node_id), task.template_version)
         for task in snapshot.tasks.values()
         if TaskState.READY < task.desired_state <= TaskState.COMPLETE
         and not task.state.is_terminal
         and not task.canary_of
         and task.id not in trials
-        and not _is_moving_old_version(snapshot, task)
         and not ((original := snapshot.tasks.get(task.stands_in_for)) and not original.state.is_terminal)
     )
-    for slot, count in slots.items():
-        if count > 2:  # a start-first update or a move adds one
-            raise Violation("task-lifecycle", f"slot {slot} has {count} tasks that may run")
-
-
-def _is_moving_old_version(snapshot, task):
-    """A drain can move the task that serves while the release's task waits beside it."""
-    source, service = snapshot.tasks.get(task.replaces), snapshot.services.get(task.service_id)
-    if source is None or service is None or not source.is_desired or source.state.is_terminal:
-        return False
-    return source.template_version == task.template_version != service.template_version
+    for (slot, _), count in versions.items():
+        if count > 2:  # a move adds one
+            raise Violation("task-lifecycle", f"slot {slot} has {count} tasks of one version that may run")
+    for slot, count in Counter(slot for slot, _ in versions).items():
+        if count > 2:  # a start-first update adds one
+            raise Violation("task-lifecycle", f"slot {slot} has {count} versions that may run")
 
 
 def _iter_service_resources(snapshot):
