@@ -1,6 +1,6 @@
 """Keeps a start-first update's old task while a client's node can't learn of the new one. Pure.
 
-A node whose daemon is restarting or silent keeps its containers, which go on calling the backends that it
+A node whose daemon is restarting or silent keeps its containers, which still call the backends that it
 last received. The update waits until the node is back or down, but for at most `MAX_CLIENT_WAIT` in total.
 That time doesn't count against the progress deadline. Drains and rollbacks don't wait.
 """
