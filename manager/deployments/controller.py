@@ -21,7 +21,7 @@ from manager.deployments.outcome import NEVER, RolloutTimers, Step, mark_failed,
 from manager.deployments.probation import plan_probation
 from manager.deployments.verdict import RequestWatch, is_under_review, plan_verdict
 from manager.loops.commit import try_commit
-from manager.orchestrator.late_failures import HeartbeatCheck, Probation
+from manager.orchestrator.releases.probation import HeartbeatCheck, Probation
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Changes, Snapshot

@@ -14,7 +14,11 @@ from manager.deployments.progress import ServiceProgress, add_discovery_deadlock
 from manager.deployments.rollout import can_restart, with_sidecars
 from manager.orchestrator.dependencies import find_all_dependencies
 from manager.orchestrator.policies import get_verification_period
-from manager.orchestrator.update_deadline import format_timeout, get_progress_timeout, has_running_job
+from manager.orchestrator.releases.update_deadline import (
+    format_timeout,
+    get_progress_timeout,
+    has_running_job,
+)
 from manager.orchestrator.volatile_state import ClockReading
 from manager.queries.services.rollback_decisions import has_followed
 from manager.queries.storage.file_deliveries import find_failed_delivery, is_awaiting_files

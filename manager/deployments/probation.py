@@ -2,7 +2,7 @@
 
 A deployment succeeds quickly, so that clients need not wait. Its services then stay on probation, and it
 fails after all if one of them breaks. Only the list of services is stored. The rule is in
-`manager.orchestrator.late_failures`.
+`manager.orchestrator.releases.probation`.
 
 Probation ends with the next revision, because that one may be what breaks the old tasks.
 """
@@ -12,7 +12,9 @@ from msgspec.structs import replace
 from manager.deployments.auto_rollback import was_modified
 from manager.deployments.outcome import Step, mark_failed
 from manager.deployments.progress import get_service_progress
-from manager.orchestrator.late_failures import (
+from manager.orchestrator.releases.judge import can_roll_back, is_judged_by_trial
+from manager.orchestrator.releases.outages import Outages
+from manager.orchestrator.releases.probation import (
     CONFIRMATION_PERIOD,
     Failure,
     HeartbeatCheck,
@@ -21,8 +23,6 @@ from manager.orchestrator.late_failures import (
     Release,
     find_crash,
 )
-from manager.orchestrator.late_rollback import can_roll_back, is_judged_by_trial
-from manager.orchestrator.outages import Outages
 from manager.orchestrator.working_version import group_current_tasks
 from manager.queries.services.rollback_decisions import get_decision, has_followed, is_trying_previous
 from manager.store.snapshot import Snapshot

@@ -29,7 +29,6 @@ from manager.orchestrator.drift import (
 )
 from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.modes import get_job_size
-from manager.orchestrator.new_checks import prepare_rollback
 from manager.orchestrator.peer_discovery import explain_discovery_deadlock, has_unhealthy_task
 from manager.orchestrator.policies import (
     CRASH_LOOP_THRESHOLD,
@@ -39,6 +38,7 @@ from manager.orchestrator.policies import (
     is_paused,
     is_updating,
 )
+from manager.orchestrator.releases.new_checks import prepare_rollback
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks, get_sidecar_template
 from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
 from manager.orchestrator.working_version import describe_exit, has_quit, is_routine_exit

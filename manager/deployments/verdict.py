@@ -21,10 +21,10 @@ from msgspec.structs import replace
 from manager.deployments.auto_rollback import find_outside_change
 from manager.deployments.outcome import Step, mark_failed
 from manager.orchestrator.drift import is_task_unreachable
-from manager.orchestrator.late_failures import CONFIRMATION_PERIOD, HeartbeatCheck
-from manager.orchestrator.outages import Outages
 from manager.orchestrator.policies import is_updating
-from manager.orchestrator.release_scope import may_await_backend, may_be_upgrading_data
+from manager.orchestrator.releases.outages import Outages
+from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD, HeartbeatCheck
+from manager.orchestrator.releases.scope import may_await_backend, may_be_upgrading_data
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_allocated_routes

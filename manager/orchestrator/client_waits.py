@@ -10,7 +10,7 @@ from collections.abc import Callable
 from manager.orchestrator.context import ReconcileContext, filter_desired
 from manager.orchestrator.drift import is_node_down
 from manager.orchestrator.policies import is_paused, is_updating
-from manager.orchestrator.release_scope import was_restored
+from manager.orchestrator.releases.scope import was_restored
 from manager.orchestrator.volatile_state import ClientWait
 from manager.queries.availability.serving import Serving, get_serving, is_serving
 from manager.queries.availability.update_order import is_rolling_back

@@ -28,9 +28,9 @@ from manager.orchestrator.drift import (
     satisfies_placement,
 )
 from manager.orchestrator.identity import StartGate
-from manager.orchestrator.late_failures import HeartbeatCheck, Judge
 from manager.orchestrator.policies import is_successor, is_updating
 from manager.orchestrator.port_history import build_port_history
+from manager.orchestrator.releases.probation import HeartbeatCheck, Judge
 from manager.orchestrator.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.slot_table import SlotTable
 from manager.orchestrator.volatile_state import ClockReading, VolatileState

@@ -11,8 +11,8 @@ from itertools import chain
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
 from manager.orchestrator.context import FeasibilityCheck, ReconcileKey
 from manager.orchestrator.drift import is_node_schedulable
-from manager.orchestrator.late_failures import HeartbeatCheck
 from manager.orchestrator.plan import find_affected_keys, list_service_keys, plan
+from manager.orchestrator.releases.probation import HeartbeatCheck
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory

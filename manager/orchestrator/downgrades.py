@@ -10,7 +10,7 @@ from itertools import takewhile
 
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import may_hold_data
-from manager.orchestrator.release_scope import get_build, has_check, has_same_build
+from manager.orchestrator.releases.scope import get_build, has_check, has_same_build
 from manager.orchestrator.working_version import is_recovering
 from manager.queries.services.replicas import get_anonymous_volumes
 from manager.queries.stacks.revisions import is_blamed, unpack_content

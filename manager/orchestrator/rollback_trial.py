@@ -15,9 +15,9 @@ from manager.orchestrator.drift import (
     is_task_unschedulable,
     list_equivalent_versions,
 )
-from manager.orchestrator.late_failures import Failure, Probation
+from manager.orchestrator.releases.probation import Failure, Probation
+from manager.orchestrator.releases.update_deadline import get_progress_timeout
 from manager.orchestrator.update import iter_rollback_blockers
-from manager.orchestrator.update_deadline import get_progress_timeout
 from manager.orchestrator.working_version import (
     PROBATION_PERIOD,
     find_previous_version,

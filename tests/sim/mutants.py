@@ -207,7 +207,7 @@ MUTANTS = {
         ),
     ),
     "endless-rollback-trials": Mutant(
-        "manager.orchestrator.late_rollback:_handle_failure",
+        "manager.orchestrator.releases.judge:_handle_failure",
         "trials=decision.trials + 1",
         "trials=1",
         "bounded-actions",

@@ -16,8 +16,8 @@ from manager.diagnostics.checks.deployments import suggest_stack_rollback
 from manager.diagnostics.checks.services import suggest_rollback
 from manager.diagnostics.problem import Problem, Remediation
 from manager.orchestrator.dependencies import find_all_dependencies
-from manager.orchestrator.error_rate import Observation, select_baseline
 from manager.orchestrator.policies import was_checked_for_errors
+from manager.orchestrator.releases.error_rate import Observation, select_baseline
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.storage.volumes import get_pinned_volumes
 from manager.store.snapshot import Snapshot

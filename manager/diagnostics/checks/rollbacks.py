@@ -13,7 +13,7 @@ from manager.diagnostics.checks.deployments import suggest_stack_rollback, sugge
 from manager.diagnostics.checks.services import ROLLBACK_REPORT_PERIOD
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.orchestrator.downgrades import find_downgrades
-from manager.orchestrator.release_scope import list_migrations, list_release_migrations
+from manager.orchestrator.releases.scope import list_migrations, list_release_migrations
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.services.rollback_decisions import get_decision, has_followed, is_trying_previous
 from manager.queries.stacks.revisions import find_rollback_cause, find_service_revision

@@ -13,7 +13,7 @@ from manager.diagnostics.explain_task import (
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_updating
-from manager.orchestrator.update_deadline import get_progress_timeout
+from manager.orchestrator.releases.update_deadline import get_progress_timeout
 from manager.orchestrator.working_version import has_crashed, has_left_port_unserved, has_quit, takes_traffic
 from manager.queries.services.rollback_decisions import exclude_trial_task
 from manager.queries.storage.volumes import get_pinned_volumes, is_volume_blocked

@@ -6,8 +6,8 @@ from itertools import product
 import pytest
 from msgspec.structs import replace
 
-from manager.orchestrator import late_failures
 from manager.orchestrator.dependencies import COMPLETED, HEALTHY
+from manager.orchestrator.releases import probation
 from manager.orchestrator.rollback_trial import MAX_TRIALS
 from manager.queries.services.rollback_decisions import is_trying_previous
 from shoal_common.api.changes import TaskChange
@@ -176,7 +176,7 @@ async def test_next_release_ends_a_trial(rig):
 @with_rig
 async def test_large_service_is_judged_by_its_changed_slots(rig):
     config = replace(ROLLS_BACK, parallelism=0)
-    await release(rig, "service", "close-10", replicas=late_failures.MAX_SCANNED_TASKS, update_config=config)
+    await release(rig, "service", "close-10", replicas=probation.MAX_SCANNED_TASKS, update_config=config)
     await sleep(45)
     assert rig.image("web") == "v1"
 

@@ -14,7 +14,7 @@ from manager.dispatcher.endpoints import build_full_update, build_incremental_up
 from manager.loops.leader_loop import StoreDelta
 from manager.orchestrator.canaries import update_canary_state
 from manager.orchestrator.controller import Orchestrator
-from manager.orchestrator.late_failures import SLOTS_PER_SCAN, Judge, Probation, Release
+from manager.orchestrator.releases.probation import SLOTS_PER_SCAN, Judge, Probation, Release
 from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import JobStatus, Task, UpdateStatus

@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from manager.dispatcher.service_endpoints import task_to_backend
-from manager.orchestrator.outages import Outages
 from manager.orchestrator.plan import plan
+from manager.orchestrator.releases.outages import Outages
 from manager.queries.availability.disruption import assess_budget, find_budget
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import NodeStatus

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import has_equivalent_template, is_task_unreachable, make_up_to_date_predicate
-from manager.orchestrator.outages import Outages
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_paused
+from manager.orchestrator.releases.outages import Outages
 from manager.orchestrator.working_version import (
     PROBATION_PERIOD,
     describe_exit,

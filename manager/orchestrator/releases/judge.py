@@ -12,14 +12,21 @@ from msgspec.structs import replace
 from manager.orchestrator import rollback_trial
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.downgrades import explain_downgrade
-from manager.orchestrator.late_failures import MAX_PROBATION, RECHECK_INTERVAL, Failure, Probation, Release
-from manager.orchestrator.release_scope import (
+from manager.orchestrator.releases.probation import (
+    MAX_PROBATION,
+    RECHECK_INTERVAL,
+    Failure,
+    Probation,
+    Release,
+)
+from manager.orchestrator.releases.scope import (
     get_stack_revision,
     has_same_build,
     is_past_migration,
     list_followers,
     was_restored,
 )
+from manager.orchestrator.releases.update_deadline import MAX_CAUSE_LENGTH
 from manager.orchestrator.slots import is_slot_occupied
 from manager.orchestrator.update import (
     fail_update,
@@ -28,7 +35,6 @@ from manager.orchestrator.update import (
     roll_back,
     with_update_failure,
 )
-from manager.orchestrator.update_deadline import MAX_CAUSE_LENGTH
 from manager.orchestrator.working_version import PROBATION_PERIOD, describe_exit, has_failed_early
 from manager.queries.availability.update_order import get_update_config, is_rolling_back
 from manager.queries.services.references import ROLLBACK

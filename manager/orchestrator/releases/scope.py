@@ -3,7 +3,7 @@
 import re
 
 from manager.orchestrator.dependencies import HEALTHY, find_all_dependencies, get_pre_start_job
-from manager.orchestrator.outages import has_data
+from manager.orchestrator.releases.outages import has_data
 from manager.queries.services.image_versions import is_automatic_update
 from manager.queries.services.references import ROLLBACK
 from manager.queries.stacks.revisions import is_revisioned

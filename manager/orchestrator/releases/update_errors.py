@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.drift import is_task_unreachable
-from manager.orchestrator.error_rate import Observation, find_regression, select_baseline
 from manager.orchestrator.policies import MIN_ERROR_MONITOR_PERIOD, is_checking_errors
+from manager.orchestrator.releases.error_rate import Observation, find_regression, select_baseline
 from manager.orchestrator.working_version import find_previous_version
 from manager.queries.availability.update_order import is_rolling_back
 from manager.web.routes import get_allocated_site
