@@ -275,8 +275,8 @@ class ReconcileContext:
         return self._has_run_cache[key]
 
     def set_desired_state(self, task: Task, desired: TaskState) -> None:
-        """Advance a task's desired state. Backward transitions are ignored."""
-        if task.desired_state < desired:
+        """Advance a task's desired state. Backward transitions are ignored. This also ends a reserve."""
+        if task.assigned_state < desired:
             self.changes.append(TaskChange(id=task.id, desired_state=desired))
 
     def set_terminal_state(self, task: Task, state: TaskState, message: str) -> None:

@@ -21,6 +21,8 @@ def get_cohort_key(task: Task) -> Hashable:
         task.template_version,
         task.job_iteration,
         task.desired_state,
+        task.is_reserve,
+        task.was_reserve,
         task.may_start,
         task.port_history,
         status.state,

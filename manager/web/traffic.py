@@ -111,6 +111,14 @@ class TrafficHistory:
     def count(self, service_id: Id, since: float) -> RequestCounts:
         return sum_counts(counts for _, counts in self.iter_counts(service_id, since))
 
+    def has_reserve_worked(self, service_id: Id, since: float) -> bool:
+        """Return True if the reports after `since` show successes of the service's reserve, and no error."""
+        counts = sum_counts(
+            counts for sample, counts in self.iter_counts(service_id, -inf) if sample.end >= since
+        )
+        is_complete = since > self.updated_at - TRAFFIC_RETENTION + SAMPLE_SECONDS
+        return is_complete and counts.reserve_successes > 0 and not counts.reserve_errors
+
     def measure(self, service: Service, start: float, end: float = inf) -> tuple[RequestCounts, float] | None:
         """Return the requests reported in a period and their number per second, or None if unknown."""
         if not get_allocated_routes(service):

@@ -49,6 +49,8 @@ class TaskChange(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True
     status: TaskStatus | UnsetType = UNSET
     attachments: tuple[Attachment, ...] | UnsetType = UNSET
     resources: tuple[NamedResource, ...] | UnsetType = UNSET
+    is_reserve: bool = False
+    """Applies together with `desired_state`, so any other write of that field ends a reserve."""
 
 
 class RecordRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=4, tag_field="c"):

@@ -406,6 +406,10 @@ ENV_FILES = Feature(17, "recording a project's env files")
 """StackSpec.env_files. Implicit: below this level, it is not set."""
 INTERNAL_PORTS = Feature(17, "waiting for a backend's exposed ports")
 """PortHistory.internal. Implicit: below this level, a backend without checks is ready when it starts."""
+RESERVES = Feature(17, "keeping an old task in reserve")
+"""Extensions.update_no_reserve, Task.is_reserve and was_reserve, and TaskChange.is_reserve. Below this level,
+no service has a reserve.
+"""
 PAST_READINESS = Feature(17, "recording that a task was ready")
 """Task.was_ready. Implicit: below this level, it is not set."""
 REQUEST_DRAINING = Feature(17, "waiting for the open requests of a stopping task")

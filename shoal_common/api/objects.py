@@ -451,6 +451,10 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     """True if the task takes over from one of its version that ran. Set only if restarts are limited."""
     was_ready: bool = False
     """True once the task has stopped being ready, even for a moment. Set by the store."""
+    is_reserve: bool = False
+    """True while the task's shutdown is postponed. See `manager.queries.availability.reserves`."""
+    was_reserve: bool = False
+    """True once a reserve has been told to stop. Set by the store."""
 
     @property
     def state(self) -> TaskState:
@@ -462,6 +466,11 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
         removed.
         """
         return self.desired_state <= _COMPLETE
+
+    @property
+    def assigned_state(self) -> TaskState:
+        """The desired state that the task's node receives."""
+        return _RUNNING if self.is_reserve else self.desired_state
 
     @property
     def is_ready(self) -> bool:

@@ -38,6 +38,9 @@ class RequestCounts(Struct, frozen=True, gc=False, array_like=True):
     """Requests whose clients gave up waiting for a task. They had no response, and are not in `requests`."""
     known_paths: Mapping[int, PathFailures] = {}
     """The known paths with the most errors, by checksum. Older nodes report none."""
+    reserve_successes: int = 0
+    reserve_errors: int = 0
+    """The responses below 400, and the 5xx responses, while the service's reserve had the traffic."""
 
     @property
     def known_errors(self) -> int:
@@ -93,19 +96,31 @@ class ErrorCheck(Value, frozen=True, kw_only=True):
 
 
 def sum_counts(parts: Iterable[RequestCounts]) -> RequestCounts:
-    requests = errors = local = abandoned = 0
+    requests = errors = local = abandoned = successes = failures = 0
     within, paths, known = Counter[int](), Counter[str](), dict[int, PathFailures]()
     for part in parts:
         requests += part.requests
         errors += part.errors
         local += part.local
         abandoned += part.abandoned
+        successes += part.reserve_successes
+        failures += part.reserve_errors
         within.update(part.within)
         paths.update(part.failing_paths)
         for key, path in part.known_paths.items():
             known[key] = _add_failures(known[key], path) if key in known else path
     failing = dict(paths.most_common(MAX_FAILING_PATHS))
-    return RequestCounts(requests, errors, dict(within), failing, local, abandoned, select_worst_paths(known))
+    return RequestCounts(
+        requests,
+        errors,
+        dict(within),
+        failing,
+        local,
+        abandoned,
+        select_worst_paths(known),
+        successes,
+        failures,
+    )
 
 
 def _add_failures(old: PathFailures, new: PathFailures) -> PathFailures:

@@ -189,6 +189,8 @@ class Backend(Value, frozen=True, kw_only=True):
     """Set only with `node_lost`. Any other task of the service can serve this task's clients."""
     unconfirmed: bool = False
     """Set only with `fallback`. The task was ready when its node stopped responding to the managers."""
+    reserve: bool = False
+    """Set only with `fallback`. The task is ready, but runs the previous version."""
 
 
 class ServiceNetwork(Value, frozen=True, kw_only=True):

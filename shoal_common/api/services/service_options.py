@@ -317,6 +317,16 @@ OPTIONS = (
         effect=Effect.AT_ONCE,
     ),
     Option(
+        "update-no-reserve",
+        "UpdateNoReserve",
+        ValueSyntax.SWITCH,
+        "Do not keep an old task in reserve after a start-first update",
+        feature=features.RESERVES,
+        for_teams=True,
+        inherited_by=Inheritor.NONE,
+        effect=Effect.AT_ONCE,
+    ),
+    Option(
         "update-max-error-rate",
         "UpdateMaxErrorRate",
         ValueSyntax.PERCENTAGE,

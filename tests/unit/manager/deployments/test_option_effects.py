@@ -33,7 +33,8 @@ CHECK = {
     "retries": 5,
 }
 SAMPLES = {
-    "true": "endpoint-prefer-local files-in-place stateful ordered-start web.sticky web.compress web.plain "
+    "true": "update-no-reserve "
+    "endpoint-prefer-local files-in-place stateful ordered-start web.sticky web.compress web.plain "
     "web.strip-prefix oom-kill-disable privileged",
     "1": "rebalance update-canary max-unavailable schedule.keep cpuset-cpus cpuset-mems memory-swappiness",
     "1000": "blkio-weight cpu-period cpu-quota cpu-rt-period cpu-rt-runtime cpu-shares",

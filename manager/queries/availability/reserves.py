@@ -1,0 +1,71 @@
+"""The reserve: an old task that outlasts its update, and answers only when no new task can. Pure.
+
+Its desired state is already SHUTDOWN, so it is no replica, and nothing waits for it or selects it. Only its
+node is told to keep it running. `manager.orchestrator.reserves` begins and ends it.
+"""
+
+from manager.queries.availability.serving import Serving, get_serving
+from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
+from manager.queries.availability.update_order import should_start_first
+from manager.queries.services.sidecars import find_sidecars
+from manager.queries.services.template_equivalence import are_equivalent_templates
+from manager.store.snapshot import Snapshot
+from manager.web.routes import get_allocated_routes
+from shoal_common.api.features import RESERVES
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, Task
+from shoal_common.api.states import NodeState
+
+
+def find_reserve(snapshot: Snapshot, service_id: Id) -> Task | None:
+    """Return the service's reserve, which may be unready or waiting for its restart."""
+    return next(snapshot.select_tasks(service_id, lambda task: task.is_reserve), None)
+
+
+def can_be_reserve(snapshot: Snapshot, service: Service, task: Task) -> bool:
+    """Return True if the service's current spec lets the task run beside its own, and take their traffic."""
+    old, new = snapshot.template_of(task), snapshot.templates[service.id, service.template_version]
+    if are_equivalent_templates(old, new):
+        return True  # a rollback is about to make it a replica again
+    return (
+        _allows_reserve(snapshot, service, task)
+        and not any(
+            has_writable_mounts(each) or each.stateful or each.host_ports or each.companion_of
+            for each in (old, new)
+        )
+        and {each.target for each in old.spec.networks} <= {each.target for each in new.spec.networks}
+    )
+
+
+def _allows_reserve(snapshot: Snapshot, service: Service, task: Task) -> bool:
+    return (
+        snapshot.feature_level >= RESERVES.level
+        and not service.extensions.update_no_reserve
+        and service.extensions.primary is None
+        and should_start_first(snapshot, service, task.slot, task.node_id)
+        and not find_sidecars(snapshot, service.id)  # they move to the new task
+    )
+
+
+def can_answer(snapshot: Snapshot, task: Task) -> bool:
+    """Return True if the task is a reserve to which nodes may send traffic."""
+    if not task.is_reserve or not task.is_ready:
+        return False
+    node, service = snapshot.nodes.get(task.node_id), snapshot.services.get(task.service_id)
+    is_up = node is not None and node.status.state is not NodeState.DOWN
+    return is_up and service is not None and can_be_reserve(snapshot, service, task)
+
+
+def is_answering(snapshot: Snapshot, reserve: Task) -> bool:
+    return can_answer(snapshot, reserve) and not has_serving_task(
+        snapshot, snapshot.services[reserve.service_id]
+    )
+
+
+def has_serving_task(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if some replica ranks above a reserve on all of the service's routes."""
+    routed = {route.port for route in get_allocated_routes(service)}
+    tasks = snapshot.select_tasks(
+        service.id, lambda task: task.is_desired and routed.isdisjoint(task.closed_ports)
+    )
+    return any(get_serving(snapshot, task) > Serving.FALLBACK for task in tasks)
