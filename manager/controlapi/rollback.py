@@ -37,8 +37,8 @@ from manager.queries.stacks.revisions import RevisionContent, require_revision, 
 from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.secret_history import get_version_data
 from manager.store.snapshot import Snapshot
-from manager.web.kept_access import add_needed_services, keep_access_rules
-from manager.web.routes import get_traefik_config_names, get_traefik_routes
+from manager.web.access_rules import warn_lost_access
+from manager.web.routes import get_traefik_config_names
 from shoal_common.api.commands import (
     CreateNetwork,
     CreateService,
@@ -88,7 +88,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     if request.is_automatic:
         live = capture_stack(snapshot, request.name)
         kept = {name: live.services[name] for name in _add_new_dependencies(snapshot, downgrades, services)}
-        services = _keep_access_rules(snapshot, request.name, {**services, **kept})
+        services = {**services, **kept}
         if baseline is not None:
             baseline = {**baseline, **{name: (live.baseline or kept).get(name, kept[name]) for name in kept}}
         in_use = {
@@ -104,6 +104,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
         )
     else:
         warnings += (f"this rollback downgrades a database: {reason}" for reason in downgrades.values())
+        warnings += warn_lost_access(snapshot, services)
     # Derived IDs make the admission of a retry identical to the first.
     counter = count()
 
@@ -385,19 +386,6 @@ def _add_new_dependencies(snapshot: Snapshot, names: Iterable[str], target: Serv
         needed = find_all_dependencies(snapshot, service).items()
         found.update(name for name, item in needed if item.id in own and name not in target)
     return sorted(found)
-
-
-def _keep_access_rules(snapshot: Snapshot, stack: str, services: Services) -> Services:
-    """Return the services with their current access rules, and with the new services that those need."""
-    kept, logins, translations = dict(services), list[str](), get_traefik_routes(snapshot)
-    for live in list_stack_services(snapshot, stack):
-        if (target := services.get(live.spec.name)) is not None:
-            spec, extensions = keep_access_rules(target.spec, target.extensions, live)
-            kept[live.spec.name] = replace(target, spec=spec, extensions=extensions)
-            if extensions.web is None and live.id in translations and (web := translations[live.id].web):
-                rules = (route.rules for route in web.routes)
-                logins += (rule.login.service for rule in rules if rule and rule.login)
-    return add_needed_services(kept, capture_stack(snapshot, stack).services, logins)
 
 
 def _pin_images(services: Services, image_ids: Mapping[str, str]) -> Services:

@@ -339,6 +339,14 @@ def route_key(route: WebRoute) -> RouteKey:
     return route.host, unquote(route.path)
 
 
+def list_scopes(route: WebRoute) -> tuple[MatchScope, ...]:
+    """Return the requests that a route matches."""
+    host, path = route_key(route)
+    exact, inside = MatchScope(host, path, exact=True), MatchScope(host, f"{path.rstrip('/')}/")
+    scopes = {"exact": (exact,), "inside": (inside,), "beginning": (MatchScope(host, path),)}
+    return scopes.get(route.matches, (inside,) if path == "/" else (inside, exact))
+
+
 def get_allocated_site(service: Service) -> WebSite | None:
     """Return the site that the allocator assigned to the service."""
     return None if service.endpoint is None else service.endpoint.web

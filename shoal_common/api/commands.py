@@ -682,7 +682,7 @@ class RollbackStack(_Command, frozen=True, kw_only=True, tag=41):
     local_user: str = ""
     """See `Origin.user`."""
     is_automatic: bool = False
-    """Keeps access rules and upgraded databases. Only the leader sets it, so it needs no feature level."""
+    """Keeps new passwords and upgraded databases. Only the leader sets it, so it needs no feature level."""
 
     def audit_args(self) -> AuditArgs:
         action = f"stack rollback --to {self.to}" if self.to else "stack rollback"

@@ -31,7 +31,7 @@ ROUTER_PREFIX, _SERVICE_PREFIX, MIDDLEWARE_PREFIX = (
     f"traefik.http.{kind}." for kind in ("routers", "services", "middlewares")
 )
 _TCP_ROUTER_PREFIX = "traefik.tcp.routers."
-_HTTP_ENTRYPOINTS, _HTTPS_ENTRYPOINTS = (
+HTTP_ENTRYPOINTS, HTTPS_ENTRYPOINTS = (
     frozenset(("web", "http")),
     frozenset(("websecure", "web-secure", "https")),
 )
@@ -247,8 +247,10 @@ def parse_priority(router: Options) -> float:
 def is_secure_router(router: Options) -> bool:
     entrypoints = {entrypoint.lower() for entrypoint in split_comma_list(router.get("entrypoints", ""))}
     # A router without entry points listens on all of them.
-    if not entrypoints or not entrypoints <= _HTTP_ENTRYPOINTS:
-        return True
+    return not entrypoints or not entrypoints <= HTTP_ENTRYPOINTS or has_tls_option(router)
+
+
+def has_tls_option(router: Options) -> bool:
     return any(
         key.partition(".")[0] == "tls" and value.lower() not in _FALSE_VALUES for key, value in router.items()
     )
@@ -266,7 +268,7 @@ def _check_supported_options(options: Options, supported: Collection[str], prefi
 
 
 def _check_entry_points(router: Options) -> None:
-    supported = _HTTP_ENTRYPOINTS | _HTTPS_ENTRYPOINTS
+    supported = HTTP_ENTRYPOINTS | HTTPS_ENTRYPOINTS
     for entrypoint in split_comma_list(router.get("entrypoints", "")):
         if entrypoint.lower() not in supported:
             names = ", ".join(sorted(supported))
@@ -313,7 +315,7 @@ def _parse_tcp_routers(labels: Mapping[str, str]) -> Iterator[Router]:
     for name, router in group_options(labels, _TCP_ROUTER_PREFIX).items():
         entrypoints = {entrypoint.lower() for entrypoint in split_comma_list(router.get("entrypoints", ""))}
         # It listens only on other ports.
-        if entrypoints and not entrypoints & (_HTTP_ENTRYPOINTS | _HTTPS_ENTRYPOINTS):
+        if entrypoints and not entrypoints & (HTTP_ENTRYPOINTS | HTTPS_ENTRYPOINTS):
             continue
         # HostSNI matches like Host, but on the TLS server name.
         rule = parse_rule(router.get("rule", "").replace("HostSNI", "Host"))

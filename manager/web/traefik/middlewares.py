@@ -60,7 +60,7 @@ def translate_middlewares(names: Iterable[str], definitions: Mapping[str, Option
     """
     rules, compress, redirects_to_https = WebRules(), False, False
     host_redirects: list[tuple[str, str]] = []
-    for name, kind, options in _expand_chains(names, definitions, depth=0):
+    for name, kind, options in expand_chains(names, definitions):
         if kind == "compress":
             compress = True
         elif kind == "redirectscheme":
@@ -165,8 +165,8 @@ def _canonical_name(name: str, chain: str = "") -> str:
     return base_name if provider in ("", *LABEL_PROVIDERS) else name
 
 
-def _expand_chains(
-    names: Iterable[str], definitions: Mapping[str, Options], *, depth: int, chain: str = ""
+def expand_chains(
+    names: Iterable[str], definitions: Mapping[str, Options], *, depth: int = 0, chain: str = ""
 ) -> Iterator[tuple[str, str, Options]]:
     """Yield (name, type, options) for each middleware in order, expanding chains."""
     if depth > _MAX_CHAIN_DEPTH:
@@ -186,7 +186,7 @@ def _expand_chains(
         kind = next(iter(kinds))
         options = _normalize_options(kind, raw_options)
         if kind == "chain":
-            yield from _expand_chains(
+            yield from expand_chains(
                 split_comma_list(options.get("middlewares", "")), definitions, depth=depth + 1, chain=key
             )
         else:
