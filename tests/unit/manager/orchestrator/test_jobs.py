@@ -1,5 +1,8 @@
 """Replicated and global jobs: completions, concurrency, retries and iterations."""
 
+import pytest
+
+from manager.orchestrator.volatile_state import VolatileState
 from shoal_common.api.objects import JobStatus
 from shoal_common.api.specs import SECOND, GlobalJobMode, ReplicatedJobMode, RestartPolicy, ServiceMode
 from shoal_common.api.states import NodeState, TaskState
@@ -140,3 +143,65 @@ def test_completed_job_needs_no_further_changes(world, make_web) -> None:
     world.settle()
     world.wait(60, step=30)
     assert world.want().changes == []
+
+
+ONE_RETRY = RestartPolicy(delay=0, max_attempts=1, window=15 * SECOND)
+
+
+def fail_running_tasks(world) -> None:
+    world.settle()
+    assert world.running()
+    for task in world.running():
+        world.report(task.id, TaskState.FAILED)
+    world.settle()
+
+
+def resync(world) -> None:
+    world.do(*world.want().changes)
+    world.settle()
+
+
+def elect_leader(world) -> None:
+    world.volatile = VolatileState(leader_since=world.time)
+    resync(world)
+
+
+@pytest.mark.parametrize("history", [1, 5])
+@pytest.mark.parametrize("mode", [job(1, 1), ServiceMode(global_job=GlobalJobMode())])
+def test_job_without_restarts_left_stays_failed(make_world, make_web, mode, history) -> None:
+    world = make_world(history=history)
+    world.create(make_web(mode=mode, restart_policy=ONE_RETRY))
+    for _ in range(2):
+        fail_running_tasks(world)
+        elect_leader(world)
+    world.wait(60, step=10)
+    elect_leader(world)
+    assert not world.wanted()
+
+
+def test_job_is_restarted_if_its_failures_are_a_window_apart(world, make_web) -> None:
+    world.create(make_web(mode=job(1, 1), restart_policy=ONE_RETRY))
+    for _ in range(3):
+        fail_running_tasks(world)
+        world.wait(16, step=8)
+    assert world.running()
+
+
+def test_next_run_of_a_job_has_its_own_restarts(world, make_web) -> None:
+    spec = make_web(mode=job(1, 1), restart_policy=ONE_RETRY)
+    world.create(spec)
+    for iteration in (1, 2):
+        fail_running_tasks(world)
+        fail_running_tasks(world)
+        assert not world.wanted()
+        world.update(spec, job_status=JobStatus(job_iteration=iteration))
+
+
+def test_service_without_restarts_left_tries_again_after_the_window(world, make_web) -> None:
+    world.create(make_web(restart_policy=ONE_RETRY))
+    fail_running_tasks(world)
+    fail_running_tasks(world)
+    assert not world.wanted()
+    world.wait(16, step=8)
+    resync(world)
+    assert world.running()
