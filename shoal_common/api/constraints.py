@@ -89,6 +89,18 @@ def parse_constraint_list(text: str) -> tuple[Constraint, ...]:
     return parse_constraints(filter(None, map(str.strip, text.split(","))))
 
 
+def has_malformed_address(expression: str) -> bool:
+    """Return True for a `node.ip` constraint whose value is neither an address nor a subnet."""
+    parts = _EXPRESSION.match(expression)
+    if parts is None or parts[1].lower() != "node.ip":
+        return False
+    try:
+        ip_network(parts[3], strict=False)
+    except ValueError:
+        return True
+    return False
+
+
 # -- Matching ------------------------------------------------------------------------------------------------
 def matches_constraint(constraint: Constraint, node: Node) -> bool:
     """Return True if the node satisfies the constraint.

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.normalize import normalize_service_spec
+from manager.controlapi.service_warnings import warn_ignored_options
 from manager.controlapi.validate_service import MAX_SPEC_BYTES, check_image, check_service
 from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.secret_references import ConfigReference, FileTarget, RuntimeTarget, SecretReference
@@ -335,7 +336,6 @@ def test_placement_is_read_before_it_is_kept() -> None:
         (UpdateConfig(monitor=-1), "Monitor"),
         (UpdateConfig(parallelism=-1), "Parallelism"),
         (UpdateConfig(max_failure_ratio=-0.1), "MaxFailureRatio"),
-        (UpdateConfig(max_failure_ratio=1.1), "MaxFailureRatio"),
         (UpdateConfig(failure_action="panic"), "FailureAction"),
         (UpdateConfig(order="random"), "Order"),
     ],
@@ -346,10 +346,9 @@ def test_update_configs(config: UpdateConfig, name: str) -> None:
             check(**{field: config})
 
 
-def test_a_rollback_cannot_roll_back() -> None:
-    check(update_config=UpdateConfig(failure_action="rollback"))
-    with raises_code(InvalidArgument, "invalid_value", field="RollbackConfig.FailureAction"):
-        check(rollback_config=UpdateConfig(failure_action="rollback"))
+def test_update_failure_ratio_is_at_most_one() -> None:
+    with raises_code(InvalidArgument, "invalid_value", field="UpdateConfig.MaxFailureRatio"):
+        check(update_config=UpdateConfig(max_failure_ratio=1.1))
 
 
 @pytest.mark.parametrize(
@@ -387,24 +386,37 @@ def test_modes(mode: ServiceMode, code, details) -> None:
         check(mode=mode)
 
 
-def test_jobs_do_not_update_nor_restart_forever_nor_publish() -> None:
-    job = ServiceMode(replicated_job=ReplicatedJobMode())
-    template = TaskSpec(
-        container_spec=ContainerSpec(image="i"), restart_policy=RestartPolicy(condition="any")
-    )
-    check(mode=job)
-    from_restart_delay_flag = RestartPolicy(condition="any", delay=1_000_000_000, max_attempts=0)
-    check(mode=job, task_template=replace(template, restart_policy=from_restart_delay_flag))
+JOB = ServiceMode(replicated_job=ReplicatedJobMode())
+MIXED_CASE_MOUNT = Mount(
+    type="Bind", source="/a", target="/a", bind_options=BindOptions(propagation="RSlave")
+)
+
+
+def test_job_with_an_update_config_is_rejected() -> None:
     with raises_code(InvalidArgument, "conflicting_fields", fields=["UpdateConfig", "Mode"]):
-        check(mode=job, update_config=UpdateConfig())
-    with raises_code(
-        InvalidArgument, "conflicting_fields", fields=["TaskTemplate.RestartPolicy.Condition", "Mode"]
-    ):
-        check(mode=job, task_template=template)
-    with raises_code(
-        InvalidArgument, "conflicting_fields", fields=["EndpointSpec.Ports.PublishMode", "Mode"]
-    ):
-        check(mode=job, endpoint_spec=EndpointSpec(ports=(PortConfig(target_port=80),)))
+        check(mode=JOB, update_config=UpdateConfig())
+
+
+@pytest.mark.parametrize(
+    ("fields", "task_fields", "warnings"),
+    [
+        ({"mode": JOB}, {"restart_policy": RestartPolicy(condition="any")}, 1),
+        ({"mode": JOB}, {"restart_policy": RestartPolicy(condition="any", delay=1)}, 0),
+        ({"mode": JOB, "rollback_config": UpdateConfig()}, {}, 1),
+        ({"mode": JOB, "endpoint_spec": EndpointSpec(ports=(PortConfig(target_port=80),))}, {}, 0),
+        ({"update_config": UpdateConfig(failure_action="rollback")}, {}, 0),
+        ({"rollback_config": UpdateConfig(failure_action="rollback")}, {}, 1),
+        ({"rollback_config": UpdateConfig(max_failure_ratio=2)}, {}, 1),
+        ({}, {"placement": Placement(constraints=("node.ip != 266.1.1.1", "node.ip==10.0.0.0/8"))}, 1),
+        ({}, {"container_spec": ContainerSpec(image="i", mounts=(MIXED_CASE_MOUNT,))}, 0),
+    ],
+)
+def test_spec_that_swarm_accepts_passes_and_warns_once_if_pointless(fields, task_fields, warnings) -> None:
+    template = replace(TaskSpec(container_spec=ContainerSpec(image="i")), **task_fields)
+    spec = normalize_service_spec(ServiceSpec(name="web", task_template=template, **fields))
+    check_service(spec, Extensions())
+    assert len([*warn_ignored_options(spec, None)]) == warnings
+    assert not [*warn_ignored_options(spec, None, before=spec)]
 
 
 def test_ports() -> None:
