@@ -158,7 +158,7 @@ def test_a_taken_port_is_named_before_anything_is_founded_or_joined(
             with socket.create_server(("0.0.0.0", port)):
                 for words in (("init",), ("join", "--token", token, "10.98.0.1:2377")):
                     said = refused(outsider, "shoal", "swarm", *words, "--advertise-addr", outsider.address)
-                    assert mentions(said, f"0.0.0.0:{port}", "Address already in use")
+                    assert mentions(said, f"0.0.0.0:{port}", "address already in use")
                     assert "--listen-addr" in said
                     assert outsider.get("/info")["Swarm"]["LocalNodeState"] == "inactive"
 

@@ -197,7 +197,7 @@ def check_tcp_ports_free(host: str, ports: Sequence[int]) -> None:
             except OSError as error:
                 hint = "Stop the process that is using the port, or choose another address with --listen-addr"
                 raise Conflict(
-                    f"cannot listen on {join_host_port(host, port)}: {error.strerror}. {hint}",
+                    f"cannot listen on {join_host_port(host, port)}: {str(error.strerror).lower()}. {hint}",
                     code="port_unavailable",
                     port=port,
                     protocol="tcp",

@@ -37,8 +37,14 @@ async def leave_cluster(lifecycle: NodeLifecycle, *, force: bool) -> None:
 async def _leave_locked(lifecycle: NodeLifecycle, *, force: bool) -> None:
     """Leave without notifying the managers, because the TLS key is still encrypted."""
     node = lifecycle.state.load_metadata()
-    if not force or node is None:
+    if node is None:
         raise SwarmLocked
+    if not force:
+        raise Unavailable(
+            "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message. "
+            "Leaving erases this manager's copy of the swarm state.",
+            code="swarm_locked",
+        )
     await lifecycle.remove_cluster_state(node.cluster_id)
 
 

@@ -69,8 +69,8 @@ def parse_join_token(text: str) -> JoinToken:
     parts = text.strip().split("-")
     if len(parts) != 4 or parts[0] != "SWMTKN" or parts[1] != "1":
         raise InvalidArgument(
-            "invalid join token: expected SWMTKN-1-<digest>-<secret>. Run `shoal swarm join-token worker` "
-            "on a manager to get the token",
+            "invalid join token: expected SWMTKN-1-<digest>-<secret>. A valid join token is necessary to "
+            "join this cluster. Run `shoal swarm join-token worker` on a manager to get the token",
             code="invalid_join_token",
             reason="malformed",
         )

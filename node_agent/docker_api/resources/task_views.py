@@ -27,7 +27,7 @@ from node_agent.docker_api.resources.views import (
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Attachment, Service, Task, Template
 from shoal_common.api.reports import ContainerStatus
-from shoal_common.api.services.exit_reasons import PRE_STOP_FAILED
+from shoal_common.api.services.exit_reasons import PRE_STOP_FAILED, UNHEALTHY, format_swarm_unhealthy_error
 from shoal_common.api.states import TaskState
 
 _encoder = msgspec.json.Encoder()
@@ -178,10 +178,12 @@ def _task_status(task: Task, snapshot: Snapshot) -> Json:
         "State": status.state.api_name,
         "Message": status.message,
     }
-    if err := get_task_error(task, snapshot):
+    container = status.container or ContainerStatus()
+    if status.state is TaskState.FAILED and status.err.startswith(UNHEALTHY):
+        view["Err"] = format_swarm_unhealthy_error(status.err, container.exit_code)
+    elif err := get_task_error(task, snapshot):
         view["Err"] = err
     # Clients wait for this field, and then use the container ID or the exit code.
-    container = status.container or ContainerStatus()
     if container.container_id or status.state.is_terminal:
         view["ContainerStatus"] = {
             "ContainerID": container.container_id,

@@ -67,7 +67,14 @@ def translate_legacy_error(err: str) -> str:
     return ENDED_OUT_OF_MEMORY if OUT_OF_MEMORY in err else ENDED_BY_ITSELF
 
 
+def format_swarm_unhealthy_error(err: str, exit_code: int) -> str:
+    """Return Swarm's wording for the error of a task that was stopped because it was unhealthy."""
+    return f"task: non-zero exit ({exit_code}): dockerexec: {err}" if exit_code else f"dockerexec: {err}"
+
+
 def format_task_error(text: str) -> str:
     """Reword the protocol strings in `text` for display. Never store the result as a task's error."""
+    if f"dockerexec: {UNHEALTHY}" in text and text.startswith(("task: non-zero exit", "dockerexec")):
+        text = text[text.index(UNHEALTHY) :]  # a truncated column must still show the cause
     text = text.replace(PROCESS_EXITED, "task: process exited")
     return text.replace(MAIN_TASK_EXITED, "task: the main task of this sidecar exited")
