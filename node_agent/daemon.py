@@ -209,6 +209,7 @@ async def _serve(
             "new volumes are noticed late",
         ),
         Critical(lifecycle.run),
+        Auxiliary(swarm.pending_join.run, "pending join", "a join that timed out is not repeated"),
         Auxiliary(
             DockerSocketController(config, clock).run,
             "Docker socket watcher",

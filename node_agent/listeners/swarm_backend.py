@@ -21,9 +21,10 @@ from node_agent.docker_api.resources.errors import with_grpc_prefix
 from node_agent.docker_api.resources.event_log import EventLog
 from node_agent.host.addresses import split_port
 from node_agent.manager_types import Manager, RaftStatus
-from node_agent.membership.join import join_cluster
+from node_agent.membership.join import check_managers_respond, join_cluster
 from node_agent.membership.leave import leave_cluster
-from node_agent.membership.lifecycle import NodeLifecycle
+from node_agent.membership.lifecycle import STILL_JOINING, NodeLifecycle
+from node_agent.membership.pending_join import PendingJoin
 from node_agent.membership.worker_component import WorkerSide
 from node_agent.network_attachments import NetworkAttachments
 from node_agent.process import system
@@ -101,6 +102,7 @@ class SwarmBackend:
         """Serializes init, join, leave and unlock, which each read and then change the membership state."""
         self._is_joining = False
         """True while a join request is in flight."""
+        self.pending_join = PendingJoin(self._join, check_managers_respond, self._membership_lock, clock)
 
     # -- state -----------------------------------------------------------------------------------------------
     @property
@@ -109,7 +111,7 @@ class SwarmBackend:
         if lifecycle.state.keys.is_locked:
             return LocalState.LOCKED
         if lifecycle.enrollment is None:
-            if self._is_joining:
+            if self._is_joining or self.pending_join.is_active:
                 return LocalState.PENDING
             return LocalState.INACTIVE
         if lifecycle.is_active:
@@ -134,7 +136,7 @@ class SwarmBackend:
 
     @property
     def error(self) -> str:
-        return self._lifecycle.status_error
+        return self._lifecycle.status_error or self.pending_join.error
 
     def remote_managers(self) -> Mapping[Id, str]:
         """Return each manager's last known address. Also available on workers."""
@@ -367,6 +369,7 @@ class SwarmBackend:
     # -- membership ------------------------------------------------------------------------------------------
     async def init(self, request: InitRequest) -> Id:
         async with self._membership_lock:
+            self.pending_join.cancel()
             return await self.requests.init(request)
 
     async def preview_restore(self, request: InitRequest) -> Snapshot:
@@ -375,30 +378,43 @@ class SwarmBackend:
     async def list_cluster_backups(self, recovery: RecoveryFile) -> Sequence[RepositoryBackup]:
         return await self.requests.list_cluster_backups(recovery)
 
-    async def join(self, request: JoinRequest) -> Sequence[str]:
+    async def join(self, request: JoinRequest, *, keep_trying: bool = False) -> Sequence[str]:
         async with self._membership_lock:
-            # A token does not reveal its role, so any join may need the manager's code.
-            if self._check_can_join is not None:
-                self._lifecycle.check_not_enrolled()
-                await self._check_can_join()
-            self._is_joining = True
+            self.pending_join.cancel()
             try:
-                return await join_cluster(
-                    self._lifecycle,
-                    request,
-                    advertise=self._advertise,
-                    clock=self._clock,
-                    feature_level=self._feature_level,
-                    previous_node_ids=await self._get_previous_node_ids()
-                    if self._get_previous_node_ids is not None
-                    else (),
-                )
-            finally:
-                self._is_joining = False
+                return await self._join(request)
+            except Unavailable as error:
+                if not keep_trying or error.details.get("reason") != "timeout":
+                    raise
+                self.pending_join.start(request, str(error))
+                raise Unavailable(f"{STILL_JOINING} ({error})", code="join_timeout") from error
+
+    async def _join(self, request: JoinRequest) -> Sequence[str]:
+        # A token does not reveal its role, so any join may need the manager's code.
+        if self._check_can_join is not None:
+            self._lifecycle.check_not_enrolled()
+            await self._check_can_join()
+        self._is_joining = True
+        try:
+            return await join_cluster(
+                self._lifecycle,
+                request,
+                advertise=self._advertise,
+                clock=self._clock,
+                feature_level=self._feature_level,
+                previous_node_ids=await self._get_previous_node_ids()
+                if self._get_previous_node_ids is not None
+                else (),
+            )
+        finally:
+            self._is_joining = False
 
     async def leave(self, *, force: bool) -> None:
         async with self._membership_lock:
-            await leave_cluster(self._lifecycle, force=force)
+            if self.pending_join.is_active:
+                self.pending_join.cancel()
+            else:
+                await leave_cluster(self._lifecycle, force=force)
 
     async def unlock(self, key: str) -> None:
         """Unlock the manager and wait briefly for it to become active.

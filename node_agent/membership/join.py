@@ -68,6 +68,9 @@ async def join_cluster(
     `find_previous_node_ids`.
     """
     lifecycle.check_not_enrolled()
+    if not request.join_token:
+        # As in Swarm, a missing token is reported only once there is a manager to ask for it.
+        await check_managers_respond(request.remote_addrs)
     token = parse_join_token(request.join_token)
     if not request.remote_addrs:
         raise InvalidArgument(
@@ -123,6 +126,17 @@ async def join_cluster(
     ):
         return ()
     return get_nat_warnings(result.observed_addr, host)
+
+
+async def check_managers_respond(remotes: Sequence[str]) -> None:
+    """Raise the last manager's error if none responds."""
+    for number, remote in enumerate(remotes, start=1):
+        try:
+            return await bootstrap_client.ping(join_host_port(*split_port(remote)), timeout=10)
+        except Unavailable:
+            if number == len(remotes):
+                raise
+    return None
 
 
 def get_nat_warnings(observed: str, advertised: str) -> Sequence[str]:

@@ -63,6 +63,11 @@ async def fetch_roots(address: str, token: JoinToken, *, timeout: float) -> str:
     return root
 
 
+async def ping(address: str, *, timeout: float) -> None:
+    """Raise Unavailable if the manager does not respond. The connection is unverified."""
+    await _call(address, "GET /ca", _make_unverified_context(), timeout=timeout)
+
+
 async def fetch_manager_time(address: str, *, timeout: float) -> float | None:
     """Return a manager's Unix time in seconds, or None if it does not respond.
 

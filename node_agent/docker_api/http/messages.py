@@ -25,6 +25,8 @@ T = TypeVar("T")
 Json = Mapping[str, Any]
 """An untyped JSON object."""
 
+SHOAL_CLIENTS = ("shoal", "shoal-console")
+"""The User-Agent headers of Shoal's own clients."""
 MAX_BODY_BYTES = 4 * 1024 * 1024
 """Limit for bodies that a handler reads into memory. Bodies streamed to the engine are unlimited."""
 MAX_SECRET_BODY_BYTES = 2 * 1024 * 1024

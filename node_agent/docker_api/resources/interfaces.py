@@ -123,8 +123,8 @@ class AdminSwarm(Swarm, Protocol):
 
     async def list_cluster_backups(self, recovery: RecoveryFile) -> Sequence[RepositoryBackup]: ...
 
-    async def join(self, request: JoinRequest) -> Sequence[str]:
-        """Join a swarm, and return warnings."""
+    async def join(self, request: JoinRequest, *, keep_trying: bool = False) -> Sequence[str]:
+        """Join a swarm, and return warnings. With `keep_trying`, a join that times out stays pending."""
         ...
 
     async def leave(self, *, force: bool) -> None: ...

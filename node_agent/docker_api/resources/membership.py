@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from node_agent.docker_api.http.listeners import describe_peer
-from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
+from node_agent.docker_api.http.messages import SHOAL_CLIENTS, ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources.interfaces import AdminSwarm
 from node_agent.docker_api.resources.requests import convert_json
@@ -39,7 +39,11 @@ class MembershipHandlers:
         """Join an existing cluster. Returns once a manager has accepted this node."""
         body = convert_json(await request.json(dict[str, Any]), JoinRequest)
         log_membership_request(request, "join a swarm")
-        warnings = await self._swarm.join(replace(body, availability=body.availability.lower()))
+        warnings = await self._swarm.join(
+            replace(body, availability=body.availability.lower()),
+            # `node add` can be repeated only if a failed join leaves the host outside the swarm.
+            keep_trying=request.headers.get("user-agent") not in SHOAL_CLIENTS,
+        )
         # Docker returns an empty body here, and its CLI ignores the body.
         if warnings:
             return json_response({"Warnings": list(warnings)})

@@ -11,6 +11,7 @@ from manager.orchestrator.budget_waits import find_update_wait
 from manager.orchestrator.drift import list_equivalent_versions
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.selection import HostCertificate, iter_host_certificates
+from node_agent.docker_api.http.messages import SHOAL_CLIENTS
 from node_agent.docker_api.http.timestamps import format_rfc3339
 from node_agent.docker_api.resources.network_views import options_to_json, overlay_to_json, pools_to_json
 from node_agent.docker_api.resources.run_views import run_summary_to_json
@@ -51,7 +52,6 @@ from worker.data_plane.plan.object_names import derive_mac
 from worker.engines.docker.versions import ApiVersion
 
 Json = dict[str, Any]
-_SHOAL_CLIENTS = ("shoal", "shoal-console")
 _JOB_MODES = frozenset({Mode.REPLICATED_JOB, Mode.GLOBAL_JOB})
 _COMPLETED_UPDATE_STATES = frozenset({UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED})
 
@@ -171,7 +171,7 @@ def service_to_json(
     if service.previous_spec is not None:
         result["PreviousSpec"] = service_spec_to_json(service.previous_spec, defaults=defaults)
     # Up to version 1.2, Shoal's clients would report this default as a change in each plan. Jobs reject it.
-    if not defaults and (user_agent in _SHOAL_CLIENTS or service_mode(service.spec) in _JOB_MODES):
+    if not defaults and (user_agent in SHOAL_CLIENTS or service_mode(service.spec) in _JOB_MODES):
         for key, spec in (("Spec", service.spec), ("PreviousSpec", service.previous_spec)):
             policy = None if spec is None else spec.task_template.restart_policy
             if policy is not None and not policy.condition:
