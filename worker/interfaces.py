@@ -645,8 +645,11 @@ class Sandbox(Protocol):
         Sets up VIPs in its network namespace, and the path for node-local traffic.
         """
 
-    async def deregister(self, task_id: Id) -> None:
-        """Immediately stop routing new local traffic to the task, without involving the managers."""
+    async def deregister(self, task_id: Id, *, is_stopping: bool = False) -> None:
+        """Immediately stop routing new local traffic to the task, without involving the managers.
+
+        With `is_stopping`, the task can from now on also reach services that are stopping.
+        """
 
     async def block_remote_traffic(self, task_id: Id) -> None:
         """Also stop new traffic from other nodes, which by now know that the task is stopping.

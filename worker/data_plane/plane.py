@@ -657,9 +657,12 @@ class DataPlane:
                 f"{problem}"
             )
 
-    async def deregister(self, task_id: Id) -> None:
+    async def deregister(self, task_id: Id, *, is_stopping: bool = False) -> None:
         """Stop sending new connections to the task. Established connections are unaffected."""
-        await self._set_state(node_state.with_deregistered(self._state, task_id, deregistered=True))
+        if is_stopping:
+            await self._set_state(node_state.with_stopping(self._state, task_id))
+        else:
+            await self._set_state(node_state.with_deregistered(self._state, task_id, deregistered=True))
 
     async def block_remote_traffic(self, task_id: Id) -> None:
         """Also reject new connections to the task from other nodes."""

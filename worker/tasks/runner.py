@@ -455,7 +455,7 @@ class TaskRunner:
                 self._recorder.set_final_state(action.state, action.err, action.end_cause)
             case do.Deregister():
                 with self._best_effort("block new connections"):
-                    await context.sandbox.deregister(self.task.id)
+                    await context.sandbox.deregister(self.task.id, is_stopping=True)
                 self._recorder.save(replace(self.record, stop_stage=StopStage.DEREGISTERED))
             case do.WaitForPropagation():
                 with self._best_effort("block connections from other nodes"):

@@ -21,6 +21,7 @@ from worker.data_plane.plan.zone import (
     NetworkZone,
     ServiceNames,
     Zone,
+    format_last_served_key,
     get_owning_service,
 )
 
@@ -289,6 +290,11 @@ class Resolver:
                     records = network.find(
                         query.name, stack, is_container=is_container, client_service=client.service_id
                     )
+                    if records is not None and not records.tasks:
+                        key = format_last_served_key(network.zone.network_id)
+                        if key in client.networks and key in self.networks:
+                            last = self.networks[key].find(query.name, stack, is_container=is_container)
+                            records = last or records
                     if records is not None:
                         return _answer_address_query(query, records, client, use_vips=use_vips, rng=rng)
             # The client's stack may define the name on a network whose records have not arrived, so don't

@@ -606,15 +606,17 @@ def _build_sandboxes(
 ) -> dict[Id, SandboxRules]:
     """Return each task's rules: the VIPs of its networks, and DNS redirection to one of their gateways."""
     networks = state.networks
-    shared: dict[tuple[str, ...], SandboxRules] = {}
+    shared: dict[tuple[object, ...], SandboxRules] = {}
     sandboxes = {}
     for task in running:
         network_ids = tuple(sorted(task.addresses))
         dns_server = _select_dns_server(task, network_ids, networks)
         # Build one table for all tasks on the same networks.
-        key = (dns_server, *network_ids)
+        has_last_served = task.stopping and bool(services.last_served)
+        key = (dns_server, has_last_served, *network_ids)
         if key not in shared:
-            contents = tuple(map(services.get_network, network_ids))
+            get_network = services.get_network_for_stopping_task if has_last_served else services.get_network
+            contents = tuple(map(get_network, network_ids))
             has_ipv6 = any(networks[key].ipv6_subnet for key in network_ids if key in networks)
             shared[key] = _build_sandbox_rules(
                 contents, dns_server, previous.get(task.task_id), has_ipv6=has_ipv6

@@ -2,12 +2,14 @@
 
 from collections.abc import Iterable, Mapping
 
+from msgspec.structs import replace
+
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import OverlayNetwork
 from worker.data_plane.plan.node_state import EngineDnsMode, LocalTask, NodeNetworkState
 from worker.data_plane.plan.object_names import GATEWAY_BRIDGE
 from worker.data_plane.plan.service_state import NetworkContents, ServiceState
-from worker.data_plane.plan.zone import DnsClient, EngineResolver, NetworkZone, Zone
+from worker.data_plane.plan.zone import DnsClient, EngineResolver, NetworkZone, Zone, format_last_served_key
 
 
 def build_zone(
@@ -26,6 +28,9 @@ def build_zone(
         for key, gateway in gateways.items()
         if key in networks
     }
+    for key in services.last_served.keys() & zones.keys():
+        last_key, names = format_last_served_key(key), services.last_served[key].dns_names
+        zones[last_key] = replace(zones[key], network_id=last_key, gateway="", services=names)
     if GATEWAY_BRIDGE in gateways:
         zones[GATEWAY_BRIDGE] = NetworkZone(
             network_id=GATEWAY_BRIDGE, name="", gateway=gateways[GATEWAY_BRIDGE]
@@ -50,13 +55,14 @@ def _build_dns_client(
     `is_pending` means that the task's VIP rules are not programmed yet, so responses with a VIP must wait.
     """
     network_ids = [key for key in task.addresses if key in networks]
-    service = state.view.services.get(task.service_id)
+    last_served = map(format_last_served_key, network_ids) if task.stopping and state.last_served else ()
+    service = state.last_served.get(task.service_id) or state.view.services.get(task.service_id)
     resolver = None
     if task.pid and task.engine_dns_mode is EngineDnsMode.LAST:
         resolver = EngineResolver(pid=task.pid, namespace=task.namespace)
     return DnsClient(
         addresses=tuple(filter(None, (*task.addresses.values(), task.gateway_address))),
-        networks=tuple(network_ids),
+        networks=(*network_ids, *last_served),
         is_pending=is_pending and bool(network_ids),
         has_egress=task.uses_gateway or any(not networks[key].internal for key in network_ids),
         stack="" if service is None else service.stack,

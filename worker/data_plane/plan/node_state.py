@@ -15,6 +15,7 @@ from shoal_common.api.network.endpoint import Backend, EndpointUpdate, OverlayNe
 from shoal_common.api.network.wireguard import WireGuardPhase, WireGuardPlan
 from shoal_common.api.specs import DNSConfig
 from shoal_common.api.values import Value
+from worker.data_plane.plan.last_served import track_last_served
 from worker.data_plane.plan.published_ports import SshListener
 from worker.interfaces import BridgeNetwork
 
@@ -81,6 +82,8 @@ class LocalTask(Value, frozen=True, kw_only=True):
     """Set by the task's runner before the task stops. This node then sends it no new connections, even if the
     managers still list it.
     """
+    stopping: bool = False
+    """True if the task was deregistered in order to stop. See `last_served`."""
     closed: bool = False
     """True once other nodes have stopped sending new connections, so the task may exit at any time."""
     was_ready: bool = False
@@ -143,6 +146,8 @@ class NodeNetworkState(Value, frozen=True, kw_only=True):
     ssh_listeners: frozenset[SshListener] = frozenset()
     """The ports that are left to the host's SSH server. See `ssh_ports`."""
     lost_tasks: Mapping[Id, LostTask] = {}
+    last_served: Mapping[Id, ServiceEndpoint] = {}
+    """See `last_served`."""
 
     @property
     def networks(self) -> Mapping[Id, OverlayNetwork]:
@@ -194,7 +199,11 @@ def with_view(state: NodeNetworkState, view: EndpointView) -> NodeNetworkState:
         if _find_backend(view, service_id, task_id)
     }
     return msgspec.structs.replace(
-        state, view=view, removed_tasks=removed_tasks, tasks=_mark_ready_tasks(state.tasks, view)
+        state,
+        view=view,
+        removed_tasks=removed_tasks,
+        tasks=_mark_ready_tasks(state.tasks, view),
+        last_served=track_last_served(state.last_served, state.view.services, view.services),
     )
 
 
@@ -240,6 +249,14 @@ def with_deregistered(state: NodeNetworkState, task_id: Id, *, deregistered: boo
     if task is None or task.deregistered is deregistered:
         return state
     return with_task(state, msgspec.structs.replace(task, deregistered=deregistered))
+
+
+def with_stopping(state: NodeNetworkState, task_id: Id) -> NodeNetworkState:
+    """Deregister a task that is about to stop. Returns `state` itself if nothing changes."""
+    task = state.tasks.get(task_id)
+    if task is None or (task.deregistered and task.stopping):
+        return state
+    return with_task(state, msgspec.structs.replace(task, deregistered=True, stopping=True))
 
 
 def with_demoted(state: NodeNetworkState, task_id: Id, *, demoted: bool) -> NodeNetworkState:
@@ -317,6 +334,7 @@ def build_local_task(task: AssignedTask, state: NodeNetworkState) -> LocalTask |
         namespace=previous.namespace,
         gateway_address=previous.gateway_address,
         deregistered=previous.deregistered,
+        stopping=previous.stopping,
         closed=previous.closed,
         was_ready=previous.was_ready,
         demoted=previous.demoted,

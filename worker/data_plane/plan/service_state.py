@@ -76,6 +76,8 @@ class ServiceState(Value, frozen=True, kw_only=True):
     """`PublishedPort.outline` of each service's ports. It stays the same object while they are equal, so that
     work for all ports can be skipped.
     """
+    last_served: Mapping[Id, NetworkContents] = {}
+    """The entries of `NodeNetworkState.last_served` by network. Empty unless a local task is stopping."""
 
     @property
     def published(self) -> tuple[PublishedPort, ...]:
@@ -88,6 +90,14 @@ class ServiceState(Value, frozen=True, kw_only=True):
     def get_network(self, network_id: Id) -> NetworkContents:
         """Return a network's contents, which are empty for an unknown network."""
         return self.networks.get(network_id, EMPTY_NETWORK)
+
+    def get_network_for_stopping_task(self, network_id: Id) -> NetworkContents:
+        """Like `get_network`, but VIPs without backends lead to the tasks that served last."""
+        contents, last = self.get_network(network_id), self.last_served.get(network_id)
+        if last is None:
+            return contents
+        resolved = contents.translations.resolved.with_changes(last.translations.resolved, ())
+        return msgspec.structs.replace(contents, translations=MergedMap(resolved=resolved))
 
 
 NO_SERVICES = ServiceState()
@@ -235,6 +245,7 @@ class ServiceTracker:
         self._local: Mapping[Id, Mapping[Id, LocalBackend]] = {}
         self._attached: Mapping[Id, OverlayNetwork] = {}
         self._models: dict[Id, ServiceModel] = {}
+        self._last_served: tuple[Mapping[Id, ServiceEndpoint], NodeContext] | None = None
         self._state = NO_SERVICES
 
     def update(self, state: NodeNetworkState, local_peer: Peer | None) -> ServiceState:
@@ -245,11 +256,26 @@ class ServiceTracker:
             return NO_SERVICES
         try:
             self._state = with_service_entries(self._state, self._compute_entries(state, local_peer))
+            self._update_last_served(state)
         except BaseException:
             # The models may have half of the change, so the next update starts over.
             self._reset()
             raise
         return self._state
+
+    def _update_last_served(self, state: NodeNetworkState) -> None:
+        assert self._nodes is not None
+        is_needed = state.last_served and any(task.stopping for task in state.tasks.values())
+        inputs = (state.last_served, self._nodes) if is_needed else None
+        if inputs == self._last_served:
+            return
+        self._last_served = inputs
+        entries: dict[Id, ServiceEntries | None] = {}
+        for service in state.last_served.values() if is_needed else ():
+            backends = {backend.task_id: backend for backend in service.backends}
+            entries |= ServiceModel(service).update(backends, _NO_LOCAL_BACKENDS, self._nodes)
+        networks = with_service_entries(NO_SERVICES, entries).networks
+        self._state = msgspec.structs.replace(self._state, last_served=networks)
 
     def _compute_entries(self, state: NodeNetworkState, local_peer: Peer) -> dict[Id, ServiceEntries | None]:
         """Return the entries that may have changed, by owner."""

@@ -53,6 +53,11 @@ def get_owning_service(owner: str) -> Id:
     return owner.partition("/")[0]
 
 
+def format_last_served_key(network_id: Id) -> str:
+    """Return the key of the zone with the names that only stopping tasks see. See `last_served`."""
+    return f"{network_id}/last"
+
+
 class NetworkZone(Value, frozen=True, kw_only=True):
     """The DNS names of one network."""
 
