@@ -1,7 +1,7 @@
 """Lanes: the loopback addresses through which the HTTP ingress proxy chooses a task for each request. No I/O.
 
 The proxy reuses a connection only for the same destination address. Each task in a port's pool therefore has
-a lane, which is its index plus one, and the proxy draws a lane for each request. It needs to know only their
+a lane, which is its index plus one, and the proxy picks a lane for each request. It needs to know only their
 number, so the kernel's pool remains the only list of backends. A lane without a task, such as 0, is balanced
 like the port itself.
 

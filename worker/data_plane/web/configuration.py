@@ -145,9 +145,13 @@ Many more could occupy all workers of a server that has one for each connection.
 """
 _NO_LANES = encode_lanes(int(IPv4Address(LOOPBACK)), 1)
 _CHOOSE_LANE = f"""  http-request set-var(txn.width) var(txn.port),map_str_int({LANES_MAP},{_NO_LANES}),set-var(txn.lanes),mod({LANE_LIMIT})
-  http-request set-dst rand,mod(txn.width),mul({LANE_LIMIT}),add(txn.lanes),div({LANE_LIMIT})
+  http-request set-dst var(txn.turn),div(txn.width),xxh32,add(txn.turn),mod(txn.width),mul({LANE_LIMIT}),add(txn.lanes),div({LANE_LIMIT})
 """
-"""Chooses the task of a request that may reuse a connection. For the others, the kernel does."""
+"""Chooses the task of a request that may reuse a connection. For the others, the kernel does.
+
+The lanes take turns, because random choices would need many more connections. Each round starts at another
+lane, so that a repeating sequence of requests doesn't tie a page to one task.
+"""
 _LEAVE_LANE = f"""  http-request set-dst ipv4({LOOPBACK}) if {{ dst {LANE_SUBNET} }}
   http-request set-dst dst,regsub(^127.[0-9]+,127.77) if {{ dst {SEAT_RANGE} }}
 """
@@ -304,6 +308,7 @@ frontend web
   http-request set-var(txn.port) var(txn.site),field(1,:{RULES_MARKER}{OPTIONS_MARKER}{REDIRECT_MARKER}),add(0)
   http-request return {_error_page(404)} unless {has_port} || {_IS_REDIRECT}
 {_render_url_check(thumbprint)}  http-request track-sc0 var(txn.port) table {METRICS_TABLE}
+  http-request set-var(txn.turn) sc_http_req_cnt(0)
   http-request set-var(txn.since) date(0,ms)
   http-request del-header '^({_PROXY_HEADERS})$' -m reg unless {trusted}
   http-request set-var(txn.variant) str({_HALF_CLOSE_SUFFIX}) if {_MAY_HALF_CLOSE}
@@ -628,6 +633,7 @@ def _render_auth_proxy(settings: ProxySettings) -> str:
   http-request set-dst ipv4(127.0.0.1)
   http-request set-dst-port req.hdr(x-shoal-port)
   http-request set-var(txn.port) req.hdr(x-shoal-port)
+  http-request set-var(txn.turn) rand
 {_CHOOSE_LANE}  http-request del-header x-shoal-port
   http-request set-header Connection close if {{ rand({_AVG_REUSE}) eq 0 }}
 {_auth_errors()}  http-response wait-for-body time {_AUTH_TIMEOUT}s
