@@ -613,6 +613,9 @@ async def test_rules_from_labels_change_what_tasks_and_people_get(host: Host, pr
     assert "server:" not in said
     seen = json.loads(said[said.index("{") :])
     assert (seen["path"], seen["x-team"], seen["x-forwarded-prefix"]) == ("/v1/a%20b?c=d", "a: b", "/api")
+    for prefix in ("//api", "/%61pi"):
+        output = await asyncio.to_thread(curl, host, f"http://app.example.org{prefix}/a%2Fb", "--path-as-is")
+        assert json.loads(output)["path"] == "/v1/a%2Fb"
     for user, code in {"ann:secret": "200", "bob:secret": "200", "ann:secreT": "401", "eve:": "401"}.items():
         assert await asyncio.to_thread(status, host, "http://own.example.org/", "-u", user) == code
     assert await asyncio.to_thread(status, host, "http://own.example.org/") == "401"

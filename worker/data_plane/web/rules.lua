@@ -388,12 +388,31 @@ local function is_signed_on(txn, rules, way)
   return true
 end
 
+-- Return the path without the prefix, or nil. As in routing, "//api" and "/%61pi" begin with "/api".
+local function without_prefix(path, prefix)
+  if path:sub(1, #prefix) == prefix then
+    return path:sub(#prefix + 1)
+  end
+  local position = 1
+  for character in prefix:gmatch(".") do
+    if path:sub(position, position) == character then
+      position = path:match("^/+()", position) or position + 1
+    elseif path:sub(position, position + 2):upper() == ("%%%02X"):format(character:byte()) then
+      position = position + 3
+    else
+      return nil
+    end
+  end
+  return path:sub(position)
+end
+
 -- Change the path as Traefik does it.
 local function change_path(txn, rules)
   local path = txn.f:path()
   for _, prefix in ipairs(rules.strip or {}) do
-    if path:sub(1, #prefix) == prefix then
-      path = path:sub(#prefix + 1)
+    local rest = without_prefix(path, prefix)
+    if rest then
+      path = rest
       if path:sub(1, 1) ~= "/" then
         path = "/" .. path
       end
