@@ -4,15 +4,19 @@ behind the names.
 
 import asyncio
 import re
+import select
 import shutil
+import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from integration.ingress.test_web_proxy import Echo, Server
+from shoal_common.aio.supervise import background
 from shoal_common.api.ingress.web import WebProxyConfig, WebRoute, WebSite
 from shoal_common.api.specs import PortConfig
 from testkit.browsers import curl_flags, with_cookies
@@ -165,3 +169,46 @@ async def test_kept_alive_requests_follow_each_change_of_tasks(cluster: Rig) -> 
             await one.plane.reregister(tasks[0].id)
         await cluster.set_ready(tasks[2], ready=False)
         assert await browse(world, one.host) == everyone - {tasks[2].id}
+
+
+@pytest.mark.parametrize("cluster", [()], indirect=True)
+async def test_stopping_task_waits_for_its_own_requests_and_not_for_another_replicas(cluster: Rig) -> None:
+    one, two, _ = cluster.nodes
+    cluster.service("app", network(1), ports=[BEHIND], web=site("app.example.org"))
+    tasks = [await cluster.run("app", two, serve=False) for _ in range(2)]
+    world = cluster.lab.host("world", "10.99.0.9/24")
+
+    async def relay(sender, recipient):
+        async for message in sender.plane.open_requests.messages():
+            recipient.plane.open_requests.receive(replace(message, node_id=sender.id))
+
+    with ExitStack() as cleanup:
+        listeners = {}
+        for task in tasks:
+            with task.inside():
+                listeners[cleanup.enter_context(socket.create_server(("0.0.0.0", 80)))] = task.id
+
+        def open_request(node):
+            with world.inside():
+                client = cleanup.enter_context(socket.create_connection((node.host.address, 80)))
+            client.sendall(b"POST / HTTP/1.1\r\nHost: app.example.org\r\nContent-Length: 0\r\n\r\n")
+            (listener,), _, _ = select.select(listeners, (), (), WAIT_TIMEOUT)
+            return listeners[listener], cleanup.enter_context(listener.accept()[0])
+
+        async with (
+            background(lambda: relay(one, two), lambda: relay(two, one)),
+            background(one.plane.open_requests.run, two.plane.open_requests.run),
+            asyncio.timeout(WAIT_TIMEOUT),
+        ):
+            for node in (one, two):
+                requests = []
+                while len(dict(requests)) < 2:
+                    requests.append(await asyncio.to_thread(open_request, node))
+                waits = {task.id: asyncio.create_task(two.plane.wait_for_requests(task.id)) for task in tasks}
+                for task_id, wait in waits.items():
+                    await asyncio.sleep(0.5)
+                    assert not wait.done()
+                    for owner, connection in requests:
+                        if owner == task_id:
+                            connection.sendall(b"HTTP/1.1 204 No Content\r\n\r\n")
+                    await wait

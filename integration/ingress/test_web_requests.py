@@ -567,9 +567,11 @@ async def test_open_requests_exclude_idle_connections_websockets_and_event_strea
             cleanup.enter_context(connection.getresponse())
         send(cleanup.enter_context(connect(host)), "app/200")
         requests = await proxy.list_open_requests()
-        assert list(requests.values()) == [API, API]
+        assert [(source[0], destination[1]) for source, destination in requests.values()] == [
+            ("127.0.0.1", API)
+        ] * 2
         for stream in requests:
-            assert await proxy.list_open_requests(stream) == {stream: API}
+            assert await proxy.list_open_requests(stream) == {stream: requests[stream]}
         Application.cuts.release(4)
     async with asyncio.timeout(WAIT_TIMEOUT):
         while stream in await proxy.list_open_requests(stream):

@@ -373,6 +373,8 @@ class AwaitRequests(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
     task_id: Id
     """The stopping task that waits."""
     ports: tuple[int, ...]
+    client_ports: frozenset[int] | None = None
+    """The source ports of the recipient's connections to the task. Without them, all requests count."""
 
 
 class RequestsEnded(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=23, tag_field="t"):

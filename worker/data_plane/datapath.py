@@ -102,10 +102,16 @@ class Datapath(HostInterfaces, Protocol):
         addresses.
         """
 
-    async def find_forwarding_nodes(self, address: str, ports: Collection[int]) -> Collection[int] | None:
-        """Return the numbers of the nodes that have connections to a local task over the routing mesh,
-        through these published TCP ports. None if that is unknown.
+    async def find_client_ports(
+        self, address: str, ports: Collection[int]
+    ) -> Mapping[int | None, set[int]] | None:
+        """Return the source ports of the connections to a local task through these ports, if known.
+
+        The key is the number of the node that has sent them over the routing mesh, or None for all others.
         """
+
+    async def find_outgoing_port(self, source: tuple[str, int], destination: tuple[str, int]) -> int | None:
+        """Return the source port with which a connection of this host arrives at another node, if known."""
 
     async def wait_for_pending_connections(self) -> None:
         """Wait until in-flight connections have reached their tasks, so that they can be counted."""

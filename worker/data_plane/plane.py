@@ -133,7 +133,7 @@ class DataPlane:
         self._proxy = proxy
         self._ingress = IngressController(proxy, console_handler)
         self._requests = RequestMonitor(proxy, clock)
-        self.open_requests = OpenRequests(proxy, clock, node_id)
+        self.open_requests = OpenRequests(proxy, datapath, clock, node_id)
         self._web_pass: _WebPass | None = None
         self._is_resync = False
         """True from the first to the last part of a complete update."""
@@ -716,14 +716,15 @@ class DataPlane:
         ):
             return
         ports = sorted(service.web.ports.values())
-        numbers = await self._datapath.find_forwarding_nodes(self._get_traffic_address(task_id), ports)
-        nodes = [
-            peer.node_id
-            for peer in view.peers.values()
-            if peer.serves_http_ingress
-            and (numbers is None or peer.number in numbers or not peer.in_routing_mesh)
-        ]
-        await self.open_requests.wait(task_id, ports, {self._node_id, *nodes})
+        clients = await self._datapath.find_client_ports(self._get_traffic_address(task_id), ports)
+        nodes: dict[Id, set[int] | None] = {}
+        for peer in view.peers.values():
+            if peer.serves_http_ingress and (clients is None or not peer.in_routing_mesh):
+                nodes[peer.node_id] = None
+            elif peer.serves_http_ingress and clients and peer.number in clients:
+                nodes[peer.node_id] = clients[peer.number]
+        nodes[self._node_id] = None if clients is None else clients.get(None, set())
+        await self.open_requests.wait(task_id, ports, nodes)
 
     async def get_listeners(self, task_id: Id, pid: int) -> Listeners | None:
         """Return the TCP ports that are open in the network namespace of the task's process."""

@@ -160,9 +160,11 @@ class UserspaceDatapath:
         """Return no counters: WireGuard requires the kernel datapath."""
         return {}
 
-    async def find_forwarding_nodes(self, address: str, ports: Collection[int]) -> Collection[int] | None:  # noqa: ARG002 - required by the interface
+    async def find_client_ports(self, address: str, ports: Collection[int]) -> None:
         """Return None: only the helper process knows its clients."""
-        return None
+
+    async def find_outgoing_port(self, source: tuple[str, int], destination: tuple[str, int]) -> None:
+        """Return None: the helper process opens a connection of its own."""
 
     async def wait_for_pending_connections(self) -> None:
         with suppress(HelperUnavailable):  # without a helper there are no connections

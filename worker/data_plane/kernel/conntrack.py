@@ -95,21 +95,43 @@ def dump_flows(netlink: Netlink, query: FlowQuery, family: int = socket.AF_INET)
             yield flow
 
 
-def find_open_zones(namespace: Path | None, address: str, ports: Iterable[int]) -> set[int] | None:
-    """Return the zones of the open TCP flows that lead from these ports to `address`, or None after an error.
+def find_client_ports(
+    namespace: Path | None, address: str, ports: Iterable[int]
+) -> dict[int | None, set[int]] | None:
+    """Return the source ports of the open TCP flows from these ports to `address`, or None after an error.
 
-    A flow's zone is the number of the node that has forwarded it.
+    The key is a flow's zone, which is the number of the node that has forwarded it, or None if no node has.
     """
+    clients: dict[int | None, set[int]] = {}
     try:
         with closing(Netlink(_NETLINK_NETFILTER, namespace=namespace)) as netlink:
-            return {
-                int.from_bytes(parse_attributes(parse_attributes(flow.raw_key, 4)[_ORIGINAL])[_TUPLE_ZONE])
-                for port in ports
-                for flow in dump_flows(netlink, FlowQuery(protocol=TCP, port=port, reply_source=address))
-                if flow.is_forwarded and not flow.is_closed
-            }
+            for port in ports:
+                for flow in dump_flows(netlink, FlowQuery(protocol=TCP, port=port, reply_source=address)):
+                    if not flow.is_closed:
+                        zone = parse_attributes(parse_attributes(flow.raw_key, 4)[_ORIGINAL]).get(_TUPLE_ZONE)
+                        number = None if zone is None else int.from_bytes(zone)
+                        clients.setdefault(number, set()).add(parse_tuples(flow)[0].source_port)
     except OSError:
         return None
+    return clients
+
+
+def find_outgoing_port(
+    namespace: Path | None, source: tuple[str, int], destination: tuple[str, int]
+) -> int | None:
+    """Return the source port that a local IPv4 TCP connection has after NAT, or None if that is unknown."""
+    family = socket.AF_INET
+    addresses = pack_attribute(_SOURCE[family], socket.inet_aton(source[0]))
+    addresses += pack_attribute(_DESTINATION[family], socket.inet_aton(destination[0]))
+    ports = pack_u8(1, socket.IPPROTO_TCP) + pack_attribute(_SOURCE_PORT, source[1].to_bytes(2))
+    ports += pack_attribute(_DESTINATION_PORT, destination[1].to_bytes(2))
+    key = pack_nested(_ORIGINAL, pack_nested(_IP, addresses) + pack_nested(_PROTOCOL, ports))
+    try:
+        with closing(Netlink(_NETLINK_NETFILTER, namespace=namespace)) as netlink:
+            reply = parse_attributes(netlink.query(_GET, _NFGENMSG[family] + key), 4)[_REPLY]
+    except OSError:
+        return None
+    return int.from_bytes(parse_attributes(parse_attributes(reply)[_PROTOCOL])[_DESTINATION_PORT])
 
 
 def _read_tcp_state(fields: Mapping[int, bytes]) -> bytes:

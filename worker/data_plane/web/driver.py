@@ -60,7 +60,7 @@ from worker.data_plane.web.plan import (
 )
 from worker.data_plane.web.request_log import RequestPipe
 from worker.data_plane.web.rules import RULES_SCRIPT
-from worker.data_plane.web.streams import Stream, parse_open_requests
+from worker.data_plane.web.streams import BackendConnection, Stream, parse_open_requests
 
 PROXY_SOCKET = "web.sock"
 PROXY_DIR = ".web"
@@ -557,8 +557,8 @@ class WebProxy:
         # HAProxy prints a ">" prompt per command and a "+" prompt per payload line.
         return [part.lstrip("+ ") for part in response.split("\n> ")[1:-1]]
 
-    async def list_open_requests(self, only: Stream | None = None) -> Mapping[Stream, int]:
-        """Return the backend port of each open request, or of one. Raises ProxyUnavailable."""
+    async def list_open_requests(self, only: Stream | None = None) -> Mapping[Stream, BackendConnection]:
+        """Return the connection of each open request, or of one. Raises ProxyUnavailable."""
         if not self._process.is_alive:
             return {}
         if only is not None:

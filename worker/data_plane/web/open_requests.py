@@ -2,8 +2,7 @@
 
 That node sees only connections, and can't tell a slow response from an idle connection or an event stream. It
 therefore asks the nodes that have connections to the task, through the leader. Each one notes the requests
-that its proxy has open on the service's ports, and answers once those have ended. A proxy does not know which
-task the kernel has chosen, so they can include requests to other replicas.
+that its proxy has open on those connections, and answers once they have ended.
 """
 
 import asyncio
@@ -15,8 +14,9 @@ from shoal_common.aio.clock import Clock
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import AwaitRequests, RequestsEnded, RequestsMessage
 from shoal_common.api.ids import Id
+from worker.data_plane.datapath import Datapath
 from worker.data_plane.web.driver import ProxyUnavailable
-from worker.data_plane.web.streams import Stream
+from worker.data_plane.web.streams import BackendConnection, Stream
 
 POLL_INTERVAL = 0.2
 REPEAT_INTERVAL = 3.0
@@ -24,15 +24,15 @@ REPEAT_INTERVAL = 3.0
 
 
 class RequestSource(Protocol):
-    async def list_open_requests(self, only: Stream | None = None) -> Mapping[Stream, int]:
-        """Return the backend port of each open request. Raises ProxyUnavailable."""
+    async def list_open_requests(self, only: Stream | None = None) -> Mapping[Stream, BackendConnection]:
+        """Return the connection of each open request. Raises ProxyUnavailable."""
 
 
 class OpenRequests:
     """Asks for this node's tasks, and answers for its proxy. Implements `worker.session.RequestExchange`."""
 
-    def __init__(self, proxy: RequestSource, clock: Clock, node_id: Id) -> None:
-        self._proxy, self._clock, self._node_id = proxy, clock, node_id
+    def __init__(self, proxy: RequestSource, datapath: Datapath, clock: Clock, node_id: Id) -> None:
+        self._proxy, self._datapath, self._clock, self._node_id = proxy, datapath, clock, node_id
         self._awaited: dict[Id, WatchedValue[frozenset[Id]]] = {}
         """The nodes that have yet to answer, by local task."""
         self._asked_at: dict[AwaitRequests, float] = {}
@@ -40,13 +40,23 @@ class OpenRequests:
         self._has_questions = asyncio.Event()
         self._outbox: asyncio.Queue[RequestsMessage] | None = None
 
-    async def wait(self, task_id: Id, ports: Collection[int], nodes: Collection[Id]) -> None:
-        """Wait until the requests that the nodes now have open on these backend ports have ended."""
+    async def wait(
+        self, task_id: Id, ports: Collection[int], nodes: Mapping[Id, Collection[int] | None]
+    ) -> None:
+        """Wait until the requests that the nodes now have open on these backend ports have ended.
+
+        `nodes` has the source ports of each node's connections to the task, if they are known.
+        """
         awaited = self._awaited[task_id] = WatchedValue(frozenset(nodes))
         try:
             while awaited.value:
                 for node_id in sorted(awaited.value):
-                    self._send(AwaitRequests(node_id=node_id, task_id=task_id, ports=tuple(ports)))
+                    clients = None if (known := nodes[node_id]) is None else frozenset(known)
+                    self._send(
+                        AwaitRequests(
+                            node_id=node_id, task_id=task_id, ports=tuple(ports), client_ports=clients
+                        )
+                    )
                 with suppress(TimeoutError):
                     async with self._clock.timeout(REPEAT_INTERVAL):
                         await awaited.wait_until(lambda remaining: not remaining)
@@ -91,10 +101,23 @@ class OpenRequests:
         if new := self._asked_at.keys() - self._watched.keys():
             requests = await self._proxy.list_open_requests()
             for question in new:
-                self._watched[question] = [key for key, port in requests.items() if port in question.ports]
+                self._watched[question] = [
+                    key for key, (_, (_, port)) in requests.items() if port in question.ports
+                ]
         for question, streams in list(self._watched.items()):
-            while streams and streams[-1] not in await self._proxy.list_open_requests(streams[-1]):
+            while streams and not await self._is_open_on_task(streams[-1], question):
                 streams.pop()
             if not streams:
                 del self._watched[question], self._asked_at[question]
                 self._send(RequestsEnded(node_id=question.node_id, task_id=question.task_id))
+
+    async def _is_open_on_task(self, stream: Stream, question: AwaitRequests) -> bool:
+        """Return False if the request has ended, or is known to be another replica's."""
+        connection = (await self._proxy.list_open_requests(stream)).get(stream)
+        if connection is None:
+            return False
+        source, destination = connection
+        if question.client_ports is None or source is None or source[1] in question.client_ports:
+            return True
+        port = await self._datapath.find_outgoing_port(source, destination)
+        return port is None or port in question.client_ports

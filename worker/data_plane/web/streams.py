@@ -6,7 +6,8 @@ from typing import NamedTuple
 MARK_EVENT_STREAM = "  http-response set-nice 1 if { res.fhdr(content-type) -m beg -i text/event-stream }\n"
 """The output has no headers or variables, but it shows the scheduling priority. One step is negligible."""
 _HEADING = re.compile(r"^(0x[0-9a-f]+): \[[^\]]*\] id=(\d+)", re.MULTILINE)
-_BACKEND_PORT = re.compile(r"^ +server=\S+ \(id=\d+\) addr=127\.[\d.]+:(\d+)", re.MULTILINE)
+_SOURCE = re.compile(r"^ +backend=\S+ \([^)]*\) addr=([\d.]+):(\d+)", re.MULTILINE)
+_DESTINATION = re.compile(r"^ +server=\S+ \(id=\d+\) addr=(127\.[\d.]+):(\d+)", re.MULTILINE)
 _ENDLESS = re.compile(r"^ +(task=\S+ \(state=\S+ nice=1 |txn=.* status=101 )", re.MULTILINE)
 
 
@@ -16,11 +17,21 @@ class Stream(NamedTuple):
     serial: str
 
 
-def parse_open_requests(output: str) -> dict[Stream, int]:
-    """Return the backend port of each request to a task, except for WebSockets and event streams."""
+class BackendConnection(NamedTuple):
+    source: tuple[str, int] | None
+    destination: tuple[str, int]
+
+
+def parse_open_requests(output: str) -> dict[Stream, BackendConnection]:
+    """Return the connection of each request to a task, except for WebSockets and event streams."""
     _, *parts = _HEADING.split(output)
     return {
-        Stream(address, serial): int(port[1])
+        Stream(address, serial): BackendConnection(_find_address(_SOURCE, details), destination)
         for address, serial, details in zip(parts[::3], parts[1::3], parts[2::3], strict=True)
-        if (port := _BACKEND_PORT.search(details)) and not _ENDLESS.search(details)
+        if (destination := _find_address(_DESTINATION, details)) and not _ENDLESS.search(details)
     }
+
+
+def _find_address(pattern: re.Pattern[str], details: str) -> tuple[str, int] | None:
+    match = pattern.search(details)
+    return None if match is None else (match[1], int(match[2]))
