@@ -58,6 +58,7 @@ docs: setup  ## Parts of make check: Build the manual in build/docs, and check i
 TEST_PARTS := test-fast+test-smoke
 REST_PARTS := test-integration+test-slow+check-static test-unprivileged
 PYTEST = $(PY) -m pytest -q -p testkit.pytest_failures $(if $(REPORT),-rN --junitxml=$(REPORT))
+NO_SKIPS := $(if $(CI),--require-tools)
 QUICK := not soak and not slow
 # For parts that use the time that the integration tests spend waiting. See pytest_configure in conftest.py.
 NICE := nice -n 19
@@ -82,7 +83,7 @@ test-fast: setup-smoke  ## Everyday: Run the quick unit tests and simulations
 	$(PYTEST) -n auto --maxprocesses 8 --dist worksteal tests -m "$(QUICK)"
 
 test-slow: setup  ## Parts of make check: Run the unit tests and simulations that are marked as slow
-	$(NICE) $(PYTEST) -n 2 tests -m "slow and not soak"
+	$(NICE) $(PYTEST) $(NO_SKIPS) -n 2 tests -m "slow and not soak"
 
 test-smoke: setup-smoke  ## Parts of make check: Run the demo and a project's releases, with plain processes where containers can't run
 	SHOAL_TEST_TMPFS=1 $(PYTEST) -n 2 --dist loadgroup integration/smoke
@@ -123,7 +124,7 @@ other-engines: setup-test  # that the tests want beside the installed one
 
 test-integration: setup-test $(if $(ENGINE),,other-engines)  ## Parts of make check: Run the integration tests (root) [AREA=network] [ENGINE=20|26|28|28-containerd|containerd|containerd-1.7]
 ifeq ($(ENGINE),)
-	SHOAL_TEST_TMPFS=1 $(INTEGRATION)
+	SHOAL_TEST_TMPFS=1 $(INTEGRATION) $(NO_SKIPS)
 else ifneq ($(AREA),)
 	@packaging/engines.sh $(ENGINE)
 	$(ON_ENGINE) $(INTEGRATION)

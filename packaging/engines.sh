@@ -3,8 +3,8 @@
 #
 #     packaging/engines.sh NAME...    skips names that are already unpacked, except for `newest`
 #
-# From Debian, through the host's apt mirror and with signature checks:
-#     20, 26, 28, 28-containerd, newest    Docker
+# From Debian, with signature checks, through DEBIAN_MIRROR or else the host's apt mirror:
+#     20, 26, 28, 28-containerd, newest    Docker; 28 stands for 28 or later, from Debian unstable
 #     containerd, containerd-1.7, podman   other engines
 #     nft-old, nft-new                     the oldest supported and the newest nftables
 #     haproxy-3                            HAProxy of Debian 13
@@ -37,9 +37,10 @@ apt_in() {
 unpack() {
     command -v apt-get >/dev/null || fail "apt-get is not installed"
     [ -f "$keyring" ] || fail "$keyring is missing (apt-get install debian-archive-keyring)"
-    release=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
-    mirror=$(apt-get --print-uris update | sed -n "s#^'\(.*\)/dists/$release/InRelease' .*#\1#p" | head -n 1)
-    [ -n "$mirror" ] || fail "apt has no source for $release"
+    release=$(. /etc/os-release && [ "$ID" = debian ] && echo "${VERSION_CODENAME:-}") || release=
+    mirror=${DEBIAN_MIRROR:-}
+    [ -n "$mirror" ] || mirror=$(apt-get --print-uris update | sed -n "s#^'\(.*\)/dists/$release/InRelease' .*#\1#p" | head -n 1)
+    [ -n "$mirror" ] || fail "apt has no source for Debian. Set DEBIAN_MIRROR to the URL of a Debian mirror"
 
     echo "Unpacking $name from Debian $suite"
     new=$PWD/.engines/$engine.new
@@ -129,7 +130,7 @@ for engine in "$@"; do
     case $engine in
         20) suite=bookworm packages="docker.io=20.10.* containerd=1.6.*" ;;
         26) suite=trixie packages="docker.io=26.1.* containerd=1.7.*" ;;
-        28) suite=sid packages="docker.io=28.5.* containerd=2.1.*" ;;
+        28) suite=sid packages="docker.io/sid containerd/sid" ;;
         newest) name="the newest Docker" suite=sid packages="docker.io containerd" programs="$programs ctr" ;;
         28-containerd)
             packaging/engines.sh 28

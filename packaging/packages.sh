@@ -186,7 +186,7 @@ for group in ${groups:-node}; do
         smoke) install $NETWORK $FEATURES $busybox; try_docker ;;
         browser) install chromium-headless-shell ;;
         test)
-            install $NETWORK $FEATURES $SLOW_LINKS $EXFAT $busybox pebble redis-tools sudo wireguard-go chromium-headless-shell
+            install $NETWORK $FEATURES $SLOW_LINKS $EXFAT $busybox age pebble redis-tools sudo wireguard-go chromium-headless-shell
             install_docker
             TEST_SERVERS="$TEST_SERVERS prometheus pdns-server"
             install_test_servers

@@ -74,7 +74,7 @@ def identity_provider(
     not only in the userinfo response.
     """
     if not _PACKAGES.is_dir():
-        pytest.skip("there is no identity provider: run packaging/engines.sh oidc-provider")
+        pytest.skip("needs an identity provider: run packaging/engines.sh oidc-provider")
     address = "127.0.0.1" if host is None else host.address
     directory.mkdir(parents=True, exist_ok=True)
     Authority(directory, address).issue("site")

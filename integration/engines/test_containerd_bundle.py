@@ -47,7 +47,7 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.skipif(
         not PROGRAMS.exists(),
-        reason="Docker 28 is not unpacked: `make engines` does it, or says why it cannot",
+        reason="needs Docker 28 (packaging/engines.sh 28)",
     ),
 ]
 SEES = """

@@ -48,7 +48,7 @@ def swarm(archive: Path) -> Iterator[Cluster]:
     """A manager and a worker with a task of `web` each, and an attachable network."""
     skip_without_dockerd()
     if not PROGRAMS.exists():
-        pytest.skip("Docker 28 is not unpacked: `make engines` does it, or says why it cannot")
+        pytest.skip("needs Docker 28 (packaging/engines.sh 28)")
     folder = Path(tempfile.mkdtemp(prefix="shoal-engine28-"))
     with pytest.MonkeyPatch.context() as patch, Cluster("engine28", folder, network="10.91.0") as cluster:
         patch.setenv("PATH", f"{PROGRAMS}:{os.environ['PATH']}")
@@ -85,7 +85,7 @@ def answers(client: Host, daemon: Daemon) -> str:
 def test_both_nodes_run_this_engine_and_serve_every_task(swarm: Cluster) -> None:
     client = swarm.client()
     for daemon in swarm.daemons.values():
-        assert daemon.engine("version", "--format", "{{.Server.Version}}").startswith("28.")
+        assert int(daemon.engine("version", "--format", "{{.Server.Version}}").partition(".")[0]) >= 28
         heard: set[str] = set()
         wait_until(
             lambda daemon=daemon, heard=heard: heard.add(answers(client, daemon)) or heard >= tasks(swarm),

@@ -176,7 +176,7 @@ def docker(front: Front) -> Docker:
 def each(request: pytest.FixtureRequest, front: Front) -> Docker:
     """One CLI after the other, for what the two ages do in ways of their own: streams, builds, prunes."""
     if not os.path.exists(request.param):
-        pytest.skip(f"no docker CLI at {request.param}")
+        pytest.skip(f"needs a docker CLI at {request.param}")
     return Docker(request.param, front.socket)
 
 

@@ -54,6 +54,13 @@ def test_failure_is_printed_at_once_and_later_parts_still_run(tmp_path, run):
 
 
 @pytest.mark.slow
+def test_missing_tool_fails_its_test_if_tools_are_required(tmp_path, run):
+    (tmp_path / "test_sample.py").write_text(SAMPLE + 'def test_other(): pytest.skip("only on Podman")')
+    output = run("suites", "unit", PYTEST_ADDOPTS="--require-tools")[1]
+    assert output.endswith("FAILED: 1 passed, 2 failed, 1 skipped\n")
+
+
+@pytest.mark.slow
 def test_part_without_tests_decides_the_exit_code(tmp_path, run):
     assert run("suites", "good+breakable")[0] == 0
     (tmp_path / "broken").touch()

@@ -92,6 +92,7 @@ def test_without_age_its_files_cannot_be_made(monkeypatch: pytest.MonkeyPatch) -
         encrypt_with_age(SWARM, ["age1x"])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("age") is None, reason="needs age")
 def test_the_owner_of_an_age_key_opens_it(tmp_path: Path) -> None:
     key = tmp_path / "key"
