@@ -50,7 +50,8 @@ def _check_no_hostname(site: Service, publisher: Service, port: PortConfig) -> N
     raise InvalidArgument(
         f"service '{name}' publishes port {port.published_port}, which HTTP ingress needs for the hostnames "
         f"of service '{site.spec.name}'. Delete \"{entry}\" from the ports of '{name}', or publish another "
-        "port. A service with a hostname needs no published port",
+        "port. If that service is no longer in the file, deploy with --remove-orphans (--prune for a stack). "
+        "A service with a hostname needs no published port",
         code="port_conflict",
         port=port.published_port,
         service=site.spec.name,
