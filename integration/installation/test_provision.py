@@ -164,7 +164,7 @@ def test_cluster_create_resumes_after_a_failure_and_an_interruption(site):
     assert shoal("context", "show").strip() == ONE
     assert shoal("node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}").split() == ["one", "Leader"]
 
-    build_id = ("-c", "from shoal.client.provision.wheel import compute_build_id; print(compute_build_id())")
+    build_id = ("-c", "from shoal.client.provision.wheel import build_wheel; print(build_wheel().build_id)")
     assert one.run(f"/opt/shoal/bin/python -c '{build_id[1]}'") == shoal(*build_id, program="python").strip()
     assert one.run("cat /opt/shoal/lib/shoal-build-id") in output
     assert one.run(

@@ -78,11 +78,6 @@ def build_wheel() -> Wheel:
     return Wheel(f"{name}-py3-none-any.whl", VERSION, build_id, buffer.getvalue())
 
 
-def compute_build_id() -> str:
-    """Return the build ID of this installation."""
-    return _digest_files(_read_files(_find_distribution()))
-
-
 def build_installer(wheel: Wheel) -> bytes:
     """Return a tar archive of the wheel and the host files, for `packaging/install.sh WHEEL`.
 

@@ -274,7 +274,7 @@ def test_a_wheel_rebuilt_from_its_installed_files_is_identical(tmp_path, monkeyp
     monkeypatch.setattr(wheel, "distribution", lambda _: installed)
     assert wheel.build_wheel() == first
     (tmp_path / "site-packages/shoal/console/vendor/xterm.mjs").write_text("changed")
-    assert wheel.compute_build_id() != first.build_id
+    assert wheel.build_wheel().build_id != first.build_id
 
 
 def test_client_code_names_nothing_that_only_linux_has():
