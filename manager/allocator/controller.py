@@ -61,10 +61,11 @@ class Allocator:
         The cause may be a change to another service.
         """
         previous_routes, self._traefik_routes = self._traefik_routes, get_traefik_routes(snapshot)
-        # Some label features are enabled only after all managers are upgraded.
+        # Some features are enabled only after all managers are upgraded.
         previous_level, self._feature_level = self._feature_level, snapshot.feature_level
         if previous_level != self._feature_level:
-            self._enqueue_ids(Kind.SERVICE, self._traefik_routes)
+            published = snapshot.indexes.ingress_ports.values()
+            self._enqueue_ids(Kind.SERVICE, set(self._traefik_routes).union(*published))
         # The mapping is cached, so its identity changes only if a label does.
         if previous_routes is not self._traefik_routes:
             for service_id in sorted(previous_routes.keys() | self._traefik_routes.keys()):

@@ -181,7 +181,7 @@ def _find_services_using_auth_secrets(snapshot: Snapshot, secret_names: set[str]
     """Yield the services whose HTTP ingress uses one of the named secrets for basic auth."""
     for name in secret_names:
         for service in snapshot.find_services(ServiceKey.WEB_SECRET, name):
-            if service.extensions.web is not None and service.extensions.web.auth == name:
+            if service.web_secrets[0] == name:
                 yield service.id
 
 

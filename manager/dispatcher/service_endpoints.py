@@ -20,6 +20,7 @@ from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
 from manager.queries.services.replicas import expand_for_task, get_compose_name, get_project_id
 from manager.store.snapshot import Snapshot
 from manager.web.port_moves import get_backend_ports, get_backend_protocols, has_protocol_changes
+from manager.web.version_rules import get_backend_rewrites, has_rewrite_changes
 from shoal_common.aio.time_slicing import Steps, iter_batches, run_at_once
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import (
@@ -123,7 +124,7 @@ def _build_endpoint(
         backends=backends,
         web=web.build_web_site(snapshot, service),
         ipv6=bool(ports) and _has_ipv6(snapshot, service),
-        has_protocol_changes=has_protocol_changes(snapshot, service),
+        has_protocol_changes=has_protocol_changes(snapshot, service) or has_rewrite_changes(service),
     )
 
 
@@ -241,8 +242,14 @@ def drain_endpoint(endpoint: ServiceEndpoint) -> ServiceEndpoint | None:
             role="",
             target_ports={},
             protocols=(),
+            rewrites=(),
         )
-        if backend.ready or backend.fallback or backend.role or backend.target_ports or backend.protocols
+        if backend.ready
+        or backend.fallback
+        or backend.role
+        or backend.target_ports
+        or backend.protocols
+        or backend.rewrites
         else backend
         for backend in endpoint.backends
     )
@@ -284,6 +291,7 @@ def task_to_backend(snapshot: Snapshot, task: Task, service_name: str) -> Backen
         standby=task.is_on_standby and task.is_desired and is_node_up(node),
         closed_ports=task.closed_ports,
         protocols=() if service is None else get_backend_protocols(snapshot, service, task),
+        rewrites=() if service is None else get_backend_rewrites(service, task),
         role=get_role(snapshot, task),
         names=names,
         reverse_name=names[0] if project and names else "",

@@ -35,14 +35,13 @@ def build_web_site(snapshot: Snapshot, service: Service) -> WebSite | None:
     if not all(route.has_target for route in routes):
         # Older nodes ignore a route unless its port is in `ports`, and deny-all routes have port 0.
         site = replace(site, ports={**site.ports, 0: 0})
-    web = service.extensions.web
-    if web is None:
-        return site
-    site = replace(site, rate_limit=parse_rate_limit(web.rate_limit), log=web.log)
-    if not web.auth:
+    if (web := service.extensions.web) is not None:
+        site = replace(site, rate_limit=parse_rate_limit(web.rate_limit), log=web.log)
+    auth, _ = service.web_secrets
+    if not auth:
         return site
     return replace(
-        site, users=get_allowed_auth_digests(get_usable_secret_data(snapshot, web.auth, parse_basic_auth))
+        site, users=get_allowed_auth_digests(get_usable_secret_data(snapshot, auth, parse_basic_auth))
     )
 
 
@@ -79,9 +78,9 @@ def _iter_user_certificates(
     """Yield the user-provided certificates from secrets, each with the hostnames that use it."""
     hosts: dict[str, set[str]] = {}
     for service_id, routes in routes_by_service.items():
-        web = snapshot.services[service_id].extensions.web
-        if web is not None and web.cert and not web.plain:
-            hosts.setdefault(web.cert, set()).update(route.host for route in routes)
+        _, cert = snapshot.services[service_id].web_secrets
+        if cert:
+            hosts.setdefault(cert, set()).update(route.host for route in routes)
     for secret, names in sorted(hosts.items()):
         data = get_usable_secret_data(snapshot, secret, parse_certificate_bundle)
         with suppress(ValueError):

@@ -112,8 +112,9 @@ def iter_cluster_consumers(labels: Labels, cluster_id: Id = "") -> Iterator[Secr
 
 
 def iter_service_consumers(service: Service) -> Iterator[SecretConsumer]:
-    if service.extensions.web is not None:
-        yield from iter_web_consumers(service.extensions.web, service.spec.name, service.id)
+    auth, cert = service.web_secrets
+    if auth or cert:
+        yield from iter_web_consumers(Web(auth=auth, cert=cert), service.spec.name, service.id)
 
 
 def iter_web_consumers(web: Web, service: str = "", service_id: Id = "") -> Iterator[SecretConsumer]:

@@ -91,8 +91,7 @@ def iter_service_keys(service: Service) -> Iterator[tuple[ServiceKey, str]]:
         if web is not None:
             yield ServiceKey.WEB, ""
             yield from ((ServiceKey.HOSTNAME, route.host) for route in web.routes)
-    if options.web is not None:
-        yield from ((ServiceKey.WEB_SECRET, name) for name in (options.web.auth, options.web.cert) if name)
+            yield from ((ServiceKey.WEB_SECRET, name) for name in service.web_secrets if name)
     if any(label.lower().startswith("traefik.") for label in service.spec.labels):
         yield ServiceKey.TRAEFIK_LABELS, ""
     if TRAEFIK_IMAGE_NAME in image:

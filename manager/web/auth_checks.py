@@ -7,9 +7,14 @@ console is the auth server.
 
 from collections.abc import Iterable, Iterator
 
+from msgspec.structs import replace
+
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
+from manager.web.access_rules import explain_lost_access
+from manager.web.port_moves import replaces_tasks
 from manager.web.routes import (
+    find_traefik_proxies,
     get_allocated_routes,
     get_allocated_site,
     get_console_hostname,
@@ -17,7 +22,7 @@ from manager.web.routes import (
     route_key,
 )
 from shoal_common.api.ingress.web import WebLogin, WebRoute, WebSite, find_forward_auth_port, is_subpath
-from shoal_common.api.objects import Service
+from shoal_common.api.objects import DeployedService, Service
 from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Suggestion
 
@@ -137,8 +142,7 @@ def _has_host(service: Service, host: str) -> bool:
 
 def _get_public_site(service: Service) -> WebSite | None:
     """Return the service's site, or None if it requires basic auth."""
-    web = service.extensions.web
-    return None if web is not None and web.auth else get_allocated_site(service)
+    return None if service.web_secrets[0] else get_allocated_site(service)
 
 
 def warn_auth_bypass(snapshot: Snapshot, service: Service) -> Iterator[str]:
@@ -164,18 +168,34 @@ def warn_exposed_routes(snapshot: Snapshot, before: Service, after: Service | No
     """
     web = None if after is None else after.extensions.web
     remaining = set() if web is None else set(map(route_key, web.routes))
+    result = "is now publicly accessible"
+    if after is not None and before.exposures and replaces_tasks(before, after):
+        result = "becomes publicly accessible when the old tasks have stopped"
     for route in get_allocated_routes(before):
         if not _is_protected(before, route):
             continue
         if route_key(route) in remaining:
             if web is not None and not web.has_access_control:
-                yield f"{route.address} is now publicly accessible"
+                yield f"{route.address} {result}"
             continue
         fallback = _find_public_fallback(snapshot, before, route)
         if fallback is not None:
             yield (
                 f"{route.address} is now publicly accessible through service {fallback}. To restrict "
                 f"access, route it to a service with `--web {route.address}=PORT --web-auth SECRET`"
+            )
+
+
+def warn_exposed_by_traefik(snapshot: Snapshot, before: Service, after: Service) -> Iterator[str]:
+    """Warn if a release takes an access rule from the old tasks, because Traefik reads its labels at once."""
+    if find_traefik_proxies(snapshot) and replaces_tasks(before, after):
+        labeled = DeployedService(
+            spec=replace(before.spec, labels=after.spec.labels), extensions=before.extensions
+        )
+        if loss := explain_lost_access(snapshot, {before.spec.name: labeled}):
+            yield (
+                f"Traefik applies the new labels to the old tasks too, where {loss}. To avoid this, change "
+                "the labels in a later update"
             )
 
 

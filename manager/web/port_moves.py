@@ -5,8 +5,8 @@ or a route then leads to the old port in the old tasks, and to the new port in t
 replaces no task applies at once.
 
 A task's ports are those of the newest state in the service's history that would have kept the task running,
-so nothing is stored. An old port is never given a wider audience: it keeps only the routes and published
-ports whose other settings are unchanged.
+so nothing is stored. An old port is never given a wider audience: it gets no new route, and `version_rules`
+keeps its access rules. Below that feature level, those rules must be unchanged.
 """
 
 from collections.abc import Iterator, Mapping
@@ -26,6 +26,7 @@ from manager.web.routes import (
     should_use_traefik_labels,
 )
 from manager.web.traefik.labels import translate_labels
+from shoal_common.api.features import VERSION_RULES
 from shoal_common.api.ingress.web import Web
 from shoal_common.api.network.endpoint import format_port_key
 from shoal_common.api.objects import PastSpec, Service, Task
@@ -56,12 +57,12 @@ def find_last_moves(snapshot: Snapshot, service: Service) -> PortMoves:
     if not service.history:
         return NO_MOVES
     moves = _compare_states(snapshot, service, service.history[0], service)
-    return moves if not moves.is_empty and _replaces_tasks(service.history[0], service) else NO_MOVES
+    return moves if not moves.is_empty and replaces_tasks(service.history[0], service) else NO_MOVES
 
 
 def warn_interrupted_ports(snapshot: Snapshot, before: Service, after: Service) -> Iterator[str]:
     """Warn if an update changes a container port in a way that the old tasks can't follow."""
-    if not _may_differ(before, after) or not _replaces_tasks(before, after):
+    if not _may_differ(before, after) or not replaces_tasks(before, after):
         return
     moves = _compare_states(snapshot, after, before, after)
     names = [
@@ -82,7 +83,7 @@ def warn_interrupted_ports(snapshot: Snapshot, before: Service, after: Service) 
         )
 
 
-def _replaces_tasks(old: State, new: State) -> bool:
+def replaces_tasks(old: State, new: State) -> bool:
     return not are_equivalent_templates(
         build_task_template(old.spec, old.extensions), build_task_template(new.spec, new.extensions)
     )
@@ -91,15 +92,15 @@ def _replaces_tasks(old: State, new: State) -> bool:
 def _compare_states(snapshot: Snapshot, service: Service, old: State, new: State) -> PortMoves:
     if not _may_differ(old, new):
         return NO_MOVES
-    published = {}
+    published, keeps_rules = {}, snapshot.feature_level >= VERSION_RULES.level
     for port, old_port in _iter_retargeted_ports(old, new):
         key = format_port_key(port.protocol, port.published_port)
-        is_same_address = old.extensions.publish_on.get(key) == new.extensions.publish_on.get(key)
-        if is_same_address and port.host_ip == old_port.host_ip:
+        if keeps_rules or old.extensions.publish_on.get(key) == new.extensions.publish_on.get(key):
             published[port] = old_port.target_port
-    return PortMoves(
-        published, _compare_routes(_get_web(snapshot, service, old), _get_web(snapshot, service, new))
-    )
+    sites = [_get_web(snapshot, service, state) for state in (old, new)]
+    if keeps_rules:
+        sites = [Web(routes=tuple(replace(route, rules=None) for route in site.routes)) for site in sites]
+    return PortMoves(published, _compare_routes(*sites))
 
 
 def _may_differ(old: State, new: State) -> bool:

@@ -429,6 +429,7 @@ def _feature_for_service(service: Service) -> Feature | None:
         features.ROLLBACK_DECISIONS: service.rollback_decision is not None,
         features.HOOK_EDITS: bool(service.hooks_edited_at),
         features.KEPT_CHECKS: bool(service.kept_checks),
+        features.VERSION_RULES: bool(service.exposures),
         features.LIFECYCLE_HOOKS: service.hook_run is not None,
         features.UPDATE_CODES: service.update_status is not None and bool(service.update_status.code),
         features.ERROR_RATES: service.error_check is not None,

@@ -410,6 +410,8 @@ RESERVES = Feature(17, "keeping an old task in reserve")
 """Extensions.update_no_reserve, Task.is_reserve and was_reserve, and TaskChange.is_reserve. Below this level,
 no service has a reserve.
 """
+VERSION_RULES = Feature(17, "keeping the access rules of a running task")
+"""Service.exposures and Endpoint.web_secrets. Implicit: below this level, all changes apply at once."""
 PAST_READINESS = Feature(17, "recording that a task was ready")
 """Task.was_ready. Implicit: below this level, it is not set."""
 REQUEST_DRAINING = Feature(17, "waiting for the open requests of a stopping task")

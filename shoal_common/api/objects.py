@@ -17,7 +17,7 @@ from shoal_common.api.images.image_updates import ImageUpdateState
 from shoal_common.api.ingress.certificates import AcmeAccount, ChallengeRecord, IssuanceAttempt
 from shoal_common.api.ingress.dns_failover import DnsState
 from shoal_common.api.ingress.traffic import ErrorCheck
-from shoal_common.api.ingress.web import WebSite
+from shoal_common.api.ingress.web import Web, WebSite
 from shoal_common.api.network.addresses import derive_ipv6
 from shoal_common.api.network.endpoint import DataKey, NetworkAttachment
 from shoal_common.api.network.port_mismatch import PortHistory
@@ -181,6 +181,8 @@ class Endpoint(Value, frozen=True, kw_only=True):
 
     Passwords are not copied here from their secret.
     """
+    web_secrets: tuple[str, str] = ("", "")
+    """The `Web.auth` and `Web.cert` that are in force. They outlast the spec's while old tasks run."""
     replica_addresses: Mapping[Id, Mapping[int, str]] = {}
     """For a stateful service: network ID -> slot -> the address of the slot's tasks, with prefix length."""
 
@@ -201,6 +203,13 @@ class Endpoint(Value, frozen=True, kw_only=True):
             for target, published_port in self.web.ports.items()
         ]
         return (*self.ports, *http_ports)
+
+
+class Exposure(Value, frozen=True, kw_only=True):
+    """The routes and published ports that one version of a service requests, with their access rules."""
+
+    web: Web | None = None
+    ports: tuple[PortConfig, ...] = ()
 
 
 class UpdateStatus(Value, frozen=True, kw_only=True):
@@ -311,6 +320,8 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
 
     The engine generated them for a project, or they predate a change of `stateful`.
     """
+    exposures: Mapping[int, Exposure] = {}
+    """By template version. See `manager.web.version_rules`."""
     kept_checks: Mapping[int, Readiness | None] = {}
     """Earlier readiness checks that tasks keep, by template version. See
     `manager.queries.availability.readiness_checks`.
@@ -319,6 +330,12 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
     """Read it with `manager.queries.services.rollback_decisions`."""
     hooks_edited_at: int = 0
     """The `force_update` count that an edit of the pre-start hooks has set. Read `hook_generation`."""
+
+    @property
+    def web_secrets(self) -> tuple[str, str]:
+        """The names of the secrets with the site's passwords and its certificate, or "" for none."""
+        web, (auth, cert) = self.extensions.web, self.endpoint.web_secrets if self.endpoint else ("", "")
+        return (auth, cert) if web is None else (web.auth or auth, web.cert or cert)
 
     @property
     def job_iteration(self) -> int:

@@ -372,7 +372,11 @@ def _describe_effects(changes: Sequence[FieldChange], *, is_restarted: bool) -> 
     """Name the changes that take effect earlier or later than the rest of the step."""
     effects = set(map(get_effect, changes))
     if Effect.ACCESS in effects:
-        yield "access rules apply at once"
+        yield (
+            "revokes access at once, and grants it when the old tasks stop"
+            if is_restarted
+            else "access rules apply at once"
+        )
     if Effect.NEXT_TASK in effects and not is_restarted:
         yield "applies from the next task" if len(effects) == 1 else "partly applies from the next task"
 

@@ -134,6 +134,10 @@ class DataKey(Value, frozen=True, kw_only=True):
 
 
 # -- Services ------------------------------------------------------------------------------------------------
+Rewrite = tuple[str, tuple[str, ...], str]
+"""(route address, `WebRules.strip`, `WebRules.add`)"""
+
+
 def format_port_key(protocol: str, published_port: int) -> str:
     return f"{published_port}/{protocol or 'tcp'}"
 
@@ -180,6 +184,8 @@ class Backend(Value, frozen=True, kw_only=True):
     """With `standby`, the task counts as ready on all container ports but these."""
     protocols: tuple[tuple[str, str], ...] = ()
     """(route address, backend protocol) for the routes on which the task's version uses another protocol."""
+    rewrites: tuple[Rewrite, ...] = ()
+    """Likewise for the routes on which it expects another path. An older node uses the service's."""
     # Older nodes ignore the next four fields, and reset no connections.
     node_lost: bool = False
     """True if the task has started and its node was lost, so it may be unable to close its connections."""
@@ -230,7 +236,7 @@ class ServiceEndpoint(Value, frozen=True, kw_only=True):
     every task.
     """
     has_protocol_changes: bool = False
-    """False if no backend can have `protocols`, which spares nodes the search."""
+    """False if no backend can have `protocols` or `rewrites`, which spares nodes the search."""
 
     @property
     def all_ports(self) -> tuple[PortConfig, ...]:

@@ -89,7 +89,7 @@ class Effect(StrEnum):
     AT_ONCE = auto()
     """It applies to the running tasks."""
     ACCESS = auto()
-    """Like AT_ONCE, but an automatic rollback doesn't remove the restriction."""
+    """Like AT_ONCE if it revokes access, and like PER_VERSION if it grants access."""
     PER_VERSION = auto()
     """It applies to the running tasks, unless the same update replaces them."""
     NEXT_TASK = auto()
@@ -725,7 +725,13 @@ SUBOPTIONS: Mapping[str, tuple[Option, ...]] = {
             complete="secret",
         ),
         Option("compress", "Compress", ValueSyntax.SWITCH, "Compress HTTP responses"),
-        Option("strip-prefix", "StripPrefix", ValueSyntax.SWITCH, "Remove a route's path from its requests"),
+        Option(
+            "strip-prefix",
+            "StripPrefix",
+            ValueSyntax.SWITCH,
+            "Remove a route's path from its requests",
+            effect=Effect.PER_VERSION,
+        ),
         Option(
             "headers",
             "Headers",
@@ -739,7 +745,6 @@ SUBOPTIONS: Mapping[str, tuple[Option, ...]] = {
             "RateLimit",
             ValueSyntax.TEXT_OR_OFF,
             "Maximum requests from one client address to each node (e.g. 20/s, 100/m, 1000/h, or off)",
-            effect=Effect.ACCESS,
         ),
         Option(
             "log",

@@ -1,6 +1,6 @@
-"""The backend protocol of a service's routes while an update changes it. No I/O.
+"""The backend protocols and path rewrites of a service's routes while an update changes them. No I/O.
 
-The proxy chooses a request's protocol before the kernel chooses its task. Routes therefore use the protocol
+The proxy chooses a request's protocol and path before the kernel chooses its task. Routes therefore use those
 of most ready tasks, and lead only to those tasks. All nodes agree, because they go by the managers' list.
 """
 
@@ -9,28 +9,37 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from shoal_common.api.ingress.web import WebSite
-from shoal_common.api.network.endpoint import Backend, ServiceEndpoint
+from shoal_common.api.ingress.web import WebRoute, WebRules, WebSite
+from shoal_common.api.network.endpoint import Backend, Rewrite, ServiceEndpoint
 
-Protocols = tuple[tuple[str, str], ...]
+Protocols = tuple[tuple[tuple[str, str], ...], tuple[Rewrite, ...]]
+"""(`Backend.protocols`, `Backend.rewrites`)"""
 
 
 def select_protocols(backends: Iterable[Backend]) -> Protocols:
-    """Return the `Backend.protocols` of the tasks that get the requests. A tie goes to the outdated ones."""
+    """Return the protocols of the tasks that get the requests. A tie goes to the outdated ones."""
     ready, fallbacks = Counter[Protocols](), Counter[Protocols]()
     for backend in backends:
         if backend.ready or backend.fallback:
-            (ready if backend.ready or backend.closed_ports else fallbacks)[backend.protocols] += 1
+            (ready if backend.ready or backend.closed_ports else fallbacks)[
+                backend.protocols, backend.rewrites
+            ] += 1
     counts = ready or fallbacks
-    return max(counts, key=lambda protocols: (counts[protocols], protocols), default=())
+    return max(counts, key=lambda protocols: (counts[protocols], protocols), default=((), ()))
 
 
 def resolve_site(service: ServiceEndpoint) -> WebSite | None:
     """Return the service's site with the protocols that are in use."""
     if service.web is None or not service.has_protocol_changes:
         return service.web
-    protocols = dict(select_protocols(service.backends))
-    routes = (
-        replace(route, protocol=protocols.get(route.address, route.protocol)) for route in service.web.routes
-    )
-    return replace(service.web, routes=tuple(routes))
+    selected = select_protocols(service.backends)
+    return replace(service.web, routes=tuple(_resolve_route(route, selected) for route in service.web.routes))
+
+
+def _resolve_route(route: WebRoute, selected: Protocols) -> WebRoute:
+    protocols, rewrites = selected
+    for address, strip, add in rewrites:
+        if address == route.address and (route.rules or route.port):
+            rules = replace(route.rules or WebRules(port=route.port), strip=strip, add=add)
+            route = replace(route, port=0, rules=rules)
+    return replace(route, protocol=dict(protocols).get(route.address, route.protocol))

@@ -242,7 +242,8 @@ def list_unusable_ports(
     service: ServiceEndpoint, backend: Backend | None, protocols: Protocols
 ) -> frozenset[int]:
     """Return the published TCP ports that the task has closed, or whose protocol it doesn't speak."""
-    if backend is None or (not backend.closed_ports and backend.protocols == protocols):
+    is_selected = backend is not None and (backend.protocols, backend.rewrites) == protocols
+    if backend is None or (not backend.closed_ports and is_selected):
         return frozenset()
     closed = (
         port.published_port
@@ -251,7 +252,7 @@ def list_unusable_ports(
         and backend.target_ports.get(format_port_key("tcp", port.published_port), port.target_port)
         in backend.closed_ports
     )
-    routed = () if service.web is None or backend.protocols == protocols else service.web.ports.values()
+    routed = () if service.web is None or is_selected else service.web.ports.values()
     return frozenset((*closed, *routed))
 
 

@@ -78,7 +78,7 @@ class ServiceModel:
         self._unusable_ports: dict[Id, frozenset[int]] = {}
         self._port_rankings: dict[int, _Ranking] = {}
         """The ports that some task can't use. All others share one ranking."""
-        self._protocols: Protocols = ()
+        self._protocols: Protocols = ((), ())
         self._claimants: dict[Id, Backend] = {}
         self._roles = NO_ROLES
         self._names = build_service_names(service)

@@ -128,7 +128,10 @@ def test_correction_of_a_wrong_port_applies_to_the_old_task():
     ],
 )
 def test_old_port_is_not_exposed_to_more_clients_and_the_update_warns(port, before, after):
-    world = deploy(port=port, extensions=before)
+    world = ListeningWorld()
+    if after.web is None or len(after.web.routes) == 1:  # access rules matter only if old tasks lose them
+        world.now = replace(world.now, cluster=replace(world.now.cluster, feature_level=16))
+    world.deploy(spec("good", port), extensions=before)
     service = world.now.services["s1"]
     world.deploy(spec("slow", port and 81), extensions=after)
     assert set().union(*get_targets(world).values()) == {81}
@@ -149,3 +152,10 @@ def test_route_keeps_the_protocol_of_the_tasks_that_serve_it(port):
     ):
         world.deploy(spec(image, 0), extensions=extensions)
         assert resolve_site(build_service_endpoint(world.now, "s1")).routes[0].protocol == protocol
+
+
+def test_old_task_keeps_its_port_when_the_access_rules_change_too():
+    world = deploy(port=0, extensions=routed(80, allow=("10.0.0.0/8",)))
+    world.deploy(spec("slow"), extensions=routed(81))
+    assert get_targets(world) == {"good": {80}, "slow": {81}}
+    assert world.now.services["s1"].endpoint.web.routes[0].rules.allow == ("10.0.0.0/8",)
