@@ -311,6 +311,7 @@ def _plan_service_step(
     is_restarted = not is_scheduled and (
         should_restart_tasks(differences, runs_hooks=bool(next_options.get("PreStart")))
         or _moves_host_port(after, differences)
+        or _reruns_job(after, differences)
     )
     note = ""
     if newer := auto_updates.get_auto_updated_image(request, service):
@@ -355,6 +356,13 @@ def _describe_in_place(action: Sequence[str], task_count: int) -> str:
     if action[0] == "NONE":
         return f"updates files in {tasks}; {RESTART_NOTE}"
     return f"hot reloads files in {tasks}"
+
+
+def _reruns_job(spec: Mapping[str, Any], changes: Sequence[FieldChange]) -> bool:
+    """Return True if a job's ports or rollback config change. Only other services apply those in place."""
+    paths = ("EndpointSpec", "RollbackConfig", "Shoal.PublishOn")
+    is_job = any("Job" in mode for mode in spec["Mode"])
+    return is_job and any(change.path.startswith(paths) for change in changes)
 
 
 def _moves_host_port(spec: Mapping[str, Any], changes: Sequence[FieldChange]) -> bool:

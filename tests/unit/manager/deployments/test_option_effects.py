@@ -105,7 +105,7 @@ SERVICE_KEYS = {
 }
 REJECTED = {
     "replicated": "schedule",
-    "replicated-job": "publish-on publish-primary primary stateful ordered-start pre-start auto-update "
+    "replicated-job": "publish-primary primary stateful ordered-start pre-start auto-update "
     "autoscale update-canary companion-of max-unavailable mac-address",
 }
 """Options that don't apply to a mode, and must be rejected."""
@@ -186,7 +186,8 @@ async def test_change_does_what_the_plan_says(rig, case):
 
     created = await deploy(rig, after) - tasks
     assert (step.action, step.restart_count) == ("update", len(created))
-    assert bool(created) == (EFFECTS[name] in (Effect.NEW_TASKS, Effect.RERUN_HOOKS))
+    reruns_job = case == "publish-on replicated-job"  # the address is part of the spec
+    assert bool(created) == (reruns_job or EFFECTS[name] in (Effect.NEW_TASKS, Effect.RERUN_HOOKS))
     assert bool(step.note) == (EFFECTS[name] in (Effect.ACCESS, Effect.NEXT_TASK))
     assert (rig.get("web.pre-start") is not None) == (EFFECTS[name] is Effect.RERUN_HOOKS)
     assert rig.get("web").extensions != live.extensions
