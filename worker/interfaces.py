@@ -680,6 +680,12 @@ class Sandbox(Protocol):
     async def count_connections(self, task_id: Id) -> int:
         """Return the number of open connections routed through services, or 0 if the task has exited."""
 
+    def has_ready_peer(self, task_id: Id) -> bool:
+        """Return True if another task of the task's service is ready."""
+
+    async def close_idle_connections(self, task_id: Id) -> None:
+        """Reset the task's inbound connections that have been silent since its last response."""
+
     async def wait_for_requests(self, task_id: Id) -> None:
         """Wait until the HTTP ingress requests that may be open on a deregistered task have ended."""
 

@@ -202,6 +202,9 @@ class Judge:
         entry.record(f"the release failed {time.monotonic() - broke_at:.1f} s ago")
         if entry.undoes_release:
             self._judge_automatic_rollback(broke_at)
+            if entry.has_safeguards and not (release.hangs or release.cycle):
+                during = observer.get_responses(broke_at + 3 * get_propagation_time())
+                self.require(NO_RESPONSE not in during, "requests failed despite the reserve")
         else:
             self._judge_lasting_failure(broke_at)
 
@@ -219,7 +222,7 @@ class Judge:
             broke_at, AGREEMENT_SECONDS, lambda: is_undone() or self._list_problems(), "`status` agrees"
         )
         assert self._require_by(broke_at + 3, ROLLBACK_SECONDS, is_undone, "the old version responds"), "down"
-        # The release runs beside the old version until its next crash confirms the rollback.
+        # The reserve answers between restarts, and the next crash fails the release.
         limit = ROLLBACK_SECONDS + entry.new.release.cycle
         self._require_by(broke_at + 3, limit, lambda: is_restored() and is_undone(), "the release is gone")
         seen = observer.watch(time.monotonic())

@@ -111,13 +111,14 @@ class Site(NamedTuple):
             web["deploy"]["update_config"] = {"order": self.variant}
         return {"services": {"web": web}}
 
-    def deploy(self, file: dict[str, Any], *, is_release: bool = False) -> None:
+    def deploy(self, file: dict[str, Any], *, is_release: bool = False) -> str:
         (self.directory / "compose.yaml").write_text(json.dumps(file))
         is_strict = is_release and self.variant not in (CONTROL, DEFAULTS)
-        self.run("up", "-d", *(["--rollback-on-failure"] if is_strict else []))
+        printed = self.run("up", "-d", *(["--rollback-on-failure"] if is_strict else []))
         if self.variant == DEFAULTS:
             policy = self.manager.get(f"/services/{self.name}_web")["Spec"]["UpdateConfig"]
             assert (policy["Order"], policy["FailureAction"]) == ("start-first", "rollback")
+        return printed
 
     def inspect_container(self, service: str) -> dict[str, Any]:
         (task,) = self.manager.wait_running(f"{self.name}_{service}", 1)
@@ -126,7 +127,13 @@ class Site(NamedTuple):
     def wait_for_takeover(self) -> None:
         path = filtered("/tasks", service=[f"{self.name}_web"])
         wait_until(
-            lambda: sum(task["Status"]["State"] == "running" for task in self.manager.get(path)) == 1,
+            lambda: (
+                sum(
+                    task["Status"]["State"] == "running" and "Reserve" not in task["Shoal"]
+                    for task in self.manager.get(path)
+                )
+                == 1
+            ),
             what="the previous version has stopped",
             every=1,
         )

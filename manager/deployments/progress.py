@@ -91,6 +91,7 @@ class ServiceProgress(Struct, frozen=True, kw_only=True, gc=False):
     """True if the service should be serving, but no task of any version is ready."""
     old_serving: int = 0
     """Number of ready tasks with an earlier spec."""
+    has_reserve: bool = False
     is_rolled_back: bool = False
     """True if the service failed by being rolled back. The counts then describe the rollback."""
     is_idle: bool = False
@@ -165,6 +166,7 @@ def get_service_progress(
         steps=min(len(updated), desired) + min(len(healthy), desired) + _count_hook_steps(snapshot, service),
         min_uptime=max((_get_min_uptime(snapshot, replica) for replica in healthy), default=0.0),
         is_down=desired > 0 and not (is_job or healthy or any(map(_may_be_serving, replicas))),
+        has_reserve=any(task.is_reserve for replica in replicas for task in replica.others),
         old_serving=sum(task.is_desired and task.is_ready for replica in replicas for task in replica.others),
         skipped=skipped,
         tasks=tuple(replica.current[-1] for replica in replicas if replica.current),
@@ -329,7 +331,7 @@ def _is_serving(replica: _Replica) -> bool:
 
 def _may_be_serving(replica: _Replica) -> bool:
     """Like `_is_serving`, but include tasks on standby that are known to respond."""
-    tasks = (task for task in (*replica.current, *replica.others) if task.is_desired)
+    tasks = (task for task in (*replica.current, *replica.others) if task.is_desired or task.is_reserve)
     return any(task.is_ready or task.is_partly_ready for task in tasks)
 
 

@@ -191,7 +191,10 @@ def get_drain_time(snapshot: Snapshot, service: Service, released_at: int) -> fl
     times = (
         inf if task.state is TaskState.RUNNING else task.state_since / SECOND
         for task in snapshot.tasks_of(service.id).values()
-        if task.created_at < released_at and not (task.is_desired or is_task_unreachable(snapshot, task))
+        if task.created_at < released_at
+        and not (
+            task.is_desired or task.is_reserve or task.was_reserve or is_task_unreachable(snapshot, task)
+        )
     )
     return max(times, default=0.0)
 

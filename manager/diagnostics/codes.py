@@ -37,6 +37,8 @@ PROBLEM_CODES: Mapping[str, str] = {
     "update-tried": "update_awaiting_promotion",
     "update-failed": "update_rolled_back",
     "rollback-withheld": "rollback_withheld",
+    "reserve": "task_in_reserve",
+    "reserve-answering": "reserve_answering",
     "update-available": "image_update_available",
     "versions-unknown": "image_update_check_failed",
     "schedule": "invalid_schedule",

@@ -51,6 +51,9 @@ def iter_task_reasons(snapshot: Snapshot, task: Task) -> Iterator[str]:
         # Report this first, because the rest of the task's status may be stale.
         yield node_failure
     node = snapshot.nodes.get(task.node_id)
+    if task.is_reserve:
+        yield f"in reserve{_format_node_suffix(node)}: it answers only if no task of the new version can"
+        return
     if not task.is_desired:
         yield f"shutdown requested, but still {task.state.api_name}{_format_node_suffix(node)}"
         return
@@ -194,7 +197,7 @@ def _explain_start_delay(snapshot: Snapshot, task: Task) -> str:
         return _describe_start_time(task)
     stopping = []
     for other in snapshot.tasks_of_slot(*slot_of(task)):
-        if not other.is_desired and not other.state.is_terminal and other.id != task.id:
+        if other.assigned_state >= TaskState.SHUTDOWN and not other.state.is_terminal and other.id != task.id:
             stopping.append(other)
     return "waiting for the previous task to stop" if stopping else ""
 

@@ -14,6 +14,7 @@ from manager.dispatcher import web
 from manager.dispatcher.nodes import is_node_lost
 from manager.dispatcher.shared_addresses import get_routed_addresses, is_backend
 from manager.queries.availability.readiness_checks import get_check
+from manager.queries.availability.reserves import can_answer
 from manager.queries.availability.roles import get_role
 from manager.queries.availability.serving import Serving, get_serving, is_node_up
 from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
@@ -238,6 +239,7 @@ def drain_endpoint(endpoint: ServiceEndpoint) -> ServiceEndpoint | None:
             backend,
             ready=False,
             fallback=False,
+            reserve=False,
             standby=False,
             role="",
             target_ports={},
@@ -280,13 +282,15 @@ def task_to_backend(snapshot: Snapshot, task: Task, service_name: str) -> Backen
     is_started = task.state >= TaskState.STARTING
     node, serving = snapshot.nodes.get(task.node_id), get_serving(snapshot, task)
     is_lost = is_started and is_node_lost(node)
+    is_reserve = can_answer(snapshot, task)
     return Backend(
         task_id=task.id,
         node_id=task.node_id,
         slot=task.slot,
         affinity_index=task.affinity_index,
         ready=serving is Serving.FULL,
-        fallback=Serving.NONE < serving < Serving.FULL,
+        fallback=is_reserve or Serving.NONE < serving < Serving.FULL,
+        reserve=is_reserve,
         unconfirmed=serving is Serving.UNCONFIRMED and task.is_ready,
         standby=task.is_on_standby and task.is_desired and is_node_up(node),
         closed_ports=task.closed_ports,

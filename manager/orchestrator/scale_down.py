@@ -10,10 +10,11 @@ from typing import NamedTuple
 
 from manager.orchestrator.primary_order import find_primary_slots
 from manager.queries.availability.disruption import get_main_service
+from manager.queries.availability.reserves import find_reserve, has_serving_task
 from manager.queries.availability.serving import Serving, get_serving
 from manager.queries.services.replicas import get_anonymous_volumes, get_project_id
 from manager.scheduler.requirements import get_spread_labels
-from manager.store.indexes import Slot
+from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import get_node_attribute
 from shoal_common.api.ids import Id
@@ -55,8 +56,11 @@ def sort_for_removal(
 
     locations = {node_id: locate(node_id) for node_id in {node_id for _, node_id in slots.values()}}
     primaries = find_primary_slots(snapshot, service)
+    reserve = find_reserve(snapshot, service.id)
+    # The reserve ends with its slot.
+    kept = {slot_of(reserve)} if reserve and not has_serving_task(snapshot, service) else primaries
     replicas = [
-        _Replica((slot in primaries, serving, slot in canaries, bool(node_id)), locations[node_id], slot)
+        _Replica((slot in kept, serving, slot in canaries, bool(node_id)), locations[node_id], slot)
         for slot, (serving, node_id) in slots.items()
     ]
     return [replica.slot for replica in _interleave(replicas, 0)]

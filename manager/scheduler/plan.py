@@ -6,6 +6,7 @@ node and only go through the filters. See docs/design/scheduling.md.
 """
 
 from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property
 from operator import attrgetter
 
 from msgspec import UNSET, Struct
@@ -109,7 +110,7 @@ def schedule_tasks(
         task = snapshot.tasks.get(task_id)
         if task is None or task.service_id not in snapshot.services:
             continue  # a removed service's task could start alongside its successor on the same volume
-        if task.state is TaskState.PENDING and task.is_desired:
+        if task.state is TaskState.PENDING and (task.is_desired or task.is_reserve):
             pending.append(task)
 
     # Schedule replacement tasks first, so that they get their predecessors' capacity.
@@ -342,7 +343,10 @@ class _SchedulingPass:
                 self._assign(task, affinity, *selection)
                 return
         # No node has spare capacity. Fall back to the capacity that the task's predecessor will release.
-        if not self._try_predecessor_node(task, requirements, affinity):
+        if not (
+            self._try_predecessor_node(task, requirements, affinity)
+            or self._take_reserved_room(task, requirements.exclude_nodes(affinity.fenced))
+        ):
             self._mark_unschedulable(task, picker.get_error(affinity.fenced))
 
     def _try_previous_node(self, task: Task, requirements: Requirements) -> bool:
@@ -414,6 +418,8 @@ class _SchedulingPass:
             return
         # A draining primary node still accepts the task until the data has moved.
         failed_filter = self._check_node(node_id, task, requirements, is_primary=volume.has_data)
+        if failed_filter is not None and self._take_reserved_room(task, requirements, node_id):
+            return
         if failed_filter is not None:
             reason = describe_node_unavailability(self._snapshot, node_id)
             blocked_reason = f", which {reason}" if reason else f": {failed_filter.format_reason(1)}"
@@ -456,7 +462,8 @@ class _SchedulingPass:
         is_primary = is_awaiting_volume_move(self._snapshot, main_task)
         failed_filter = self._check_node(main_task.node_id, task, requirements, is_primary=is_primary)
         if failed_filter is not None:
-            self._mark_unschedulable(task, format_scheduling_error({failed_filter: 1}))
+            if not self._take_reserved_room(task, requirements, main_task.node_id):
+                self._mark_unschedulable(task, format_scheduling_error({failed_filter: 1}))
             return
         self._assign(
             task,
@@ -469,7 +476,8 @@ class _SchedulingPass:
         """Confirm that a global service task can run on its preassigned node, or leave it pending."""
         failed_filter = self._check_node(task.node_id, task, requirements)
         if failed_filter is not None:
-            self._mark_unschedulable(task, format_scheduling_error({failed_filter: 1}))
+            if not self._take_reserved_room(task, requirements, task.node_id):
+                self._mark_unschedulable(task, format_scheduling_error({failed_filter: 1}))
             return
         if self._wait_if_silent(task, task.node_id):
             return
@@ -494,6 +502,41 @@ class _SchedulingPass:
                     requirements, build_requirements(self._snapshot.template_of(predecessor))
                 )
         return self._node_set.get_capacity(node_id).check_fit(requirements, replica_count)
+
+    @cached_property
+    def _reserves(self) -> dict[Id, list[Task]]:
+        """By node, the reserves that hold resources. Those that are already stopping come first."""
+        by_node: dict[Id, list[Task]] = {}
+        for service_id in sorted(self._snapshot.services):
+            for task in self._snapshot.select_tasks(
+                service_id, lambda task: task.is_reserve or task.was_reserve
+            ):
+                if holds_resources(task):
+                    by_node.setdefault(task.node_id, []).append(task)
+        return dict(sorted(by_node.items(), key=lambda item: all(task.is_reserve for task in item[1])))
+
+    def _take_reserved_room(self, task: Task, requirements: Requirements, node_id: Id = "") -> bool:
+        """End as many of a node's reserves as the task needs in order to fit. Return False if none help.
+
+        The task waits for them without an error, which would make drains and rollouts give up on it.
+        """
+        if task.is_reserve or not requirements.consumes_capacity:
+            return False
+        for candidate in (node_id,) if node_id else self._reserves:
+            missing, needed = requirements, []
+            for reserve in sorted(self._reserves.get(candidate, ()), key=attrgetter("is_reserve", "id")):
+                rest = subtract_requirements(missing, build_requirements(self._snapshot.template_of(reserve)))
+                needed += [reserve] * (rest != missing)
+                missing = rest
+                if needed and self._check_node(candidate, task, missing) is None:
+                    for each in needed:
+                        self._reserves[candidate].remove(each)
+                        if each.is_reserve:
+                            self.changes.append(Expect(kind=Kind.TASK, id=each.id, base=each.version))
+                            self.changes.append(TaskChange(id=each.id, desired_state=TaskState.SHUTDOWN))
+                    self.unschedulable.append(task.id)
+                    return True
+        return False
 
     def _wait_if_silent(self, task: Task, node_id: Id) -> bool:
         """Leave the task pending until its node is back or down. Return False if the node is not silent.

@@ -79,6 +79,8 @@ def _subtract(new: SiteMetrics, old: SiteMetrics) -> RequestCounts:
         local=max(0, new.local_responses - old.local_responses),
         abandoned=max(0, new.abandoned - old.abandoned),
         known_paths=_subtract_paths(new, old),
+        reserve_successes=max(0, new.reserve_responses[0] - old.reserve_responses[0]),
+        reserve_errors=max(0, new.reserve_responses[1] - old.reserve_responses[1]),
     )
 
 

@@ -239,7 +239,7 @@ def select_current_tasks(
     by_slot: dict[tuple[str, str], list[Json]] = {}
     for task in sorted(tasks, key=lambda task: (_is_active(task), str(task.get("CreatedAt") or ""))):
         # Tasks can outlive their service briefly.
-        if service := by_id.get(task["ServiceID"]):
+        if (service := by_id.get(task["ServiceID"])) and not (task.get("Shoal") or {}).get("Reserve"):
             key = task["ServiceID"], format_slot(service, task) or task.get("NodeID")
             older = by_slot.get(key, ()) if with_predecessors else ()
             by_slot[key] = [*(old for old in older if _is_active(old) and is_running(old)), task]

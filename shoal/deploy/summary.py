@@ -114,11 +114,15 @@ def build_summary(
     known = {key: value for key, value in responses.items() if not isinstance(value, CliError)}
     nodes = {node["ID"]: node for node in known.get("nodes", ())}
     requests = {entry["ServiceID"]: entry for entry in known.get("traffic", {}).get("Requests", ())}
-    tasks, last_states = defaultdict(list), {}
+    tasks, reserves, last_states = defaultdict(list), defaultdict(list), {}
     for task in known.get("tasks", ()):  # oldest first
         last_states[task["ServiceID"]] = task["Status"]["State"]
         if task["Status"]["State"] not in TERMINAL_STATES and task["DesiredState"] not in TERMINAL_STATES:
             tasks[task["ServiceID"]].append(task)
+        elif _get_options(task).get("Reserve") and task["Status"]["State"] == "running":
+            reserves[task["ServiceID"]].append(
+                f"previous version: 1 in reserve {_format_nodes([task], nodes)}".rstrip()
+            )
     rows, latest = [], (known.get("revisions") or [{}])[0]
     for service in sorted(services, key=lambda service: natural_sort_key(service["Spec"]["Name"])):
         if get_run_service(service):
@@ -142,7 +146,9 @@ def build_summary(
                     if check["URL"] in addresses
                 ],
                 requests=format_requests(requests[key]) if key in requests else "",
-                rollout=[] if _is_job(service) else _describe_rollout(service, tasks[key], nodes),
+                rollout=[]
+                if _is_job(service)
+                else reserves[key] + _describe_rollout(service, tasks[key], nodes),
                 volumes=[
                     VolumeSummary(volume["Name"], label_volume(stack, volume), _describe_backup(volume, now))
                     for volume in select_volumes(service, known.get("volumes", ()))

@@ -63,6 +63,9 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     registry_auth: str = ""
     # 5 s, the default of `--drain-timeout`.
     drain_timeout: int = 5_000_000_000
+    is_reserve: bool = False
+    has_fallback: bool = False
+    """True if an old task can take over, so a closed port counts at once. Older nodes ignore it."""
     request_timeout: int = 0
     """For a stopping task, the time until which open HTTP ingress requests extend `drain_timeout`."""
     endpoint_version: int = 0

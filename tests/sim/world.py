@@ -35,6 +35,7 @@ from tests.sim.invariants.consensus import ConsensusChecker, ManagerObserver
 from tests.sim.invariants.containers import ContainerChecker
 from tests.sim.invariants.deployments import DeploymentChecker
 from tests.sim.invariants.releases import ReleaseChecker
+from tests.sim.invariants.reserves import ReserveChecker
 from tests.sim.invariants.serving import ServingChecker
 from tests.sim.invariants.store import StoreChecker
 from tests.sim.invariants.violation import Violation
@@ -105,6 +106,7 @@ class World:
             DeploymentChecker(self),
             ReleaseChecker(self),
             ServingChecker(self),
+            ReserveChecker(self),
             self.ledger,
         ]
         self.blips = BlipChecker(self)

@@ -33,6 +33,7 @@ from shoal_common.kernel.netns import get_netns_path, read_netns_inode
 from worker.data_plane import port_check, runtime_files, self_test
 from worker.data_plane.bridges import BridgeManager
 from worker.data_plane.datapath import DNS_UNAVAILABLE_PREFIX, Datapath, ReconcileResult
+from worker.data_plane.kernel.connection_resets import reset_idle_connections
 from worker.data_plane.kernel.connections import (
     ANY_ADDRESS,
     find_open_ports,
@@ -393,6 +394,7 @@ class DataPlane:
             )
         if has_hostnames and result.services is not None:
             await self._ingress.follow_tasks(result.services, result.is_on_trial)
+            await self._requests.follow_reserves(result.services)
         self._web_pass = _WebPass(state.view.services, web_inputs, has_hostnames)
 
         self._problem_reporter.report(
@@ -704,6 +706,19 @@ class DataPlane:
             local_task.namespace,
             (*local_task.addresses.values(), local_task.gateway_address),
         )
+
+    def has_ready_peer(self, task_id: Id) -> bool:
+        task = self._state.tasks.get(task_id)
+        service = None if task is None else self._state.view.services.get(task.service_id)
+        return service is not None and any(
+            other.ready and other.task_id != task_id for other in service.backends
+        )
+
+    async def close_idle_connections(self, task_id: Id) -> None:
+        task = self._state.tasks.get(task_id)
+        if task is not None and self._datapath.can_enter_namespaces and await self.count_connections(task_id):
+            listeners = await self.get_listeners(task_id, task.pid) or Listeners()
+            await asyncio.to_thread(reset_idle_connections, task.pid, listeners.ports)
 
     async def wait_for_requests(self, task_id: Id) -> None:
         """Wait for the requests that may be open on the task, unless that would prolong an outage."""

@@ -12,10 +12,11 @@ application's log, and a server that is busy or frozen passes them.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
+from shoal_common.aio.clock import align_interval
 from shoal_common.aio.supervise import background
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.network.port_mismatch import (
@@ -45,6 +46,8 @@ CLOSED_TIMEOUT = 8.5
 
 The worker notices within 3 s and then checks every second, so this is 9 to 12 s after the port closed.
 """
+CLOSE_WATCH_PERIOD, CLOSE_WATCH_INTERVAL = 180.0, 0.1
+"""For how many seconds, and how often, a newly ready task is checked if an old task can take over."""
 SETTLE_TIME = 2.5
 """Seconds that an additional port must stay open to count as served."""
 FULL_CHECK_INTERVAL = 60.0
@@ -99,6 +102,7 @@ class PortWatcher:
         self._has_health_check = False
         self._has_new_ports = False
         self._started_at = 0.0
+        self._is_watching_closely = False
         self._next_full_check_at = 0.0
         self._exposed = self._open = frozenset[int]()
         """The exposed ports at the last full check, and those of them that were open."""
@@ -213,6 +217,27 @@ class PortWatcher:
             return ""
         return self._report_ports(listeners)
 
+    async def watch_closely(self, check: Callable[[], Awaitable[None]]) -> None:
+        """Call `check` as soon as a task that has a fallback closes a port. The proxy retries only briefly."""
+        recorder, remaining = self._recorder, CLOSE_WATCH_PERIOD
+        self._is_watching_closely = recorder.task.has_fallback
+        while (
+            self._is_watching_closely
+            and remaining > 0
+            and not (recorder.record.state.is_terminal or recorder.task.is_reserve)
+        ):
+            await self._context.clock.sleep(
+                align_interval(self._context.clock.monotonic(), CLOSE_WATCH_INTERVAL)
+            )
+            if recorder.record.status.ready and self._pid:
+                remaining -= CLOSE_WATCH_INTERVAL
+                needed = list_needed_ports(recorder.task, recorder.record.status)
+                if needed and self._context.sandbox.find_open_ports(
+                    recorder.task.id, self._pid, needed
+                ) not in (needed, None):
+                    await check()
+        self._is_watching_closely = False
+
     def is_opening_internal(self) -> bool:
         """Return True if the task has recently started, and may yet open its first internal port."""
         return self._internal is not None and self._is_observable and self._internal.is_opening()
@@ -248,7 +273,8 @@ class PortWatcher:
         needed = list_needed_ports(task, status)
         closed = needed - listeners.ports if status.ready else ()
         self._closed_since = {port: self._closed_since.get(port, now) for port in closed}
-        is_lost = any(now - since >= CLOSED_TIMEOUT for since in self._closed_since.values())
+        timeout = 0.0 if self._is_watching_closely else CLOSED_TIMEOUT
+        is_lost = any(now - since >= timeout for since in self._closed_since.values())
 
         # A port that closes only briefly is not worth a write to the cluster's state.
         mismatch = status.port_mismatch

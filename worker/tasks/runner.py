@@ -262,9 +262,29 @@ class TaskRunner:
     async def run(self) -> None:
         """Reconcile the task until it is fully removed."""
         self._recorder.initialize()
-        async with background(self._exit_watcher.run, self._role_monitor.run, self._check_trial.run):
+        async with background(
+            self._exit_watcher.run, self._role_monitor.run, self._check_trial.run, self._follow_releases
+        ):
             while await self._reconcile_once():
                 pass
+
+    async def _follow_releases(self) -> None:
+        """Watch the task's ports while it is new, and move its clients on while it is in reserve."""
+        clock, sandbox, task_id = self._context.clock, self._context.sandbox, self.task.id
+
+        def is_superseded() -> bool:
+            return self.task.is_reserve and self._is_running() and sandbox.has_ready_peer(task_id)
+
+        await self._port_watcher.watch_closely(self.check_ports)
+        while True:
+            await self._wakeups.wait_until(lambda _: self.task.is_reserve)
+            if is_superseded():
+                await self._wait_drained()
+            # A browser's keep-alive connection to a published port would go on showing the old version.
+            while is_superseded():
+                await sandbox.close_idle_connections(task_id)
+                await clock.sleep(1.0)
+            await clock.sleep(1.0)
 
     async def _reconcile_once(self) -> bool:
         """Inspect the container and execute one action. Return False once the task is fully removed."""

@@ -86,7 +86,7 @@ def scan_slots(snapshot: Snapshot, now: int) -> Steps[SlotScan]:
                 mismatches[task.service_id] = min(task, worst, key=_rank_mismatch)
             # Fast path: nearly all tasks in a healthy cluster are running and ready.
             if status.state is running and status.ready:
-                ready_tasks += task.node_id not in down_node_ids
+                ready_tasks += task.node_id not in down_node_ids and not task.is_reserve
                 if not task.quick_failures and not status.warning and not status.new_volumes:
                     continue
             is_live = task.desired_state < shutdown and not status.state.is_terminal

@@ -30,6 +30,7 @@ from manager.diagnostics.checks.nodes import check_manager_count, check_nodes, c
 from manager.diagnostics.checks.receivers import check_receivers
 from manager.diagnostics.checks.replica_identity import check_replica_identity
 from manager.diagnostics.checks.requests import check_requests
+from manager.diagnostics.checks.reserves import add_reserves
 from manager.diagnostics.checks.restores import name_restores
 from manager.diagnostics.checks.roles import check_roles
 from manager.diagnostics.checks.second_servers import check_second_servers
@@ -136,7 +137,7 @@ def build_cluster_status(
         *check_wireguard(snapshot),
     ]
     findings = merge_findings(snapshot, findings, at)
-    findings = [*name_restores(snapshot, findings, at)]
+    findings = add_reserves(snapshot, [*name_restores(snapshot, findings, at)])
     return ClusterStatus(
         problems=tuple(problem for problem in findings if not problem.is_note),
         notes=tuple(problem for problem in findings if problem.is_note),

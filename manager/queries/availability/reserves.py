@@ -6,16 +6,16 @@ node is told to keep it running. `manager.orchestrator.reserves` begins and ends
 
 from manager.queries.availability.serving import Serving, get_serving
 from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
-from manager.queries.availability.update_order import should_start_first
+from manager.queries.availability.update_order import get_update_config, should_start_first
 from manager.queries.services.sidecars import find_sidecars
 from manager.queries.services.template_equivalence import are_equivalent_templates
 from manager.store.snapshot import Snapshot
-from manager.web.routes import get_allocated_routes
 from manager.web.version_rules import needs_own_routes
 from shoal_common.api.features import RESERVES
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Service, Task
-from shoal_common.api.states import NodeState
+from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.specs import Resources
+from shoal_common.api.states import NodeState, UpdateState
 
 
 def find_reserve(snapshot: Snapshot, service_id: Id) -> Task | None:
@@ -30,11 +30,31 @@ def can_be_reserve(snapshot: Snapshot, service: Service, task: Task) -> bool:
         return True  # a rollback is about to make it a replica again
     return (
         _allows_reserve(snapshot, service, task)
-        and not any(
-            has_writable_mounts(each) or each.stateful or each.host_ports or each.companion_of
-            for each in (old, new)
-        )
+        and not any(map(_is_exclusive, (old, new)))
         and {each.target for each in old.spec.networks} <= {each.target for each in new.spec.networks}
+    )
+
+
+def _is_exclusive(template: Template) -> bool:
+    """Return True if a task holds something that two versions should not share, or that others wait for."""
+    reservations = (template.spec.resources or Resources()).reservations
+    has_device = (
+        template.devices or template.device_requests or (reservations and reservations.generic_resources)
+    )
+    return has_writable_mounts(template) or bool(
+        template.stateful or template.host_ports or template.companion_of or has_device
+    )
+
+
+def may_fall_back(snapshot: Snapshot, service: Service, task: Task) -> bool:
+    """Return True if an old task stands behind this one, as a reserve or as a replica that may become one."""
+    status = service.update_status
+    if task.template_version != service.template_version or status is None:
+        return False
+    return find_reserve(snapshot, service.id) is not None or (
+        status.state is UpdateState.UPDATING
+        and get_update_config(service).failure_action not in ("pause", "continue")
+        and _allows_reserve(snapshot, service, task)
     )
 
 
@@ -66,7 +86,7 @@ def is_answering(snapshot: Snapshot, reserve: Task) -> bool:
 
 def has_serving_task(snapshot: Snapshot, service: Service) -> bool:
     """Return True if some replica ranks above a reserve on all of the service's routes."""
-    routed = {route.port for route in get_allocated_routes(service)}
+    routed = set(service.endpoint.web.ports if service.endpoint and service.endpoint.web else ())
     tasks = snapshot.select_tasks(
         service.id, lambda task: task.is_desired and routed.isdisjoint(task.closed_ports)
     )

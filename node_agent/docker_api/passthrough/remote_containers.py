@@ -285,6 +285,7 @@ def list_named_tasks(snapshot: Snapshot, name: str, *, with_exited: bool = False
                     task.state in (TaskState.STARTING, TaskState.RUNNING)
                     or (with_exited and _get_container_id(task))
                 )
+                and not task.is_reserve
                 and (has_name or get_compose_name(snapshot, task) == name)
                 and may_use_name(snapshot, service, name)
             )

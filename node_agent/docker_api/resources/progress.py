@@ -118,6 +118,7 @@ def progress_to_json(progress: ServiceProgress) -> Json:
         "IsDown": progress.is_down,
         "OldServing": progress.old_serving,
         "MainService": progress.main_service,
+        **({"HasReserve": True} if progress.has_reserve else {}),
     }
 
 

@@ -155,12 +155,13 @@ def _task_event(
 
 def _task_state_attributes(task: Task | None) -> Mapping[str, str]:
     if task is None:
-        return {"state": "", "desiredstate": "", "ready": "false", "role": ""}
+        return {"state": "", "desiredstate": "", "ready": "false", "role": "", "reserve": "false"}
     return {
         "state": task.state.api_name,
         "desiredstate": task.desired_state.api_name,
         "ready": "true" if task.is_ready else "false",
         "role": get_reported_role(task.status),
+        "reserve": "true" if task.is_reserve else "false",
     }
 
 

@@ -66,6 +66,8 @@ def task_to_json(task: Task, snapshot: Snapshot, *, shared_views: ViewProvider =
         "Volumes": None,
         "Shoal": {"Ready": task.is_ready, "SpecVersion": task.template_version},
     }
+    if task.is_reserve:
+        view["Shoal"]["Reserve"] = True
     if role := _role(task, snapshot):
         view["Shoal"]["Role"] = role
     if task.node_id:
@@ -131,6 +133,8 @@ def task_to_brief_json(task: Task, snapshot: Snapshot) -> Json:
         "DesiredState": task.desired_state.api_name,
         "Shoal": {"Ready": task.is_ready, "SpecVersion": task.template_version, **_never_ran_field(task)},
     }
+    if task.is_reserve:
+        view["Shoal"]["Reserve"] = True
     if role := _role(task, snapshot):
         view["Shoal"]["Role"] = role
     if task.node_id:

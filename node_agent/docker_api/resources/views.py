@@ -306,10 +306,10 @@ def _update_status_to_json(status: UpdateStatus, code: str, message: str) -> Jso
 def service_status_to_json(service: Service, snapshot: Snapshot) -> Json:
     """Return a service's task counts.
 
-    As in Docker, a task that is about to stop still counts as running.
+    As in Docker, a task that is about to stop still counts as running. A reserve never does.
     """
     is_job = service_mode(service.spec) in _JOB_MODES
-    tasks = list(snapshot.tasks_of(service.id).values())
+    tasks = list(snapshot.select_tasks(service.id, lambda task: not task.is_reserve and not task.was_reserve))
     if is_job:  # count only the current run
         tasks = [task for task in tasks if task.job_iteration == service.job_iteration]
     running = sum(task.state is TaskState.RUNNING and _is_on_live_node(task, snapshot) for task in tasks)

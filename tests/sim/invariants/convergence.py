@@ -50,6 +50,9 @@ def _check_workloads(world, snapshot):
         if container.task_id not in stored:
             yield f"{container} runs without a running task"
     for task in snapshot.tasks.values():
+        service = snapshot.services.get(task.service_id)
+        if task.is_reserve and service and (_awaits_user(service) or find_obstacle(world, service)):
+            continue
         if not task.state.is_terminal and (not task.is_desired or task.service_id not in snapshot.services):
             yield f"task {task.id} should have stopped, but is {task.state.api_name}"
     for volume in snapshot.volumes.values():

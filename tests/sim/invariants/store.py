@@ -54,7 +54,7 @@ class StoreChecker:
     def _check_task(self, snapshot, old, new):
         if (
             new.state < old.state
-            or new.desired_state < old.desired_state
+            or new.assigned_state < old.assigned_state
             or old.node_id not in ("", new.node_id)
         ):
             raise Violation("task-lifecycle", f"a task went from {old} to {new}")

@@ -1,4 +1,4 @@
-"""Resets TCP connections to a former primary or a lost task. Blocking; runs on the worker thread.
+"""Resets TCP connections to a former primary, a lost task or a reserve. Blocking; runs on a thread.
 
 Deleting the conntrack entry makes the client's next packet draw a reset. That is not enough for a client that
 is idle or awaits a reply from a dead node, so it is also told directly:
@@ -21,7 +21,7 @@ from itertools import zip_longest
 from pathlib import Path
 
 from shoal_common.api.ids import Id
-from shoal_common.kernel.netlink import Netlink, NetlinkRequest
+from shoal_common.kernel.netlink import Netlink, NetlinkRequest, parse_attributes
 from shoal_common.kernel.netns import enter_netns, get_netns_path, read_netns_inode
 from worker.data_plane.kernel.conntrack import (
     FlowTuple,
@@ -49,7 +49,11 @@ _NETLINK_SOCK_DIAG, _NETLINK_NETFILTER = 4, 12
 _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
 _OPEN_STATES = 1 << 1 | 1 << 2 | 1 << 4 | 1 << 5
 """ESTABLISHED, SYN_SENT, FIN_WAIT1 and FIN_WAIT2: the states in which a socket waits for its peer."""
-_DIAG_HEADER = struct.Struct("=BB2xI")
+_DIAG_HEADER = struct.Struct("=BBBxI")
+_DIAG_MESSAGE_SIZE, _DIAG_INFO = 72, 2
+_TCP_INFO = struct.Struct("=24xI16xI4xI88xI")
+"""Unacknowledged segments, milliseconds since data was last sent and received, and unsent bytes."""
+_IDLE_MILLISECONDS = 1000
 _SOCKET_ID = struct.Struct("!HH16s16s12x")
 _IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 _TCP_HEADER = struct.Struct("!HHIIBBHHH")
@@ -151,7 +155,7 @@ def _log_failure() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        log.warning("data plane: cannot reset the connections to a former primary or lost task: %s", error)
+        log.warning("data plane: cannot reset the connections to a replaced or lost task: %s", error)
 
 
 def _find_namespace(namespaces: Mapping[Id, tuple[int, int]], task_id: Id) -> str:
@@ -211,11 +215,34 @@ def _abort_connections(namespace: Path | str | None, connections: Collection[Flo
         _abort_sockets(namespace, lambda connection: connection in connections)
 
 
-def _abort_sockets(namespace: Path | str | None, is_stale: Callable[[FlowTuple], bool]) -> None:
+def reset_idle_connections(pid: int, ports: Collection[int]) -> None:
+    """Reset the idle connections from other hosts to these ports of a process."""
+    with _log_failure():
+        _abort_sockets(
+            get_netns_path(pid),
+            lambda each: each.source_port in ports and each.source != each.destination,
+            only_idle=True,
+        )
+
+
+def _is_idle(message: bytes) -> bool:
+    """Return True if the socket's own side spoke last, a while ago, and all of that has arrived."""
+    info = parse_attributes(message, _DIAG_MESSAGE_SIZE).get(_DIAG_INFO, b"")
+    if len(info) < _TCP_INFO.size:
+        return False
+    unacknowledged, sent, received, unsent = _TCP_INFO.unpack_from(info)
+    return not unacknowledged and not unsent and received >= sent >= _IDLE_MILLISECONDS
+
+
+def _abort_sockets(
+    namespace: Path | str | None, is_stale: Callable[[FlowTuple], bool], *, only_idle: bool = False
+) -> None:
     """Abort the open sockets that match. The local end is the source."""
     with closing(Netlink(_NETLINK_SOCK_DIAG, namespace=namespace)) as netlink:
         for family in (socket.AF_INET, socket.AF_INET6):
-            header = _DIAG_HEADER.pack(family, socket.IPPROTO_TCP, _OPEN_STATES)
+            header = _DIAG_HEADER.pack(
+                family, socket.IPPROTO_TCP, only_idle << (_DIAG_INFO - 1), _OPEN_STATES
+            )
             # The task may have closed the socket, and the kernel may lack IPv6 or CONFIG_INET_DIAG_DESTROY.
             ignored = (errno.ENOENT, errno.ESTALE, errno.EOPNOTSUPP)
             try:
@@ -226,7 +253,9 @@ def _abort_sockets(namespace: Path | str | None, is_stale: Callable[[FlowTuple],
                 raise
             # Use the listed IDs, which include a cookie. By address alone, the kernel would fall back to the
             # listening socket.
-            socket_ids = (message[4 : 4 + _SOCKET_ID.size] for message in messages)
+            socket_ids = (
+                message[4 : 4 + _SOCKET_ID.size] for message in messages if not only_idle or _is_idle(message)
+            )
             netlink.execute(
                 *(
                     NetlinkRequest(

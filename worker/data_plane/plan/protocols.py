@@ -18,13 +18,13 @@ Protocols = tuple[tuple[tuple[str, str], ...], tuple[Rewrite, ...]]
 
 def select_protocols(backends: Iterable[Backend]) -> Protocols:
     """Return the protocols of the tasks that get the requests. A tie goes to the outdated ones."""
-    ready, fallbacks = Counter[Protocols](), Counter[Protocols]()
+    ready, reserves, fallbacks = Counter[Protocols](), Counter[Protocols](), Counter[Protocols]()
     for backend in backends:
         if backend.ready or backend.fallback:
-            (ready if backend.ready or backend.closed_ports else fallbacks)[
-                backend.protocols, backend.rewrites
-            ] += 1
-    counts = ready or fallbacks
+            others = reserves if backend.reserve else fallbacks
+            group = ready if backend.ready or backend.closed_ports else others
+            group[backend.protocols, backend.rewrites] += 1
+    counts = ready or reserves or fallbacks
     return max(counts, key=lambda protocols: (counts[protocols], protocols), default=((), ()))
 
 

@@ -134,6 +134,8 @@ class PublishedPort(Value, frozen=True, kw_only=True):
     """For a port that is limited to the primary, the only tasks that keep their established connections."""
     old_targets: Mapping[str, int] = {}
     """The container port of each local task that predates a change of `target`, by address."""
+    is_on_reserve: bool = False
+    """True while the port leads to the service's reserve."""
 
     def get_target(self, address: str) -> int:
         """Return the container port of the local task with this address."""

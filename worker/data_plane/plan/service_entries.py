@@ -227,9 +227,9 @@ def rank_backend(
         return None, None, None  # the managers agree that the node is gone, so refuse clients at once
     # A node that catches up after a pause must not turn away the connections that others forward to it.
     is_ready = backend.ready or (backend.unconfirmed and local is not None)
-    # Among fallbacks, a task that has been ready beats one that is still starting.
+    # Among fallbacks, a task that has been ready beats one that is still starting. The reserve is in between.
     was_ready = backend.unconfirmed or bool(backend.closed_ports)
-    rank = 2 * is_unreachable if is_ready else 4 + 4 * is_unreachable + 2 * (not was_ready)
+    rank = 2 * is_unreachable if is_ready else 4 + 4 * is_unreachable + 2 * (not was_ready) - backend.reserve
     # A VIP leads to all ports. Published ports that the task has closed are ranked by `rank_for_port`.
     published = 2 * is_unreachable if backend.standby and backend.closed_ports else rank
     peer = nodes.peers.get(backend.node_id)
@@ -280,7 +280,9 @@ def build_task_entries(
         if address := backend.addresses.get(network.network_id):
             on_networks[network.network_id] = ServiceOnNetwork(
                 remote={} if peer is None else {address: peer.addr},
-                dns_names=_build_task_names(backend, address, service.stack, groups),
+                dns_names=_build_task_names(
+                    backend, address, service.stack, () if backend.reserve else groups
+                ),
             )
     if peer is not None:
         for network_id, address in backend.addresses.items():
@@ -399,6 +401,8 @@ def _list_destination_facts(
         facts.append(((group, "affinity_backends"), backend.task_id, destination))
     if service.web is not None:
         facts.append(((group, "tasks"), format_task_key(backend), destination))
+    if backend.reserve:
+        facts.append(((group, "reserve"), backend.task_id, None))
     if standing.sticky_slot is not None:
         facts.append(((group, "sticky_slots"), standing.sticky_slot, destination))
     return facts
@@ -510,6 +514,7 @@ def _build_published_ports(
             if port.published_port in web_ports
             else EMPTY_MAP,
             tasks=get_destinations(port, "tasks") if port.published_port in web_ports else EMPTY_MAP,
+            is_on_reserve=bool(get_destinations(port, "reserve")),
             primaries=dict(get_total("claims")) if group == PRIMARY else None,
             old_targets=dict(
                 sorted(get_total("old_targets", format_port_key(port.protocol, port.published_port)))

@@ -45,6 +45,8 @@ class SiteMetrics(Value, frozen=True, kw_only=True):
     abandoned: int = 0
     """Requests whose clients gave up waiting for a task. They are counted from the request log."""
     known_paths: Mapping[int, PathFailures] = {}
+    reserve_responses: tuple[int, int] = (0, 0)
+    """The successes and errors of the service's reserves."""
 
 
 class CounterReading(Value, frozen=True, kw_only=True):
@@ -93,6 +95,14 @@ def parse_counters(output: str) -> CounterReading | None:
             counts[key + LOCAL_OFFSET + BUCKET_FACTOR + 4 * CLASS_FACTOR] += client_errors
             counts[key + BUCKET_FACTOR + 5 * CLASS_FACTOR] += server_errors
     return CounterReading(pid=int(pid[1]), counts=dict(counts))
+
+
+def count_task_responses(counts: Mapping[int, int]) -> tuple[int, int]:
+    """Return the successes and errors, apart from the proxy's own redirects and refusals."""
+    responses = summarize_counters(
+        {key: count for key, count in counts.items() if key < LOCAL_OFFSET}
+    ).responses
+    return responses["2xx"] + responses["3xx"], responses["5xx"]
 
 
 def summarize_counters(counts: Mapping[int, int]) -> SiteMetrics:

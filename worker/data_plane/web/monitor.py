@@ -11,9 +11,17 @@ from shoal_common.aio.clock import Clock
 from shoal_common.api.ids import Id
 from shoal_common.api.ingress.web import LOG_ALL, LOG_OFF
 from shoal_common.api.network.endpoint import ServiceEndpoint
+from worker.data_plane.plan.service_state import NO_SERVICES, ServiceState
+from worker.data_plane.plan.shards import diff_maps
 from worker.data_plane.web.driver import WebProxy
 from worker.data_plane.web.known_paths import KnownPaths
-from worker.data_plane.web.metrics import RequestTotals, SiteMetrics, summarize_counters
+from worker.data_plane.web.metrics import (
+    CLASS_FACTOR,
+    RequestTotals,
+    SiteMetrics,
+    count_task_responses,
+    summarize_counters,
+)
 from worker.data_plane.web.request_log import READ_INTERVAL, RequestSampler
 from worker.interfaces import RequestBatch
 
@@ -30,6 +38,10 @@ class RequestMonitor:
         self._verbose = self._muted = frozenset[Id]()
         self._sampler = RequestSampler()
         self._paths = KnownPaths()
+        self._services = NO_SERVICES
+        self._reserve_ports = frozenset[int]()
+        self._reserve_totals = RequestTotals()
+        """The part of the totals that was counted while a port led to its service's reserve."""
         self._lock = asyncio.Lock()
         """Keeps the readings in order."""
         self._totals = RequestTotals()
@@ -53,6 +65,22 @@ class RequestMonitor:
         self._verbose = frozenset(service_id for service_id, site in sites.items() if site.log == LOG_ALL)
         self._muted = frozenset(service_id for service_id, site in sites.items() if site.log == LOG_OFF)
 
+    async def follow_reserves(self, services: ServiceState) -> None:
+        """Read the counters whenever a reserve gains or loses a port, because the proxy knows no tasks."""
+        changed, removed = diff_maps(self._services.ports, services.ports)
+        ports = self._reserve_ports - {
+            number for protocol, number in (*changed, *removed) if protocol == "tcp"
+        }
+        ports |= {
+            port.port
+            for key in changed
+            for port in services.list_ports(key)
+            if port.web and port.is_on_reserve
+        }
+        if ports != self._reserve_ports:
+            await self._update_totals()
+        self._services, self._reserve_ports = services, ports
+
     async def fetch_metrics(self) -> dict[Id, SiteMetrics]:
         """Return the metrics of each service that has hostnames."""
         if self._owners:
@@ -63,6 +91,7 @@ class RequestMonitor:
                 failing_paths=self._sampler.get_failing_paths(service_id, now=self._clock.wall()),
                 abandoned=self._sampler.abandoned[service_id],
                 known_paths=self._paths.get_failures(service_id),
+                reserve_responses=count_task_responses(self._reserve_totals.by_service.get(service_id, {})),
             )
             for service_id in self._owners.values()
         }
@@ -72,6 +101,14 @@ class RequestMonitor:
             reading = await self._proxy.fetch_counters()
             if reading is None or reading == self._totals.last:
                 return
+            counts = {
+                key: count
+                for key, count in reading.counts.items()
+                if key % CLASS_FACTOR in self._reserve_ports
+            }
+            self._reserve_totals = replace(self._reserve_totals, last=self._totals.last).add(
+                replace(reading, counts=counts), self._owners
+            )
             self._totals = self._totals.add(reading, self._owners)
             # The file is in memory. Without it, the next daemon starts from HAProxy's own counters.
             with suppress(OSError):

@@ -73,6 +73,7 @@ export function taskOf(task, services) {
     desired: task.DesiredState,
     ready: task.Shoal?.Ready ?? status.State === "running",
     role: task.Shoal?.Role ?? "",
+    ...(task.Shoal?.Reserve && { reserve: true }),
     reason: reasonText(status.Err ?? "", spec?.TaskTemplate?.ContainerSpec?.Image),
     exit: status.ContainerStatus?.ExitCode ?? 0,
     spec: task.Shoal?.SpecVersion ?? 0,
@@ -145,6 +146,7 @@ function changedTask(before, id, told, event, services) {
     desired: told["desiredstate.new"] ?? row.desired,
     ready: told["ready.new"] ? told["ready.new"] === "true" : row.ready,
     role: told["role.new"] ?? row.role ?? "",
+    ...((row.reserve || told["reserve.new"]) && { reserve: told["reserve.new"] !== "false" }),
     spec: Number(told.specversion ?? row.spec),
     ...(told.jobiteration && { run: Number(told.jobiteration) }),
     reason: reasonText(

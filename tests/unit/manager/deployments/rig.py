@@ -20,6 +20,7 @@ from manager.deployments.progress import get_service_progress
 from manager.loops.leader_loop import LeaderLoop
 from manager.orchestrator.controller import Orchestrator
 from manager.orchestrator.secret_versions.controller import SecretVersionController
+from manager.queries.availability.reserves import is_answering
 from manager.scheduler.controller import Scheduler
 from manager.scheduler.explain import explain_permanent_rejections
 from manager.store.store import Store
@@ -116,8 +117,9 @@ class Rig:
         return self.get(name).spec.task_template.container.image
 
     def serving(self, name):
-        """Return the images of the service's ready tasks."""
+        """Return the images of the service's ready tasks. A reserve counts while it answers."""
         tasks = self.snapshot.tasks_of(self.get(name).id).values()
+        tasks = [task for task in tasks if not task.is_reserve or is_answering(self.snapshot, task)]
         return sorted(self.snapshot.template_of(task).spec.container.image for task in tasks if task.is_ready)
 
     def restarts(self, name):
@@ -276,7 +278,7 @@ class Rig:
         return self.clock.wall() - task.status.timestamp if task.state is TaskState.RUNNING else 0
 
     def _next_status(self, task, image):
-        if not task.is_desired:
+        if task.assigned_state >= TaskState.SHUTDOWN:
             return TaskStatus(state=TaskState.SHUTDOWN)
         if self.outage and image.startswith("v"):
             image = self.outage

@@ -177,7 +177,7 @@ function saysOf(task, state, failures) {
   return {
     serves: "",
     unready: "not ready",
-    stops: "stopping",
+    stops: task.reserve ? "in reserve" : "stopping",
     waits: waitsFor(task.reason),
     unheard: "unknown",
   }[state];

@@ -125,7 +125,9 @@ function ofTask(action, facts, at) {
       step: STEPS.has(state) || (state === "pending" && !reason),
     };
   }
-  if (facts["desiredstate.new"] === "shutdown" || facts["desiredstate.new"] === "remove") {
+  if (facts["reserve.new"] === "true") return { ...row, does: `is in reserve${where}`, step: true };
+  const desired = facts["desiredstate.new"] ?? (facts["reserve.new"] && "shutdown");
+  if (desired === "shutdown" || desired === "remove") {
     return { ...row, does: `is stopping${where}`, step: true };
   }
   return {

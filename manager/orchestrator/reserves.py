@@ -1,0 +1,178 @@
+"""Begins and ends a service's reserve. See `manager.queries.availability.reserves`. Pure.
+
+The slots stop old tasks as usual, and the stop of the last one is postponed, so a reserve needs no more room
+than its update did. The scheduler ends it for a task that needs that room. A new leader restarts its minute.
+"""
+
+from msgspec.structs import replace
+
+from manager.orchestrator.context import ReconcileContext
+from manager.orchestrator.drift import (
+    has_equivalent_template,
+    is_node_down,
+    is_task_unschedulable,
+    with_template,
+)
+from manager.orchestrator.policies import is_paused, is_updating
+from manager.orchestrator.slots import is_task_final
+from manager.orchestrator.working_version import (
+    PROBATION_PERIOD,
+    find_previous_version,
+    is_working,
+    takes_traffic,
+)
+from manager.queries.availability.reserves import can_be_reserve, find_reserve, has_serving_task
+from manager.queries.availability.serving import is_serving
+from manager.queries.services.rollback_decisions import get_decision
+from manager.queries.services.stopped import is_stopped
+from manager.queries.services.template_equivalence import are_equivalent_templates
+from manager.store.indexes import slot_of
+from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Expect, Put, TaskChange
+from shoal_common.api.features import RESERVES
+from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.states import Kind, TaskState
+
+_RECHECK_INTERVAL = 1.0
+
+
+# -- beginning -----------------------------------------------------------------------------------------------
+def keep_last_task(service: Service, context: ReconcileContext, checkpoint: int) -> None:
+    """Postpone one stop if the changes since `checkpoint` stop the last old tasks that serve."""
+    snapshot = context.snapshot
+    if not is_updating(service) and not is_paused(service):
+        return
+    stops = {
+        change.id: index
+        for index, change in enumerate(context.changes[checkpoint:], checkpoint)
+        if isinstance(change, TaskChange) and change.desired_state in (TaskState.SHUTDOWN, TaskState.REMOVE)
+    }
+    if not stops or (previous := find_previous_version(snapshot, service)) is None:
+        return
+    replaced = []
+    for task in snapshot.select_tasks(
+        service.id, lambda task: task.is_desired and has_equivalent_template(snapshot, task, previous)
+    ):
+        if is_serving(snapshot, task):
+            if task.id not in stops:
+                return
+            if context.changes[stops[task.id]] == TaskChange(id=task.id, desired_state=TaskState.SHUTDOWN):
+                replaced.append(task)
+    if not replaced:
+        return
+    if (inherited := find_reserve(snapshot, service.id)) and inherited.id not in stops:
+        context.set_desired_state(inherited, TaskState.SHUTDOWN)
+    # Scaling down removes the highest slots first.
+    last = min(replaced, key=lambda task: (task.slot, task.id))
+    if context.volatile.is_on_probation(service) and _is_worth_keeping(last, service, context):
+        context.changes[stops[last.id]] = _postpone_stop(last)
+
+
+def _postpone_stop(task: Task) -> TaskChange:
+    return TaskChange(id=task.id, desired_state=TaskState.SHUTDOWN, is_reserve=True)
+
+
+def _is_worth_keeping(task: Task, service: Service, context: ReconcileContext) -> bool:
+    snapshot = context.snapshot
+    old, new = snapshot.template_of(task), snapshot.templates[service.id, service.template_version]
+    return (
+        (takes_traffic(service) or _serves_vip(task, service))
+        and not are_equivalent_templates(_strip_restart(old), _strip_restart(new))
+        and _may_stay(snapshot, service, task)
+        and context.get_eviction_reason(task, service) is None
+        # An older node would rank it like a task that is still starting.
+        and all(
+            node.description.feature_level >= RESERVES.level or is_node_down(node)
+            for node in snapshot.nodes.values()
+        )
+    )
+
+
+def _serves_vip(task: Task, service: Service) -> bool:
+    """Clients of a dnsrr service, and an external Traefik, connect to the tasks themselves."""
+    has_vip = service.spec.endpoint_spec is None or service.spec.endpoint_spec.mode != "dnsrr"
+    has_proxy = any(label.startswith("traefik.http.") for label in service.spec.labels)
+    return bool(task.status.internal_ports) and has_vip and not has_proxy
+
+
+def _strip_restart(template: Template) -> Template:
+    container = replace(template.spec.container, secrets=())
+    return replace(template, spec=replace(template.spec, container_spec=container, force_update=0))
+
+
+def _may_stay(snapshot: Snapshot, service: Service, task: Task) -> bool:
+    return not is_stopped(service.spec) and can_be_reserve(snapshot, service, task)
+
+
+# -- ending --------------------------------------------------------------------------------------------------
+def plan(service: Service, context: ReconcileContext) -> bool:
+    """Advance the service's reserve. Return True if that changed a task, so that the slots must wait."""
+    checkpoint = len(context.changes)
+    if reserve := find_reserve(context.snapshot, service.id):
+        _reconcile(reserve, service, context)
+    elif (decision := get_decision(service)) and context.snapshot.feature_level >= RESERVES.level:
+        # Shoal 1.3.0 started a task of the previous version beside a failing release.
+        task = context.snapshot.tasks.get(decision.task_id)
+        if (
+            task is not None
+            and task.is_desired
+            and not context.is_up_to_date(task, service)
+            and _may_stay(context.snapshot, service, task)
+        ):
+            context.changes.append(_postpone_stop(task))
+    if len(context.changes) == checkpoint:
+        return False
+    context.expect_unchanged(service)
+    context.deferred.append(service.id)
+    return True
+
+
+def _reconcile(reserve: Task, service: Service, context: ReconcileContext) -> None:
+    snapshot, now = context.snapshot, context.timestamp.monotonic
+    since = context.volatile.reserves.setdefault(reserve.id, now)
+    # An inherited reserve is no way back for the next release if the version in between works.
+    previous = find_previous_version(snapshot, service)
+    is_way_back = previous is None or has_equivalent_template(snapshot, reserve, previous)
+    is_failing = not _has_working_task(snapshot, service) or (is_way_back and is_paused(service))
+    is_on_probation = is_way_back and (is_updating(service) or context.volatile.is_on_probation(service))
+    if not _may_stay(snapshot, service, reserve) or is_task_unschedulable(reserve):
+        context.set_desired_state(reserve, TaskState.SHUTDOWN)
+    elif reserve.state.is_terminal or context.get_eviction_reason(reserve, service) is not None:
+        due_at = since + min(2**reserve.restarts - 1, PROBATION_PERIOD)
+        is_restarted = reserve.state.is_terminal and (is_failing or is_on_probation)
+        if is_restarted and now < due_at:
+            context.requeue_at(due_at, service.id)
+            return
+        context.set_desired_state(reserve, TaskState.SHUTDOWN)
+        if is_restarted or is_failing:
+            _restart(reserve, service, context)
+    elif context.is_up_to_date(reserve, service) and service.canaries is None:
+        context.changes.append(Expect(kind=Kind.TASK, id=reserve.id, base=reserve.version))
+        context.changes.append(TaskChange(id=reserve.id, desired_state=TaskState.RUNNING))
+    elif is_failing:
+        pass
+    elif now < since + PROBATION_PERIOD or is_on_probation:
+        context.requeue_at(max(since + PROBATION_PERIOD, now + _RECHECK_INTERVAL), service.id)
+    else:
+        context.set_desired_state(reserve, TaskState.SHUTDOWN)
+
+
+def _has_working_task(snapshot: Snapshot, service: Service) -> bool:
+    ready = snapshot.select_tasks(service.id, lambda task: task.is_desired and task.status.may_get_traffic)
+    return has_serving_task(snapshot, service) and any(is_working(snapshot, task) for task in ready)
+
+
+def _restart(reserve: Task, service: Service, context: ReconcileContext) -> None:
+    version = with_template(context.snapshot, service, reserve.template_version)
+    if version is None or is_task_final(reserve, context) or context.is_up_to_date(reserve, service):
+        return
+    if not reserve.slot and context.get_eviction_reason(reserve, service) is not None:
+        return  # a global task can't move
+    if context.create_task(version, slot_of(reserve), TaskState.RUNNING, restarts=reserve.restarts + 1):
+        created = context.changes.pop()
+        assert isinstance(created, Put)
+        context.changes.append(
+            Put(
+                object=replace(created.object, desired_state=TaskState.SHUTDOWN, is_reserve=True, canary_of=0)
+            )
+        )

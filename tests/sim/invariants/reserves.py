@@ -1,0 +1,36 @@
+"""A service has at most one reserve, which is never a replica or a second writer, and never comes back."""
+
+from manager.dispatcher.service_endpoints import task_to_backend
+from manager.orchestrator.drift import has_equivalent_template
+from shoal_common.api.states import Kind, TaskState
+from tests.sim.invariants.violation import Violation
+
+
+class ReserveChecker:
+    def __init__(self, world):
+        self._counts = world.counts
+
+    def check_entry(self, entry):
+        for old, new in entry.get_changed(Kind.TASK):
+            if new and new.is_reserve:
+                self._counts["reserves"] += not (old and old.is_reserve)
+                _check_reserve(entry.after, new)
+            elif new and old and old.is_reserve and new.is_desired:
+                self._counts["reserves that became replicas"] += 1
+                if not has_equivalent_template(entry.after, new, entry.after.services[new.service_id]):
+                    raise Violation("reserve", f"{new.id} became a replica of another version")
+
+
+def _check_reserve(snapshot, task):
+    template, backend = snapshot.template_of(task), task_to_backend(snapshot, task, "")
+    faults = {
+        "is not the only one": sum(other.is_reserve for other in snapshot.tasks_of(task.service_id).values())
+        > 1,
+        "is a replica": task.desired_state is not TaskState.SHUTDOWN or (backend and backend.ready),
+        "can write data": template.stateful
+        or any(not mount.read_only for mount in template.spec.container.mounts),
+        "was already told to stop": task.was_reserve,
+    }
+    for fault, applies in faults.items():
+        if applies:
+            raise Violation("reserve", f"reserve {task.id} {fault}")

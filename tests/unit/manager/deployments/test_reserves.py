@@ -1,0 +1,263 @@
+"""The last old task of an update stays in reserve, answers only when no new task can, and gives way."""
+
+from asyncio import sleep
+
+import pytest
+from msgspec.structs import replace
+
+from manager.dispatcher.assign import build_assigned_task
+from manager.dispatcher.service_endpoints import task_to_backend
+from manager.queries.availability.reserves import find_reserve
+from manager.web.traffic import TrafficHistory
+from node_agent.docker_api.passthrough.remote_containers import list_named_tasks
+from node_agent.docker_api.resources.task_views import task_to_json
+from node_agent.docker_api.resources.views import service_status_to_json
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.commands import CreateNetwork, CreateSecret
+from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts
+from shoal_common.api.ingress.web import Web, WebRoute
+from shoal_common.api.reports import TaskStatus
+from shoal_common.api.secret_references import FileTarget, SecretReference
+from shoal_common.api.services.rollback_decisions import RollbackDecision, RollbackOutcome
+from shoal_common.api.specs import (
+    ContainerSpec,
+    GlobalMode,
+    Mount,
+    NetworkSpec,
+    Reservations,
+    Resources,
+    SecretSpec,
+    ServiceMode,
+    UpdateConfig,
+)
+from shoal_common.api.states import Availability, TaskState, UpdateState
+from tests.remedies.admission import status
+from tests.unit.manager.deployments.rig import service, with_rig
+
+ROLLS_BACK = UpdateConfig(parallelism=1, order="start-first", failure_action="rollback")
+ROUTES = Web(routes=(WebRoute(host="a.test", port=80),), plain=True)
+GIB = 1 << 30
+
+
+def web(image, *, mounts=(), secrets=(), **fields):
+    container = ContainerSpec(image=image, mounts=mounts, secrets=secrets)
+    return service("web", container=container, **{"update_config": ROLLS_BACK, "web": ROUTES, **fields})
+
+
+def reserving(definition, size=GIB):
+    spec, extensions = definition
+    resources = Resources(reservations=Reservations(memory_bytes=size))
+    return replace(spec, task_template=replace(spec.task_template, resources=resources)), extensions
+
+
+def get_reserve(rig):
+    return find_reserve(rig.snapshot, rig.get("web").id)
+
+
+def list_running(rig):
+    tasks = (task for task in rig.snapshot.tasks.values() if task.state is TaskState.RUNNING)
+    return sorted(rig.snapshot.template_of(task).spec.container.image for task in tasks)
+
+
+async def release(rig, *versions):
+    await rig.execute(CreateNetwork(id="ingress", spec=NetworkSpec(name="ingress", ingress=True)))
+    for version in versions or (web("v1"), web("v2")):
+        await rig.deploy(version)
+        await sleep(10)
+
+
+async def hold(rig, **fields):
+    await release(rig, web("v1", **fields), web("close-9", **fields))
+    await rig.put(
+        rig.get("web"), update_status=replace(rig.get("web").update_status, state=UpdateState.PAUSED)
+    )
+    await sleep(100)
+    assert rig.serving("web") == ["v1"]
+
+
+async def drain(rig, node_id):
+    node = rig.snapshot.nodes[node_id]
+    await rig.put(node, spec=replace(node.spec, availability=Availability.DRAIN))
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {},
+        {"replicas": 3},
+        {"replicas": 3, "update_config": replace(ROLLS_BACK, parallelism=0)},
+        {"mode": ServiceMode(global_=GlobalMode())},
+    ],
+)
+@with_rig
+async def test_one_old_task_stays_for_the_probation(rig, case):
+    await release(rig, web("v1", **case), web("v2", **case))
+    assert rig.states[-1] == "successful"
+    await sleep(50)
+    assert list_running(rig).count("v1") == 1
+    assert set(rig.serving("web")) == {"v2"}
+    await sleep(15)
+    assert "v1" not in list_running(rig)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"update_no_reserve": True},
+        {"web": None},
+        {"mounts": (Mount(type="bind", source="/srv", target="/srv"),)},
+        {"update_config": replace(ROLLS_BACK, order="stop-first")},
+        {"update_config": replace(ROLLS_BACK, failure_action="pause")},
+    ],
+)
+@with_rig
+async def test_other_services_have_no_reserve(rig, case):
+    await release(rig, web("v1", **case), web("v2", **case))
+    assert list_running(rig) == ["v2"]
+
+
+@pytest.mark.parametrize("case", ["cluster", "node"])
+@with_rig
+async def test_older_feature_level_has_no_reserve(rig, case):
+    node = rig.snapshot.nodes["n2"]
+    if case == "node":
+        await rig.put(node, description=replace(node.description, feature_level=16))
+    else:
+        await rig.put(rig.snapshot.cluster, feature_level=16)
+    await release(rig)
+    assert list_running(rig) == ["v2"]
+
+
+@pytest.mark.parametrize("case", ["restart", "secret", "option", "zero", "drain"])
+@with_rig
+async def test_reserve_ends_early(rig, case):
+    await release(rig)
+    if case == "restart":
+        await rig.execute(rig.build_restart("web"))
+    elif case == "secret":
+        await rig.execute(CreateSecret(id="key", spec=SecretSpec(name="key", data=b"1")))
+        secret = SecretReference(secret_id="key", secret_name="key", file=FileTarget(name="key"))
+        await rig.deploy(web("v2", secrets=(secret,)))
+    elif case == "drain":
+        await drain(rig, get_reserve(rig).node_id)
+    else:
+        await rig.update(*web("v2", update_no_reserve=case == "option", replicas=int(case != "zero")))
+    await sleep(3)
+    assert list_running(rig) == ([] if case == "zero" else ["v2"])
+
+
+@pytest.mark.parametrize("case", [GIB, 2 * GIB])
+@with_rig
+async def test_reserve_gives_way_only_to_a_task_that_then_fits(rig, case):
+    for node in rig.snapshot.nodes.values():
+        resources = replace(node.description.resources, memory_bytes=GIB)
+        await rig.put(node, description=replace(node.description, resources=resources))
+    await release(rig, reserving(web("v1")), reserving(web("v2")))
+    await rig.deploy(reserving(service("db", "db"), case))
+    for _ in range(50):
+        await sleep(0.02)
+        assert case > GIB or not any(task.status.err for task in rig.snapshot.tasks.values())
+    assert list_running(rig) == ["db" if case == GIB else "v1", "v2"]
+
+
+@with_rig
+async def test_reserve_is_shutting_down_for_everyone_but_its_node(rig):
+    await release(rig)
+    snapshot, reserve = rig.snapshot, get_reserve(rig)
+    assert task_to_json(reserve, snapshot)["DesiredState"] == "shutdown"
+    assert service_status_to_json(rig.get("web"), snapshot)["RunningTasks"] == 1
+    assert [task.is_desired for task in list_named_tasks(snapshot, "shop-web-1")] == [True]
+    assigned = build_assigned_task(snapshot, reserve, previous=None, version=1)
+    assert (assigned.desired_state, assigned.compose_name) == (TaskState.RUNNING, "")
+    backend = task_to_backend(snapshot, reserve, "")
+    assert (backend.ready, backend.fallback, backend.reserve) == (False, True, True)
+
+
+@with_rig
+async def test_status_reports_a_problem_only_while_the_reserve_answers(rig):
+    await release(rig, web("v1"), web("close-12"))
+    report = status(rig.snapshot, at=rig.clock.wall())
+    assert not report.problems
+    assert "task_in_reserve" in [note.code for note in report.notes]
+    await sleep(4)
+    assert [item.code for item in status(rig.snapshot, at=rig.clock.wall()).problems] == ["reserve_answering"]
+
+
+@with_rig
+async def test_new_task_restarts_beside_the_reserve_across_an_election(rig):
+    await release(rig, web("v1"), web("crash-12"))
+    reserve = get_reserve(rig)
+    await rig.change_leader()
+    await sleep(8)
+    assert rig.serving("web") == ["crash-12"]
+    assert get_reserve(rig) == reserve
+
+
+@with_rig
+async def test_return_to_its_version_makes_the_reserve_a_replica(rig):
+    await hold(rig)
+    reserve = get_reserve(rig)
+    await rig.deploy(web("v1"))
+    await sleep(100)
+    assert [task.id for task in rig.snapshot.tasks.values() if task.is_desired] == [reserve.id]
+    assert list_running(rig) == ["v1"]
+
+
+@with_rig
+async def test_fix_inherits_the_reserve_and_the_next_release_replaces_it(rig):
+    await hold(rig)
+    for image, running in (("slow", ["v1"]), ("v3", ["v1", "v3"]), ("v4", ["v3", "v4"])):
+        await rig.deploy(web(image))
+        await sleep(20)
+        assert list_running(rig) == running
+
+
+@with_rig
+async def test_stalled_update_does_not_prolong_an_earlier_reserve(rig):
+    await release(rig, web("v1"), web("v2"), web("slow"))
+    await sleep(45)
+    assert list_running(rig) == ["v2"]
+
+
+@pytest.mark.parametrize("case", ["crash", "drain", "scale"])
+@with_rig
+async def test_held_service_keeps_a_reserve(rig, case):
+    await hold(rig, replicas=2)
+    reserve = get_reserve(rig)
+    if case == "crash":
+        await rig.proposer.propose([TaskChange(id=reserve.id, status=TaskStatus(state=TaskState.FAILED))])
+    elif case == "drain":
+        await drain(rig, reserve.node_id)
+    else:
+        await rig.update(*web("close-9"))
+    await sleep(15)
+    assert rig.serving("web") == ["v1"]
+
+
+@with_rig
+async def test_trial_task_of_an_older_leader_becomes_the_reserve(rig):
+    await hold(rig)
+    old, live = get_reserve(rig), rig.get("web")
+    trial = replace(old, id="trial", desired_state=TaskState.RUNNING, is_reserve=False, attachments=())
+    decision = RollbackDecision(version=live.state_version, outcome=RollbackOutcome.TRYING, task_id="trial")
+    await rig.proposer.propose(
+        [
+            TaskChange(id=old.id, desired_state=TaskState.REMOVE),
+            Put(object=trial),
+            Put(object=replace(live, rollback_decision=decision), base=live.version),
+        ]
+    )
+    await sleep(5)
+    assert get_reserve(rig).id == "trial"
+    assert rig.serving("web") == ["v1"]
+
+
+@pytest.mark.parametrize(
+    ("successes", "errors", "since", "works"),
+    [(1, 0, 990, True), (0, 0, 990, False), (99, 1, 990, False), (1, 0, 1001, False), (1, 0, 300, False)],
+)
+def test_reserve_works_after_successes_without_errors(successes, errors, since, works):
+    history = TrafficHistory()
+    counts = RequestCounts(requests=200, reserve_successes=successes, reserve_errors=errors)
+    history.record(NodeTraffic(5000, {"web": counts}), now=1000)
+    assert history.has_reserve_worked("web", since) is works
