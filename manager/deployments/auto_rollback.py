@@ -8,6 +8,7 @@ from manager.orchestrator.downgrades import find_downgrades
 from manager.queries.services.secret_versions import get_file_references, with_data_versions
 from manager.queries.stacks.revisions import is_revisioned, unpack_content
 from manager.store.snapshot import Snapshot
+from manager.web.access_rules import explain_lost_access
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
@@ -47,18 +48,21 @@ def choose_rollback(snapshot: Snapshot, deployment: Deployment) -> RollbackChoic
             if candidate.state is not state or candidate.code == REQUESTS_FAILING:
                 continue
             if state is DeploymentState.SUCCESSFUL or not _is_same_release(other, revision):
-                return _spare_databases(snapshot, deployment, other)
+                return _check_target(snapshot, deployment, other)
     return RollbackChoice(obstacle="no earlier revision was successful" if earlier else "")
 
 
-def _spare_databases(snapshot: Snapshot, deployment: Deployment, target: Revision) -> RollbackChoice:
-    """Choose the target, unless only databases have changed, or it has one of them under another name."""
+def _check_target(snapshot: Snapshot, deployment: Deployment, target: Revision) -> RollbackChoice:
+    """Choose the target, unless it drops an access rule, or only a downgrade of a database leads there."""
     snapshot = replace(snapshot, deployments=snapshot.deployments.set(deployment.id, deployment))
-    if not (kept := find_downgrades(snapshot, target)):
+    kept, services = find_downgrades(snapshot, target), unpack_content(target).services
+    if lost := explain_lost_access(snapshot, {name: services[name] for name in services if name not in kept}):
+        return RollbackChoice(obstacle=lost)
+    if not kept:
         return RollbackChoice(to=target.number)
     later = (item.summary for item in snapshot.revisions_of(target.stack) if item.number > target.number)
     changed = {name for item in later for name in (*item.created, *item.updated, *item.removed)}
-    if changed <= kept.keys() or kept.keys() - unpack_content(target).services.keys():
+    if changed <= kept.keys() or kept.keys() - services.keys():
         return RollbackChoice(obstacle="; ".join(kept.values()))
     return RollbackChoice(to=target.number, kept=tuple(kept))
 

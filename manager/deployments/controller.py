@@ -21,12 +21,13 @@ from manager.deployments.outcome import NEVER, RolloutTimers, Step, mark_failed,
 from manager.deployments.probation import plan_probation
 from manager.deployments.verdict import RequestWatch, is_under_review, plan_verdict
 from manager.loops.commit import try_commit
-from manager.orchestrator.releases.probation import HeartbeatCheck, Probation
+from manager.orchestrator.context import HeartbeatCheck
+from manager.orchestrator.releases.probation import Failure
+from manager.orchestrator.releases.state import ReleaseState
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Changes, Snapshot
 from manager.store.store import Store
-from manager.web.traffic import TrafficHistory
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.stall_detector import StallDetector
 from shoal_common.api.changes import Change, Put
@@ -67,10 +68,8 @@ class _Watch(Struct, kw_only=True):
     revision_version: int
     """Distinguishes a deployment from one of a removed stack that had the same name."""
     timers: RolloutTimers
-    probations: dict[Id, Probation] = {}
+    suspicions: dict[Id, Failure | None] = {}
     requests: RequestWatch = field(default_factory=RequestWatch)
-    tasks_due_at: float = 0.0
-    """When the probation looks at the tasks again. The frequent passes for requests skip them."""
     due_at: float = 0.0
     not_before: float = 0.0
 
@@ -85,13 +84,13 @@ class DeploymentController:
         actions: DeploymentActions,
         remove_old_images: Callable[[str], Awaitable[None]],
         has_heartbeat: HeartbeatCheck,
-        traffic: TrafficHistory,
+        releases: ReleaseState,
     ) -> None:
         """`remove_old_images` takes a stack name. It must finish in bounded time and not raise."""
         self.stall_detector = StallDetector("deployment controller")
         self._store, self._proposer, self._clock = store, proposer, clock
         self._actions, self._remove_old_images = actions, remove_old_images
-        self._has_heartbeat, self._traffic = has_heartbeat, traffic
+        self._has_heartbeat, self._releases = has_heartbeat, releases
         self._watches: dict[Id, _Watch] = {}
         self._cleaning: set[Id] = set()
         """Deployments whose image cleanup is in progress."""
@@ -144,7 +143,7 @@ class DeploymentController:
         )
         for key, watch in self._watches.items():
             if stacks is None or key in keys or snapshot.deployments[key].stack in stacks:
-                watch.due_at, watch.tasks_due_at = min(watch.due_at, watch.not_before), 0.0
+                watch.due_at = min(watch.due_at, watch.not_before)
 
     def _update_watch(self, snapshot: Snapshot, key: Id) -> None:
         deployment = snapshot.deployments.get(key)
@@ -181,10 +180,6 @@ class DeploymentController:
             step = await asyncio.to_thread(plan_step, snapshot, deployment, watch.timers, reading)
         else:
             step = plan_step(snapshot, deployment, watch.timers, reading)
-        if any(
-            probation.unobserved for key, probation in watch.probations.items() if key in deployment.probation
-        ):
-            tasks = 0  # the scan is bounded, and the verdict waits for it
         watch.not_before = now + max(MIN_PASS_INTERVAL, tasks * PASS_INTERVAL_PER_TASK)
         watch.due_at = step.wake_at
         try:
@@ -192,21 +187,24 @@ class DeploymentController:
         except (StaleSnapshot, Unavailable) as error:
             log.debug("deployment %s: commit failed, will retry: %s", key, error)
             watch.due_at = watch.not_before = self._clock.monotonic() + RETRY_DELAY
-            watch.tasks_due_at = watch.requests.due_at = 0.0
+            watch.requests.due_at = 0.0
 
     def _plan_after_rollout(
         self, snapshot: Snapshot, deployment: Deployment, watch: _Watch, now: ClockReading
     ) -> Step:
         verdict = plan_verdict(
-            snapshot, deployment, self._traffic, watch.requests, now, has_heartbeat=self._has_heartbeat
+            snapshot,
+            deployment,
+            self._releases.traffic,
+            watch.requests,
+            now,
+            has_heartbeat=self._has_heartbeat,
         )
         step, deployment = verdict, verdict.deployment
         if deployment.state is not DeploymentState.SUCCESSFUL or not deployment.probation:
             return step
-        if watch.tasks_due_at <= now.monotonic:
-            step = plan_probation(snapshot, deployment, watch.probations, now.monotonic, self._has_heartbeat)
-            watch.tasks_due_at = step.wake_at
-        return replace(step, wake_at=min(verdict.wake_at, watch.tasks_due_at))
+        step = plan_probation(snapshot, deployment, self._releases, watch.suspicions, now.monotonic)
+        return replace(step, wake_at=min(verdict.wake_at, step.wake_at))
 
     async def _commit(self, snapshot: Snapshot, before: Deployment, step: Step, watch: _Watch) -> None:
         status = step.deployment

@@ -1,8 +1,8 @@
 """Probation: detects a revision that fails soon after its deployment succeeded. Pure.
 
 A deployment succeeds quickly, so that clients need not wait. Its services then stay on probation, and it
-fails after all if one of them breaks. Only the list of services is stored. The rule is in
-`manager.orchestrator.releases.probation`.
+fails after all if one of them breaks. Only the list of services is stored. The verdicts come from
+`manager.orchestrator.releases.judge`.
 
 Probation ends with the next revision, because that one may be what breaks the old tasks.
 """
@@ -12,57 +12,53 @@ from msgspec.structs import replace
 from manager.deployments.auto_rollback import was_modified
 from manager.deployments.outcome import Step, mark_failed
 from manager.deployments.progress import get_service_progress
-from manager.orchestrator.releases.judge import can_roll_back, is_judged_by_trial
-from manager.orchestrator.releases.outages import Outages
+from manager.orchestrator.releases.outages import has_excuse
 from manager.orchestrator.releases.probation import (
-    CONFIRMATION_PERIOD,
+    RECHECK_INTERVAL,
     Failure,
-    HeartbeatCheck,
-    Judge,
-    Probation,
-    Release,
     find_crash,
 )
+from manager.orchestrator.releases.state import ReleaseState
 from manager.orchestrator.working_version import group_current_tasks
-from manager.queries.services.rollback_decisions import get_decision, has_followed, is_trying_previous
+from manager.queries.services.rollback_decisions import (
+    get_hold,
+    has_followed,
+)
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressState
-from shoal_common.api.services.rollback_decisions import RollbackOutcome
 from shoal_common.api.stacks.deployments import REQUESTS_FAILING, Deployment, DeploymentState, Revision
 
 
 def plan_probation(
     snapshot: Snapshot,
     deployment: Deployment,
-    probations: dict[Id, Probation],
+    releases: ReleaseState,
+    suspicions: dict[Id, Failure | None],
     now: float,
-    has_heartbeat: HeartbeatCheck,
 ) -> Step:
-    """Return the next step of a successful deployment, and record what is observed in `probations`."""
-    revision, judge = snapshot.revisions[deployment.id], Judge(snapshot, now, has_heartbeat)
-    watched = []
+    """Return the next step of a successful deployment. `suspicions` remembers each service's latest crash."""
+    revision, is_over = snapshot.revisions[deployment.id], True
     for service in _list_services(snapshot, deployment):
-        probation = probations.setdefault(service.id, Probation(started_at=now, last_incident_at=now))
         if was_modified(service, revision):
-            failure = probation.suspicion  # a user had to repair the service
+            failure = suspicions.get(service.id)  # a user had to repair the service
         else:
-            rolls_back = revision.options.rollback_on_failure or can_roll_back(service)
-            release = Release(
-                began_at=revision.created_at, finished_at=deployment.finished_at, rolls_back=rolls_back
+            failure, probation = (
+                _find_own_action(snapshot, revision, service),
+                releases.probations.get(service.id),
             )
-            failure = _find_own_rollback(snapshot, revision, service) or _defer_to_trial(
-                snapshot, revision, service, probation, judge.observe(service, release, probation), now=now
-            )
-            watched.append(probation)
+            if probation is None or probation.revision_version != revision.version:
+                is_over = False  # the judge has yet to see this revision
+            else:
+                failure, suspicions[service.id] = failure or probation.verdict, probation.suspicion
+                is_over &= probation.is_over
         if failure is not None:
             # `apply` stamps the time again, which identifies the automatic rollback.
             return Step(deployment=replace(_fail(deployment, service.spec.name, failure), finished_at=0))
-    if all(probation.ends_at <= now for probation in watched):
+    if is_over:
         return Step(deployment=replace(deployment, probation=()))
-    wake_times = (probation.get_wake_time(now) for probation in watched)
-    return Step(deployment=deployment, wake_at=min(time for time in wake_times if time > now))
+    return Step(deployment=deployment, wake_at=now + RECHECK_INTERVAL)
 
 
 def end_probation(snapshot: Snapshot, deployment: Deployment) -> Deployment:
@@ -75,12 +71,11 @@ def end_probation(snapshot: Snapshot, deployment: Deployment) -> Deployment:
         return ended
     if deployment.code == REQUESTS_FAILING:  # suspected, and replaced before a request could clear it
         ended = replace(ended, state=DeploymentState.SUPERSEDED)
-    outages = Outages(snapshot)
     for service in _list_services(snapshot, deployment):
         if was_modified(service, revision):
             continue
         failure = find_crash(snapshot, group_current_tasks(snapshot, service))
-        if failure and not outages.find_excuse(service, revision.created_at):
+        if failure and not has_excuse(snapshot, service, revision.created_at):
             ended = _fail(deployment, service.spec.name, failure)
             if failure.is_certain:
                 break
@@ -98,28 +93,10 @@ def _fail(deployment: Deployment, name: str, failure: Failure) -> Deployment:
     return mark_failed(deployment, failure.code, f"{name}: {failure.message}")
 
 
-def _defer_to_trial(
-    snapshot: Snapshot,
-    revision: Revision,
-    service: Service,
-    probation: Probation,
-    failure: Failure | None,
-    *,
-    now: float,
-) -> Failure | None:
-    """Return the service's failure, unless a trial of the previous version has yet to confirm it."""
-    decision = get_decision(service)
-    if decision is not None and decision.outcome in (RollbackOutcome.CONFIRMED, RollbackOutcome.KEPT):
-        return Failure(decision.code, decision.message)
-    if is_trying_previous(service):
-        probation.held_until = now + CONFIRMATION_PERIOD
-    # A release that never recovers must not become a rollback target, even if it stays.
-    is_final = probation.ends_at <= now and not revision.options.rollback_on_failure
-    return None if failure and not is_final and is_judged_by_trial(snapshot, service, probation) else failure
-
-
-def _find_own_rollback(snapshot: Snapshot, revision: Revision, service: Service) -> Failure | None:
-    if service.previous_spec is not None or service.state_version <= revision.version:
+def _find_own_action(snapshot: Snapshot, revision: Revision, service: Service) -> Failure | None:
+    """Return the failure for which the service has rolled itself back, or is held."""
+    is_undone = service.previous_spec is None and service.state_version > revision.version
+    if not is_undone and not get_hold(service):
         return None
     progress = get_service_progress(snapshot, service.spec.name, service.id, since=revision.version)
     return Failure(progress.code, progress.message) if progress.state is ProgressState.FAILED else None

@@ -45,7 +45,7 @@ from manager.orchestrator.working_version import describe_exit, has_quit, is_rou
 from manager.queries.availability.disruption import describe_decision
 from manager.queries.availability.readiness_checks import find_trial_failure, get_trial_result, has_trial
 from manager.queries.availability.update_order import is_rolling_back
-from manager.queries.services.rollback_decisions import get_undone_decision
+from manager.queries.services.rollback_decisions import get_hold, get_undone_decision
 from manager.queries.services.secret_versions import with_latest_versions
 from manager.queries.services.sidecars import find_main_service, is_orphaned_sidecar
 from manager.queries.services.stopped import is_stopped
@@ -420,6 +420,11 @@ def _check_update_status(
         if not failure.code and (cause := _find_last_failure(snapshot, service, since)):
             return _fail(progress, ProgressCode.ROLLED_BACK, describe_exit(cause), cause.id)
         return _fail(progress, failure.code or ProgressCode.ROLLED_BACK, message, failure.task_id)
+    if held := get_hold(service):
+        cause = held.message if message == status.message else message
+        return _fail(
+            progress, failure.code, f"{cause}. Not rolled back, because {held.error}", failure.task_id
+        )
     if is_paused(service) and failure.code:
         return _fail(progress, failure.code, message, failure.task_id)
     if is_paused(service):

@@ -20,10 +20,11 @@ from msgspec.structs import replace
 
 from manager.deployments.auto_rollback import find_outside_change
 from manager.deployments.outcome import Step, mark_failed
+from manager.orchestrator.context import HeartbeatCheck
 from manager.orchestrator.drift import is_task_unreachable
 from manager.orchestrator.policies import is_updating
-from manager.orchestrator.releases.outages import Outages
-from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD, HeartbeatCheck
+from manager.orchestrator.releases.outages import has_excuse, list_needed_nodes
+from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD
 from manager.orchestrator.releases.scope import may_await_backend, may_be_upgrading_data
 from manager.orchestrator.volatile_state import ClockReading
 from manager.store.snapshot import Snapshot
@@ -230,14 +231,14 @@ def plan_verdict(
     watch.due_at = now.monotonic + CHECK_INTERVAL if sites or deployment.code else inf
     if deployment.state is DeploymentState.FAILED:
         return Step(deployment=_review_failure(snapshot, deployment, traffic), wake_at=watch.due_at)
-    verdict, outages = replace(deployment, code="", message=""), Outages(snapshot)
+    verdict = replace(deployment, code="", message="")
     for service in sites:
         name, reports = service.spec.name, [*traffic.iter_counts(service.id, 0.0)]
         downtime = _find_own_downtime(snapshot, deployment, service, reports, watch.excused_until)
         if downtime is None:
             continue
         # A manual change can be the cause of new errors, but not of those that were known before it.
-        if outages.find_excuse(service, deployment.created_at) or (
+        if has_excuse(snapshot, service, deployment.created_at) or (
             not deployment.code and find_outside_change(snapshot, deployment)
         ):
             watch.excused_until = now.wall / SECOND
@@ -251,7 +252,7 @@ def plan_verdict(
                 may_be_upgrading_data(snapshot, revision) or may_await_backend(snapshot, revision, service)
             )
         )
-        if is_confirmed and all(has_heartbeat(node, since) for node in outages.list_nodes(service)):
+        if is_confirmed and all(has_heartbeat(node, since) for node in list_needed_nodes(snapshot, service)):
             message = f"{name}: after the rollout, {downtime.message}"
             failed = mark_failed(deployment, REQUESTS_FAILING, message)
             # `apply` stamps the time again, which identifies the automatic rollback.

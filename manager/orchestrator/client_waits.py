@@ -10,10 +10,10 @@ from collections.abc import Callable
 from manager.orchestrator.context import ReconcileContext, filter_desired
 from manager.orchestrator.drift import is_node_down
 from manager.orchestrator.policies import is_paused, is_updating
-from manager.orchestrator.releases.scope import was_restored
 from manager.orchestrator.volatile_state import ClientWait
 from manager.queries.availability.serving import Serving, get_serving, is_serving
 from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.stacks.revisions import was_restored
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.states import TaskState

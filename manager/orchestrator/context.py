@@ -30,7 +30,6 @@ from manager.orchestrator.drift import (
 from manager.orchestrator.identity import StartGate
 from manager.orchestrator.policies import is_successor, is_updating
 from manager.orchestrator.port_history import build_port_history
-from manager.orchestrator.releases.probation import HeartbeatCheck, Judge
 from manager.orchestrator.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.slot_table import SlotTable
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
@@ -70,6 +69,9 @@ ReconcileKey = Id | Slot
 
 FeasibilityCheck = Callable[[Snapshot, Template], Collection[object]]
 """Scheduler callback that returns the nodes if none could run the template, even when otherwise empty."""
+
+HeartbeatCheck = Callable[[Id, float], bool]
+"""Dispatcher callback that returns True if the node is connected and has responded since a monotonic time."""
 
 _NO_TABLE = SlotTable(())
 
@@ -325,10 +327,6 @@ class ReconcileContext:
         self.timers.append((deadline, key))
 
     # -- queries ---------------------------------------------------------------------------------------------
-    @cached_property
-    def judge(self) -> Judge:
-        return Judge(self.snapshot, self.timestamp.monotonic, self.has_heartbeat, self.volatile.removed_at)
-
     @cached_property
     def cronjob_service(self) -> str:
         """The service that runs swarm-cronjob, or an empty string."""

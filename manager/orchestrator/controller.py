@@ -9,13 +9,12 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
-from manager.orchestrator.context import FeasibilityCheck, ReconcileKey
+from manager.orchestrator.context import FeasibilityCheck, HeartbeatCheck, ReconcileKey
 from manager.orchestrator.drift import is_node_schedulable
 from manager.orchestrator.plan import find_affected_keys, list_service_keys, plan
-from manager.orchestrator.releases.probation import HeartbeatCheck
+from manager.orchestrator.releases.state import ReleaseState
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.store.snapshot import Snapshot
-from manager.web.traffic import TrafficHistory
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.time_slicing import Steps, iter_batches
 from shoal_common.api.ids import Id, IdGenerator
@@ -33,7 +32,7 @@ MAX_OBSERVED_PER_PASS = 5_000
 
 class Orchestrator:
     name = "orchestrator"
-    tables = ("services", "tasks", "nodes", "volumes")
+    tables = ("services", "tasks", "nodes", "volumes", "deployments")
 
     def __init__(
         self,
@@ -41,13 +40,14 @@ class Orchestrator:
         generate_id: IdGenerator,
         find_infeasible_nodes: FeasibilityCheck = lambda *_: (),
         has_heartbeat: HeartbeatCheck = lambda *_: True,
-        traffic: TrafficHistory | None = None,
+        releases: ReleaseState | None = None,
     ) -> None:
         self._has_heartbeat = has_heartbeat
         self._clock = clock
         self._generate_id = generate_id
         self._find_infeasible_nodes = find_infeasible_nodes
-        self._volatile = VolatileState(leader_since=clock.monotonic(), traffic=traffic)
+        self._volatile = VolatileState(leader_since=clock.monotonic())
+        self._releases = releases or ReleaseState()
         self._backlog: deque[Steps[None]] = deque()
         """Unfinished updates of the volatile state, oldest first. Planning waits for them."""
         self._queue = WorkQueue[ReconcileKey]()
@@ -88,9 +88,6 @@ class Orchestrator:
             self._volatile.record_node_joined(snapshot)
             self._volatile.observe_services(snapshot, snapshot.services, timestamp)
             return
-        for service_id in delta.changes.services:
-            if service_id not in snapshot.services and (removed := delta.before.services.get(service_id)):
-                self._volatile.removed_at[removed.spec.name] = timestamp.wall
         self._volatile.observe_tasks(snapshot, delta.changes.tasks, timestamp)
         if any(_became_schedulable(node_id, delta.before, snapshot) for node_id in delta.changes.nodes):
             self._volatile.record_node_joined(snapshot)
@@ -116,6 +113,7 @@ class Orchestrator:
 
     def resync(self, snapshot: Snapshot) -> None:
         self._volatile.prune(snapshot)
+        self._releases.prune(snapshot)
         self._volatile.tables.resync()
         self.enqueue(list_service_keys(snapshot))
 
@@ -135,6 +133,7 @@ class Orchestrator:
             volatile=self._volatile,
             generate_id=self._generate_id,
             keys=keys,
+            releases=self._releases,
             find_infeasible_nodes=self._find_infeasible_nodes,
             has_heartbeat=self._has_heartbeat,
         )

@@ -10,8 +10,9 @@ from itertools import takewhile
 
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import may_hold_data
-from manager.orchestrator.releases.scope import get_build, has_check, has_same_build
 from manager.orchestrator.working_version import is_recovering
+from manager.queries.availability.readiness_checks import has_check
+from manager.queries.services.builds import get_build, has_same_build
 from manager.queries.services.replicas import get_anonymous_volumes
 from manager.queries.stacks.revisions import is_blamed, unpack_content
 from manager.queries.storage.databases import has_database_program, list_data_mounts, resembles_database

@@ -23,7 +23,6 @@ from manager.orchestrator.slots import is_unprepared, reconcile_slot
 from manager.orchestrator.working_version import find_previous_version, is_working
 from manager.queries.availability.serving import is_serving
 from manager.queries.availability.update_order import is_rolling_back, should_start_first
-from manager.queries.services.rollback_decisions import exclude_trial_task
 from manager.store.indexes import Slot
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service, Task
@@ -34,7 +33,7 @@ def reconcile_versions(
     slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext
 ) -> bool:
     """Like `slots.reconcile_slot`, but replace an old task with one of its own version if that is kept."""
-    desired = filter_desired(exclude_trial_task(service, tasks))
+    desired = filter_desired(tasks)
     old = [task for task in desired if not context.is_up_to_date(task, service)]
     new = [task for task in desired if task not in old]
     kept = _find_kept_version(slot, old, new, service, context) if old else None

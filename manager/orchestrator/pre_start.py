@@ -23,7 +23,7 @@ from manager.orchestrator.dependencies import (
 )
 from manager.orchestrator.policies import UNSTARTED, is_paused
 from manager.orchestrator.slots import is_task_final
-from manager.orchestrator.update import fail_update
+from manager.orchestrator.update import UpdateJudge
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.services.stopped import is_stopped
 from manager.queries.storage.volumes import resolve_volume_name
@@ -55,7 +55,7 @@ NOT_INHERITED = tuple(options_by_field(iter_uninherited_options(Inheritor.HOOK))
 """`Extensions` fields that hooks do not inherit from their service. All other fields are inherited."""
 
 
-def plan(service: Service, context: ReconcileContext) -> bool:
+def plan(service: Service, context: ReconcileContext, judge: UpdateJudge) -> bool:
     """Start the service's next pre-start hook, or fail the update if a hook failed.
 
     Returns True if the service was modified, in which case the caller must skip it for the rest of the pass.
@@ -73,10 +73,10 @@ def plan(service: Service, context: ReconcileContext) -> bool:
     if job is None:
         _start_hook(service, context.new_service(), 1, context)
         return False
-    return _advance_hooks(service, job, context)
+    return _advance_hooks(service, job, context, judge)
 
 
-def _advance_hooks(service: Service, job: Service, context: ReconcileContext) -> bool:
+def _advance_hooks(service: Service, job: Service, context: ReconcileContext, judge: UpdateJudge) -> bool:
     """Start the next hook once the current one has exited. Return True if the service was modified."""
     run = job.hook_run
     if run is None or _may_be_running(job, context):
@@ -93,7 +93,7 @@ def _advance_hooks(service: Service, job: Service, context: ReconcileContext) ->
     if task.state is not TaskState.COMPLETE and not run.has_given_up:
         context.put_service(replace(job, hook_run=replace(run, has_given_up=True)))
         failure = UpdateFailure(UpdateCode.PRE_START_FAILED, task.id)
-        context.put_service(fail_update(service, failure, _format_failure(job, run, task), context))
+        judge.fail_update(service, failure, _format_failure(job, run, task))
         return True
     if task.state is not TaskState.COMPLETE:
         _start_hook(service, job, run.number, context)  # retry, because the user resumed the update

@@ -31,7 +31,6 @@ from manager.queries.availability.disruption import get_main_service
 from manager.queries.availability.serving import get_serving
 from manager.queries.availability.update_order import get_update_config, should_start_first
 from manager.queries.nodes.silence import is_on_silent_node
-from manager.queries.services.rollback_decisions import is_trying_previous
 from manager.queries.services.sidecars import find_sidecars
 from manager.store.indexes import Slot, slot_of
 from shoal_common.api.objects import Service, Task
@@ -188,9 +187,7 @@ class _Classifier:
             service.canaries and canaries.get_stable_service(context.snapshot, service)
         ) or service
         self._is_job = get_effective_mode(service) in (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
-        self._can_update = not (
-            self._is_job or service.canaries or is_paused(service) or is_trying_previous(service)
-        )
+        self._can_update = not (self._is_job or service.canaries or is_paused(service))
         self._progress = context.volatile.get_update_progress(service)
         self._context = context.fork()
         self._has_budget = context.get_budget(service) is not None

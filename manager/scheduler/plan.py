@@ -19,7 +19,6 @@ from manager.queries.availability.unconfirmed_tasks import (
     may_have_unconfirmed_task,
 )
 from manager.queries.availability.update_order import is_rolling_back, should_start_first
-from manager.queries.services.rollback_decisions import get_trial_task_id
 from manager.queries.services.sidecars import find_sidecars
 from manager.queries.storage.databases import awaits_removed_server
 from manager.queries.storage.volumes import (
@@ -195,11 +194,7 @@ def _find_overlapping(snapshot: Snapshot, pending: Iterable[Task]) -> list[Task]
 def _find_restored_image(snapshot: Snapshot, task: Task) -> Id:
     """For a rollback's first task in a slot, return the node on which the slot last ran its image, or ""."""
     service = snapshot.services[task.service_id]
-    if (
-        task.restarts
-        or task.replaces
-        or not (is_rolling_back(service) or task.id == get_trial_task_id(service))
-    ):
+    if task.restarts or task.replaces or not is_rolling_back(service):
         return ""
     image = snapshot.template_of(task).spec.container.image
     earlier = (

@@ -81,7 +81,7 @@ def merge_findings(snapshot: Snapshot, findings: Sequence[Problem], now: int) ->
             problem = add_origin(snapshot, _mark_as_deployment_problem(problem), release)
         problems[index] = _add_discovery_deadlock(snapshot, problem)
     problems = [_replace_service_rollback(snapshot, problem, suggest_rollback) for problem in problems]
-    return explain_rollbacks(snapshot, problems, _SYMPTOMS, now)
+    return explain_rollbacks(snapshot, problems, _SYMPTOMS)
 
 
 def _has_recovered(snapshot: Snapshot, stack: str) -> bool:

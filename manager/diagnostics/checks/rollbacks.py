@@ -1,7 +1,7 @@
 """Adds to a release's problem what became of its automatic rollback. No I/O.
 
-A rollback can be on trial, abandoned or withheld. One that took place may have left services on the release,
-and it never undoes a migration. Each release gets one problem that says so.
+A held release has two ways out: forward and back. A rollback may have left services on the release, and it
+never undoes a migration. Each release gets one problem that says so.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -10,20 +10,25 @@ from msgspec.structs import replace
 
 from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.deployments import suggest_stack_rollback, suggest_why
-from manager.diagnostics.checks.services import ROLLBACK_REPORT_PERIOD
-from manager.diagnostics.problem import Problem, Remediation, format_name_list
+from manager.diagnostics.checks.services import suggest_rollback
+from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation, format_name_list
 from manager.orchestrator.downgrades import find_downgrades
-from manager.orchestrator.releases.scope import list_migrations, list_release_migrations
+from manager.orchestrator.releases.scope import list_jobs
+from manager.orchestrator.working_version import describe_exit
 from manager.queries.availability.update_order import is_rolling_back
-from manager.queries.services.rollback_decisions import get_decision, has_followed, is_trying_previous
-from manager.queries.stacks.revisions import find_rollback_cause, find_service_revision
+from manager.queries.services.rollback_decisions import (
+    get_hold,
+    has_followed,
+)
+from manager.queries.stacks.revisions import find_rollback_cause, find_service_revision, has_failed
 from manager.store.snapshot import Snapshot
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
-from shoal_common.api.services.rollback_decisions import RollbackDecision, RollbackOutcome
+from shoal_common.api.services.exit_reasons import format_task_error
+from shoal_common.api.services.rollback_decisions import RollbackDecision
 from shoal_common.api.specs import STACK_LABEL
-from shoal_common.api.stacks.deployments import Revision
+from shoal_common.api.stacks.deployments import Revision, revision_id
 from shoal_common.api.states import Kind, UpdateState
 from shoal_common.text.suggestion import Suggestion
 
@@ -31,13 +36,13 @@ _ROLLED_BACK = "update_rolled_back"
 
 
 def explain_rollbacks(
-    snapshot: Snapshot, findings: Sequence[Problem], symptoms: Collection[str], now: int
+    snapshot: Snapshot, findings: Sequence[Problem], symptoms: Collection[str]
 ) -> list[Problem]:
     """Return the findings with those explanations. `symptoms` are the problem types of a broken service."""
     problems = _Problems(findings, symptoms)
     for service in snapshot.services.values():
-        if (decision := get_decision(service)) is not None and now - decision.at < ROLLBACK_REPORT_PERIOD:
-            _explain_decision(snapshot, service, decision, problems)
+        if held := get_hold(service):
+            _explain_hold(snapshot, service, held, problems)
     for problem in findings:
         if problem not in problems.items or problem.is_note:
             continue
@@ -70,55 +75,35 @@ class _Problems:
 
 
 # -- releases that stay --------------------------------------------------------------------------------------
-def _explain_decision(
-    snapshot: Snapshot, service: Service, decision: RollbackDecision, problems: _Problems
-) -> None:
-    name, remediation = service.spec.name, None
-    if decision.outcome is RollbackOutcome.KEPT and (
-        migrations := list_release_migrations(snapshot, service)
-    ):
-        note = f"the release stays, because it served most requests and {_describe_migrations(migrations)}"
-        if rollback := suggest_stack_rollback(snapshot, service.spec.labels.get(STACK_LABEL, "")):
-            remediation = replace(
-                rollback,
-                text="Deploy a fix or, if the previous version works with the migrated data, roll back",
-            )
-    elif not (note := _describe_trial(snapshot, decision)):
-        return
-    symptoms = problems.list_symptoms((service.id,))
-    if symptoms and decision.outcome is not RollbackOutcome.RECOVERED:
-        problems.extend(symptoms[0], [note], remediation)
-        return
-    is_trying = is_trying_previous(service)
-    problems.items.append(
-        Problem(
-            type_key="rollback-withheld",
-            kind=Kind.SERVICE,
-            ids=(service.id,),
-            title=f"{name} failed after its update, and {'may be' if is_trying else 'was not'} rolled back",
-            reason=decision.message,
-            context=note,
-            remediation=remediation or suggest_why(name),
-            is_note=not is_trying,
-            details={"service": name, "outcome": decision.outcome.value},
-        )
+def _explain_hold(snapshot: Snapshot, service: Service, held: RollbackDecision, problems: _Problems) -> None:
+    name, symptoms = service.spec.name, problems.list_symptoms((service.id,))
+    task = snapshot.tasks.get(service.update_status.task_id if service.update_status else "")
+    keep = Suggestion("service update --continue", name)
+    problem = Problem(
+        type_key=f"rollback-withheld {DEPLOYMENT_QUALIFIER}",
+        kind=Kind.SERVICE,
+        ids=(service.id,),
+        title=f"The release of {name} failed, and is held",
+        reason=(task and format_task_error(describe_exit(task))) or held.message,
+        context=f"not rolled back, because {held.error}; to go forward, deploy a fix, or run `{keep}`",
+        remediation=suggest_way_back(snapshot, service),
+        details={**(symptoms[0].details if symptoms else {}), "service": name, "outcome": held.outcome.value},
     )
+    problems.items = [problem, *(item for item in problems.items if item not in symptoms)]
 
 
-def _describe_trial(snapshot: Snapshot, decision: RollbackDecision) -> str:
-    match decision.outcome:
-        case RollbackOutcome.TRYING | RollbackOutcome.CONFIRMED:
-            task = snapshot.tasks.get(decision.task_id)
-            if task is not None and task.status.err:
-                return f"no rollback so far: the previous version is not ready either: {task.status.err}"
-            return "the previous version runs beside the release, to show whether a rollback would help"
-        case RollbackOutcome.PREVIOUS_FAILS:
-            error = decision.error and f": {decision.error}"
-            return f"a rollback was abandoned, because the previous version failed too{error}"
-        case RollbackOutcome.RECOVERED:
-            return "a rollback was abandoned, because the release recovered"
-        case _:
-            return ""
+def suggest_way_back(snapshot: Snapshot, service: Service) -> Remediation:
+    """Suggest the rollback that ends a hold, unless it would be rejected or would downgrade a database."""
+    stack = service.spec.labels.get(STACK_LABEL, "")
+    revision = snapshot.current_revision(stack)
+    # The stack's rollback undoes its latest change, which may have come after the held one.
+    is_latest = revision and (service.state_version >= revision.version or has_failed(snapshot, revision))
+    rollback = (is_latest and suggest_stack_rollback(snapshot, stack)) or suggest_rollback(snapshot, service)
+    return (
+        replace(rollback, text="Go back to the previous version")
+        if rollback
+        else suggest_why(service.spec.name)
+    )
 
 
 # -- rollbacks that took place -------------------------------------------------------------------------------
@@ -138,14 +123,11 @@ def _explain_service_rollback(snapshot: Snapshot, problem: Problem, problems: _P
     notes = [f"{_list_names(followers)} went back with it"] if followers else []
     if release is not None and (stayed := [*_iter_remaining(snapshot, release, members)]):
         notes.append(f"{_list_names(stayed)} stayed on revision {release.number}")
-    since = service.history[1].at if len(service.history) > 1 else service.created_at
-    migrations = list_migrations(snapshot, service, since)
     _add_migrations(
         snapshot,
         problem,
         problems,
         notes,
-        migrations=migrations,
         release=release,
         service_ids={service.id, *follower_ids},
     )
@@ -171,16 +153,13 @@ def _explain_stack_rollback(snapshot: Snapshot, problem: Problem, problems: _Pro
     if current is None or (failed := find_rollback_cause(snapshot, current)) is None:
         return
     release = snapshot.revisions[failed.id]
-    services = filter(None, map(snapshot.services.get, failed.services.values()))
-    migrations = {
-        name for service in services for name in list_migrations(snapshot, service, release.created_at)
-    }
+    target = snapshot.revisions.get(revision_id(current.stack, current.options.rollback_to))
+    kept = {} if target is None else find_downgrades(snapshot, target)
     _add_migrations(
         snapshot,
         problem,
         problems,
-        [],
-        migrations=sorted(migrations),
+        [f"{format_name_list([*kept])} stayed on revision {release.number}"] if kept else [],
         release=release,
         service_ids={*failed.services.values()},
     )
@@ -192,19 +171,18 @@ def _add_migrations(
     problems: _Problems,
     notes: list[str],
     *,
-    migrations: Sequence[str],
     release: Revision | None,
     service_ids: Collection[Id],
 ) -> None:
     """Extend a rollback's problem. After a migration, it also stands for the restored version's errors."""
     remediation = None
-    if migrations:
-        notes.append(_describe_migrations(migrations))
+    if release is not None and (jobs := list_jobs(snapshot, release)):
+        notes.append(f"the release ran {format_name_list(jobs)}, which no rollback undoes")
         for symptom in problems.list_symptoms(service_ids):
             if symptom is not problem:
                 problems.items.remove(symptom)
                 notes.append(f"{symptom.title} ({symptom.reason})")
-        remediation = _suggest_return(snapshot, release) if release is not None else None
+        remediation = _suggest_return(snapshot, release)
     problems.extend(problem, notes, remediation)
 
 
@@ -223,10 +201,6 @@ def _suggest_return(snapshot: Snapshot, release: Revision) -> Remediation | None
         command=command,
         details={"stack": stack, "revision": number},
     )
-
-
-def _describe_migrations(names: Sequence[str]) -> str:
-    return f"the migration by {format_name_list(names)} has completed, which no rollback undoes"
 
 
 def _list_names(services: Sequence[Service]) -> str:

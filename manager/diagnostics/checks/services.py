@@ -39,7 +39,7 @@ from manager.orchestrator.canaries import format_canary_status, is_canary
 from manager.orchestrator.dependencies import creation_order, get_failed_pre_start_job, get_wait_reason
 from manager.orchestrator.drift import get_placement_constraints, make_up_to_date_predicate
 from manager.orchestrator.policies import NONE, get_restart_policy, is_paused, is_updating
-from manager.orchestrator.update import iter_rollback_blockers
+from manager.orchestrator.releases.rollback import iter_rollback_blockers
 from manager.queries.availability.readiness_checks import find_trial_failure, has_trial
 from manager.queries.stacks.revisions import find_restorable_project, has_failed
 from manager.queries.storage.volumes import format_node_name

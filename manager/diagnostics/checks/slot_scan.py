@@ -15,7 +15,6 @@ from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_updating
 from manager.orchestrator.releases.update_deadline import get_progress_timeout
 from manager.orchestrator.working_version import has_crashed, has_left_port_unserved, has_quit, takes_traffic
-from manager.queries.services.rollback_decisions import exclude_trial_task
 from manager.queries.storage.volumes import get_pinned_volumes, is_volume_blocked
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
@@ -100,11 +99,7 @@ def scan_slots(snapshot: Snapshot, now: int) -> Steps[SlotScan]:
         for slot in sorted(suspect_slots.pop(service.id, ())):
             # Ignore failures from earlier job iterations.
             iteration = service.job_iteration
-            tasks = [
-                task
-                for task in exclude_trial_task(service, snapshot.tasks_of_slot(*slot))
-                if task.job_iteration == iteration
-            ]
+            tasks = [task for task in snapshot.tasks_of_slot(*slot) if task.job_iteration == iteration]
             _classify_slot(snapshot, tasks, services.setdefault(service.id, TaskIssues()), now)
             yield len(tasks)
         if _is_unavailable(snapshot, service, down_node_ids):
@@ -128,7 +123,7 @@ def has_crash_loop(snapshot: Snapshot, service: Service, now: int) -> bool:
         return False
     issues, tasks = TaskIssues(), snapshot.tasks_of(service.id).values()
     for slot in sorted({slot_of(task) for task in tasks if is_failure(snapshot, task)}):
-        _classify_slot(snapshot, exclude_trial_task(service, snapshot.tasks_of_slot(*slot)), issues, now)
+        _classify_slot(snapshot, snapshot.tasks_of_slot(*slot), issues, now)
     return bool(issues.failing)
 
 

@@ -1,304 +1,303 @@
-"""Rolls back a service whose new version fails its probation, if its failure action is `rollback`. Pure.
+"""The one judge of releases, for services and stacks. Pure.
 
-The monitor period catches a version that fails at once. The probation covers the rest of the update and the
-minute after it. `late_failures` detects the failure, and `rollback_trial` checks that a rollback would help.
-A stack that rolls back on failure uses the same trials. Services of the same build roll back together.
+- A release fails if it doesn't start, or if it fails its `probation`.
+- One that never became ready is canceled by its failure action, as in Swarm. Any other is undone if the user
+  asked for that, or if its reserve works and nothing else has changed.
+- Otherwise it is *held*: its update pauses, and what serves keeps serving. The probation goes on, so a hold
+  can still become a rollback, and it ends once the release has run for a minute without an incident.
+
+A deployment takes over the verdict on its services. See docs/design/deployments.md.
 """
 
 from functools import partial
 
 from msgspec.structs import replace
 
-from manager.orchestrator import rollback_trial
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.downgrades import explain_downgrade
+from manager.orchestrator.policies import is_paused
+from manager.orchestrator.releases import update_deadline, update_errors
+from manager.orchestrator.releases.outages import has_excuse, list_needed_nodes
 from manager.orchestrator.releases.probation import (
+    CONFIRMATION_PERIOD,
     MAX_PROBATION,
     RECHECK_INTERVAL,
-    Failure,
     Probation,
     Release,
+    observe,
 )
+from manager.orchestrator.releases.rollback import can_roll_back, fail_update, find_obstacle, hold
 from manager.orchestrator.releases.scope import (
-    get_stack_revision,
-    has_same_build,
-    is_past_migration,
-    list_followers,
-    was_restored,
+    find_open_revision,
+    is_rollback_requested,
+    list_jobs,
+    list_other_changes,
 )
-from manager.orchestrator.releases.update_deadline import MAX_CAUSE_LENGTH
-from manager.orchestrator.slots import is_slot_occupied
-from manager.orchestrator.update import (
-    fail_update,
-    get_failure_action,
-    iter_rollback_blockers,
-    roll_back,
-    with_update_failure,
+from manager.orchestrator.releases.state import ReleaseState
+from manager.orchestrator.update import get_failure_action
+from manager.orchestrator.working_version import (
+    PROBATION_PERIOD,
+    has_crashed,
+    has_failed_early,
+    is_awaiting_release,
 )
-from manager.orchestrator.working_version import PROBATION_PERIOD, describe_exit, has_failed_early
+from manager.queries.availability.reserves import find_reserve
 from manager.queries.availability.update_order import get_update_config, is_rolling_back
 from manager.queries.services.references import ROLLBACK
-from manager.queries.services.rollback_decisions import get_decision, get_outcome, is_trying_previous
-from manager.store.snapshot import Snapshot
-from shoal_common.api.changes import Put
-from shoal_common.api.features import ROLLBACK_DECISIONS
-from shoal_common.api.objects import Service
+from manager.queries.services.rollback_decisions import get_decision, get_hold
+from manager.queries.stacks.revisions import was_restored
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service, UpdateStatus
 from shoal_common.api.services.progress import ProgressCode
-from shoal_common.api.services.rollback_decisions import RollbackDecision, RollbackOutcome
-from shoal_common.api.specs import SECOND, START_FIRST
-from shoal_common.api.stacks.deployments import Deployment, DeploymentState
-from shoal_common.api.states import Kind, TaskState, UpdateState
-from shoal_common.api.update_codes import UpdateFailure
+from shoal_common.api.services.rollback_decisions import RollbackOutcome
+from shoal_common.api.specs import SECOND
+from shoal_common.api.stacks.deployments import DeploymentState, Revision, describe_other_changes
+from shoal_common.api.states import UpdateState
+from shoal_common.api.update_codes import UpdateCode, UpdateFailure
 
-MIN_REQUESTS = 10
-"""With fewer requests, the time for which a release had a ready task shows whether it serves."""
-_DEPLOYMENT_POLL_INTERVAL = 5.0
-
-
-def plan(service: Service, context: ReconcileContext) -> bool:
-    """Act on a version that fails its probation. Return True if the service was modified."""
-    snapshot, status, now = context.snapshot, service.update_status, context.timestamp.monotonic
-    probation = _get_probation(service, context)
-    trial = get_decision(service) if is_trying_previous(service) else None
-    if status is None or probation is None:
-        if trial is not None:
-            _abandon_trial(service, trial, RollbackOutcome.INCONCLUSIVE, context)
-        return trial is not None
-    release = Release(
-        began_at=status.started_at,
-        finished_at=status.completed_at,
-        rolls_back=True,
-        max_failure_ratio=get_update_config(service).max_failure_ratio,
-        can_try=partial(rollback_trial.can_try, snapshot, service),
-    )
-    failure = context.judge.observe(service, release, probation)
-    is_waiting = trial is not None or probation.ends_at <= now
-    context.requeue_at(now + RECHECK_INTERVAL if is_waiting else probation.get_wake_time(now), service.id)
-    if trial is not None:
-        return _advance_trial(service, trial, probation, context)
-    if now < probation.ignores_until:
-        probation.forget_failures()
-        return False
-    return failure is not None and _handle_failure(service, failure, probation, context)
+_TASK_FAILURES = (UpdateCode.TASK_FAILED, ProgressCode.CRASH_LOOP, ProgressCode.TASK_UNHEALTHY)
+"""The failures whose end a probation can see."""
+_DEFAULT_HEALTH_INTERVAL = 30 * SECOND
 
 
-def _handle_failure(
-    service: Service, failure: Failure, probation: Probation, context: ReconcileContext
-) -> bool:
-    earlier = get_decision(service)
-    decision = RollbackDecision(
-        version=service.state_version,
-        outcome=RollbackOutcome.TRYING,
-        at=context.timestamp.wall,
-        code=str(failure.code),
-        message=_shorten(failure.message),
-        trials=0 if earlier is None else earlier.trials,
-    )
-    if is_past_migration(context.snapshot, service) and _serves_most_requests(
-        service, failure, probation, context
-    ):
-        probation.forget_failures()
-        if get_outcome(service) is RollbackOutcome.KEPT or _is_excused(service, context):
-            return False
-        context.put_service(
-            replace(service, rollback_decision=replace(decision, outcome=RollbackOutcome.KEPT))
+class Judge:
+    """Judges the releases in one reconcile pass. Implements `update.UpdateJudge`."""
+
+    def __init__(self, context: ReconcileContext, state: ReleaseState) -> None:
+        self.state = state
+        self._context, self._snapshot, self._now = context, context.snapshot, context.timestamp.monotonic
+
+    def plan(self, service: Service) -> bool:
+        """Act on a release that stalls or fails. Return True if the service was modified."""
+        return (
+            update_deadline.plan(service, self._context)
+            or update_errors.plan(service, self._context, self.state)
+            or self._plan_probation(service)
         )
+
+    def rolls_back(self, service: Service) -> bool:
+        """Return True if the service or its stack is set to undo the service's release if that fails."""
+        revision = find_open_revision(self._snapshot, service)
+        return self._rolls_itself_back(service, revision) or (
+            _has_flag(revision) and not is_rolling_back(service)
+        )
+
+    # -- the updater's questions -----------------------------------------------------------------------------
+    def handle_failed_slots(self, service: Service) -> bool:
+        context, snapshot, action = self._context, self._snapshot, get_failure_action(service)
+        if action == "continue":
+            return False
+        progress = context.volatile.get_update_progress(service)
+        task_id = min(progress.failed.values())
+        failure = UpdateFailure(UpdateCode.TASK_FAILED, task_id)
+        reason = f"due to failure or early termination of task {task_id}"
+        # Further restarts can push a crashed task out of the history while the verdict waits.
+        failed = [*filter(None, map(snapshot.tasks.get, progress.failed.values()))]
+        was_ready = bool(progress.ready_at) or any(task.was_ready for task in failed)
+        has_run = all(has_crashed(snapshot, task) or (was_ready and task.is_unhealthy) for task in failed)
+        if action == ROLLBACK and has_run and service.canaries is None:
+            if self._is_excused(service) or (was_ready and was_restored(snapshot, service)):
+                progress.reset_failures()
+                context.deferred.append(service.id)
+                return True
+            if was_ready:
+                progress.confirming_since = progress.confirming_since or self._now
+                # A node that has just reported a crash is up.
+                if self._has_heartbeats(
+                    service, progress.confirming_since, *(task.node_id for task in failed)
+                ):
+                    self._undo_or_hold(
+                        service, failure, reason, is_down=is_awaiting_release(snapshot, service)
+                    )
+                else:
+                    context.requeue_at(self._now + RECHECK_INTERVAL, service.id)
+                return True
+        was_tried = not failed or not all(task.was_rejected for task in failed)
+        context.put_service(fail_update(service, failure, reason, context, was_tried=was_tried))
         return True
-    if failure.trial_slot is None:
-        return _roll_back(service, decision, context)
-    is_empty = not is_slot_occupied(context.snapshot.tasks_of_slot(*failure.trial_slot), context)
-    if is_empty and not context.should_release_resources(service):
-        # The release's restart had to wait for a dependency. A trial task would now take its place.
-        probation.forget_failures()
-        return False
-    previous = rollback_trial.get_trial_version(context.snapshot, service)
-    if decision.trials >= rollback_trial.MAX_TRIALS or context.get_wait_reason(previous):
-        probation.forget_failures()  # the previous version has failed too, or could not start either
-        return False
-    if not rollback_trial.has_same_checks(service, previous) and _is_excused(service, context):
-        probation.forget_failures()
-        return False
-    task_id = context.create_task(previous, failure.trial_slot, TaskState.RUNNING)
-    period = rollback_trial.get_trial_period(service, failure, probation)
-    decision = replace(decision, trials=decision.trials + 1, task_id=task_id, period=period)
-    context.put_service(replace(service, rollback_decision=decision))
-    return True
 
+    def fail_update(self, service: Service, failure: UpdateFailure, reason: str) -> None:
+        self._context.put_service(fail_update(service, failure, reason, self._context))
 
-def _is_excused(service: Service, context: ReconcileContext) -> bool:
-    return bool(context.judge.outages.find_excuse(service, service.update_started_at))
-
-
-def _serves_most_requests(
-    service: Service, failure: Failure, probation: Probation, context: ReconcileContext
-) -> bool:
-    now = context.timestamp.monotonic
-    counts = context.volatile.traffic.count(
-        service.id, context.timestamp.wall / SECOND - (now - failure.since)
-    )
-    total = counts.completed + counts.errors + counts.abandoned
-    return (
-        2 * counts.completed > total
-        if total >= MIN_REQUESTS
-        else probation.has_mostly_served(failure.since, now)
-    )
-
-
-def _roll_back(service: Service, decision: RollbackDecision, context: ReconcileContext) -> bool:
-    """Roll the service back, unless only its stack does so. Return True if the service was modified."""
-    if not can_roll_back(service):
-        return False
-    context.put_service(
-        fail_update(service, UpdateFailure(decision.code), f"because {decision.message}", context)
-    )
-    return True
-
-
-def _shorten(text: str) -> str:
-    return " ".join(text.split())[:MAX_CAUSE_LENGTH]
-
-
-# -- trials --------------------------------------------------------------------------------------------------
-def _advance_trial(
-    service: Service, trial: RollbackDecision, probation: Probation, context: ReconcileContext
-) -> bool:
-    if trial.outcome is RollbackOutcome.CONFIRMED:
-        return False  # the deployment controller takes over
-    now, outcome = context.timestamp.monotonic, rollback_trial.evaluate(service, trial, probation, context)
-    if outcome is RollbackOutcome.TRYING:
-        return False
-    if outcome is RollbackOutcome.CONFIRMED:
-        if not _roll_back(service, trial, context):
-            context.put_service(replace(service, rollback_decision=replace(trial, outcome=outcome)))
-        return True
-    if outcome is not RollbackOutcome.INCONCLUSIVE:
-        probation.forget_failures()
-    if outcome is RollbackOutcome.PREVIOUS_FAILS:
-        probation.ignores_until = now + rollback_trial.RETRY_DELAY
-    probation.last_incident_at = now
-    _abandon_trial(service, trial, outcome, context)
-    return True
-
-
-def _abandon_trial(
-    service: Service, trial: RollbackDecision, outcome: RollbackOutcome, context: ReconcileContext
-) -> None:
-    if (task := context.snapshot.tasks.get(trial.task_id)) is not None:
-        context.set_desired_state(task, TaskState.REMOVE)
-        trial = replace(trial, error=_shorten(describe_exit(task)))
-    context.put_service(
-        replace(service, rollback_decision=replace(trial, outcome=outcome, at=context.timestamp.wall))
-    )
-
-
-def is_judged_by_trial(snapshot: Snapshot, service: Service, probation: Probation) -> bool:
-    """Return True if the deployment must leave the verdict on the service's failure to a trial."""
-    status = service.update_status
-    return (
-        status is not None
-        and status.state in (UpdateState.UPDATING, UpdateState.COMPLETED)
-        and not was_restored(snapshot, service)
-        and not get_update_config(service).max_failure_ratio
-        and _find_deployment(snapshot, service) is not None
-        and rollback_trial.can_try(snapshot, service, min(probation.suspects or probation.restarts))
-    )
-
-
-def _find_deployment(snapshot: Snapshot, service: Service) -> Deployment | None:
-    """Return the unfinished deployment of the service's release, if a trial can predict its rollback."""
-    revision = get_stack_revision(snapshot, service)
-    if revision is None or revision.version != service.state_version or service.job_status is not None:
-        return None
-    deployment = snapshot.deployments[revision.id]
-    if deployment.state is not DeploymentState.RUNNING and service.id not in deployment.probation:
-        return None
-    if not revision.options.rollback_on_failure:
-        return deployment if can_roll_back(service) else None
-    if get_update_config(service).order != START_FIRST or revision.summary.files or revision.summary.removed:
-        return None
-    # The stack's rollback would also restore other services, whose new versions may be what breaks this one.
-    others = (snapshot.get_by_name(Kind.SERVICE, name) for name in revision.summary.updated)
-    is_alone = all(
-        other.job_status is not None or has_same_build(other, service)
-        for other in others
-        if isinstance(other, Service)
-    )
-    return deployment if is_alone else None
-
-
-# -- services of the same build ------------------------------------------------------------------------------
-def roll_back_followers(context: ReconcileContext) -> None:
-    """Add the services of the same build to each rollback of this pass, so that they commit together."""
-    snapshot = context.snapshot
-    if snapshot.feature_level < ROLLBACK_DECISIONS.level:
-        return
-    written, failed = {}, []
-    for change in context.changes:
-        if isinstance(change, Put) and isinstance(service := change.object, Service):
-            written[service.id] = change
-            if is_rolling_back(service) and not is_rolling_back(snapshot.services[service.id]):
-                failed.append(service.id)
-    done = set(failed)
-    for key in failed:
-        reason = f"with {snapshot.services[key].spec.name}, which has the same build and failed"
-        for other in list_followers(snapshot, snapshot.services[key]):
-            if other.id in done or any(iter_rollback_blockers(snapshot, other)):
-                continue
-            if explain_downgrade(snapshot, other, other.previous_spec, [snapshot.services[key]]):
-                continue
-            done.add(other.id)
-            if other.id in written:
-                context.changes.remove(written[other.id])
-            decision = RollbackDecision(version=other.state_version, outcome=RollbackOutcome.FOLLOWED)
-            restored = roll_back(replace(other, rollback_decision=decision), reason, context)
-            context.put_service(
-                with_update_failure(restored, UpdateFailure(ProgressCode.ROLLED_BACK), snapshot)
+    def complete(self, service: Service, status: UpdateStatus) -> bool:
+        if update_errors.is_awaiting_requests(service, self._context, self.state):
+            return False
+        check = update_errors.finish_check(service, self._context, self.state)
+        if check is not None and check.skip_reason:
+            status = replace(
+                status, message=f"{status.message}; error rate not evaluated: {check.skip_reason}"
             )
+        self._context.put_service(replace(service, error_check=check, update_status=status))
+        return True
 
+    # -- the decision ----------------------------------------------------------------------------------------
+    def _undo_or_hold(self, service: Service, failure: UpdateFailure, reason: str, *, is_down: bool) -> bool:
+        """Decide about a release that has been ready. Return True if the service was modified."""
+        held, probation = get_hold(service), self.state.probations.get(service.id)
+        since = held.at if held else (probation and probation.first_failed_at) or self._context.timestamp.wall
+        obstacle = find_obstacle(self._snapshot, service) or self._find_doubt(service, since, is_down=is_down)
+        if not obstacle:
+            self.fail_update(service, failure, reason)
+        elif held is None:
+            self._context.put_service(hold(service, failure, reason, obstacle, self._context, since=since))
+        return not obstacle or held is None
 
-# -- probation -----------------------------------------------------------------------------------------------
-def _get_probation(service: Service, context: ReconcileContext) -> Probation | None:
-    """Return the service's probation, starting it if necessary, or None if it has none or has passed it."""
-    status, now, probations = service.update_status, context.timestamp.monotonic, context.volatile.probations
-    is_live = status is not None and status.state in (UpdateState.UPDATING, UpdateState.COMPLETED)
-    deployment = _find_deployment(context.snapshot, service) if is_live else None
-    if (
-        status is None
-        or not is_live
-        or (deployment is None and not can_roll_back(service))
-        or was_restored(context.snapshot, service)
-    ):
-        probations.pop(service.id, None)
-        return None
-    is_updating = status.state is UpdateState.UPDATING
-    # The deployment's probation begins only once its slowest service is healthy.
-    is_awaited = deployment is not None and deployment.state is DeploymentState.SUCCESSFUL
-    if deployment is not None and not is_awaited:
-        context.requeue_at(now + _DEPLOYMENT_POLL_INTERVAL, service.id)
-    is_needed = is_awaited or is_trying_previous(service)
-    # The clock of an earlier leader may have been ahead.
-    age = 0.0 if is_updating else abs(context.timestamp.wall - status.completed_at) / SECOND
-    if age >= MAX_PROBATION and not is_needed:
-        probations.pop(service.id, None)
-        return None
-    started_at, probation = probations.get(service.id, (0, None))
-    if started_at != status.started_at or (is_needed and probation is None):
-        probation = None
-        # An earlier leader may have been about to reach a verdict.
-        if is_needed or age < PROBATION_PERIOD or has_failed_early(context.snapshot, service):
-            probation = Probation(started_at=now, last_incident_at=now)
-    if probation is not None and is_updating and not is_trying_previous(service):
-        probation.started_at = probation.last_incident_at = now
-    if probation is not None and probation.ends_at <= now and not is_needed:
-        probation = None
-    probations[service.id] = (status.started_at, probation)
-    return probation
+    def _find_doubt(self, service: Service, since: int, *, is_down: bool) -> str:
+        """Return why a rollback that nobody asked for could make things worse, or ""."""
+        if is_rollback_requested(self._snapshot, service):
+            return ""
+        if changes := list_other_changes(self._snapshot, service):
+            return describe_other_changes(changes)
+        if find_reserve(self._snapshot, service.id) is None:
+            return "" if is_down else "no reserve shows that the previous version still works"
+        if self.state.traffic.has_reserve_worked(service.id, since / SECOND):
+            return ""
+        return "the previous version has yet to answer requests without errors"
 
+    def _is_excused(self, service: Service) -> bool:
+        """Return True while the reserve fails too, or a service that the release may need is down."""
+        snapshot, revision = self._snapshot, find_open_revision(self._snapshot, service)
+        if (reserve := find_reserve(snapshot, service.id)) is not None and not reserve.is_ready:
+            if revision is None or not revision.options.rollback_on_failure:
+                return True
+            # The stack's rollback also restores other services, whose change may break both versions.
+            if {*list_other_changes(snapshot, service)} <= {*list_jobs(snapshot, revision)}:
+                return True
+        is_deployed = revision is not None and service.state_version <= revision.version
+        return has_excuse(
+            snapshot, service, revision.created_at if revision and is_deployed else service.update_started_at
+        )
 
-def can_roll_back(service: Service) -> bool:
-    """Return True if the service rolls back on failure, to a version that differs by more than a restart."""
-    previous, template = service.previous_spec, service.spec.task_template
-    if previous is None or service.job_status is not None or get_failure_action(service) != ROLLBACK:
+    def _has_heartbeats(self, service: Service, since: float, *known: Id) -> bool:
+        """Return False while a node may be lost. An application notices that before the managers do."""
+        nodes = list_needed_nodes(self._snapshot, service).difference(known)
+        return all(self._context.has_heartbeat(node, since) for node in nodes)
+
+    # -- probation -------------------------------------------------------------------------------------------
+    def _plan_probation(self, service: Service) -> bool:
+        revision = find_open_revision(self._snapshot, service)
+        is_own = self._rolls_itself_back(service, revision)
+        if (probation := self._get_probation(service, revision, is_own=is_own)) is None:
+            return False
+        release = self._describe_release(service, revision, is_own=is_own)
+        failure = observe(self._snapshot, service, release, probation, self._now)
+        if probation.trouble_since is not None:
+            probation.first_failed_at = probation.first_failed_at or self._context.timestamp.wall
+        if probation.ends_at <= self._now:
+            return self._end_probation(service, probation, is_own=is_own)
+        self._context.requeue_at(probation.get_wake_time(self._now), service.id)
+        if failure is None or not self._has_heartbeats(service, failure.since):
+            return False
+        if not is_own:
+            probation.verdict = failure
+            return False
+        reason = f"because {' '.join(failure.message.split())[: update_deadline.MAX_CAUSE_LENGTH]}"
+        return self._undo_or_hold(service, UpdateFailure(failure.code), reason, is_down=probation.is_down)
+
+    def _rolls_itself_back(self, service: Service, revision: Revision | None) -> bool:
+        status, decision = service.update_status, get_decision(service)
+        if status is None or not can_roll_back(service) or was_restored(self._snapshot, service):
+            return False
+        if held := get_hold(service):
+            return held.code in _TASK_FAILURES
+        if decision is not None and decision.outcome is RollbackOutcome.KEPT and revision is None:
+            return False  # the user has ended the hold
+        is_inherited = revision is not None and revision.version > service.state_version
+        if revision and is_inherited and (revision.summary.files or not self._is_recent(status)):
+            return False  # its last update is not what is on probation
+        return status.state in (UpdateState.UPDATING, UpdateState.COMPLETED)
+
+    def _is_recent(self, status: UpdateStatus | None, period: float = MAX_PROBATION) -> bool:
+        # The clock of an earlier leader may have been ahead.
+        return status is not None and (
+            not status.completed_at
+            or abs(self._context.timestamp.wall - status.completed_at) < period * SECOND
+        )
+
+    def _get_probation(
+        self, service: Service, revision: Revision | None, *, is_own: bool
+    ) -> Probation | None:
+        """Return the service's probation, starting it if necessary, or None if it is on none."""
+        status, now, probations = service.update_status, self._now, self.state.probations
+        is_live = revision and self._snapshot.deployments[revision.id].state is DeploymentState.SUCCESSFUL
+        probation = probations.pop(service.id, None)
+        if not is_live and not (is_own and (probation or self._is_recent(status))):
+            return None
+        if probation is None or probation.template_version != service.template_version:
+            probation = Probation(
+                started_at=now, last_incident_at=now, template_version=service.template_version
+            )
+            # An earlier leader may have been about to reach a verdict.
+            probation.is_over = not (
+                self._is_recent(status, PROBATION_PERIOD) or has_failed_early(self._snapshot, service)
+            )
+        # The minute begins once the update has completed, and the revision's slowest service is healthy.
+        is_starting = is_own and status is not None and status.state is UpdateState.UPDATING
+        if revision is not None and is_live and probation.revision_version != revision.version:
+            probation.revision_version, probation.verdict, is_starting = revision.version, None, True
+        if is_starting:
+            probation.started_at, probation.last_incident_at, probation.is_over = now, now, False
+        elif is_own and is_paused(service):
+            probation.started_at, probation.is_over = now, False
+        probations[service.id] = probation
+        return None if probation.is_over else probation
+
+    def _describe_release(self, service: Service, revision: Revision | None, *, is_own: bool) -> Release:
+        has_flag = _has_flag(revision)
+        patience, health = CONFIRMATION_PERIOD, service.spec.task_template.container.healthcheck
+        if health is not None and find_reserve(self._snapshot, service.id):
+            # The two versions can notice the same outage a whole interval apart.
+            patience = max(
+                patience, min((health.interval or _DEFAULT_HEALTH_INTERVAL) / SECOND + 5, PROBATION_PERIOD)
+            )
+        return Release(
+            finished_at=max(
+                service.update_status.completed_at if service.update_status else 0,
+                self._snapshot.deployments[revision.id].finished_at if revision else 0,
+            ),
+            rolls_back=is_own or has_flag,
+            max_failure_ratio=get_update_config(service).max_failure_ratio
+            if is_own and not has_flag
+            else 0.0,
+            patience=patience,
+            is_excused=partial(self._is_excused, service),
+        )
+
+    def _end_probation(self, service: Service, probation: Probation, *, is_own: bool) -> bool:
+        """Resume a held release that has recovered. Return True if the service was modified."""
+        if (held := get_hold(service)) is not None and is_own:
+            if probation.suspects or not probation.serving:
+                return False
+            status = UpdateStatus(state=UpdateState.UPDATING, message="update in progress")
+            decision = replace(held, outcome=RollbackOutcome.RECOVERED)
+            self._context.put_service(replace(service, update_status=status, rollback_decision=decision))
+            del self.state.probations[service.id]
+            return True
+        revision, reserve = (
+            find_open_revision(self._snapshot, service),
+            find_reserve(self._snapshot, service.id),
+        )
+        has_flag = _has_flag(revision)
+        is_failing = self._now - probation.last_incident_at < PROBATION_PERIOD
+        if is_own and is_failing and reserve is not None and not reserve.is_ready and not has_flag:
+            # A release that never recovers must not become a rollback target, even if it stays.
+            failure, reason = (
+                UpdateFailure(ProgressCode.TASK_UNHEALTHY),
+                "because it kept failing on probation",
+            )
+            self._context.put_service(
+                hold(service, failure, reason, "the previous version fails too", self._context)
+            )
+            return True
+        self.state.probations[service.id] = Probation(
+            started_at=probation.started_at,
+            last_incident_at=probation.last_incident_at,
+            template_version=probation.template_version,
+            revision_version=probation.revision_version,
+            verdict=probation.verdict,
+            is_over=True,
+        )
         return False
-    is_same = replace(previous.task_template, force_update=template.force_update) == template
-    return not is_same or (service.previous_extensions or service.extensions) != service.extensions
+
+
+def _has_flag(revision: Revision | None) -> bool:
+    return revision is not None and revision.options.rollback_on_failure

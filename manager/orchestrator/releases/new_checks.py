@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.policies import is_paused, is_updating
-from manager.orchestrator.update import fail_update, get_failure_action, iter_rollback_blockers
+from manager.orchestrator.releases.rollback import fail_update, find_obstacle
+from manager.orchestrator.update import get_failure_action
 from manager.queries.availability import readiness_checks as checks
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.services.references import ROLLBACK
@@ -46,4 +47,4 @@ def prepare_rollback(snapshot: Snapshot, service: Service) -> Service | None:
         return None
     spec = replace(past.spec, mode=service.spec.mode)
     service = replace(service, previous_spec=spec, previous_extensions=past.extensions)
-    return None if any(iter_rollback_blockers(snapshot, service)) else service
+    return None if find_obstacle(snapshot, service) else service

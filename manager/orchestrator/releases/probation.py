@@ -1,11 +1,6 @@
 """Decides whether a new version has failed after it was ready. Pure.
 
-This is the one rule behind the probation of a deployment (`manager.deployments.probation`) and of a service
-that rolls back on failure (`late_rollback`). A failure counts once it has lasted for `CONFIRMATION_PERIOD`.
-A trial of the previous version (`rollback_trial`) then shows whether the release is to blame. Where there can
-be none, a failure doesn't count while another service's outage may explain it.
-
-`Probation` is local to the leader. A new leader starts it again, which only delays a verdict.
+A failure counts once it has lasted for `CONFIRMATION_PERIOD`. `judge` decides what follows from it.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -16,7 +11,6 @@ from msgspec.structs import replace
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import has_equivalent_template, is_task_unreachable, make_up_to_date_predicate
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_paused
-from manager.orchestrator.releases.outages import Outages
 from manager.orchestrator.working_version import (
     PROBATION_PERIOD,
     describe_exit,
@@ -30,7 +24,6 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.progress import ProgressCode
-from shoal_common.api.specs import SECOND
 from shoal_common.api.states import TaskState
 from shoal_common.api.update_codes import UpdateCode
 
@@ -44,9 +37,6 @@ MAX_SCANNED_TASKS = 32
 SLOTS_PER_SCAN, SCAN_INTERVAL = 500, 0.05
 """The size of each step of a scan, and the seconds between steps."""
 
-HeartbeatCheck = Callable[[Id, float], bool]
-"""Dispatcher callback that returns True if the node is connected and has responded since a monotonic time."""
-
 
 class Failure(Struct, frozen=True, gc=False):
     code: str
@@ -55,22 +45,19 @@ class Failure(Struct, frozen=True, gc=False):
     """False after a single crash, from which the service may recover."""
     since: float = 0.0
     """Monotonic time at which the failure began."""
-    uptime: float = 0.0
-    """In a crash loop, the seconds for which the last task ran."""
-    trial_slot: Slot | None = None
-    """The slot in which a trial must confirm the failure, if any."""
 
 
 class Release(Struct, frozen=True, kw_only=True):
-    """The rollout of the version that is on probation. Times are wall-clock nanoseconds."""
+    """The rollout of the version that is on probation."""
 
-    began_at: int
     finished_at: int
-    """0 while the rollout is in progress."""
+    """Wall-clock time, or 0 while the rollout is in progress."""
     rolls_back: bool
     max_failure_ratio: float = 0.0
-    can_try: Callable[[Slot], bool] | None = None
-    """Returns True if a trial takes the place of excuses for a failing slot."""
+    patience: float = CONFIRMATION_PERIOD
+    """Seconds for which tasks must stay unready."""
+    is_excused: Callable[[], bool] = bool
+    """Returns True while something other than the release may explain its failures."""
 
 
 class Probation(Struct, kw_only=True):
@@ -78,16 +65,22 @@ class Probation(Struct, kw_only=True):
 
     started_at: float
     last_incident_at: float
+    template_version: int = 0
+    revision_version: int = 0
+    """The last revision that was successful subject to this probation."""
+    is_over: bool = False
+    verdict: Failure | None = None
+    """The failure of a service that doesn't roll itself back, which is left to its deployment."""
+    first_failed_at: int = 0
+    """Wall-clock time of the first incident."""
     trouble_since: float | None = None
     restarts: dict[Slot, int] = {}
     """The restart count of each slot that has a task of the release."""
     crashes: dict[Slot, list[float]] = {}
     was_ready: set[Id] = set()
     unready_since: float | None = None
-    excuse: str = ""
-    """The service whose outage may explain the trouble."""
     excused_tasks: set[Id] = set()
-    """Tasks that crashed during such an outage, and may never be restarted."""
+    """Tasks that crashed while the release was excused, and may never be restarted."""
     suspicion: Failure | None = None
     """The crash that the service has not yet recovered from."""
     seen: Snapshot | None = None
@@ -99,37 +92,16 @@ class Probation(Struct, kw_only=True):
     serving: set[Slot] = set()
     suspects: dict[Slot, list[Task]] = {}
     """The current tasks of the slots that are neither working nor starting for the first time."""
-    serving_changes: list[tuple[float, bool]] = []
-    """When the release began and ceased to have a ready task."""
-    held_until: float = 0.0
-    """Keeps the probation from ending before a trial does."""
-    ignores_until: float = 0.0
-    trial_started_at: dict[Id, float] = {}
-    trial_ready_at: dict[Id, float] = {}
 
     @property
     def is_down(self) -> bool:
-        """True if the release has a failure that no restart is going to end."""
-        return self.unready_since is not None or _is_dead(self.suspicion)
-
-    def forget_failures(self) -> None:
-        """Make the next failure last for a confirmation period of its own."""
-        self.unready_since = None
-        self.crashes.clear()
-
-    def has_mostly_served(self, since: float, now: float) -> bool:
-        """Return True if the release had a ready task for more than half of a period."""
-        served, end = 0.0, now
-        for start, is_serving in reversed(self.serving_changes):
-            served += is_serving * max(0.0, end - max(start, since))
-            end = start
-        return 2 * served > now - since if since < now else bool(self.serving)
+        """True if no task is ready, and restarts don't change that for more than a few seconds."""
+        is_looping = self.suspicion is not None and self.suspicion.is_certain
+        return not self.serving and (is_looping or self.unready_since is not None)
 
     @property
     def ends_at(self) -> float:
-        return max(
-            self.held_until, min(self.last_incident_at + PROBATION_PERIOD, self.started_at + MAX_PROBATION)
-        )
+        return min(self.last_incident_at + PROBATION_PERIOD, self.started_at + MAX_PROBATION)
 
     def get_wake_time(self, now: float) -> float:
         """Return when to observe the service again, even if none of its tasks changes."""
@@ -138,98 +110,75 @@ class Probation(Struct, kw_only=True):
         return self.ends_at if self.trouble_since is None else now + RECHECK_INTERVAL
 
 
-class Judge:
-    """Observes the services on probation in one snapshot."""
-
-    def __init__(
-        self,
-        snapshot: Snapshot,
-        now: float,
-        has_heartbeat: HeartbeatCheck,
-        removed_at: Mapping[str, int] | None = None,
-    ) -> None:
-        self._snapshot, self._now, self._has_heartbeat = snapshot, now, has_heartbeat
-        self.outages = Outages(snapshot, removed_at)
-
-    def observe(self, service: Service, release: Release, probation: Probation) -> Failure | None:
-        """Record the service's state in `probation`, and return its failure once that is certain."""
-        snapshot, now = self._snapshot, self._now
-        crashed = _observe_slots(snapshot, service, probation)
-        changes = probation.serving_changes
-        if not changes or changes[-1][1] != bool(probation.serving):
-            changes.append((now, bool(probation.serving)))
-        unready = _list_unready_tasks(snapshot, probation.suspects, release, probation)
-        slots = {
-            slot: tasks
-            for slot, tasks in probation.suspects.items()
-            if tasks[-1].id not in probation.excused_tasks
-        }
-        crash = find_crash(snapshot, slots, release.max_failure_ratio, total=len(probation.restarts))
-        is_in_trouble = bool(crashed or unready or crash)
-        if is_in_trouble or probation.trouble_since is not None:
-            probation.last_incident_at = now
-        if not is_in_trouble:
-            probation.trouble_since = probation.unready_since = probation.suspicion = None
-            probation.excuse = ""
-            return None
-        failing = min((*crashed, *map(slot_of, unready)) or slots)
-        is_tried = release.can_try is not None and release.can_try(failing)
-        probation.excuse = (
-            "" if is_tried else self.outages.find_excuse(service, release.began_at, probation.excuse)
-        )
-        if probation.excuse:
-            probation.trouble_since, probation.unready_since, probation.suspicion = now, None, None
-            probation.crashes.clear()
-            probation.excused_tasks |= {
-                tasks[-1].id for tasks in slots.values() if tasks[-1].state.is_terminal
-            }
-            return None
-
-        if probation.trouble_since is None:
-            probation.trouble_since = now
-        if not unready or probation.unready_since is None:
-            probation.unready_since = now if unready else None
-        for slot in crashed:
-            probation.crashes.setdefault(slot, []).append(now)
-        probation.suspicion = crash
-        failure, since = self._select_failure(service, unready, release, probation)
-        if failure is None or probation.is_partial:
-            return None
-        failure = replace(failure, since=since, trial_slot=failing if is_tried else None)
-        # A lost node is marked as down only after several heartbeats.
-        if is_tried or all(self._has_heartbeat(node, since) for node in self.outages.list_nodes(service)):
-            return failure
+def observe(
+    snapshot: Snapshot, service: Service, release: Release, probation: Probation, now: float
+) -> Failure | None:
+    """Record the service's state in `probation`, and return its failure once that is certain."""
+    crashed = _observe_slots(snapshot, service, probation)
+    unready = _list_unready_tasks(snapshot, probation.suspects, release, probation)
+    slots = {
+        slot: tasks
+        for slot, tasks in probation.suspects.items()
+        if tasks[-1].id not in probation.excused_tasks
+    }
+    crash = find_crash(snapshot, slots, release.max_failure_ratio, total=len(probation.restarts))
+    is_in_trouble = bool(crashed or unready or crash)
+    if is_in_trouble or probation.trouble_since is not None:
+        probation.last_incident_at = now
+    if not is_in_trouble:
+        probation.trouble_since = probation.unready_since = probation.suspicion = None
+        return None
+    if release.is_excused():
+        probation.trouble_since, probation.unready_since, probation.suspicion = now, None, None
+        probation.crashes.clear()
+        probation.excused_tasks |= {tasks[-1].id for tasks in slots.values() if tasks[-1].state.is_terminal}
         return None
 
-    def _select_failure(
-        self,
-        service: Service,
-        unready: Sequence[Task],
-        release: Release,
-        probation: Probation,
-    ) -> tuple[Failure | None, float]:
-        """Return the failure that has lasted for long enough, if any, and when it began."""
-        crash, now = probation.suspicion, self._now
-        if _is_dead(crash):
-            return crash, probation.trouble_since or now
-        looping = {
-            slot: times[0]
-            for slot, times in probation.crashes.items()
-            if slot in probation.restarts and _is_crash_loop(times, service, release)
-        }
-        if len(looping) > release.max_failure_ratio * len(probation.restarts):
-            slot = min(looping)
-            tasks = _list_current_tasks(self._snapshot, slot, make_up_to_date_predicate(self._snapshot))
-            ended, times = [task for task in tasks if task.state.is_terminal], probation.crashes[slot]
-            uptime = ended[-1].uptime / SECOND if ended else times[-1] - times[-2]
-            return Failure(ProgressCode.CRASH_LOOP, _describe(tasks, is_repeated=True), uptime=uptime), min(
-                looping.values()
-            )
-        since = probation.unready_since
-        if since is not None and since + CONFIRMATION_PERIOD <= now:
-            state = "fails its health check" if unready[0].is_unhealthy else "is no longer ready"
-            return Failure(ProgressCode.TASK_UNHEALTHY, f"a replica {state}: {unready[0].status.err}"), since
-        return None, now
+    if probation.trouble_since is None:
+        probation.trouble_since = now
+    if not unready or probation.unready_since is None:
+        probation.unready_since = now if unready else None
+    for slot in crashed:
+        probation.crashes.setdefault(slot, []).append(now)
+    probation.suspicion = crash
+    return (
+        None
+        if probation.is_partial
+        else _select_failure(snapshot, service, unready, release, probation, now=now)
+    )
+
+
+def _select_failure(
+    snapshot: Snapshot,
+    service: Service,
+    unready: Sequence[Task],
+    release: Release,
+    probation: Probation,
+    *,
+    now: float,
+) -> Failure | None:
+    """Return the failure that has lasted for long enough, if any."""
+    crash = probation.suspicion
+    if crash is not None and crash.code == UpdateCode.TASK_FAILED and crash.is_certain:
+        return replace(crash, since=probation.trouble_since or now)  # it will not be restarted
+    looping = {
+        slot: times[0]
+        for slot, times in probation.crashes.items()
+        if slot in probation.restarts and _is_crash_loop(times, service, release)
+    }
+    if len(looping) > release.max_failure_ratio * len(probation.restarts):
+        slot = min(looping)
+        tasks = _list_current_tasks(snapshot, slot, make_up_to_date_predicate(snapshot))
+        return Failure(
+            ProgressCode.CRASH_LOOP, _describe(tasks, is_repeated=True), since=min(looping.values())
+        )
+    since = probation.unready_since
+    if since is not None and since + release.patience <= now:
+        state = "fails its health check" if unready[0].is_unhealthy else "is no longer ready"
+        return Failure(
+            ProgressCode.TASK_UNHEALTHY, f"a replica {state}: {unready[0].status.err}", since=since
+        )
+    return None
 
 
 # -- slots ---------------------------------------------------------------------------------------------------
@@ -308,15 +257,13 @@ def _list_unready_tasks(
         return []
     # A task that is started again, for example on another node, may take long to become ready.
     return [
-        task for task in running if task.id in probation.was_ready or task.created_at <= release.finished_at
+        task
+        for task in running
+        if task.was_ready or task.id in probation.was_ready or task.created_at <= release.finished_at
     ]
 
 
 # -- crashes -------------------------------------------------------------------------------------------------
-def _is_dead(crash: Failure | None) -> bool:
-    return crash is not None and crash.code == UpdateCode.TASK_FAILED and crash.is_certain
-
-
 def _is_crash_loop(times: Sequence[float], service: Service, release: Release) -> bool:
     if times[-1] - times[0] >= CONFIRMATION_PERIOD:
         return True

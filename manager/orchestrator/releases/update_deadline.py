@@ -11,8 +11,6 @@ or a volume operation, because a rollback would have to wait as well, and during
 
 from datetime import timedelta
 
-from msgspec.structs import replace
-
 from manager.orchestrator.budget_waits import find_update_wait
 from manager.orchestrator.client_waits import explain_client_wait
 from manager.orchestrator.context import ReconcileContext
@@ -25,7 +23,8 @@ from manager.orchestrator.dependencies import (
 from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.policies import get_canary_period
-from manager.orchestrator.update import fail_update, get_failure_action, with_update_failure
+from manager.orchestrator.releases.rollback import fail_update
+from manager.orchestrator.update import get_failure_action, pause
 from manager.queries.availability.update_order import get_update_config
 from manager.queries.services.image_versions import is_automatic_update
 from manager.queries.services.references import ROLLBACK
@@ -106,11 +105,8 @@ def plan(service: Service, context: ReconcileContext) -> bool:
     job = get_pre_start_job(snapshot, service)
     if job is not None and has_running_job(snapshot, job):
         # A rollback would stop the hook, possibly in the middle of a database migration.
-        message = (
-            f"update paused because {job.spec.name} is still running after {round(timeout / 60)} minutes"
-        )
-        updated = replace(service, update_status=replace(status, state=UpdateState.PAUSED, message=message))
-        updated = with_update_failure(updated, UpdateFailure(UpdateCode.PRE_START_TIMEOUT), snapshot)
+        reason = f"because {job.spec.name} is still running after {round(timeout / 60)} minutes"
+        updated = pause(service, UpdateFailure(UpdateCode.PRE_START_TIMEOUT), reason, snapshot)
     else:
         task = _find_stalled_task(service, context)
         cause = _explain_stall(service, task, context)

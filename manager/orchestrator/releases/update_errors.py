@@ -18,6 +18,8 @@ from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.drift import is_task_unreachable
 from manager.orchestrator.policies import MIN_ERROR_MONITOR_PERIOD, is_checking_errors
 from manager.orchestrator.releases.error_rate import Observation, find_regression, select_baseline
+from manager.orchestrator.releases.rollback import fail_update
+from manager.orchestrator.releases.state import ReleaseState
 from manager.orchestrator.working_version import find_previous_version
 from manager.queries.availability.update_order import is_rolling_back
 from manager.web.routes import get_allocated_site
@@ -34,6 +36,7 @@ from shoal_common.api.ingress.traffic import ErrorCheck, RequestCounts, sum_coun
 from shoal_common.api.network.endpoint import CLIENT_IP
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND
+from shoal_common.api.update_codes import UpdateCode, UpdateFailure
 from shoal_common.text.humanize import format_count
 from shoal_common.text.percentages import format_percentage, parse_percentage
 
@@ -42,12 +45,24 @@ MIN_REQUESTS = 30
 """An update that saw fewer requests is reported as not evaluated."""
 
 
-def plan_check(service: Service, context: ReconcileContext) -> ErrorCheck | None:
+def plan(service: Service, context: ReconcileContext, state: ReleaseState) -> bool:
+    """Fail an update that has raised the HTTP error rate. Return True if the service was modified."""
+    if (check := _plan_check(service, context, state)) != service.error_check:
+        context.put_service(replace(service, error_check=check))
+        return True
+    if reason := _explain_failure(service, context, state):
+        context.put_service(
+            fail_update(service, UpdateFailure(UpdateCode.ERROR_RATE_EXCEEDED), reason, context)
+        )
+    return bool(reason)
+
+
+def _plan_check(service: Service, context: ReconcileContext, state: ReleaseState) -> ErrorCheck | None:
     """Return the state that the service must store before its update can be evaluated."""
     check, now = service.error_check, context.timestamp.wall / SECOND
     if is_rolling_back(service):
         # The errors of the abandoned version must not excuse the next one.
-        context.volatile.baseline_since[service.id] = now + PROPAGATION_DELAY
+        state.baseline_since[service.id] = now + PROPAGATION_DELAY
         return check and ErrorCheck(
             baseline_requests=check.baseline_requests, baseline_errors=check.baseline_errors
         )
@@ -56,10 +71,10 @@ def plan_check(service: Service, context: ReconcileContext) -> ErrorCheck | None
     if check and check.template_version:
         # The replaced update never passed, so its errors are no baseline.
         return replace(check, template_version=service.template_version, is_successor=True)
-    since = max(now - TRAFFIC_RETENTION, context.volatile.baseline_since.get(service.id, 0.0))
+    since = max(now - TRAFFIC_RETENTION, state.baseline_since.get(service.id, 0.0))
     history = [
         Observation(now - sample.end, counts)
-        for sample, counts in context.volatile.traffic.iter_counts(service.id, since)
+        for sample, counts in state.traffic.iter_counts(service.id, since)
     ]
     if check:
         history.append(Observation(inf, _get_baseline(check)))
@@ -71,24 +86,24 @@ def plan_check(service: Service, context: ReconcileContext) -> ErrorCheck | None
     )
 
 
-def explain_failure(service: Service, context: ReconcileContext) -> str:
+def _explain_failure(service: Service, context: ReconcileContext, state: ReleaseState) -> str:
     """Return why the update must fail, or "" if it may continue until the next evaluation."""
     limit = parse_percentage(service.extensions.update_max_error_rate)
     if limit is None or service.error_check is None or not is_checking_errors(service):
         return ""
     context.requeue_at(int(context.timestamp.monotonic) + EVALUATION_INTERVAL, service.id)
-    if (stall := _measure_new_stall(service, context)).is_hang:
+    if (stall := _measure_new_stall(service, context, state)).is_hang:
         return (
             f"because the new tasks are not responding: visitors gave up on {stall.abandoned} requests, "
             "and none completed"
         )
-    if hung := _find_partial_hang(service, context, limit):
+    if hung := _find_partial_hang(service, context, state, limit):
         return (
             f"because the new tasks are not responding: visitors gave up on {hung.errors} of the service's "
             f"{hung.requests} requests"
         )
     baseline = _get_baseline(service.error_check)
-    regression = find_regression(baseline, _observe(service, context), limit)
+    regression = find_regression(baseline, _observe(service, context, state), limit)
     if regression is None:
         return ""
     counts = regression.counts
@@ -101,7 +116,7 @@ def explain_failure(service: Service, context: ReconcileContext) -> str:
     )
 
 
-def is_awaiting_requests(service: Service, context: ReconcileContext) -> bool:
+def is_awaiting_requests(service: Service, context: ReconcileContext, state: ReleaseState) -> bool:
     """Return True if it is too early for a result. A resumed update may have no task left to monitor."""
     if not is_checking_errors(service):
         return False
@@ -109,44 +124,46 @@ def is_awaiting_requests(service: Service, context: ReconcileContext) -> bool:
     if abs(context.timestamp.wall - service.update_started_at) < MIN_ERROR_MONITOR_PERIOD:
         return True
     # Wait for a stall that has just begun, but don't let a trickle of abandoned requests hold the update.
-    recent = context.volatile.traffic.count(service.id, context.timestamp.wall / SECOND - STALL_PERIOD)
-    return recent.completed > 0 and _measure_new_stall(service, context).abandoned > 0
+    recent = state.traffic.count(service.id, context.timestamp.wall / SECOND - STALL_PERIOD)
+    return recent.completed > 0 and _measure_new_stall(service, context, state).abandoned > 0
 
 
-def finish_check(service: Service, context: ReconcileContext) -> ErrorCheck | None:
+def finish_check(service: Service, context: ReconcileContext, state: ReleaseState) -> ErrorCheck | None:
     """Return the state to store with the completed update or rollback."""
     if not is_checking_errors(service):
         return service.error_check if is_rolling_back(service) else None
-    observed = _observe(service, context)
+    observed = _observe(service, context, state)
     requests = sum(item.counts.requests for item in observed)
-    if context.volatile.traffic.updated_at * SECOND <= service.update_started_at:
+    if state.traffic.updated_at * SECOND <= service.update_started_at:
         return ErrorCheck(skip_reason="no ingress node reported its requests")
     if measure_stall((item.age, item.counts) for item in observed).is_hang:
         return ErrorCheck(skip_reason="no request completed, but too few had before the update")
     return ErrorCheck(skip_reason=format_count(requests, "request") if requests < MIN_REQUESTS else "")
 
 
-def _measure_new_stall(service: Service, context: ReconcileContext) -> Stall:
+def _measure_new_stall(service: Service, context: ReconcileContext, state: ReleaseState) -> Stall:
     """Return the service's stall, if it has replaced steady responses.
 
     Otherwise, the service was hanging already, or is idle apart from someone who abandons a slow page.
     """
-    stall = measure_stall((item.age, item.counts) for item in _observe(service, context))
+    stall = measure_stall((item.age, item.counts) for item in _observe(service, context, state))
     since = service.update_started_at / SECOND - STALL_PERIOD
-    if stall.abandoned and context.volatile.traffic.count(service.id, since).completed >= MIN_ERRORS:
+    if stall.abandoned and state.traffic.count(service.id, since).completed >= MIN_ERRORS:
         return stall
     return Stall()
 
 
-def _find_partial_hang(service: Service, context: ReconcileContext, limit: float) -> RequestCounts | None:
+def _find_partial_hang(
+    service: Service, context: ReconcileContext, state: ReleaseState, limit: float
+) -> RequestCounts | None:
     """Return the recent requests, with the abandoned ones as errors, if those exceed the limit."""
-    observed = [item for item in _observe(service, context) if item.age <= STALL_PERIOD]
+    observed = [item for item in _observe(service, context, state) if item.age <= STALL_PERIOD]
     if sum(item.counts.abandoned for item in observed) < MIN_ERRORS:
         return None
     now, started_at = context.timestamp.wall / SECOND, service.update_started_at / SECOND
     earlier = [
         Observation(now - sample.end, counts)
-        for sample, counts in context.volatile.traffic.iter_counts(service.id, started_at - STALL_PERIOD)
+        for sample, counts in state.traffic.iter_counts(service.id, started_at - STALL_PERIOD)
         if sample.end <= started_at
     ]
     if len(earlier) < 2 or len(observed) < 2:
@@ -178,13 +195,13 @@ def _get_baseline(check: ErrorCheck) -> RequestCounts:
     return RequestCounts(check.baseline_requests, check.baseline_errors)
 
 
-def _observe(service: Service, context: ReconcileContext) -> list[Observation]:
+def _observe(service: Service, context: ReconcileContext, state: ReleaseState) -> list[Observation]:
     """Return the requests that new tasks took part in, each period with their highest share in it."""
     now = context.timestamp.wall / SECOND
-    changes = context.volatile.track_share(service, now, _get_share(service, context))
+    changes = state.track_share(service, now, _get_share(service, context))
     periods = list(zip(changes, [*(at for at, _ in changes[1:]), inf], strict=True))
     observed = []
-    for sample, counts in context.volatile.traffic.iter_counts(service.id, now - TRAFFIC_RETENTION):
+    for sample, counts in state.traffic.iter_counts(service.id, now - TRAFFIC_RETENTION):
         start = sample.start - PROPAGATION_DELAY
         shares = [share for (since, share), until in periods if since <= sample.end and until > start]
         if shares and all(shares):

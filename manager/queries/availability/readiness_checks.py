@@ -228,3 +228,8 @@ def _collect_errors(snapshot: Snapshot, service: Service, tasks: list[Task]) -> 
 
 def _can_try(snapshot: Snapshot, task: Task) -> bool:
     return snapshot.nodes[task.node_id].description.feature_level >= KEPT_CHECKS.level
+
+
+def has_check(service: Service) -> bool:
+    health = service.spec.task_template.container.healthcheck
+    return service.extensions.readiness is not None or (health is not None and health.test[:1] != ("NONE",))

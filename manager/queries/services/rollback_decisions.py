@@ -1,8 +1,8 @@
 """Reads `Service.rollback_decision`, which lapses with any change to the service's spec or options. Pure."""
 
-from shoal_common.api.ids import Id
-from shoal_common.api.objects import Service, Task
+from shoal_common.api.objects import Service
 from shoal_common.api.services.rollback_decisions import RollbackDecision, RollbackOutcome
+from shoal_common.api.states import UpdateState
 
 
 def get_decision(service: Service) -> RollbackDecision | None:
@@ -11,23 +11,12 @@ def get_decision(service: Service) -> RollbackDecision | None:
     return decision if decision is not None and decision.version == service.state_version else None
 
 
-def get_outcome(service: Service) -> RollbackOutcome | None:
-    return None if (decision := get_decision(service)) is None else decision.outcome
-
-
-def is_trying_previous(service: Service) -> bool:
-    """Return True while a task of the previous version runs beside the release."""
-    return get_outcome(service) in (RollbackOutcome.TRYING, RollbackOutcome.CONFIRMED)
-
-
-def get_trial_task_id(service: Service) -> Id:
-    return "" if (decision := get_decision(service)) is None else decision.task_id
-
-
-def exclude_trial_task(service: Service, tasks: tuple[Task, ...]) -> tuple[Task, ...]:
-    """Return a slot's own tasks. A trial must neither replace them nor hold up their restarts."""
-    trial_id = get_trial_task_id(service)
-    return tuple(task for task in tasks if task.id != trial_id) if trial_id else tasks
+def get_hold(service: Service) -> RollbackDecision | None:
+    """Return the decision that holds a failed release. Unlike the others, it outlasts scaling."""
+    status, decision = service.update_status, service.rollback_decision
+    if status is None or status.state is not UpdateState.PAUSED or decision is None:
+        return None
+    return decision if decision.outcome is RollbackOutcome.KEPT and decision.code == status.code else None
 
 
 def get_undone_decision(service: Service) -> RollbackDecision | None:

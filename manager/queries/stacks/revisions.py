@@ -80,6 +80,12 @@ def find_service_revision(snapshot: Snapshot, service: Service, version: int) ->
     return next((revision for revision in revisions if revision.version == version), None)
 
 
+def was_restored(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if a stack rollback gave the service its spec, which no late failure may then undo."""
+    revisions = snapshot.revisions_of(service.spec.labels.get(STACK_LABEL, ""))
+    return any(item.version == service.state_version and item.options.rollback_to for item in revisions)
+
+
 def find_project(snapshot: Snapshot, service: Service) -> str:
     """Return the name of the service's Compose project, or "" if it has none that can be rolled back."""
     stack = snapshot.stacks.get(service.spec.labels.get(STACK_LABEL, ""))

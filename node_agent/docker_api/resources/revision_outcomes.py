@@ -10,7 +10,7 @@ from manager.controlapi.revisions import (
 from manager.deployments.auto_rollback import choose_rollback
 from manager.deployments.verdict import assess_site, list_sites
 from manager.orchestrator.downgrades import explain_downgrade
-from manager.orchestrator.releases.judge import can_roll_back
+from manager.orchestrator.releases.rollback import can_roll_back
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
 from shoal_common.api.objects import Service

@@ -7,18 +7,17 @@ from shoal_common.api.values import Value
 
 
 class RollbackOutcome(enum.StrEnum):
-    TRYING = "trying"
-    """A task of the previous version runs beside the release."""
-    CONFIRMED = "confirmed"
-    """That task works while the release keeps failing. It serves until the stack is rolled back."""
-    RECOVERED = "recovered"
-    PREVIOUS_FAILS = "previous_fails"
-    INCONCLUSIVE = "inconclusive"
-    """The task could not run, so the release is judged as that of a stop-first service."""
     KEPT = "kept"
-    """The release stays, because its migration has completed and it serves most requests."""
+    """The release is held or, if its update is no longer paused, the user has kept it."""
+    RECOVERED = "recovered"
+    """The release was held, and has stopped failing."""
     FOLLOWED = "followed"
     """The service was rolled back with another one of the same build."""
+    # Only managers below feature level 17 write these.
+    TRYING = "trying"
+    CONFIRMED = "confirmed"
+    PREVIOUS_FAILS = "previous_fails"
+    INCONCLUSIVE = "inconclusive"
 
 
 class RollbackDecision(Value, frozen=True, kw_only=True):
@@ -26,13 +25,13 @@ class RollbackDecision(Value, frozen=True, kw_only=True):
     """The `Service.state_version` of the release."""
     outcome: RollbackOutcome
     at: int = 0
+    """When the release first failed."""
     code: str = ""
     message: str = ""
     """How the release failed."""
     trials: int = 0
     task_id: Id = ""
-    """The task of the latest trial."""
     period: int = 0
-    """How long that task must stay ready to outlast the failure, in ns."""
+    """These three describe a task of the previous version that an older leader started."""
     error: str = ""
-    """How that task failed."""
+    """Why the release was not rolled back."""

@@ -6,7 +6,7 @@ a plan.
 """
 
 import enum
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from shoal_common.api.ids import Id
 from shoal_common.api.specs import SECOND
@@ -14,6 +14,7 @@ from shoal_common.api.stacks.gitops import Commit
 from shoal_common.api.stacks.origins import Origin
 from shoal_common.api.states import Kind
 from shoal_common.api.values import Value
+from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion
 
 PROTECT_REVISIONS_LABEL = "io.shoal.protect-revisions"
@@ -218,3 +219,9 @@ def format_rollback_command(stack: str, *, is_project: bool) -> Suggestion:
 
 def describe_kept_databases(names: Iterable[str]) -> str:
     return f"The rollback leaves out {', '.join(names)}, whose data the earlier image may no longer read"
+
+
+def describe_other_changes(names: Sequence[str]) -> str:
+    """Return why a failed release is held, as a clause that follows "because"."""
+    listed = [*names[:3], f"{len(names) - 3} more"] if len(names) > 4 else names
+    return f"the release also changes or runs {join_names(listed)}"

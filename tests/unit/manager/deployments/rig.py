@@ -19,6 +19,7 @@ from manager.deployments.controller import DeploymentController
 from manager.deployments.progress import get_service_progress
 from manager.loops.leader_loop import LeaderLoop
 from manager.orchestrator.controller import Orchestrator
+from manager.orchestrator.releases.state import ReleaseState
 from manager.orchestrator.secret_versions.controller import SecretVersionController
 from manager.queries.availability.reserves import is_answering
 from manager.scheduler.controller import Scheduler
@@ -219,18 +220,19 @@ class Rig:
             actions = AdmittedActions(
                 self.store, self.proposer, self.control.team_member_lock, self.generate_id
             )
+            releases = ReleaseState(self.traffic)
             self.controller = DeploymentController(
                 self.store,
                 self.proposer,
                 clock,
                 actions=actions,
                 remove_old_images=self._remove_old_images,
-                traffic=self.traffic,
+                releases=releases,
                 has_heartbeat=self._has_heartbeat,
             )
             controllers = (
                 Orchestrator(
-                    clock, self.generate_id, explain_permanent_rejections, self._has_heartbeat, self.traffic
+                    clock, self.generate_id, explain_permanent_rejections, self._has_heartbeat, releases
                 ),
                 Allocator(),
                 Scheduler(clock),

@@ -1,0 +1,167 @@
+"""What can follow a failed release: an exact rollback with the services of its build, or a hold. Pure."""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from manager.access.host_access import find_new_forbidden_access
+from manager.orchestrator.autoscaled_replicas import resolve_replica_count
+from manager.orchestrator.context import ReconcileContext
+from manager.orchestrator.downgrades import explain_downgrade
+from manager.orchestrator.releases.scope import list_followers
+from manager.orchestrator.update import get_failure_action, pause, with_update_failure
+from manager.queries.availability.readiness_checks import keep_checks
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.services.image_versions import image_state_after_rollback
+from manager.queries.services.references import ROLLBACK, find_unusable_references
+from manager.queries.services.secret_versions import skip_newer_versions
+from manager.queries.storage.stateful_volumes import find_data_conflicts
+from manager.store.snapshot import Snapshot
+from manager.web.access_rules import explain_lost_access
+from shoal_common.api.changes import Put
+from shoal_common.api.features import ROLLBACK_DECISIONS
+from shoal_common.api.objects import DeployedService, Service, UpdateStatus
+from shoal_common.api.services.progress import ProgressCode
+from shoal_common.api.services.rollback_decisions import RollbackDecision, RollbackOutcome
+from shoal_common.api.states import UpdateState
+from shoal_common.api.update_codes import UpdateFailure
+
+
+def can_roll_back(service: Service) -> bool:
+    """Return True if the service rolls back on failure, to a version that differs by more than a restart."""
+    previous, template = service.previous_spec, service.spec.task_template
+    if previous is None or service.job_status is not None or get_failure_action(service) != ROLLBACK:
+        return False
+    is_same = replace(previous.task_template, force_update=template.force_update) == template
+    return not is_same or (service.previous_extensions or service.extensions) != service.extensions
+
+
+def fail_update(
+    service: Service,
+    failure: UpdateFailure,
+    reason: str,
+    context: ReconcileContext,
+    *,
+    was_tried: bool = True,
+) -> Service:
+    """Return the service with its update paused, rolled back or held, according to its failure action.
+
+    `was_tried` is False if nodes rejected all new tasks, for example because the registry was unreachable.
+    """
+    snapshot = context.snapshot
+    if get_failure_action(service) != ROLLBACK or service.previous_spec is None:
+        return pause(service, failure, reason, snapshot)
+    if obstacle := find_obstacle(snapshot, service):
+        return hold(service, failure, reason, obstacle, context)
+    return _roll_back(service, failure, reason, context, was_tried=was_tried)
+
+
+def hold(
+    service: Service,
+    failure: UpdateFailure,
+    reason: str,
+    obstacle: str,
+    context: ReconcileContext,
+    *,
+    since: int = 0,
+) -> Service:
+    """Return the service with its update paused in place of a rollback. `since` is its first failure."""
+    snapshot = context.snapshot
+    service = pause(service, failure, f"{reason}; not rolled back, because {obstacle}", snapshot)
+    if snapshot.feature_level < ROLLBACK_DECISIONS.level:
+        return service
+    decision = RollbackDecision(
+        version=service.state_version,
+        outcome=RollbackOutcome.KEPT,
+        at=since or context.timestamp.wall,
+        code=str(failure.code),
+        message=reason.removeprefix("because ").removeprefix("due to "),
+        error=obstacle,
+    )
+    return replace(service, rollback_decision=decision)
+
+
+def find_obstacle(snapshot: Snapshot, service: Service) -> str:
+    """Return why the service and the others of its build may not go back automatically, or ""."""
+    group = [service, *list_followers(snapshot, service)]
+    targets = {
+        member.spec.name: DeployedService(
+            spec=member.previous_spec or member.spec,
+            extensions=member.previous_extensions or member.extensions,
+        )
+        for member in group
+    }
+    blockers = (blocker for member in group for blocker in iter_rollback_blockers(snapshot, member))
+    return ", ".join(blockers) or explain_lost_access(snapshot, targets)
+
+
+def iter_rollback_blockers(snapshot: Snapshot, service: Service) -> Iterator[str]:
+    """Yield the reasons why the service cannot roll back to its previous spec.
+
+    A referenced object may be missing or owned by another service, or cluster policy may now forbid the spec.
+    A change of `stateful` must not hide data, and a database must not be downgraded.
+    """
+    if service.previous_spec is None:
+        return
+    if downgrade := explain_downgrade(snapshot, service, service.previous_spec):
+        yield downgrade
+    yield from find_unusable_references(snapshot, service.id, service.previous_spec)
+    extensions = service.previous_extensions or service.extensions
+    forbidden = find_new_forbidden_access(snapshot, service, service.previous_spec, extensions)
+    if forbidden:
+        yield f"swarm policy forbids {', '.join(access.description for access in forbidden)}"
+    previous = replace(service, spec=service.previous_spec, extensions=extensions)
+    yield from (conflict.reason for conflict in find_data_conflicts(snapshot, service, previous))
+
+
+def _roll_back(
+    service: Service,
+    failure: UpdateFailure,
+    reason: str,
+    context: ReconcileContext,
+    *,
+    was_tried: bool = True,
+) -> Service:
+    assert service.previous_spec is not None
+    snapshot, extensions = context.snapshot, service.previous_extensions or service.extensions
+    status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, message=f"update rolled back {reason}")
+    updated = replace(
+        with_update_failure(service, status, failure, snapshot),
+        spec=resolve_replica_count(snapshot, service.previous_spec, extensions, service),
+        extensions=extensions,
+        previous_spec=None,
+        previous_extensions=None,
+        canaries=None,
+    )
+    updated = replace(
+        updated, image_updates=image_state_after_rollback(service, updated, was_tried=was_tried)
+    )
+    return skip_newer_versions(snapshot, keep_checks(snapshot, service, updated))
+
+
+def roll_back_followers(context: ReconcileContext) -> None:
+    """Add the services of the same build to each rollback of this pass, so that they commit together."""
+    snapshot = context.snapshot
+    if snapshot.feature_level < ROLLBACK_DECISIONS.level:
+        return
+    written, failed = {}, []
+    for change in context.changes:
+        if isinstance(change, Put) and isinstance(service := change.object, Service):
+            written[service.id] = change
+            if is_rolling_back(service) and not is_rolling_back(snapshot.services[service.id]):
+                failed.append(service.id)
+    done = set(failed)
+    for key in failed:
+        reason = f"with {snapshot.services[key].spec.name}, which has the same build and failed"
+        for other in list_followers(snapshot, snapshot.services[key]):
+            if other.id in done:
+                continue
+            done.add(other.id)
+            if other.id in written:
+                context.changes.remove(written[other.id])
+            decision = RollbackDecision(version=other.state_version, outcome=RollbackOutcome.FOLLOWED)
+            follower, failure = (
+                replace(other, rollback_decision=decision),
+                UpdateFailure(ProgressCode.ROLLED_BACK),
+            )
+            context.put_service(_roll_back(follower, failure, reason, context))

@@ -1,0 +1,44 @@
+"""What the leader has observed of releases. A new leader starts again, which only delays a verdict."""
+
+from manager.orchestrator.policies import is_updating
+from manager.orchestrator.releases.probation import Probation
+from manager.store.snapshot import Snapshot
+from manager.web.traffic import TRAFFIC_RETENTION, TrafficHistory
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
+
+
+class ReleaseState:
+    """The judge writes this state, and the deployment controller reads the verdicts from it."""
+
+    def __init__(self, traffic: TrafficHistory | None = None) -> None:
+        self.traffic = traffic or TrafficHistory()
+        self.probations: dict[Id, Probation] = {}
+        self.baseline_since: dict[Id, float] = {}
+        """Unix time at which each service's last rollback ended. See `update_errors`."""
+        self._shares: dict[Id, tuple[tuple[int, int], list[tuple[float, float]]]] = {}
+
+    def is_on_probation(self, service: Service) -> bool:
+        return service.id in self.probations and not self.probations[service.id].is_over
+
+    def track_share(self, service: Service, now: float, share: float) -> list[tuple[float, float]]:
+        """Record the new tasks' share of the requests. Return its recent changes, as (Unix time, share)."""
+        update = (service.template_version, service.update_started_at)
+        if service.id not in self._shares or self._shares[service.id][0] != update:
+            self._shares[service.id] = (update, [(float("-inf"), 0.0)])
+        changes = self._shares[service.id][1]
+        if changes[-1][1] != share:
+            changes.append((now, share))
+        while len(changes) > 1 and changes[1][0] < now - TRAFFIC_RETENTION:
+            del changes[0]
+        return changes
+
+    def prune(self, snapshot: Snapshot) -> None:
+        services = snapshot.services
+        self.baseline_since = {id_: at for id_, at in self.baseline_since.items() if id_ in services}
+        self.probations = {id_: item for id_, item in self.probations.items() if id_ in services}
+        self._shares = {
+            id_: shares
+            for id_, shares in self._shares.items()
+            if id_ in services and is_updating(services[id_])
+        }
