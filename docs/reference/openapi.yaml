@@ -3135,6 +3135,7 @@ components:
         CreatedAt: {type: string, format: date-time}
         FinishedAt: {type: [string, 'null'], format: date-time}
         RolledBackTo: {type: integer, description: 'For a rollback, the revision that it restores; otherwise 0.'}
+        WaysOut: {type: array, items: {type: string}, description: How to go forward and back if the release is held.}
         RolledBackBy: {type: integer, description: 'The rollback that abandoned this revision, or 0.'}
         Upgraded:
           type: array
@@ -3191,6 +3192,11 @@ components:
             RollbackTo: {type: integer, description: 'The revision to restore, or 0 if each service rolls back alone.'}
             Kept: {type: array, items: {type: string}, description: The databases that the rollback would leave out.}
             Sites: {type: array, items: {type: string}, description: The services whose requests can fail the revision.}
+            NeedsEvidence: {type: boolean, description: A rollback requires that the previous version still works.}
+        HeldOnFailure:
+          type: object
+          description: The services that are held instead, each with the reason.
+          additionalProperties: {type: string}
         RollbackOnFailure: {type: boolean}
         PendingRestarts:
           type: array

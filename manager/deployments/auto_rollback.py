@@ -32,6 +32,8 @@ class RollbackChoice(NamedTuple):
     """The reason that a requested rollback does not take place."""
     kept: tuple[str, ...] = ()
     """The databases that the rollback leaves on their new images."""
+    is_held: bool = False
+    """True if there is a revision to restore, but that would put access rules or data at risk."""
 
 
 def choose_rollback(snapshot: Snapshot, deployment: Deployment) -> RollbackChoice:
@@ -57,13 +59,13 @@ def _check_target(snapshot: Snapshot, deployment: Deployment, target: Revision) 
     snapshot = replace(snapshot, deployments=snapshot.deployments.set(deployment.id, deployment))
     kept, services = find_downgrades(snapshot, target), unpack_content(target).services
     if lost := explain_lost_access(snapshot, {name: services[name] for name in services if name not in kept}):
-        return RollbackChoice(obstacle=lost)
+        return RollbackChoice(obstacle=lost, is_held=True)
     if not kept:
         return RollbackChoice(to=target.number)
     later = (item.summary for item in snapshot.revisions_of(target.stack) if item.number > target.number)
     changed = {name for item in later for name in (*item.created, *item.updated, *item.removed)}
     if changed <= kept.keys() or kept.keys() - services.keys():
-        return RollbackChoice(obstacle="; ".join(kept.values()))
+        return RollbackChoice(obstacle="; ".join(kept.values()), is_held=True)
     return RollbackChoice(to=target.number, kept=tuple(kept))
 
 

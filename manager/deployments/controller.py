@@ -248,7 +248,7 @@ class DeploymentController:
                 changes += mark_commit_rejected(snapshot, status)
             else:
                 return
-        elif rollback.obstacle:
+        elif rollback.obstacle not in status.message:  # a held service may have named it
             status = replace(
                 status, message=f"{status.message}. Not rolled back, because {rollback.obstacle}"
             )

@@ -25,8 +25,9 @@ from manager.orchestrator.drift import is_task_unreachable
 from manager.orchestrator.policies import is_updating
 from manager.orchestrator.releases.outages import has_excuse, list_needed_nodes
 from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD
-from manager.orchestrator.releases.scope import may_await_backend, may_be_upgrading_data
+from manager.orchestrator.releases.scope import list_other_changes, may_await_backend, may_be_upgrading_data
 from manager.orchestrator.volatile_state import ClockReading
+from manager.queries.availability.update_order import should_start_first
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_allocated_routes
 from manager.web.traffic import MIN_ERRORS, PROPAGATION_DELAY, TrafficHistory, list_failing_paths
@@ -143,7 +144,9 @@ def _find_own_downtime(
     ready_at = _get_ready_time(snapshot, deployment)
     took_over_at = max(ready_at, get_drain_time(snapshot, service, deployment.created_at))
     downtime, first = find_downtime(reports, max(since, ready_at)), _find_first_attempt(snapshot, deployment)
-    began_at = first.created_at / SECOND
+    began_at = (
+        _get_first_effect(snapshot, first, service) if first is deployment else first.created_at / SECOND
+    )
     if downtime is None or not broke_known_paths(downtime.counts, began_at, took_over_at):
         return None
     # The totals cover the paths that the nodes did not list.
@@ -153,6 +156,23 @@ def _find_own_downtime(
         return None
     served = (counts for sample, counts in reports if sample.start >= took_over_at and not counts.errors)
     return downtime if sum(counts.completed for counts in served) < MIN_SUCCESSES else None
+
+
+def _get_first_effect(snapshot: Snapshot, deployment: Deployment, service: Service) -> float:
+    """Return the time from which the release could cause errors. New tasks alone need a request."""
+    began_at, tasks = deployment.created_at, snapshot.tasks_of(service.id).values()
+    is_alone = [*deployment.services.values()] == [service.id] and not list_other_changes(snapshot, service)
+    labels = (service.previous_spec or service.spec).labels.items() ^ service.spec.labels.items()
+    has_same_routes = (
+        service.previous_extensions or service.extensions
+    ).web == service.extensions.web and not any(key.startswith("traefik.") for key, _ in labels)
+    times = (
+        task.state_since if task.is_ready and not task.was_ready else task.created_at
+        for task in tasks
+        if task.created_at >= began_at and should_start_first(snapshot, service, task.slot, task.node_id)
+    )
+    first = min(times, default=0) if is_alone and has_same_routes else 0
+    return max(began_at / SECOND, first / SECOND - PROPAGATION_DELAY)
 
 
 def _find_first_attempt(snapshot: Snapshot, deployment: Deployment) -> Deployment:

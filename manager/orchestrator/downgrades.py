@@ -2,27 +2,24 @@
 
 A database converts its data when a new version starts, and its previous image may be unable to read the
 result. It therefore stays once a new image has started on its data, unless that image exited without ever
-becoming ready. Rollbacks of services and of stacks ask here, and so does the advice to roll back.
+becoming ready. Rollbacks of services and of stacks ask here, and so do restarts of an old version.
 """
 
 from collections.abc import Sequence
 from itertools import takewhile
 
 from manager.orchestrator.dependencies import creation_order
-from manager.orchestrator.drift import may_hold_data
 from manager.orchestrator.working_version import is_recovering
 from manager.queries.availability.readiness_checks import has_check
 from manager.queries.services.builds import get_build, has_same_build
-from manager.queries.services.replicas import get_anonymous_volumes
 from manager.queries.stacks.revisions import is_blamed, unpack_content
 from manager.queries.storage.databases import has_database_program, list_data_mounts, resembles_database
-from manager.queries.storage.volumes import is_slot_pinned
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_allocated_routes
 from shoal_common.api.features import PAST_READINESS
 from shoal_common.api.images.images import has_build_tag
-from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY
 from shoal_common.api.specs import SECOND, ServiceSpec
 from shoal_common.api.stacks.deployments import Revision
@@ -40,26 +37,33 @@ def explain_downgrade(
         return ""
     if not _is_database(service) and not (failed and all(_has_own_data(service, item) for item in failed)):
         return ""
-    slots: dict[Slot, list[Task]] = {}
-    for task in sorted(snapshot.tasks_of(service.id).values(), key=creation_order, reverse=True):
-        if _has_started(task) and _uses_data_of(snapshot, task, target):
-            slots.setdefault(slot_of(task), []).append(task)
-    for tasks in slots.values():
-        newer = [*takewhile(lambda task: not _has_image_of(snapshot, task, target), tasks)]
-        # Once a version has exited, its restarts prove nothing until one of them becomes ready.
-        exited = {
-            task.template_version
-            for task in newer
-            if task.end_cause in (ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY)
-        }
-        if any(
-            task.template_version not in exited or _became_ready(snapshot, service, task) for task in newer
-        ):
-            image = snapshot.template_of(newer[0]).spec.container.short_image
+    for slot in sorted({*map(slot_of, snapshot.tasks_of(service.id).values())}):
+        if task := find_upgrading_task(snapshot, slot, target):
+            image = snapshot.template_of(task).spec.container.short_image
             return (
                 f"{service.spec.name} has started {image} on its data, which the earlier image may not read"
             )
     return ""
+
+
+def find_upgrading_task(snapshot: Snapshot, slot: Slot, target: ServiceSpec) -> Task | None:
+    """Return the task that shows that another image has taken over the data that `target` had in a slot."""
+    tasks = sorted(snapshot.tasks_of_slot(*slot), key=creation_order, reverse=True)
+    started = (task for task in tasks if _has_started(task) and _uses_data_of(snapshot, task, target))
+    newer = [*takewhile(lambda task: not _has_image_of(snapshot, task, target), started)]
+    # Once a version has exited, its restarts prove nothing until one of them becomes ready.
+    exited = {
+        task.template_version for task in newer if task.end_cause in (ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY)
+    }
+    service = snapshot.services[slot[0]]
+    return next(
+        (
+            task
+            for task in reversed(newer)
+            if task.template_version not in exited or _became_ready(snapshot, service, task)
+        ),
+        None,
+    )
 
 
 def find_downgrades(snapshot: Snapshot, target: Revision) -> dict[str, str]:
@@ -84,44 +88,14 @@ def find_downgrades(snapshot: Snapshot, target: Revision) -> dict[str, str]:
 
 
 def has_newer_data(snapshot: Snapshot, slot: Slot, version: Service) -> bool:
-    """Return True if another image has opened the slot's data since `version` last started there.
-
-    A database converts its files when it starts. Other slots don't count, because replicas that write to one
-    directory at the same time are not databases.
-    """
-    template, tasks = snapshot.templates[version.id, version.template_version], snapshot.tasks_of_slot(*slot)
-    sources = _get_writable_sources(template)
-    is_pinned = bool(
-        template.stateful
-        or is_slot_pinned(snapshot, version, slot[1])
-        or get_anonymous_volumes(snapshot, template, slot)
-    )
-    if not sources and not is_pinned:
-        return False
-    own = [task for task in tasks if _has_image_of(snapshot, task, version.spec)]
-    last_start = max((task.created_at for task in own if task.has_run), default=0)
-    # An old task stops once a new one is ready, so no new one has been.
-    was_never_ready = any(task.is_desired for task in own)
+    """Return True if restarting the old `version` in the slot could downgrade its data."""
+    tasks = snapshot.tasks_of_slot(*slot)
+    overlaps = any(task.is_desired and _has_image_of(snapshot, task, version.spec) for task in tasks)
+    is_known = snapshot.templates[version.id, version.template_version].stateful or _is_database(version)
     # Any service may be an unknown database, unless it is a website or its versions are meant to overlap.
-    if (was_never_ready or get_allocated_routes(version)) and not (
-        template.stateful or _is_database(version)
-    ):
+    if not is_known and (overlaps or get_allocated_routes(version)):
         return False
-
-    def has_opened(task: Task) -> bool:
-        if not task.state.is_terminal:
-            return task.state >= TaskState.STARTING
-        return not was_never_ready and task.has_run and task.created_at >= last_start
-
-    return any(
-        has_opened(task) and (is_pinned or sources & _get_writable_sources(snapshot.template_of(task)))
-        for task in tasks
-        if task not in own
-    )
-
-
-def _get_writable_sources(template: Template) -> set[str]:
-    return {mount.source for mount in template.spec.container.mounts if may_hold_data(mount)}
+    return find_upgrading_task(snapshot, slot, version.spec) is not None
 
 
 # -- services ------------------------------------------------------------------------------------------------
@@ -150,7 +124,7 @@ def _list_sources(spec: ServiceSpec) -> set[str]:
 # -- tasks ---------------------------------------------------------------------------------------------------
 def _uses_data_of(snapshot: Snapshot, task: Task, spec: ServiceSpec) -> bool:
     template = snapshot.template_of(task)
-    if task.status.anonymous_volumes and template.service_name == spec.name:
+    if (template.stateful or task.status.anonymous_volumes) and template.service_name == spec.name:
         return True
     return any(mount.source in _list_sources(spec) for mount in list_data_mounts(template.spec.container))
 

@@ -175,9 +175,10 @@ class Tracker:
         elif now - self._last_progress_at >= timeout:
             return results | {name: stall(row) for name, row in pending.items()}
         if (waited := now - self._last_step_at) >= SLOW_AFTER:
+            # The timeout of an update that rolls back includes the rollback.
+            deadlines = {name: row.progress_timeout / (1 + row.rolls_back) for name, row in pending.items()}
             for name, row in pending.items():
-                # The timeout of an update that rolls back includes the rollback.
-                deadline = row.progress_timeout / 2 if row.rolls_back else timeout
+                deadline = deadlines[name] if row.rolls_back else max(deadlines.values())
                 results[name] = results[name]._replace(time_left=max(0.0, deadline - waited))
         return results
 

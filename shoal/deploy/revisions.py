@@ -70,7 +70,10 @@ def describe_url_check(check: Json) -> str:
 
 
 def iter_probation_notes(status: Json) -> Iterator[str]:
-    """Yield what happens if the revision fails its probation, provided that anything is rolled back."""
+    """Yield what happens if the revision fails its probation, if anything is rolled back or held."""
+    for name, reason in status.get("HeldOnFailure", {}).items():
+        key = name.removeprefix(f"{status['Stack']}_")
+        yield f"If {key} fails within a minute, Shoal holds it instead of rolling back, because {reason}."
     if not (probation := status.get("Probation")):
         return
     names, sites = (
@@ -78,9 +81,11 @@ def iter_probation_notes(status: Json) -> Iterator[str]:
         for key in ("Services", "Sites")
     )
     target = f"revision {probation['RollbackTo']}" if probation["RollbackTo"] else "its previous version"
+    if probation.get("NeedsEvidence"):
+        target += ", provided that it still works"
     yield f"If {names} crashes or stops being ready within a minute, Shoal restores {target}."
     if sites and probation["RollbackTo"]:
-        yield f"It also does if {sites} fails nearly all requests for pages that worked before."
+        yield f"It also does if 90% of all requests to {sites} begin to fail."
     elif sites and not status["RollbackOnFailure"]:
         yield "Error responses cause a rollback only with --rollback-on-failure."
     if kept := [name.removeprefix(f"{status['Stack']}_") for name in probation.get("Kept", ())]:

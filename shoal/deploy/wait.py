@@ -276,7 +276,10 @@ def check_outcome(status: Json) -> None:
     _check_state(status)
     broken = [f"{row['Name']}: {row['Message']}" for row in status["Services"] if _is_broken(row, status)]
     if broken:
-        raise _failure(f"stack {status['Stack']} is not healthy: {'; '.join(broken[:_MAX_LISTED_SERVICES])}")
+        raise _failure(
+            f"stack {status['Stack']} is not healthy: {'; '.join(broken[:_MAX_LISTED_SERVICES])}",
+            *status.get("WaysOut", ()),
+        )
 
 
 def _is_broken(row: Json, status: Json) -> bool:
@@ -303,7 +306,7 @@ def _check_state(status: Json) -> None:
             f"rollback to revision {status['RolledBackTo']} {outcomes.get(status['State'], 'was superseded')}"
         )
     if status["State"] == "failed":
-        raise _failure(f"{subject} failed: {status['Message']}")
+        raise _failure(f"{subject} failed: {status['Message']}", *status.get("WaysOut", ()))
     if status["State"] == "superseded":
         raise _failure(f"{subject} was superseded by a newer revision before it finished")
 
@@ -320,8 +323,8 @@ def _timeout(status: Json) -> ConvergenceError:
     )
 
 
-def _failure(message: str) -> ConvergenceError:
-    return ConvergenceError(escape_control_chars(message))  # may quote a task's error
+def _failure(*lines: str) -> ConvergenceError:
+    return ConvergenceError("\n".join(map(escape_control_chars, lines)))  # may quote a task's error
 
 
 def _describe_pending(status: Json) -> str:

@@ -206,13 +206,6 @@ MUTANTS = {
             ),
         ),
     ),
-    "endless-rollback-trials": Mutant(
-        "manager.orchestrator.releases.judge:_handle_failure",
-        "trials=decision.trials + 1",
-        "trials=1",
-        "bounded-actions",
-        "fail_dependency",
-    ),
     "start-without-runtime-files": Mutant(
         "worker.tasks.runner:TaskRunner._start",
         "if not self._is_just_created:",

@@ -139,12 +139,6 @@ def test_service_is_restored_and_undone_despite_leader_changes():
 
 
 @pytest.mark.slow
-def test_rollback_trials_are_bounded_across_elections():
-    """The mutant of the same name shows that this script reaches the limit."""
-    assert "1 of 1 seeds passed" in run("--replay=tests/sim/scripts/endless-rollback-trials.txt")
-
-
-@pytest.mark.slow
 def test_short_pauses_and_link_cuts_replace_nothing():
     assert "silent nodes" in run("--theme=blips", "--seeds=3")
 

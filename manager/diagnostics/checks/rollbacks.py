@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from manager.deployments.auto_rollback import choose_rollback
 from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.deployments import suggest_stack_rollback, suggest_why
 from manager.diagnostics.checks.services import suggest_rollback
@@ -28,11 +29,13 @@ from shoal_common.api.objects import Service
 from shoal_common.api.services.exit_reasons import format_task_error
 from shoal_common.api.services.rollback_decisions import RollbackDecision
 from shoal_common.api.specs import STACK_LABEL
-from shoal_common.api.stacks.deployments import Revision, revision_id
+from shoal_common.api.stacks.deployments import DeploymentState, Revision, revision_id
 from shoal_common.api.states import Kind, UpdateState
 from shoal_common.text.suggestion import Suggestion
 
 _ROLLED_BACK = "update_rolled_back"
+_WITHHELD = f"rollback-withheld {DEPLOYMENT_QUALIFIER}"
+_REDEPLOY = "deploy the earlier file again, but keep the new image of any database"
 
 
 def explain_rollbacks(
@@ -78,32 +81,54 @@ class _Problems:
 def _explain_hold(snapshot: Snapshot, service: Service, held: RollbackDecision, problems: _Problems) -> None:
     name, symptoms = service.spec.name, problems.list_symptoms((service.id,))
     task = snapshot.tasks.get(service.update_status.task_id if service.update_status else "")
-    keep = Suggestion("service update --continue", name)
+    back = _suggest_way_back(snapshot, service)
     problem = Problem(
-        type_key=f"rollback-withheld {DEPLOYMENT_QUALIFIER}",
+        type_key=_WITHHELD,
         kind=Kind.SERVICE,
         ids=(service.id,),
         title=f"The release of {name} failed, and is held",
         reason=(task and format_task_error(describe_exit(task))) or held.message,
-        context=f"not rolled back, because {held.error}; to go forward, deploy a fix, or run `{keep}`",
-        remediation=suggest_way_back(snapshot, service),
+        context=f"not rolled back, because {held.error}; to go forward, {_describe_way_forward([service])}"
+        + ("" if back else f"; to go back, {_REDEPLOY}"),
+        remediation=back or suggest_why(name),
         details={**(symptoms[0].details if symptoms else {}), "service": name, "outcome": held.outcome.value},
     )
     problems.items = [problem, *(item for item in problems.items if item not in symptoms)]
 
 
-def suggest_way_back(snapshot: Snapshot, service: Service) -> Remediation:
+def list_ways_out(snapshot: Snapshot, stack: str) -> list[str]:
+    """Return how to go forward and back if the stack's release is held, or else nothing."""
+    held = [service for _, service in sorted(snapshot.services_of_stack(stack).items()) if get_hold(service)]
+    if not held and not _is_stack_held(snapshot, stack):
+        return []
+    back = _suggest_way_back(snapshot, held[0]) if held else suggest_stack_rollback(snapshot, stack)
+    return [
+        f"The release is held. To go forward, {_describe_way_forward(held)}",
+        f"To go back, run `{back.command}`" if back else f"To go back, {_REDEPLOY}",
+    ]
+
+
+def _is_stack_held(snapshot: Snapshot, stack: str) -> bool:
+    """Return True if the stack's revision has failed, and the rollback that it asked for was withheld."""
+    revision = snapshot.current_revision(stack)
+    if revision is None or snapshot.deployments[revision.id].state is not DeploymentState.FAILED:
+        return False
+    return choose_rollback(snapshot, snapshot.deployments[revision.id]).is_held
+
+
+def _describe_way_forward(held: Sequence[Service]) -> str:
+    commands = [f"`{Suggestion('service update --continue', service.spec.name)}`" for service in held]
+    return f"deploy a fix, or run {' and '.join(commands)}" if held else "deploy a fix"
+
+
+def _suggest_way_back(snapshot: Snapshot, service: Service) -> Remediation | None:
     """Suggest the rollback that ends a hold, unless it would be rejected or would downgrade a database."""
     stack = service.spec.labels.get(STACK_LABEL, "")
     revision = snapshot.current_revision(stack)
     # The stack's rollback undoes its latest change, which may have come after the held one.
     is_latest = revision and (service.state_version >= revision.version or has_failed(snapshot, revision))
     rollback = (is_latest and suggest_stack_rollback(snapshot, stack)) or suggest_rollback(snapshot, service)
-    return (
-        replace(rollback, text="Go back to the previous version")
-        if rollback
-        else suggest_why(service.spec.name)
-    )
+    return rollback and replace(rollback, text="Go back to the previous version")
 
 
 # -- rollbacks that took place -------------------------------------------------------------------------------
@@ -150,6 +175,16 @@ def _iter_remaining(snapshot: Snapshot, release: Revision, services: Sequence[Se
 
 def _explain_stack_rollback(snapshot: Snapshot, problem: Problem, problems: _Problems) -> None:
     current = snapshot.current_revision(str(problem.details["stack"]))
+    if current is not None and _is_stack_held(snapshot, current.stack):
+        back = suggest_stack_rollback(snapshot, current.stack)
+        problems.items[problems.items.index(problem)] = replace(
+            problem,
+            type_key=_WITHHELD,
+            reason=snapshot.deployments[current.id].message,
+            context="the release is held; to go forward, deploy a fix"
+            + ("" if back else f"; to go back, {_REDEPLOY}"),
+            remediation=back or problem.remediation,
+        )
     if current is None or (failed := find_rollback_cause(snapshot, current)) is None:
         return
     release = snapshot.revisions[failed.id]

@@ -25,7 +25,13 @@ from manager.orchestrator.releases.probation import (
     Release,
     observe,
 )
-from manager.orchestrator.releases.rollback import can_roll_back, fail_update, find_obstacle, hold
+from manager.orchestrator.releases.rollback import (
+    can_roll_back,
+    fail_update,
+    find_obstacle,
+    hold,
+    predict_hold,
+)
 from manager.orchestrator.releases.scope import (
     find_open_revision,
     is_rollback_requested,
@@ -50,7 +56,7 @@ from shoal_common.api.objects import Service, UpdateStatus
 from shoal_common.api.services.progress import ProgressCode
 from shoal_common.api.services.rollback_decisions import RollbackOutcome
 from shoal_common.api.specs import SECOND
-from shoal_common.api.stacks.deployments import DeploymentState, Revision, describe_other_changes
+from shoal_common.api.stacks.deployments import DeploymentState, Revision
 from shoal_common.api.states import UpdateState
 from shoal_common.api.update_codes import UpdateCode, UpdateFailure
 
@@ -134,7 +140,7 @@ class Judge:
         """Decide about a release that has been ready. Return True if the service was modified."""
         held, probation = get_hold(service), self.state.probations.get(service.id)
         since = held.at if held else (probation and probation.first_failed_at) or self._context.timestamp.wall
-        obstacle = find_obstacle(self._snapshot, service) or self._find_doubt(service, since, is_down=is_down)
+        obstacle = predict_hold(self._snapshot, service) or self._find_doubt(service, since, is_down=is_down)
         if not obstacle:
             self.fail_update(service, failure, reason)
         elif held is None:
@@ -145,8 +151,6 @@ class Judge:
         """Return why a rollback that nobody asked for could make things worse, or ""."""
         if is_rollback_requested(self._snapshot, service):
             return ""
-        if changes := list_other_changes(self._snapshot, service):
-            return describe_other_changes(changes)
         if find_reserve(self._snapshot, service.id) is None:
             return "" if is_down else "no reserve shows that the previous version still works"
         if self.state.traffic.has_reserve_worked(service.id, since / SECOND):
@@ -187,11 +191,12 @@ class Judge:
         self._context.requeue_at(probation.get_wake_time(self._now), service.id)
         if failure is None or not self._has_heartbeats(service, failure.since):
             return False
-        if not is_own:
-            probation.verdict = failure
-            return False
         reason = f"because {' '.join(failure.message.split())[: update_deadline.MAX_CAUSE_LENGTH]}"
-        return self._undo_or_hold(service, UpdateFailure(failure.code), reason, is_down=probation.is_down)
+        # A stack that can't go back still needs its reserve.
+        if is_own or (find_reserve(self._snapshot, service.id) and find_obstacle(self._snapshot, service)):
+            return self._undo_or_hold(service, UpdateFailure(failure.code), reason, is_down=probation.is_down)
+        probation.verdict = failure
+        return False
 
     def _rolls_itself_back(self, service: Service, revision: Revision | None) -> bool:
         status, decision = service.update_status, get_decision(service)

@@ -8,7 +8,7 @@ from manager.access.host_access import find_new_forbidden_access
 from manager.orchestrator.autoscaled_replicas import resolve_replica_count
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.downgrades import explain_downgrade
-from manager.orchestrator.releases.scope import list_followers
+from manager.orchestrator.releases.scope import is_rollback_requested, list_followers, list_other_changes
 from manager.orchestrator.update import get_failure_action, pause, with_update_failure
 from manager.queries.availability.readiness_checks import keep_checks
 from manager.queries.availability.update_order import is_rolling_back
@@ -23,6 +23,7 @@ from shoal_common.api.features import ROLLBACK_DECISIONS
 from shoal_common.api.objects import DeployedService, Service, UpdateStatus
 from shoal_common.api.services.progress import ProgressCode
 from shoal_common.api.services.rollback_decisions import RollbackDecision, RollbackOutcome
+from shoal_common.api.stacks.deployments import describe_other_changes
 from shoal_common.api.states import UpdateState
 from shoal_common.api.update_codes import UpdateFailure
 
@@ -79,6 +80,12 @@ def hold(
         error=obstacle,
     )
     return replace(service, rollback_decision=decision)
+
+
+def predict_hold(snapshot: Snapshot, service: Service) -> str:
+    """Return why a release that has been ready would be held, whatever its reserve shows, or ""."""
+    changes = [] if is_rollback_requested(snapshot, service) else list_other_changes(snapshot, service)
+    return find_obstacle(snapshot, service) or (describe_other_changes(changes) if changes else "")
 
 
 def find_obstacle(snapshot: Snapshot, service: Service) -> str:

@@ -9,13 +9,14 @@ from manager.controlapi.revisions import (
 )
 from manager.deployments.auto_rollback import choose_rollback
 from manager.deployments.verdict import assess_site, list_sites
-from manager.orchestrator.downgrades import explain_downgrade
-from manager.orchestrator.releases.rollback import can_roll_back
+from manager.diagnostics.checks.rollbacks import list_ways_out
+from manager.orchestrator.releases.rollback import can_roll_back, predict_hold
+from manager.orchestrator.releases.scope import is_rollback_requested
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressState
-from shoal_common.api.specs import SECOND
+from shoal_common.api.specs import SECOND, STACK_LABEL
 from shoal_common.api.stacks.deployments import (
     DeploymentState,
     Revision,
@@ -48,31 +49,52 @@ def get_outcome(snapshot: Snapshot, revision: Revision) -> RevisionOutcome:
     return RevisionOutcome.LIVE if find_live_revision(snapshot, stack) else RevisionOutcome.REPLACED
 
 
-def describe_probation(snapshot: Snapshot, revision: Revision) -> dict[str, Any] | None:
-    """Return the services that are rolled back if they fail their probation, or None if there are none.
+def describe_probation(snapshot: Snapshot, revision: Revision) -> dict[str, Any]:
+    """Return the fields that say which services are rolled back or held if they fail their probation.
 
     `RollbackTo` is 0 if each of them returns to its own previous version.
     """
     deployment = snapshot.deployments[revision.id]
     if deployment.state is not DeploymentState.SUCCESSFUL or not deployment.probation:
-        return None
+        return {"Probation": None}
     services = [snapshot.services[key] for key in deployment.probation if key in snapshot.services]
     services = [item for item in services if not _has_untried_files(snapshot, item, revision)]
-    to, _, kept = choose_rollback(snapshot, deployment)
-    if not to:
+    choice, held = choose_rollback(snapshot, deployment), {}
+    if not choice.to:
         # A service's own rollback undoes its last update, but not a change to its files.
         changed = {*revision.summary.updated} - {*revision.summary.files}
         services = [
-            item
-            for item in services
-            if item.spec.name in changed and _will_roll_back(item, revision)
-            if not explain_downgrade(snapshot, item, item.previous_spec)
+            item for item in services if item.spec.name in changed and _will_roll_back(item, revision)
         ]
-    if not services:
-        return None
-    sites = [item.spec.name for item in list_sites(snapshot, revision.stack)]
-    names = sorted(item.spec.name for item in services)
-    return {"Services": names, "RollbackTo": to, "Sites": sites, **({"Kept": kept} if kept else {})}
+        held = {item.spec.name: reason for item in services if (reason := predict_hold(snapshot, item))}
+        services = [item for item in services if item.spec.name not in held]
+    details = {
+        "Kept": choice.kept,
+        "NeedsEvidence": not all(is_rollback_requested(snapshot, item) for item in services),
+    }
+    probation = {
+        "Services": sorted(item.spec.name for item in services),
+        "RollbackTo": choice.to,
+        "Sites": [item.spec.name for item in list_sites(snapshot, revision.stack)],
+        **{key: value for key, value in details.items() if value},
+    }
+    return {"Probation": probation if services else None, **({"HeldOnFailure": held} if held else {})}
+
+
+def describe_hold(snapshot: Snapshot, revision: Revision) -> dict[str, list[str]]:
+    return {"WaysOut": ways} if (ways := list_ways_out(snapshot, revision.stack)) else {}
+
+
+def has_current_errors(snapshot: Snapshot, service: Service, traffic: TrafficHistory) -> bool:
+    """Return False if all of the service's failed requests predate the success of its stack's revision."""
+    revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
+    if (
+        revision is None
+        or (deployment := snapshot.deployments[revision.id]).state is not DeploymentState.SUCCESSFUL
+    ):
+        return True
+    counts = traffic.count(service.id, deployment.finished_at / SECOND)
+    return bool(counts.errors or counts.abandoned)
 
 
 def describe_health(

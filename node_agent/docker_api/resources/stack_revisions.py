@@ -47,8 +47,10 @@ from node_agent.docker_api.resources.progress import Redact, progress_to_json, r
 from node_agent.docker_api.resources.requests import convert_json
 from node_agent.docker_api.resources.revision_outcomes import (
     describe_health,
+    describe_hold,
     describe_probation,
     get_outcome,
+    has_current_errors,
     iter_published_ports,
 )
 from node_agent.docker_api.resources.shared_images import SharedImages
@@ -127,6 +129,7 @@ class StackRevisionHandlers:
             rows[0]["Upgraded"] = upgraded
         if rows:
             rows[0] |= await self._check_urls(request, snapshot)
+            rows[0] |= await asyncio.to_thread(describe_hold, await self._unfiltered.read(), revisions[-1])
         if request.query.get_bool("check"):
             cluster, check = await self._unfiltered.read(), self._create_image_check()
             await asyncio.gather(*(_add_obstacle(cluster, check, row) for row in rows))
@@ -398,7 +401,8 @@ def deployment_to_json(snapshot: Snapshot, revision: Revision, unfiltered: Snaps
         ],
         "Services": rows,
         "LiveRevision": find_live_revision(snapshot, revision.stack),
-        "Probation": describe_probation(snapshot, revision),
+        **describe_probation(snapshot, revision),
+        **(describe_hold(unfiltered, revision) if response["IsCurrent"] else {}),
         "URLs": [*dict.fromkeys(iter_urls(unfiltered, live))],
         "Ports": [*dict.fromkeys(iter_published_ports(live))],
     }
@@ -415,7 +419,9 @@ def mark_degraded_services(
         if has_crash_loop(snapshot, service, at):
             message = "running, but failing repeatedly"
             row.update(State=ProgressState.DEGRADED, Code=ProgressCode.CRASH_LOOP, Message=message)
-        elif problem := find_request_problem(snapshot, service, traffic, at):
+        elif has_current_errors(snapshot, service, traffic) and (
+            problem := find_request_problem(snapshot, service, traffic, at)
+        ):
             row.update(State=ProgressState.DEGRADED, Code=problem.code, Message=problem.reason)
 
 

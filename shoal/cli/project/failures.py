@@ -30,7 +30,8 @@ from shoal.deploy.wait import (
 )
 from shoal_common.api.services.hooks import pre_start_job_name
 from shoal_common.api.services.progress import ProgressCode
-from shoal_common.api.stacks.deployments import format_rollback_command
+from shoal_common.api.stacks.deployments import RevisionOutcome, format_rollback_command
+from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import fill_template
 from stack_specs.names import NAMESPACE_LABEL
 
@@ -133,7 +134,7 @@ def wait_until_running(
         message = _format_failures(reasons, timed_out=error.timed_out)
         hints = "" if error.timed_out else f"\nFix the problem, then run `{session.up_command}` again"
         if options.stack:
-            hints += _advise_rollback(session, project, error.services.values())
+            hints = _advise_rollback(session, project, error.services.values(), hints)
         raise ServicesNotRunning(
             wrap_message(session, message), code=error.code, hints=wrap_message(session, hints)
         ) from error
@@ -153,16 +154,28 @@ def _describe_ongoing(session: Session, options: WaitOptions) -> str:
     return wrap_message(session, text)
 
 
-def _advise_rollback(session: Session, project: str, failed: Collection[Progress]) -> str:
+def _advise_rollback(session: Session, project: str, failed: Collection[Progress], hints: str) -> str:
     revisions = get_or_none(session.client, f"{stack_path(project)}/deployments") or ()
-    if not (goal := _describe_rollback_goal(revisions, failed)):
-        return ""
+    if revisions and "WaysOut" in revisions[0]:
+        return "".join(f"\n{escape_control_chars(line)}" for line in revisions[0]["WaysOut"])
+    # The services of the same build go back too, although they have not failed.
+    status = (
+        get_or_none(session.client, f"{stack_path(project)}/deployments/{revisions[0]['Revision']}")
+        if revisions
+        else None
+    )
+    undone = {row["Name"] for row in (status or {}).get("Services", ()) if row.get("IsRolledBack")}
+    if not (goal := _describe_rollback_goal(revisions, failed, undone)):
+        return hints
     if names := [name.removeprefix(f"{project}_") for item in revisions for name in item.get("Upgraded", ())]:
-        return f"\nKeep the new image of {', '.join(names)}, whose data the earlier one may no longer read"
-    return f"\nTo {goal}, run `{format_rollback_command(project, is_project=True)}`"
+        return (
+            hints
+            + f"\nKeep the new image of {', '.join(names)}, whose data the earlier one may no longer read"
+        )
+    return f"{hints}\nTo {goal}, run `{format_rollback_command(project, is_project=True)}`"
 
 
-def _describe_rollback_goal(revisions: Sequence[Json], failed: Collection[Progress]) -> str:
+def _describe_rollback_goal(revisions: Sequence[Json], failed: Collection[Progress], undone: set[str]) -> str:
     """Return what a rollback would achieve, or "" if there is nothing for it to do."""
     states = [item["State"] for item in revisions]
     if "successful" not in states or states[0] == "successful":
@@ -172,9 +185,11 @@ def _describe_rollback_goal(revisions: Sequence[Json], failed: Collection[Progre
     # A service's own rollback leaves its files as they are.
     rest = set[str]()
     for revision in revisions[: states.index("successful")]:
+        if revision.get("Outcome") == RevisionOutcome.ROLLED_BACK:
+            continue
         summary = revision.get("Summary") or {}
         rest.update(summary.get("Created", ()), summary.get("Removed", ()), revision.get("ChangedFiles", ()))
-        rest.update({*summary.get("Updated", ())} - {row.name for row in failed})
+        rest.update({*summary.get("Updated", ())} - {row.name for row in failed} - undone)
     return "undo the rest of the deployment" if rest else ""
 
 

@@ -26,7 +26,7 @@ def describe_wait(result: Result) -> str:
         serving = "no task is ready; "  # one on standby may be serving
     left = f"{minutes}m{seconds}s" if minutes else f"{seconds}s"
     if minutes >= 60:
-        left = f"{minutes // 60}h{minutes % 60}m"
+        return serving and f"({serving.removesuffix('; ')})"  # such a countdown only looks like an estimate
     return f"({serving}{DEADLINE_COUNTDOWN}{left})"
 
 

@@ -48,7 +48,7 @@ from shoal.deploy.planner.prepare import PreparedStack
 from shoal.deploy.planner.steps import compute_steps, get_desired_task_count
 from shoal.deploy.planner.unpinned_volumes import exclude_stateful, warn_about_unpinned
 from shoal.deploy.planner.validation import validate_manifest
-from shoal.deploy.planner.web_defaults import apply_web_defaults, describe_rollout
+from shoal.deploy.planner.web_defaults import apply_web_defaults, describe_rollout, note_holds
 from shoal_common.api.features import REPLICA_IDENTITY
 from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES
 from shoal_common.api.services.sidecars import parse_main_service
@@ -176,6 +176,8 @@ def _plan_placed(
             api, manifest, stored_file, deployed, placement, lookups=lookups, replaced=revised
         )
     steps = [describe_rollout(step, defaults, checked.stop_first_volumes) for step in steps]
+    if not manifest.options.rollback_on_failure:
+        steps = [*note_holds(steps, services, defaults)]
     warnings = [*prepared.warnings, *map(escape_control_chars, checked.warnings)]
     if not manifest.data.project:  # a project pins all of its volumes
         created = (s for s in exclude_stateful(pinned) if s.name not in existing.services)

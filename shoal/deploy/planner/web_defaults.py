@@ -5,22 +5,26 @@ The planner writes them into the spec, so revisions, rollbacks and drift detecti
 Readiness needs no setting, because nodes always wait for the ports of ingress routes.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
 from shoal.client.errors import ApiError
-from shoal.deploy.plan import CREATE, UPDATE, PlanStep
+from shoal.deploy.plan import CREATE, KEEP, UPDATE, PlanStep
 from shoal.deploy.planner.api import PlannerApi, is_transient
 from shoal.deploy.planner.prepare import CHECK_PATH
+from shoal_common.api.images.images import identify_build
+from shoal_common.api.services.hooks import pre_start_job_name
 from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES
 from shoal_common.api.services.sidecars import parse_main_service
+from shoal_common.api.stacks.deployments import describe_other_changes
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.requests import ServiceRequest, copy_body
 
 _LABEL_PREFIX = "io.shoal."
 _START_FIRST = "start-first"
+_ROLLS_BACK = "rollback on failure"
 _DEFAULTED_PATHS = (
     "UpdateConfig.Order",
     "UpdateConfig.FailureAction",
@@ -64,6 +68,38 @@ def describe_rollout(
     elif step.restart_count:  # every such update has downtime
         notes += [phrase for phrase in applied if phrase.startswith("stop-first")]
     return replace(step, note="; ".join(filter(None, notes)))
+
+
+def note_holds(
+    steps: Sequence[PlanStep], services: Sequence[ServiceRequest], defaults: Mapping[str, Sequence[str]]
+) -> Iterator[PlanStep]:
+    """Yield the steps, with a note on each default rollback that the plan's other changes rule out."""
+    requests = {request.name: request for request in services}
+    builds = {
+        step.name: _get_new_build(step, requests.get(step.name))
+        for step in steps
+        if step.kind == "service" and step.action != KEEP
+    }
+    for step in steps:
+        note = ""
+        if step.kind == "service" and step.restart_count and _ROLLS_BACK in defaults.get(step.name, ()):
+            group = {
+                step.name,
+                *(name for name, build in builds.items() if build and build == builds.get(step.name)),
+            }
+            hooks = (pre_start_job_name(name) for name in group if "pre_start" in get_options(requests[name]))
+            if others := sorted({*hooks, *builds} - group):
+                note = f"held if it fails on probation, because {describe_other_changes(others)}"
+        yield replace(step, note="; ".join(filter(None, (step.note, note))))
+
+
+def _get_new_build(step: PlanStep, request: ServiceRequest | None) -> str:
+    """Return the build that the step moves a service to, if the service goes back with the others of it."""
+    if request is None or step.specs is None or _is_job(request):
+        return ""
+    old, new = (identify_build(spec["TaskTemplate"]["ContainerSpec"]["Image"]) for spec in step.specs)
+    action = (request.body.get("UpdateConfig") or {}).get("FailureAction") or "rollback"
+    return new if new != old and action == "rollback" else ""
 
 
 def _has_new_defaults(step: PlanStep) -> bool:
@@ -121,9 +157,13 @@ def _is_stateless_web_service(request: ServiceRequest) -> bool:
     return "web" in get_options(request) and is_stateless(request) and not _uses_host_ports(request)
 
 
+def _is_job(request: ServiceRequest) -> bool:
+    modes = (request.body.get("Mode") or {}).keys()
+    return bool(modes & {"ReplicatedJob", "GlobalJob"}) or "schedule" in get_options(request)
+
+
 def _is_job_or_stateful(request: ServiceRequest) -> bool:
-    is_job = (request.body.get("Mode") or {}).keys() & {"ReplicatedJob", "GlobalJob"}
-    return bool(is_job or get_options(request).keys() & {"stateful", "schedule"})
+    return _is_job(request) or "stateful" in get_options(request)
 
 
 def _uses_host_ports(request: ServiceRequest) -> bool:
@@ -170,10 +210,9 @@ def _add_defaults(
             config["Order"] = config.get("Order") or _START_FIRST
         if not order:
             applied.append(_START_FIRST)
-        # The old task has stopped by the time that a new one crashes after accepting connections.
         if not body["UpdateConfig"].get("FailureAction"):
             body["UpdateConfig"]["FailureAction"] = "rollback"
-            applied.append("rollback on failure")
+            applied.append(_ROLLS_BACK)
         if not body["UpdateConfig"].get("Monitor"):  # Compose does not distinguish zero from unset
             body["UpdateConfig"].pop("Monitor", None)
     if not any(key.startswith("readiness") for key in get_options(request)):

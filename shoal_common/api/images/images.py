@@ -98,6 +98,12 @@ def has_build_tag(image: str) -> bool:
     return bool(re.fullmatch("[0-9a-f]{12}", image.rpartition(":")[2]))
 
 
+def identify_build(image: str) -> str:
+    """Return what identifies an image under any name: its digest or build tag, or else the whole name."""
+    name, _, digest = image.partition("@")
+    return digest or (name.rpartition(":")[2] if has_build_tag(name) else name)
+
+
 def directory_image_tag(reference: str) -> str:
     """Return a directory image's tag, which is a hash of its files; empty for other images."""
     if not reference.startswith(DIRECTORY_IMAGE_PREFIX):

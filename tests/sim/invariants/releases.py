@@ -5,7 +5,7 @@ from collections import Counter
 from shoal_common.api.states import Kind, UpdateState
 from tests.sim.invariants.violation import Violation
 
-LIMITS = {"rollback trials": 3, "service rollbacks": 1, "stack rollbacks": 1}
+LIMITS = {"service rollbacks": 1, "stack rollbacks": 1}
 
 
 class ReleaseChecker:
@@ -26,8 +26,6 @@ class ReleaseChecker:
                 self._check_service(old, new, is_requested=bool(entry.commands or revisions))
 
     def _check_service(self, old, new, *, is_requested):
-        if _get_trial_task(new) not in ("", _get_trial_task(old)):
-            self._count(new.id, "rollback trials")
         if old.state_version == new.state_version:
             return
         is_rollback = (
@@ -44,7 +42,3 @@ class ReleaseChecker:
         self._counts[action] += 1
         if actions[action] > LIMITS[action]:
             raise Violation("bounded-actions", f"one release of {key} has had {actions[action]} {action}")
-
-
-def _get_trial_task(service):
-    return "" if service.rollback_decision is None else service.rollback_decision.task_id

@@ -87,14 +87,12 @@ def _check_allocations(snapshot):
     for resource, owner in (*_iter_service_resources(snapshot), *_iter_task_resources(snapshot)):
         if owners.setdefault(resource, owner) != owner:
             raise Violation("unique-allocation", f"{resource} belongs to {owners[resource]} and {owner}")
-    trials = {item.rollback_decision.task_id for item in snapshot.services.values() if item.rollback_decision}
     versions = Counter(
         ((task.service_id, task.slot or task.node_id), task.template_version)
         for task in snapshot.tasks.values()
         if TaskState.READY < task.desired_state <= TaskState.COMPLETE
         and not task.state.is_terminal
         and not task.canary_of
-        and task.id not in trials
         and not ((original := snapshot.tasks.get(task.stands_in_for)) and not original.state.is_terminal)
     )
     for (slot, _), count in versions.items():

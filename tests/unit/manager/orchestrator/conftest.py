@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from manager.allocator import plan as allocation
 from manager.orchestrator.context import ReconcileKey
 from manager.orchestrator.plan import ReconcileResult, find_affected_keys, plan
+from manager.orchestrator.releases.state import ReleaseState
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.scheduler import plan as scheduling
 from manager.scheduler.explain import explain_permanent_rejections
@@ -160,6 +161,11 @@ class World:
     def at(self) -> ClockReading:
         return ClockReading(monotonic=self.time, wall=int(self.time * SECOND))
 
+    @property
+    def releases(self) -> ReleaseState:
+        """Tests elect a new leader by replacing `volatile`, which must replace this state too."""
+        return vars(self.volatile).setdefault("releases", ReleaseState())
+
     def want(self, keys: Iterable[ReconcileKey] | None = None, limit: int = 500) -> ReconcileResult:
         self.volatile.observe_tasks(self.now, self.now.tasks, self.at)
         self.volatile.observe_services(self.now, self.now.services, self.at)
@@ -168,6 +174,7 @@ class World:
             self.now,
             timestamp=self.at,
             volatile=self.volatile,
+            releases=self.releases,
             generate_id=draw_id,
             keys=keys,
             limit=limit,

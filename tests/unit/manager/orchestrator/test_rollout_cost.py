@@ -14,7 +14,7 @@ from manager.dispatcher.endpoints import build_full_update, build_incremental_up
 from manager.loops.leader_loop import StoreDelta
 from manager.orchestrator.canaries import update_canary_state
 from manager.orchestrator.controller import Orchestrator
-from manager.orchestrator.releases.probation import SLOTS_PER_SCAN, Judge, Probation, Release
+from manager.orchestrator.releases.probation import SLOTS_PER_SCAN, Probation, Release, observe
 from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import JobStatus, Task, UpdateStatus
@@ -229,9 +229,9 @@ def test_largest_pass_does_not_grow_with_its_service(act: Action) -> None:
 
 def test_probation_reaches_every_slot_in_steps() -> None:
     world, probation = LargeService(SLOTS_PER_SCAN + 1), Probation(started_at=0, last_incident_at=0)
-    judge, release = Judge(world.now, 0, lambda *_: True), Release(began_at=0, finished_at=0, rolls_back=True)
+    release = Release(finished_at=0, rolls_back=True)
     for slots, is_partial in ((SLOTS_PER_SCAN, True), (SLOTS_PER_SCAN + 1, False)):
-        judge.observe(world.now.services["s1"], release, probation)
+        observe(world.now, world.now.services["s1"], release, probation, 0)
         assert (len(probation.serving), probation.is_partial) == (slots, is_partial)
         assert (probation.get_wake_time(0) < 1) is is_partial
 

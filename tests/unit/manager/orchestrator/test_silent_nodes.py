@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from manager.dispatcher.service_endpoints import task_to_backend
 from manager.orchestrator.plan import plan
-from manager.orchestrator.releases.outages import Outages
+from manager.orchestrator.releases.outages import has_excuse
 from manager.queries.availability.disruption import assess_budget, find_budget
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import NodeStatus
@@ -207,4 +207,4 @@ def test_database_on_a_silent_node_excuses_the_failures_of_a_release(world):
     world.wait(1)
     released_at = world.at.wall
     silence(world, database.node_id)
-    assert Outages(world.now).find_excuse(world.now.services["s1"], released_at) == "db"
+    assert has_excuse(world.now, world.now.services["s1"], released_at)

@@ -44,7 +44,7 @@ class CheckedWorld(World):
         keys, first_id = None if keys is None else [*keys], next(self._ids)
         self.volatile.observe_tasks(self.now, self.now.tasks, self.at)
         self.volatile.observe_services(self.now, self.now.services, self.at)
-        snapshots = {id(each.seen): each.seen for _, each in self.volatile.probations.values() if each}
+        snapshots = {id(each.seen): each.seen for each in self.releases.probations.values()}
         oracle = deepcopy(self.volatile, {id(self.volatile.tables): SlotTables(), **snapshots})
         oracle.tables.min_tasks, self.volatile.tables.min_tasks = inf, 0
         results = []
@@ -54,6 +54,7 @@ class CheckedWorld(World):
                 self.now,
                 timestamp=self.at,
                 volatile=volatile,
+                releases=volatile.releases,
                 generate_id=lambda: f"t{next(self._ids):04}",
                 keys=keys,
                 limit=limit,

@@ -23,6 +23,7 @@ import { few, plain } from "../words.js";
  * @property {string} [Outcome]
  * @property {string} CreatedAt
  * @property {number} RolledBackTo The revision that this one restores, or 0.
+ * @property {string[]} [WaysOut] How to go forward and back if the release is held.
  * @property {number} RolledBackBy The revision that abandoned this one, or 0.
  * @property {{Revision: number, Message: string} | null} RollbackCause Set for an automatic rollback.
  * @property {boolean} IsCurrent
@@ -117,8 +118,8 @@ export function summarize(stack, { Summary: summary, RolledBackTo: target }) {
  * Return why a deployment failed or was rolled back, or an empty string.
  * @param {Revision} revision
  */
-export function describeFailure({ State: state, Message: message, RollbackCause: cause }) {
-  if (state === "failed" && message) return message;
+export function describeFailure({ State: state, Message: message, RollbackCause: cause, WaysOut: ways }) {
+  if (state === "failed" && message) return [message, ...(ways ?? [])].join(". ");
   return cause ? `Revision ${cause.Revision} failed: ${cause.Message}` : "";
 }
 
