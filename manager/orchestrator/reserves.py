@@ -37,7 +37,7 @@ _RECHECK_INTERVAL = 1.0
 
 
 # -- beginning -----------------------------------------------------------------------------------------------
-def keep_last_task(service: Service, context: ReconcileContext, checkpoint: int) -> None:
+def keep_last_task(service: Service, context: ReconcileContext, checkpoint: int, *, rolls_back: bool) -> None:
     """Postpone one stop if the changes since `checkpoint` stop the last old tasks that serve."""
     snapshot = context.snapshot
     if not is_updating(service) and not is_paused(service):
@@ -64,7 +64,7 @@ def keep_last_task(service: Service, context: ReconcileContext, checkpoint: int)
         context.set_desired_state(inherited, TaskState.SHUTDOWN)
     # Scaling down removes the highest slots first.
     last = min(replaced, key=lambda task: (task.slot, task.id))
-    if context.volatile.is_on_probation(service) and _is_worth_keeping(last, service, context):
+    if rolls_back and _is_worth_keeping(last, service, context):
         context.changes[stops[last.id]] = _postpone_stop(last)
 
 
@@ -105,11 +105,11 @@ def _may_stay(snapshot: Snapshot, service: Service, task: Task) -> bool:
 
 
 # -- ending --------------------------------------------------------------------------------------------------
-def plan(service: Service, context: ReconcileContext) -> bool:
+def plan(service: Service, context: ReconcileContext, *, is_on_probation: bool) -> bool:
     """Advance the service's reserve. Return True if that changed a task, so that the slots must wait."""
     checkpoint = len(context.changes)
     if reserve := find_reserve(context.snapshot, service.id):
-        _reconcile(reserve, service, context)
+        _reconcile(reserve, service, context, is_on_probation=is_on_probation)
     elif (decision := get_decision(service)) and context.snapshot.feature_level >= RESERVES.level:
         # Shoal 1.3.0 started a task of the previous version beside a failing release.
         task = context.snapshot.tasks.get(decision.task_id)
@@ -127,14 +127,14 @@ def plan(service: Service, context: ReconcileContext) -> bool:
     return True
 
 
-def _reconcile(reserve: Task, service: Service, context: ReconcileContext) -> None:
+def _reconcile(reserve: Task, service: Service, context: ReconcileContext, *, is_on_probation: bool) -> None:
     snapshot, now = context.snapshot, context.timestamp.monotonic
     since = context.volatile.reserves.setdefault(reserve.id, now)
     # An inherited reserve is no way back for the next release if the version in between works.
     previous = find_previous_version(snapshot, service)
     is_way_back = previous is None or has_equivalent_template(snapshot, reserve, previous)
     is_failing = not _has_working_task(snapshot, service) or (is_way_back and is_paused(service))
-    is_on_probation = is_way_back and (is_updating(service) or context.volatile.is_on_probation(service))
+    is_on_probation = is_way_back and (is_updating(service) or is_on_probation)
     if not _may_stay(snapshot, service, reserve) or is_task_unschedulable(reserve):
         context.set_desired_state(reserve, TaskState.SHUTDOWN)
     elif reserve.state.is_terminal or context.get_eviction_reason(reserve, service) is not None:

@@ -218,7 +218,7 @@ class PortWatcher:
         return self._report_ports(listeners)
 
     async def watch_closely(self, check: Callable[[], Awaitable[None]]) -> None:
-        """Call `check` as soon as a task that has a fallback closes a port. The proxy retries only briefly."""
+        """Call `check` as soon as a task with a fallback closes a port. The proxy retries only briefly."""
         recorder, remaining = self._recorder, CLOSE_WATCH_PERIOD
         self._is_watching_closely = recorder.task.has_fallback
         while (

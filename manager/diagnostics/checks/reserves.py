@@ -23,7 +23,7 @@ def add_reserves(snapshot: Snapshot, findings: Sequence[Problem]) -> list[Proble
             type_key="reserve",
             kind=Kind.SERVICE,
             ids=(reserve.service_id,),
-            title=f"{name} keeps a task of its previous version in reserve on {snapshot.hostname_of(reserve.node_id)}",
+            title=f"{name} keeps an old task in reserve on {snapshot.hostname_of(reserve.node_id)}",
             reason="it answers only if no new task can, and stops once the release has worked for a minute",
             is_note=True,
             details={"service": name},

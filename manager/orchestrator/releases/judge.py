@@ -160,7 +160,7 @@ class Judge:
     def _is_excused(self, service: Service) -> bool:
         """Return True while the reserve fails too, or a service that the release may need is down."""
         snapshot, revision = self._snapshot, find_open_revision(self._snapshot, service)
-        if (reserve := find_reserve(snapshot, service.id)) is not None and not reserve.is_ready:
+        if self._has_failing_reserve(service):
             if revision is None or not revision.options.rollback_on_failure:
                 return True
             # The stack's rollback also restores other services, whose change may break both versions.
@@ -170,6 +170,14 @@ class Judge:
         return has_excuse(
             snapshot, service, revision.created_at if revision and is_deployed else service.update_started_at
         )
+
+    def _has_failing_reserve(self, service: Service) -> bool:
+        """A reserve that has just been restarted may merely be between two crashes."""
+        if (reserve := find_reserve(self._snapshot, service.id)) is None:
+            return False
+        uptime = abs(self._context.timestamp.wall - reserve.state_since) / SECOND
+        is_restart = reserve.restarts > 0 and reserve.created_at > service.update_started_at
+        return not reserve.is_ready or (is_restart and uptime < PROBATION_PERIOD)
 
     def _has_heartbeats(self, service: Service, since: float, *known: Id) -> bool:
         """Return False while a node may be lost. An application notices that before the managers do."""
@@ -277,13 +285,9 @@ class Judge:
             self._context.put_service(replace(service, update_status=status, rollback_decision=decision))
             del self.state.probations[service.id]
             return True
-        revision, reserve = (
-            find_open_revision(self._snapshot, service),
-            find_reserve(self._snapshot, service.id),
-        )
-        has_flag = _has_flag(revision)
+        has_flag = _has_flag(find_open_revision(self._snapshot, service))
         is_failing = self._now - probation.last_incident_at < PROBATION_PERIOD
-        if is_own and is_failing and reserve is not None and not reserve.is_ready and not has_flag:
+        if is_own and is_failing and self._has_failing_reserve(service) and not has_flag:
             # A release that never recovers must not become a rollback target, even if it stays.
             failure, reason = (
                 UpdateFailure(ProgressCode.TASK_UNHEALTHY),

@@ -32,7 +32,7 @@ from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 START_FIRST = UpdateConfig(parallelism=1, order="start-first")
 ROLLS_BACK = replace(START_FIRST, failure_action="rollback")
 STOP_FIRST = replace(ROLLS_BACK, order="stop-first")
-"""Such a service has no rollback trials, so it relies on excuses."""
+"""Such a service has no reserve, so only an outage excuses it."""
 ON_N1, ON_N2 = (Placement(constraints=(f"node.hostname == {name}",)) for name in ("n1", "n2"))
 ENTRY_POINTS = ("project", "revision", "drift", "service")
 FAILURES = {
@@ -95,8 +95,6 @@ async def test_late_failure_is_rolled_back_within_a_minute(rig, case):
     entry_point, image = case
     await release(rig, entry_point, image)
     await sleep(int(image.partition("-")[2]) + 60)
-    assert "v1" in rig.serving("web")
-    await sleep(65)  # the release's next crash confirms the rollback
     assert rig.serving("web") == ["v1"]
     if entry_point in ("project", "revision"):
         assert rig.states[1] == "failed"
@@ -120,8 +118,6 @@ async def test_new_leader_finishes_the_probation(rig, case):
     await sleep(case)
     await rig.change_leader()
     await sleep(120)
-    assert "v1" in rig.serving("web")
-    await sleep(60)
     assert rig.serving("web") == ["v1"]
 
 
@@ -260,7 +256,7 @@ async def test_faulty_release_is_rolled_back_once_its_database_is_back(rig):
 RESTORES = {
     "moved database": ("data", 10, "", "v2"),
     "move before the release": ("data", -10, "", "v1"),
-    "move of its own volume": ("own", 10, "", "v1"),
+    "move of its own volume": ("own", 10, "", "v2"),
     "own data, monitor period": ("own", 2, "", "v2"),
     "own data": ("own", 10, "", "v2"),
     "database": ("data", 10, "", "v2"),
@@ -440,26 +436,13 @@ async def test_dependency_remains_an_excuse_after_the_history_loses_its_first_cr
     assert rig.image("web") == "close-10"
 
 
-@pytest.mark.parametrize("case", ["project", "drift"])
 @with_rig
-async def test_removal_of_a_database_is_not_the_fault_of_the_release(rig, case):
-    await release(rig, case, "v2", database(), update_config=STOP_FIRST)
+async def test_removal_of_a_database_is_not_the_fault_of_the_release(rig):
+    await release(rig, "project", "v2", database(), update_config=STOP_FIRST)
     await sleep(10)
     await remove_database(rig)
-    if case == "project":
-        await rig.change_leader()
+    await rig.change_leader()
     await sleep(1)
     await crash(rig, times=6)
     await sleep(400)
     assert (rig.serving("web"), rig.states[-1]) == (["v2"], "successful")
-
-
-@with_rig
-async def test_new_neighbor_that_has_yet_to_start_is_an_excuse(rig):
-    await create_ingress(rig)
-    await rig.deploy(web("v1"))
-    await sleep(100)
-    await rig.deploy(web("v2", update_config=STOP_FIRST), service("cache", "slow"))
-    await sleep(10)
-    await crash(rig, times=6)
-    assert rig.image("web") == "v2"

@@ -5,6 +5,7 @@ from collections import Counter
 from contextlib import asynccontextmanager
 
 import pytest
+from msgspec.structs import replace
 
 from manager.controlapi.rollback import find_rollback_target
 from manager.deployments.verdict import assess_site, list_sites
@@ -13,7 +14,15 @@ from node_agent.host.traffic_meter import TrafficMeter
 from shoal_common.aio.supervise import background
 from shoal_common.api.objects import Volume
 from shoal_common.api.services.extensions import Dependency
-from shoal_common.api.specs import SECOND, ContainerSpec, HealthConfig, Mount, ReplicatedJobMode, ServiceMode
+from shoal_common.api.specs import (
+    SECOND,
+    ContainerSpec,
+    HealthConfig,
+    Mount,
+    ReplicatedJobMode,
+    ServiceMode,
+    UpdateConfig,
+)
 from shoal_common.api.storage.volumes import MoveResult
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
@@ -305,3 +314,20 @@ async def test_failed_migration_is_not_recommended_to_run_again(rig):
         await rig.deploy(service("migrate", image, **job))
         await sleep(70)
         assert [problem.remediation.code for problem in list_problems(rig)] == expected
+
+
+@pytest.mark.parametrize("case", ["alone", "with another service"])
+@with_rig
+async def test_errors_from_before_the_first_request_count_only_if_something_else_changed(rig, case):
+    async with visited(rig) as site:
+        spec, extensions = web("slow")
+        spec = replace(spec, update_config=UpdateConfig(parallelism=1, order="start-first"))
+        await rig.deploy(
+            (spec, extensions), *([] if case == "alone" else [service("db")]), rollback_on_failure=True
+        )
+        await sleep(10)
+        site.statuses["/"] = 500
+        await sleep(10)
+        rig.held.clear()
+        await sleep(50)
+        assert rig.image("app") == ("slow" if case == "alone" else "v1")

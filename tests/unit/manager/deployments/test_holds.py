@@ -1,17 +1,19 @@
-"""A late rollback takes place only if it can help, and it takes the services of the same build along."""
+"""A failed release is undone on request or evidence, with the services of its build. Or it is held."""
 
 from asyncio import sleep
 from itertools import product
+from random import Random
 
 import pytest
 from msgspec.structs import replace
 
+from manager.diagnostics.checks.rollbacks import list_ways_out
 from manager.orchestrator.dependencies import COMPLETED, HEALTHY
 from manager.orchestrator.releases import probation
-from manager.orchestrator.rollback_trial import MAX_TRIALS
-from manager.queries.services.rollback_decisions import is_trying_previous
+from manager.queries.availability.reserves import find_reserve, is_answering
+from manager.queries.services.rollback_decisions import get_hold
 from shoal_common.api.changes import TaskChange
-from shoal_common.api.commands import RollbackStack
+from shoal_common.api.commands import ResumeUpdate, RollbackStack
 from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts
 from shoal_common.api.objects import NodeStatus
 from shoal_common.api.reports import TaskStatus
@@ -21,22 +23,21 @@ from shoal_common.api.specs import (
     SECOND,
     ContainerSpec,
     GlobalMode,
-    HealthConfig,
     Mount,
-    Placement,
     ReplicatedJobMode,
     ServiceMode,
     UpdateConfig,
 )
-from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.states import NodeState, TaskState, UpdateState
 from testkit.assertions import mentions
 from tests.remedies.admission import status
-from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
+from tests.sim import virtual_time
+from tests.soak import soak_except
+from tests.unit.manager.deployments.rig import ONE_SHOT, Rig, service, with_rig
 from tests.unit.manager.deployments.test_late_rollback import (
     ON_N1,
     ROLLS_BACK,
     START_FIRST,
-    crash,
     create_ingress,
     database,
     lose_node,
@@ -56,10 +57,6 @@ SERVICES = {
 
 def list_problems(rig):
     return status(rig.snapshot, at=rig.clock.wall()).problems
-
-
-async def wait_for_trial(rig):
-    await rig.store.latest.wait_until(lambda _: is_trying_previous(rig.get("web")))
 
 
 async def end_outage(rig):
@@ -91,86 +88,18 @@ async def test_outage_that_both_versions_share_leaves_the_release(rig, case):
     await sleep(200)
     assert set(rig.serving("web")) == {"v2"}
     assert "failed" not in rig.states
-    (note,) = (
-        item for item in status(rig.snapshot, at=rig.clock.wall()).notes if item.code == "rollback_withheld"
-    )
-    assert note.details["outcome"] in ("recovered", "previous_fails")
-
-
-@pytest.mark.parametrize("case", [*product(SERVICES, ["crash-12", "close-12"])], ids=str)
-@with_rig
-async def test_new_leader_confirms_the_rollback_and_keeps_the_trial_task(rig, case):
-    entry_point, fields = SERVICES[case[0]]
-    await release(rig, entry_point, case[1], **fields)
-    await wait_for_trial(rig)
-    task_id = rig.get("web").rollback_decision.task_id
-    await sleep(2)
-    await rig.change_leader()
-    await sleep(50)
-    assert (rig.image("web"), set(rig.serving("web"))) == ("v1", {"v1"})
-    assert rig.snapshot.tasks[task_id].is_ready
 
 
 @with_rig
-async def test_elections_grant_no_further_trials(rig):
-    await release(rig, "project", "v2", restart_backoff=SECOND)
-    await sleep(10)
-    rig.outage = "crash-1"
-    for _ in range(8):
-        await sleep(40)
-        await rig.change_leader()
-    assert (rig.image("web"), rig.get("web").rollback_decision.trials) == ("v2", MAX_TRIALS)
-    await sleep(310)
-    assert (rig.image("web"), rig.states[-1]) == ("v2", "failed")
-
-
-@with_rig
-async def test_faulty_release_is_rolled_back_after_an_outage_spoiled_its_trial(rig):
+async def test_faulty_release_is_rolled_back_after_an_outage_that_both_versions_shared(rig):
     await release(rig, "project", "crash-12")
     await sleep(10)
     rig.outage = "crash-1"
     await sleep(50)
     assert rig.image("web") == "crash-12"
     rig.outage = ""
-    await sleep(120)
+    await sleep(180)
     assert rig.image("web") == "v1"
-
-
-@pytest.mark.parametrize("case", ["no room", "older managers"])
-@with_rig
-async def test_release_is_rolled_back_if_there_can_be_no_trial(rig, case):
-    if case == "older managers":
-        await rig.put(rig.snapshot.cluster, feature_level=15)
-    await release(rig, "project", "close-10", placement=Placement(max_replicas=1))
-    await sleep(5)
-    for node in rig.snapshot.nodes.values() if case == "no room" else ():
-        await rig.put(node, spec=replace(node.spec, availability=Availability.PAUSE))
-    await sleep(30)
-    assert rig.image("web") == "v1"
-
-
-@pytest.mark.parametrize("case", ["same checks", "new check"])
-@with_rig
-async def test_outage_of_a_neighbor_counts_only_if_the_versions_have_different_checks(rig, case):
-    await create_ingress(rig)
-    await rig.deploy(web("v1"), service("api"))
-    await sleep(10)
-    check = HealthConfig(test=("CMD", "call-api")) if case == "new check" else None
-    await rig.deploy(web("", container=ContainerSpec(image="close-10", healthcheck=check)))
-    await sleep(8)
-    await rig.update(*service("api", replicas=0))
-    await sleep(50)
-    assert rig.image("web") == ("close-10" if check else "v1")
-
-
-@with_rig
-async def test_next_release_ends_a_trial(rig):
-    await release(rig, "project", "close-10")
-    await wait_for_trial(rig)
-    await sleep(1)
-    await rig.deploy(web("v3"))
-    await sleep(100)
-    assert (rig.serving("web"), rig.states[-1]) == (["v3"], "successful")
 
 
 @with_rig
@@ -179,6 +108,147 @@ async def test_large_service_is_judged_by_its_changed_slots(rig):
     await release(rig, "service", "close-10", replicas=probation.MAX_SCANNED_TASKS, update_config=config)
     await sleep(45)
     assert rig.image("web") == "v1"
+
+
+# -- rollbacks that nobody asked for -------------------------------------------------------------------------
+DEFAULTS = {"default_failure_actions": ("shop_web", "shop_worker")}
+
+
+async def release_by_default(rig, image, *changed, **fields):
+    await create_ingress(rig)
+    await rig.deploy(web("v1", **fields), service("worker"), **DEFAULTS)
+    await sleep(2)
+    await rig.deploy(web(image, **fields), *changed, **DEFAULTS)
+
+
+async def visit(rig, seconds, *, old_works=True, elections=()):
+    """Send one request a second, and report them as an ingress node does. Return how many failed."""
+    lost = 0.0
+    for second in range(seconds):
+        await sleep(1)
+        if second in elections:
+            await rig.change_leader()
+        key, images = rig.get("web").id, rig.serving("web")
+        lost += sum(image == "v1" and not old_works for image in images) / len(images) if images else 1
+        if (reserve := find_reserve(rig.snapshot, key)) and is_answering(rig.snapshot, reserve):
+            counts = RequestCounts(reserve_successes=int(old_works), reserve_errors=int(not old_works))
+            rig.traffic.record(NodeTraffic(1000, {key: counts}), now=rig.clock.wall() / SECOND)
+    return lost
+
+
+def assert_held(rig, image):
+    problems = [item for item in list_problems(rig) if item.code != "reserve_answering"]
+    assert (rig.image("web"), rig.states[-1]) == (image, "failed")
+    assert [(item.code, item.remediation.code) for item in problems] == [
+        ("rollback_withheld", "roll_back_stack")
+    ]
+    assert mentions(" ".join(list_ways_out(rig.snapshot, "shop")), "--continue shop_web", "rollback -p shop")
+
+
+@pytest.mark.parametrize("case", ["crash-3", "crash-16", "close-10"])
+@with_rig
+async def test_idle_release_is_held_until_its_reserve_has_answered(rig, case):
+    await release_by_default(rig, case, service("worker", case))
+    await sleep(50)
+    assert get_hold(rig.get("web"))
+    await rig.change_leader()
+    assert await visit(rig, 70) == 0
+    assert (rig.image("web"), rig.image("worker"), rig.serving("web")) == ("v1", "v1", ["v1"])
+
+
+DOUBTS = {
+    "the reserve fails requests": ((), {}, False),
+    "another service has changed": ((service("worker", "v2"),), {}, True),
+    "a service is new": ((service("mail"),), {}, True),
+    "there is no reserve": ((), {"update_no_reserve": True}, True),
+}
+
+
+@pytest.mark.parametrize("case", DOUBTS)
+@with_rig
+async def test_doubtful_release_is_held_until_the_user_goes_back(rig, case):
+    changed, fields, old_works = DOUBTS[case]
+    await release_by_default(rig, "crash-16", *changed, **fields)
+    await visit(rig, 70, old_works=old_works)
+    assert_held(rig, "crash-16")
+    await rig.execute(RollbackStack(request_id=rig.generate_id(), name="shop"))
+    await sleep(10)
+    assert (rig.serving("web"), rig.states[-1], list_ways_out(rig.snapshot, "shop")) == (
+        ["v1"],
+        "successful",
+        [],
+    )
+
+
+@with_rig
+async def test_release_without_a_reserve_or_a_ready_task_is_undone(rig):
+    await release_by_default(rig, "close-10", update_no_reserve=True)
+    await sleep(35)
+    assert rig.serving("web") == ["v1"]
+
+
+@with_rig
+async def test_changes_of_a_held_release_also_hold_its_failed_fix(rig):
+    await release_by_default(rig, "close-10", service("worker", "v2"))
+    await sleep(35)
+    await rig.deploy(web("close-11"), **DEFAULTS)
+    assert await visit(rig, 40) == 0
+    assert_held(rig, "close-11")
+
+
+@with_rig
+async def test_continued_release_is_neither_held_again_nor_undone(rig):
+    await release_by_default(rig, "crash-16")
+    await sleep(45)
+    assert_held(rig, "crash-16")
+    await rig.execute(ResumeUpdate(request_id=rig.generate_id(), id=rig.get("web").id))
+    await visit(rig, 70)
+    assert (rig.image("web"), rig.get("web").update_status.state) == ("crash-16", UpdateState.COMPLETED)
+
+
+@with_rig
+async def test_hold_and_its_reserve_end_once_the_release_has_recovered(rig):
+    await release_by_default(rig, "v2")
+    await sleep(2)
+    (task,) = rig.snapshot.select_tasks(rig.get("web").id, lambda task: task.is_desired)
+    crashed = TaskStatus(state=TaskState.FAILED, err="task: non-zero exit (1)")
+    await rig.proposer.propose([TaskChange(id=task.id, status=crashed)])
+    await sleep(30)
+    assert_held(rig, "v2")
+    await sleep(130)
+    assert (rig.serving("web"), find_reserve(rig.snapshot, task.service_id)) == (["v2"], None)
+    assert not list_problems(rig)
+
+
+@with_rig
+async def test_release_that_never_outlives_a_shared_outage_is_held(rig):
+    await release(rig, "project", "v2")
+    await sleep(10)
+    rig.outage = "unready"
+    await sleep(310)
+    assert_held(rig, "v2")
+
+
+@pytest.mark.parametrize("seed", soak_except(range(60), range(6)))
+def test_unrequested_action_loses_no_more_requests_than_a_pause(seed):
+    random = Random(seed)
+    image = f"{random.choice(['crash', 'exit', 'close'])}-{random.choice([3, 8, 16, 30, 45])}"
+    changed = random.choice([(), (), (service("worker", image),), (service("worker", "v2"),)])
+    replicas, old_works = random.choice([1, 1, 3]), bool(seed % 2)
+    elections = random.sample(range(90), random.randrange(3))
+
+    async def count_losses(config):
+        async with Rig().running() as rig:
+            await release_by_default(rig, image, *changed, replicas=replicas, update_config=config)
+            lost = await visit(rig, 130, old_works=old_works, elections=elections)
+            assert old_works or rig.image("web") == image
+            return lost
+
+    default, paused = (
+        virtual_time.run(count_losses(config), at_most=1000) for config in (ROLLS_BACK, START_FIRST)
+    )
+    # The scripted nodes act once a second, so the two runs can sample a restart differently.
+    assert default <= (0 if old_works else paused + 2), (image, replicas, elections)
 
 
 # -- migrations and builds -----------------------------------------------------------------------------------
@@ -215,25 +285,19 @@ def get_builds(rig):
 
 @pytest.mark.parametrize("case", ["shop_migrate", "shop_web.pre-start"])
 @with_rig
-async def test_release_that_mostly_serves_stays_after_a_migration(rig, case):
+async def test_release_is_held_after_a_migration(rig, case):
     await release_shop(rig, "crash-30", has_hook=case != "shop_migrate")
-    await sleep(330)
+    await sleep(80)
     assert (get_builds(rig), rig.states[-1]) == ([2, 2, 2, 2], "failed")
     (problem,) = list_problems(rig)
     assert mentions(problem.context, case)
     assert problem.remediation.code == "roll_back_stack"
 
 
-@pytest.mark.parametrize("case", ["explicit", "close-10", "crash-1", "errors"])
 @with_rig
-async def test_rollback_past_a_migration_takes_the_build_along_and_is_one_problem(rig, case):
-    options = {"defaults": ("shop_worker",)} if case == "explicit" else {}
-    await release_shop(rig, case if "-" in case else "crash-30", **options)
-    for _ in range(30):
-        await sleep(5)
-        if case == "errors":
-            counts = {rig.get("web").id: RequestCounts(requests=10, errors=6)}
-            rig.traffic.record(NodeTraffic(5000, counts), now=rig.clock.wall() / SECOND)
+async def test_requested_rollback_past_a_migration_takes_the_build_along_and_is_one_problem(rig):
+    await release_shop(rig, "crash-30", defaults=("shop_worker",))
+    await sleep(90)
     assert (get_builds(rig), rig.image("migrate")) == ([1, 1, 2, 2], build("exit", 2))
     assert rig.get("web").state_version == rig.get("worker").state_version
     assert rig.deployment.message.startswith("shop_web")
@@ -288,30 +352,8 @@ async def test_service_with_data_follows_a_stateless_one_only_if_it_was_built(ri
     assert (rig.image("cache"), rig.image("store")) == ("v1", "v1" if follows else release)
 
 
-@pytest.mark.parametrize("case", [*product(["v1", "db-v1"], [("v2", "v2"), ("crash-12", "v1")])], ids=str)
 @with_rig
-async def test_release_that_waits_for_its_database_is_judged_after_its_return(rig, case):
-    """While the database has no node, the release isn't restarted, but the trial task keeps running."""
-    first, (image, expected) = case
-    needs = (Dependency(service="shop_db", condition=HEALTHY),)
-    await release(rig, "project", image, database("db-v1"), placement=ON_N1, depends_on=needs)
-    await sleep(10)
-    rig.held |= {"v1", "db-v1"}
-    while not is_trying_previous(rig.get("web")):
-        await crash(rig, times=1, every=1)
-    await lose_node(rig)
-    await sleep(20)
-    await rig.put(rig.snapshot.nodes["n2"], status=NodeStatus(state=NodeState.READY))
-    await rig.report("db")
-    rig.held.remove(first)
-    await sleep(15)
-    rig.held.clear()
-    await sleep(200)
-    assert (rig.image("web"), rig.serving("web")) == (expected, [expected])
-
-
-@with_rig
-async def test_trial_does_not_take_the_slot_of_a_release_whose_restart_was_withheld(rig):
+async def test_release_whose_restart_waits_for_its_database_stays(rig):
     needs = (Dependency(service="shop_db", condition=HEALTHY),)
     await release(rig, "project", "v2", database("db-v1"), placement=ON_N1, depends_on=needs)
     await sleep(10)
