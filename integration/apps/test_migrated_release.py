@@ -192,3 +192,49 @@ def test_release_stays_unless_a_rollback_was_requested(node: Rig, tmp_path: Path
         wait_for_build("plain", is_new=True)
         # The projects may differ by one restart.
         assert measure("plain", released_at) > max(0.5, measure("control", released_at) - 0.1)
+
+
+def render_startup_file(name: str, *, is_new: bool) -> str:
+    """Return a project whose web container migrates when it starts, so that Shoal sees no job."""
+    files = {
+        path: FILES.get(path, "") + (ADDITIONS.get(path, "") if is_new else "") for path in FILES | ADDITIONS
+    }
+    writes = "".join(
+        f"printf %s {shlex.quote(text)} >{path}; " for path, text in files.items() if is_new or path in FILES
+    )
+    start = "python -m django migrate && exec gunicorn --bind 0.0.0.0:8000 wsgi"
+    services = json.loads(render_file(name))["services"]
+    del services["django"]["build"]
+    services["django"] |= {
+        "image": f"{REGISTRY}/django:3",
+        "command": ["sh", "-c", f"mkdir -p /app/shop/migrations; cd /app; {writes}{start}"],
+        "environment": {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": "/app"},
+        "depends_on": {"db": {"condition": "service_healthy"}},
+    }
+    return json.dumps({"name": name, "services": {key: services[key] for key in ("db", "django")}})
+
+
+def test_release_that_migrates_at_startup_is_held(node: Rig, tmp_path: Path) -> None:
+    manager, file = node.manager, tmp_path / "compose.yaml"
+    for is_new in (False, True):
+        file.write_text(render_startup_file("plain", is_new=is_new))
+        manager.shoal("project", "--file", str(file), "up", "-d", timeout=900)
+    with Traffic(
+        node.outside,
+        [manager.address],
+        port=80,
+        host_name="plain.test",
+        keep_alive_clients=0,
+        one_shot_clients=1,
+        pause=0.5,
+    ) as visitor:
+        wait_until(
+            lambda: manager.problems("rollback_withheld"), what="the release is held", seconds=200, every=2
+        )
+        held_at = time.monotonic()
+        time.sleep(2 * LIFETIME)
+        samples = visitor.between(held_at, time.monotonic())
+    placed = sum(sample.body == "placed" for sample in samples)
+    print(f"{placed} of {len(samples)} orders")
+    assert manager.problems("rollback_withheld")
+    assert placed > len(samples) / 3

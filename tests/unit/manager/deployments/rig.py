@@ -188,7 +188,7 @@ class Rig:
     async def report(self, name, state=TaskState.FAILED, err="task: non-zero exit (1)", **fields):
         """Change the status of one of the service's running tasks. By default, the task crashes."""
         tasks = self.snapshot.tasks_of(self.get(name).id).values()
-        task_id = min(task.id for task in tasks if task.state is TaskState.RUNNING)
+        task_id = min(task.id for task in tasks if task.state is TaskState.RUNNING and not task.is_reserve)
         await self.proposer.propose(
             [TaskChange(id=task_id, status=TaskStatus(state=state, err=err, **fields))]
         )

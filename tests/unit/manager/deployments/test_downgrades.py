@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.controlapi.rollback import list_default_downgrades
 from node_agent.docker_api.resources.revision_outcomes import describe_probation
 from shoal_common.api.commands import RemoveService, RollbackStack
 from shoal_common.api.reports import ContainerStatus
@@ -151,4 +152,15 @@ async def test_manual_rollback_is_exact_and_warns_but_is_not_recommended(rig):
 @with_rig
 async def test_probation_names_the_database_that_would_stay(rig):
     await release(rig, *([service("web", image), with_volume("db", image)] for image in ("v1", "v2")))
-    assert describe_probation(rig.snapshot, rig.snapshot.current_revision("shop"))["Kept"] == ("shop_db",)
+    assert describe_probation(rig.snapshot, rig.snapshot.current_revision("shop"))["Probation"]["Kept"] == (
+        "shop_db",
+    )
+
+
+@with_rig
+async def test_crashes_do_not_erase_the_proof_that_a_database_was_ready(rig):
+    await rig.limit_history(2)
+    await release(rig, [with_volume("db")], [with_volume("db", "v2")], wait=10, rollback_on_failure=False)
+    rig.outage = "crash"
+    await sleep(30)
+    assert list_default_downgrades(rig.snapshot, "shop") == ["shop_db"]

@@ -210,13 +210,11 @@ async def test_continued_release_is_neither_held_again_nor_undone(rig):
 async def test_hold_and_its_reserve_end_once_the_release_has_recovered(rig):
     await release_by_default(rig, "v2")
     await sleep(2)
-    (task,) = rig.snapshot.select_tasks(rig.get("web").id, lambda task: task.is_desired)
-    crashed = TaskStatus(state=TaskState.FAILED, err="task: non-zero exit (1)")
-    await rig.proposer.propose([TaskChange(id=task.id, status=crashed)])
+    await rig.report("web")
     await sleep(30)
     assert_held(rig, "v2")
     await sleep(130)
-    assert (rig.serving("web"), find_reserve(rig.snapshot, task.service_id)) == (["v2"], None)
+    assert (rig.serving("web"), find_reserve(rig.snapshot, rig.get("web").id)) == (["v2"], None)
     assert not list_problems(rig)
 
 

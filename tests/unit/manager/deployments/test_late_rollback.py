@@ -6,6 +6,7 @@ from itertools import product
 import pytest
 from msgspec.structs import replace
 
+from manager.queries.availability.reserves import has_serving_task
 from manager.web.traffic import TrafficHistory
 from node_agent.docker_api.resources.stack_revisions import mark_degraded_services
 from shoal_common.api.commands import CreateNetwork, CreateService, RemoveService
@@ -158,7 +159,7 @@ async def test_restart_is_not_rolled_back(rig):
 
 async def crash(rig, *, times, every=7):
     for _ in range(times):
-        await rig.store.latest.wait_until(lambda _: bool(rig.serving("web")))
+        await rig.store.latest.wait_until(lambda snapshot: has_serving_task(snapshot, rig.get("web")))
         await rig.report("web")
         await sleep(every)
 

@@ -19,7 +19,7 @@ CHECKS = {"good": "test ! -e /faults/outage", "bad": "test ! -e /faults/$$VERSIO
 
 
 def test_late_rollback_takes_place_only_if_it_helps(archive, tmp_path):
-    with start_cluster(archive, 1, name="trials", network="10.171.23") as cluster:
+    with start_cluster(archive, 1, name="holds", network="10.171.23") as cluster:
         manager, client = cluster.daemons["m1"], cluster.client()
 
         def deploy(name, version):
@@ -42,7 +42,7 @@ def test_late_rollback_takes_place_only_if_it_helps(archive, tmp_path):
 
         def wait_for_version(name, version):
             """Wait until the service has one task, and a visitor gets this version from it."""
-            wait_until(lambda: len(manager.tasks(f"{name}_web")) == 1, what="the trial ends", seconds=120)
+            wait_until(lambda: len(manager.tasks(f"{name}_web")) == 1, what="one task remains", seconds=120)
             start = time.monotonic()
             with Traffic(
                 client, [manager.address], port=80, host_name=f"{name}.test", keep_alive_clients=0, pause=0.2
@@ -59,7 +59,6 @@ def test_late_rollback_takes_place_only_if_it_helps(archive, tmp_path):
         run_parallel(lambda name: deploy(name, "v2"), CHECKS)
         for fault in ("outage", "v2"):
             (tmp_path / fault).touch()
-        wait_until(lambda: len(manager.tasks("good_web")) == 2, what="the previous version runs", seconds=120)
         wait_until(
             lambda: manager.problems("update_rolled_back"),
             what="a release is rolled back",
@@ -69,5 +68,4 @@ def test_late_rollback_takes_place_only_if_it_helps(archive, tmp_path):
         wait_for_version("bad", "v1")
         (tmp_path / "outage").unlink()
         wait_for_version("good", "v2")
-        assert "rollback_withheld" in json.dumps(manager.get("/shoal/status"))
         assert [item["State"] for item in manager.get("/shoal/stacks/good/deployments")] == ["successful"] * 2
