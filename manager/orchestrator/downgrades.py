@@ -46,10 +46,19 @@ def explain_downgrade(
     return ""
 
 
-def find_upgrading_task(snapshot: Snapshot, slot: Slot, target: ServiceSpec) -> Task | None:
-    """Return the task that shows that another image has taken over the data that `target` had in a slot."""
+def find_upgrading_task(
+    snapshot: Snapshot, slot: Slot, target: ServiceSpec, *, is_strict: bool = False
+) -> Task | None:
+    """Return the task that shows that another image has taken over the data that `target` had in a slot.
+
+    With `is_strict`, any task that may have run counts, even if it exited at once.
+    """
     tasks = sorted(snapshot.tasks_of_slot(*slot), key=creation_order, reverse=True)
-    started = (task for task in tasks if _has_started(task) and _uses_data_of(snapshot, task, target))
+    started = (
+        task
+        for task in tasks
+        if (_has_started(task) or (is_strict and task.has_run)) and _uses_data_of(snapshot, task, target)
+    )
     newer = [*takewhile(lambda task: not _has_image_of(snapshot, task, target), started)]
     # Once a version has exited, its restarts prove nothing until one of them becomes ready.
     exited = {
@@ -60,7 +69,7 @@ def find_upgrading_task(snapshot: Snapshot, slot: Slot, target: ServiceSpec) -> 
         (
             task
             for task in reversed(newer)
-            if task.template_version not in exited or _became_ready(snapshot, service, task)
+            if is_strict or task.template_version not in exited or _became_ready(snapshot, service, task)
         ),
         None,
     )
@@ -95,7 +104,8 @@ def has_newer_data(snapshot: Snapshot, slot: Slot, version: Service) -> bool:
     # Any service may be an unknown database, unless it is a website or its versions are meant to overlap.
     if not is_known and (overlaps or get_allocated_routes(version)):
         return False
-    return find_upgrading_task(snapshot, slot, version.spec) is not None
+    # Nobody has asked for the return of a version that was already stopped.
+    return find_upgrading_task(snapshot, slot, version.spec, is_strict=not overlaps) is not None
 
 
 # -- services ------------------------------------------------------------------------------------------------
