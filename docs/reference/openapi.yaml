@@ -3226,6 +3226,7 @@ components:
         Message: {type: string}
         IsDown: {type: boolean, description: 'The service should be serving, but no task of any version is ready.'}
         OldServing: {type: integer, description: The number of ready tasks with an earlier spec.}
+        HasReserve: {type: boolean, description: Set while a task of the previous version is in reserve.}
         MainService: {type: string, description: The main service of a sidecar.}
     RolloutProgress:
       allOf: [{$ref: '#/components/schemas/ServiceProgress'}]

@@ -110,7 +110,11 @@ class Healing:
         yield from self._find_outages(services)
         tasks = [task for task in self._user.get("/tasks") if task["Status"]["State"] in _ACTIVE_STATES]
         for name, service in services.items():
-            own = [task for task in tasks if task["ServiceID"] == service["ID"]]
+            own = [
+                task
+                for task in tasks
+                if task["ServiceID"] == service["ID"] and "Reserve" not in task["Shoal"]
+            ]
             states = Counter(f"{task['Status']['State']}/{task['DesiredState']}" for task in own)
             update = service.get("UpdateStatus", {})
             version = workloads.get_environment(service["Spec"]["TaskTemplate"])

@@ -199,17 +199,17 @@ def fetch_project_tasks(
     targets: Sequence[ProjectTarget],
     *,
     with_predecessors: bool = False,
+    with_reserves: bool = False,
 ) -> list[ProjectTask]:
     """Fetch the current task in each slot of the targets, sorted by name. See `select_current_tasks`."""
     names = NameCache(session.client, resolve=True)
     ids = {str(project.services[target.service]["ID"]): target.service for target in targets}
     if not ids:
         return []
-    tasks = []
-    for task in select_current_tasks(
-        session.client.list("/tasks", {"service": list(ids)}),
-        project.services.values(),
-        with_predecessors=with_predecessors,
+    tasks, listed = [], session.client.list("/tasks", {"service": list(ids)})
+    reserves = [task for task in listed if with_reserves and is_reserve(task)]
+    for task in reserves + select_current_tasks(
+        listed, project.services.values(), with_predecessors=with_predecessors
     ):
         service = ids[task["ServiceID"]]
         slot = format_slot(project.services[service], task) or names.get_task_node_name(task)
@@ -239,7 +239,7 @@ def select_current_tasks(
     by_slot: dict[tuple[str, str], list[Json]] = {}
     for task in sorted(tasks, key=lambda task: (_is_active(task), str(task.get("CreatedAt") or ""))):
         # Tasks can outlive their service briefly.
-        if (service := by_id.get(task["ServiceID"])) and not (task.get("Shoal") or {}).get("Reserve"):
+        if (service := by_id.get(task["ServiceID"])) and not is_reserve(task):
             key = task["ServiceID"], format_slot(service, task) or task.get("NodeID")
             older = by_slot.get(key, ()) if with_predecessors else ()
             by_slot[key] = [*(old for old in older if _is_active(old) and is_running(old)), task]
@@ -257,6 +257,10 @@ def label_overlapping_tasks(tasks: Iterable[ProjectTask]) -> dict[str, str]:
         if len(slot) > 1
         for task in slot
     }
+
+
+def is_reserve(task: Json) -> bool:
+    return bool((task.get("Shoal") or {}).get("Reserve"))
 
 
 def _is_active(task: Json) -> bool:

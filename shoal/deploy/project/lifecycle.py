@@ -25,6 +25,7 @@ from shoal.deploy.deployed import (
     ProjectTarget,
     ProjectTask,
     fetch_project_tasks,
+    is_reserve,
 )
 from shoal_common.api.features import REMOTE_SIGNALS
 from shoal_common.api.services.exit_reasons import PRE_STOP_ENDED, PRE_STOP_FAILED
@@ -152,7 +153,9 @@ def stop_services(
     """
     stopped_tasks = []
     for batch in plan_stop_order(project, names):
-        tasks = fetch_project_tasks(session, project, [ProjectTarget(name) for name in batch])
+        tasks = fetch_project_tasks(
+            session, project, [ProjectTarget(name) for name in batch], with_reserves=True
+        )
         for name in batch:
             # Refetch, since the service may have changed while others were stopping.
             service = session.client.get(f"/services/{project.services[name]['ID']}")
@@ -166,7 +169,9 @@ def stop_services(
             error = ((exited.get(task.task["ID"]) or {}).get("Status") or {}).get("Err") or ""
             if error.startswith(PRE_STOP_FAILED):
                 session.warn_partial(f"{project.container_name(task)}: {error}")
-        stopped_tasks += [task for task in tasks if task.state not in TERMINAL_STATES]
+        stopped_tasks += [
+            task for task in tasks if task.state not in TERMINAL_STATES and not is_reserve(task.task)
+        ]
     return stopped_tasks
 
 

@@ -370,7 +370,9 @@ def _remove_in_order(
 ) -> bool:
     all_removed, containers = True, []
     for batch in plan_stop_order(project, names):
-        tasks = fetch_project_tasks(session, project, [ProjectTarget(name) for name in batch])
+        tasks = fetch_project_tasks(
+            session, project, [ProjectTarget(name) for name in batch], with_reserves=True
+        )
         history = session.client.list("/tasks", {"service": [project.services[name]["ID"] for name in batch]})
         stopping = [name for name in batch if _must_stop_first(project.services[name])]
         with suppress(ApiError):  # remove the service even if the update is rejected

@@ -383,7 +383,7 @@ def _send_container_action(
         outline = load_outline(session, parsed.flags, project)
         if outline is not None and should_remove_orphans(parsed.flags, outline.environment):
             targets = project.resolve_targets(())
-    for task in fetch_project_tasks(session, project, targets, with_predecessors=True):
+    for task in fetch_project_tasks(session, project, targets, with_predecessors=True, with_reserves=True):
         if not task.is_running:
             continue
         name = project.container_name(task)

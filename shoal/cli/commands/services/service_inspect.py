@@ -139,6 +139,8 @@ def _format_scalar_extensions(extensions: Json) -> list[str]:
         lines.append("Endpoint Prefer Local:\ttrue")
     if deadline := extensions.get("UpdateProgressDeadline"):
         lines.append(f"Progress Deadline:\t{Duration(deadline)}")
+    if extensions.get("UpdateNoReserve"):
+        lines.append("Update No Reserve:\ttrue")
     source = extensions.get("ImageFrom")
     if source in _IMAGE_SOURCE_LABELS:
         lines.append(f"Image From:\t{_IMAGE_SOURCE_LABELS[source]}")

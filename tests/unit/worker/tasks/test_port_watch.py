@@ -10,7 +10,7 @@ from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT
 from shoal_common.api.reports import Standby
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.run_options import RunOptions
-from shoal_common.api.specs import Limits, PortConfig, Resources
+from shoal_common.api.specs import SECOND, Limits, PortConfig, Resources
 from shoal_common.api.states import TaskState
 from testkit.assertions import mentions
 from testkit.memory_engine import ContainerBehavior
@@ -416,3 +416,24 @@ async def test_inherited_port_is_not_awaited_with_a_check_or_hidden_sockets(stag
         stage.engine.health(stage.engine.container_of("t1").id, "healthy" if has_health else "")
         await stage.clock.advance(1)
         assert (stage.last("t1").state, stage.last("t1").ready) == (TaskState.RUNNING, True)
+
+
+@pytest.mark.parametrize("has_fallback", [True, False])
+async def test_closed_port_counts_at_once_only_with_a_fallback(stage: Stage, has_fallback: bool) -> None:
+    async with stage.daemon() as daemon:
+        daemon.sandbox.ports["t1"] = frozenset({80, 443})
+        await daemon.complete(replace(WATCHED, has_fallback=has_fallback))
+        await stage.clock.advance(1)
+        daemon.sandbox.ports["t1"] = frozenset()
+        await stage.clock.advance(0.2)
+        assert stage.last("t1").ready is not has_fallback
+
+
+async def test_reserve_keeps_running_and_closes_idle_connections_after_draining(stage: Stage) -> None:
+    async with stage.daemon() as daemon:
+        daemon.sandbox.ports["t1"], daemon.sandbox.connections["t1"] = frozenset({80, 443}), 1
+        await daemon.complete(replace(WATCHED, is_reserve=True, drain_timeout=2 * SECOND))
+        await stage.clock.advance(1.5)
+        assert daemon.sandbox.connections
+        await stage.clock.advance(2)
+        assert (daemon.sandbox.connections, stage.last("t1").ready) == ({}, True)

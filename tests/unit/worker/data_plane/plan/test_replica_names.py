@@ -1,5 +1,7 @@
 """Hostnames and replica names resolve, and a project's service is reachable before it is healthy."""
 
+import pytest
+
 from shoal_common.api.network.endpoint import Backend, Peer, ServiceEndpoint, ServiceNetwork
 from tests.unit.worker.data_plane.dns.test_resolver import addresses, decide
 from worker.data_plane.dns.resolver import Resolver
@@ -76,6 +78,13 @@ def test_a_fallback_gets_traffic_only_while_no_task_is_ready():
     assert targets(starting, backend(4)) == ("10.0.1.2",)
     assert targets(starting, healthy) == ("10.0.1.3",)
     assert targets(starting, own={"t2": LocalBackend(deregistered=True, address="")}) == ()
+
+
+@pytest.mark.parametrize(("fields", "winner"), [({"ready": True}, 3), ({"fallback": True}, 2), ({}, 2)])
+def test_reserve_ranks_between_ready_and_starting_tasks_and_is_not_listed(fields, winner):
+    service = on_network(backend(2, fallback=True, reserve=True), backend(3, **fields))
+    assert tuple(service.translations.resolved["10.0.1.100"].backends.ready) == (f"10.0.1.{winner}",)
+    assert 2 not in (resolve("tasks.db", service) or ())
 
 
 def test_tasks_on_standby_are_visible_to_their_peers_and_as_a_last_resort():
