@@ -143,6 +143,11 @@ def test_short_pauses_and_link_cuts_replace_nothing():
     assert "silent nodes" in run("--theme=blips", "--seeds=3")
 
 
+@pytest.mark.soak
+def test_reserves_end_after_faults_and_further_updates():
+    assert "reserves" in run("--theme=serving", "--seeds=24")
+
+
 @pytest.mark.slow
 def test_an_empty_volume_is_not_tied_to_the_node_of_deleted_tasks():
     assert "1 of 1 seeds passed" in run("--replay=tests/sim/scripts/empty-sidecar-volume.txt")

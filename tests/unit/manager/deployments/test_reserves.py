@@ -34,6 +34,8 @@ from shoal_common.api.states import Availability, TaskState, UpdateState
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.rig import service, with_rig
 
+pytestmark = pytest.mark.slow
+
 ROLLS_BACK = UpdateConfig(parallelism=1, order="start-first", failure_action="rollback")
 ROUTES = Web(routes=(WebRoute(host="a.test", port=80),), plain=True)
 GIB = 1 << 30
@@ -236,7 +238,7 @@ async def test_held_service_keeps_a_reserve(rig, case):
 
 @with_rig
 async def test_trial_task_of_an_older_leader_becomes_the_reserve(rig):
-    await hold(rig)
+    await release(rig)
     old, live = get_reserve(rig), rig.get("web")
     trial = replace(old, id="trial", desired_state=TaskState.RUNNING, is_reserve=False, attachments=())
     decision = RollbackDecision(version=live.state_version, outcome=RollbackOutcome.TRYING, task_id="trial")
@@ -244,12 +246,16 @@ async def test_trial_task_of_an_older_leader_becomes_the_reserve(rig):
         [
             TaskChange(id=old.id, desired_state=TaskState.REMOVE),
             Put(object=trial),
+            Put(object=replace(rig.snapshot.cluster, feature_level=16), base=rig.snapshot.cluster.version),
             Put(object=replace(live, rollback_decision=decision), base=live.version),
         ]
     )
     await sleep(5)
+    await rig.put(rig.snapshot.cluster, feature_level=17)
+    await sleep(10)
     assert get_reserve(rig).id == "trial"
-    assert rig.serving("web") == ["v1"]
+    await sleep(90)
+    assert list_running(rig) == ["v2"]
 
 
 @pytest.mark.parametrize(
