@@ -7,8 +7,8 @@ import pytest
 from shoal_common.api.changes import TaskChange
 from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.services import exit_reasons
-from shoal_common.api.specs import RestartPolicy
-from shoal_common.api.states import TaskState
+from shoal_common.api.specs import SECOND, RestartPolicy
+from shoal_common.api.states import TaskState, UpdateState
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 
 CAUSES = [code for name, code in vars(exit_reasons).items() if name.startswith("ENDED_")]
@@ -67,6 +67,15 @@ async def test_worker_that_polls_and_exits_fails_no_release(rig, case):
     await sleep(320)
     assert rig.states[1:] == ["successful"]
     assert rig.states[0] == "successful" or not seconds
+
+
+@with_rig
+async def test_update_of_a_polling_worker_does_not_wait_for_its_next_run(rig):
+    for image in ("exit-2", "exit-02"):
+        await rig.deploy(service("mailer", image, restart=RestartPolicy(delay=3600 * SECOND)))
+        await sleep(20)
+    (mailer,) = rig.snapshot.services.values()
+    assert mailer.update_status.state is UpdateState.COMPLETED
 
 
 @pytest.mark.parametrize("case", ["exit", "exit-7"])
