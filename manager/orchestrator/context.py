@@ -47,7 +47,7 @@ from manager.store.indexes import Slot, TemplateKey, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Expect, Put, Remove, TaskChange
 from shoal_common.api.constraints import Constraint, matches_constraints
-from shoal_common.api.features import AFFINITY_INDEXES
+from shoal_common.api.features import AFFINITY_INDEXES, EVICTION_REASONS
 from shoal_common.api.ids import Id, IdGenerator
 from shoal_common.api.network.port_mismatch import PortHistory
 from shoal_common.api.objects import Service, Task, Template
@@ -279,7 +279,15 @@ class ReconcileContext:
     def set_desired_state(self, task: Task, desired: TaskState) -> None:
         """Advance a task's desired state. Backward transitions are ignored. This also ends a reserve."""
         if task.assigned_state < desired:
-            self.changes.append(TaskChange(id=task.id, desired_state=desired))
+            was_excluded = desired is TaskState.SHUTDOWN and self._is_excluded(task)
+            self.changes.append(TaskChange(id=task.id, desired_state=desired, was_excluded=was_excluded))
+
+    def _is_excluded(self, task: Task) -> bool:
+        """Return `Task.was_excluded` for a task that is being shut down."""
+        node = self.snapshot.nodes.get(task.node_id)
+        if node is None or task.state.is_terminal or self.snapshot.feature_level < EVICTION_REASONS.level:
+            return False
+        return not matches_constraints(self._get_constraints((task.service_id, task.template_version)), node)
 
     def set_terminal_state(self, task: Task, state: TaskState, message: str) -> None:
         """Record a terminal state for a task that is unassigned or whose node was removed."""

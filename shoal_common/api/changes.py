@@ -51,6 +51,7 @@ class TaskChange(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True
     resources: tuple[NamedResource, ...] | UnsetType = UNSET
     is_reserve: bool = False
     """Applies together with `desired_state`, so any other write of that field ends a reserve."""
+    was_excluded: bool = False
 
 
 class RecordRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=4, tag_field="c"):

@@ -412,6 +412,8 @@ no service has a reserve.
 """
 VERSION_RULES = Feature(17, "keeping the access rules of a running task")
 """Service.exposures and Endpoint.web_secrets. Implicit: below this level, all changes apply at once."""
+EVICTION_REASONS = Feature(17, "recording that a constraint evicted a task")
+"""Task.was_excluded. Implicit: below this level, it is not set."""
 PAST_READINESS = Feature(17, "recording that a task was ready")
 """Task.was_ready. Implicit: below this level, it is not set."""
 REQUEST_DRAINING = Feature(17, "waiting for the open requests of a stopping task")

@@ -472,6 +472,8 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     """True while the task's shutdown is postponed. See `manager.queries.availability.reserves`."""
     was_reserve: bool = False
     """True once a reserve has been told to stop. Set by the store."""
+    was_excluded: bool = False
+    """True if the task was shut down on a node that no longer met its constraints."""
 
     @property
     def state(self) -> TaskState:

@@ -164,12 +164,14 @@ def _never_ran_field(task: Task) -> Json:
 
 
 def get_task_error(task: Task, snapshot: Snapshot) -> str:
-    """Return the error that the node reported, or the reason why the task is held in READY."""
+    """Return the error that the node reported, or why the task is held in READY or was evicted."""
     status = task.status
     if error := status.err or status.files_error or explain_blocked_start(snapshot, task):
         return error
     if status.state.is_terminal:
-        return status.warning if status.warning.startswith(PRE_STOP_FAILED) else ""
+        if status.warning.startswith(PRE_STOP_FAILED):
+            return status.warning
+        return "assigned node no longer meets constraints" if task.was_excluded else ""
     mismatch = status.port_mismatch
     return mismatch.message if mismatch is not None and mismatch.is_misconfigured else status.warning
 
