@@ -130,13 +130,14 @@ def test_labels_for_traefik_are_served_until_it_runs(manager: Daemon, visitor: V
     manager.remove_services()
 
 
-def test_automatic_rollback_restores_the_sites_and_exposes_none(manager: Daemon, visitor: Visitor) -> None:
+def test_held_release_serves_the_old_version_behind_the_rules_of_both(
+    manager: Daemon, visitor: Visitor
+) -> None:
     def build_flags(flag: str, labels: dict[str, str]) -> list[str]:
         return [f"{flag}=traefik.http.{name}={value}" for name, value in labels.items()]
 
     old = {
         "routers.shop.rule": "Host(`shop.example`)",
-        "routers.blog.rule": "Host(`blog.example`)",
         "routers.staff.rule": "Host(`staff.example`)",
         "routers.staff.middlewares": "office",
         "middlewares.office.ipallowlist.sourcerange": "192.0.2.1/32",
@@ -146,8 +147,7 @@ def test_automatic_rollback_restores_the_sites_and_exposes_none(manager: Daemon,
         "services.app.loadbalancer.server.port": "3000",
     }
     new = {
-        "middlewares.auth.ipallowlist.sourcerange": "0.0.0.0/0",
-        "routers.all.rule": "Host(`shop.example`,`staff.example`)",
+        "routers.all.rule": "Host(`shop.example`,`staff.example`,`wiki.example`)",
         "routers.api.rule": "Host(`shop.example`) && PathPrefix(`/api`)",
         "routers.api.middlewares": "office",
         "services.app.loadbalancer.server.port": "4000",
@@ -155,37 +155,19 @@ def test_automatic_rollback_restores_the_sites_and_exposes_none(manager: Daemon,
     manager.shoal("swarm", "update", "--traefik-labels")
     manager.shoal(
         *("service", "create", "-d", "--no-resolve-image", "--stop-grace-period=100ms", "--name=site"),
-        *("--update-failure-action=rollback", *build_flags("--label", old), *serving("old")),
+        *("--update-failure-action=rollback", "--update-order=start-first"),
+        *(*build_flags("--label", old), *serving("old")),
     )
     visitor.wait_for("shop.example/api/", "old")
     removed = [
         f"--label-rm=traefik.http.{name}" for name in old if name.startswith(("routers", "middlewares.auth"))
     ]
-    with fails_with("rolled back"):
+    with fails_with("shop.example/api would lose its address restriction"):
         manager.shoal("service", "update", "--args=false", *removed, *build_flags("--label-add", new), "site")
-    visitor.wait_for("shop.example", "old")
-    answers = [
-        visitor.can_view(address) for address in ("blog.example", "staff.example", "shop.example/api/")
-    ]
-    assert answers == [{"old"}, {"403"}, {"403"}]
-    assert visitor.can_view("wiki.example") == {"401"}
-
-    native = ("news.example", "old.example/api")
-    manager.shoal(
-        *("service", "create", "-d", "--no-resolve-image", "--stop-grace-period=100ms", "--name=native"),
-        *("--update-failure-action=rollback", *(f"--web={address}=3000" for address in native)),
-        *serving("native"),
-    )
-    visitor.wait_for("news.example/api/", "native")
-    new = {name: value.replace("shop", "news") for name, value in new.items() if "auth" not in name}
-    new["routers.all.rule"] = "Host(`news.example`)"
-    removed = [f"--web-rm={address}" for address in native]
-    with fails_with("rolled back"):
-        manager.shoal(
-            "service", "update", "--args=false", *removed, *build_flags("--label-add", new), "native"
-        )
-    visitor.wait_for("news.example", "native")
-    assert visitor.can_view("old.example/api/") == {"native"}
-    assert visitor.can_view("news.example/api/") == {"403"}
+    visitor.wait_for("shop.example/api/", "403")
+    answers = [visitor.can_view(address) for address in ("shop.example", "staff.example", "wiki.example")]
+    assert answers == [{"old"}, {"403"}, {"401"}]
+    manager.shoal("service", "rollback", "--detach", "site")
+    visitor.wait_for("shop.example/api/", "old")
     manager.shoal("swarm", "update", "--traefik-labels=false")
     manager.remove_services()

@@ -28,6 +28,7 @@ from manager.queries.services.stopped import is_stopped
 from manager.queries.services.template_equivalence import are_equivalent_templates
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
+from manager.web.version_rules import needs_own_routes
 from shoal_common.api.changes import Expect, Put, TaskChange
 from shoal_common.api.features import RESERVES
 from shoal_common.api.objects import Service, Task, Template
@@ -101,7 +102,11 @@ def _strip_restart(template: Template) -> Template:
 
 
 def _may_stay(snapshot: Snapshot, service: Service, task: Task) -> bool:
-    return not is_stopped(service.spec) and can_be_reserve(snapshot, service, task)
+    return (
+        not is_stopped(service.spec)
+        and can_be_reserve(snapshot, service, task)
+        and not needs_own_routes(snapshot, service, task)
+    )
 
 
 # -- ending --------------------------------------------------------------------------------------------------

@@ -14,12 +14,12 @@ from manager.store.snapshot import Snapshot
 from manager.web.access_rules import explain_lost_access
 from manager.web.port_moves import replaces_tasks
 from manager.web.routes import (
-    find_traefik_proxies,
     get_allocated_routes,
     get_allocated_site,
     get_console_hostname,
     get_requested_web,
     route_key,
+    should_use_traefik_labels,
 )
 from shoal_common.api.ingress.web import WebLogin, WebRoute, WebSite, find_forward_auth_port, is_subpath
 from shoal_common.api.objects import DeployedService, Service
@@ -188,7 +188,7 @@ def warn_exposed_routes(snapshot: Snapshot, before: Service, after: Service | No
 
 def warn_exposed_by_traefik(snapshot: Snapshot, before: Service, after: Service) -> Iterator[str]:
     """Warn if a release takes an access rule from the old tasks, because Traefik reads its labels at once."""
-    if find_traefik_proxies(snapshot) and replaces_tasks(before, after):
+    if not should_use_traefik_labels(snapshot) and replaces_tasks(before, after):
         labeled = DeployedService(
             spec=replace(before.spec, labels=after.spec.labels), extensions=before.extensions
         )

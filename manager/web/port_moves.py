@@ -5,7 +5,7 @@ or a route then leads to the old port in the old tasks, and to the new port in t
 replaces no task applies at once.
 
 A task's ports are those of the newest state in the service's history that would have kept the task running,
-so nothing is stored. An old port is never given a wider audience: it gets no new route, and `version_rules`
+so nothing is stored. An old port is never given a wider audience: it gets no new address, and `version_rules`
 keeps its access rules. Below that feature level, those rules must be unchanged.
 """
 
@@ -19,9 +19,11 @@ from manager.store.indexes import get_published_ports
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from manager.web.routes import (
+    find_route,
     get_allocated_routes,
     get_requested_web,
     get_service_middlewares,
+    list_scopes,
     route_key,
     should_use_traefik_labels,
 )
@@ -97,10 +99,12 @@ def _compare_states(snapshot: Snapshot, service: Service, old: State, new: State
         key = format_port_key(port.protocol, port.published_port)
         if keeps_rules or old.extensions.publish_on.get(key) == new.extensions.publish_on.get(key):
             published[port] = old_port.target_port
-    sites = [_get_web(snapshot, service, state) for state in (old, new)]
-    if keeps_rules:
-        sites = [Web(routes=tuple(replace(route, rules=None) for route in site.routes)) for site in sites]
-    return PortMoves(published, _compare_routes(*sites))
+    old_web, new_web = (_get_web(snapshot, service, state) for state in (old, new))
+    if keeps_rules and len({route.port for route in (*old_web.routes, *new_web.routes)}) > 1:
+        # Only the ports that served the new routes' requests matter.
+        pairs = ((route, find_route(old_web.routes, list_scopes(route)[0])) for route in new_web.routes)
+        old_web = replace(new_web, routes=tuple(replace(route, port=own.port) for route, own in pairs if own))
+    return PortMoves(published, _compare_routes(old_web, new_web))
 
 
 def _may_differ(old: State, new: State) -> bool:

@@ -347,6 +347,19 @@ def list_scopes(route: WebRoute) -> tuple[MatchScope, ...]:
     return scopes.get(route.matches, (inside,) if path == "/" else (inside, exact))
 
 
+def find_route(routes: Sequence[WebRoute], scope: MatchScope) -> WebRoute | None:
+    """Return the narrowest route that matches all of a scope's requests."""
+    hosts = (scope.host, f"*.{scope.host.partition('.')[2]}")
+    ranked = {
+        (own.host == scope.host, len(own.path), own.exact): route
+        for route in routes
+        if route.host in hosts and ("%" in route.path or scope.path.startswith(route.path))
+        for own in list_scopes(route)
+        if own.contains(scope)
+    }
+    return ranked[max(ranked)] if ranked else None
+
+
 def get_allocated_site(service: Service) -> WebSite | None:
     """Return the site that the allocator assigned to the service."""
     return None if service.endpoint is None else service.endpoint.web

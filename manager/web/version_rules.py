@@ -7,7 +7,7 @@ A task stops only after the nodes have stopped sending it requests, so nodes nee
 Path rewrites can't be combined. Like protocols, they are sent with each backend.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -18,6 +18,7 @@ from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.access_rules import find_address, intersect_ranges, is_loopback
 from manager.web.routes import (
+    find_route,
     get_allocated_routes,
     get_requested_web,
     get_traefik_routes,
@@ -70,7 +71,7 @@ def is_access_deferred(snapshot: Snapshot, service: Service) -> bool:
 def needs_own_routes(snapshot: Snapshot, service: Service, task: Task) -> bool:
     """Return True if the spec lacks one of the task's access rules, or rewrites paths differently."""
     requested = _get_requested(snapshot, service)
-    own = service.exposures.get(task.template_version, requested)
+    own = record_exposures(snapshot, service).get(task.template_version, requested)
     return own != requested and (
         _restrict(snapshot, service, requested, own) != requested or bool(get_backend_rewrites(service, task))
     )
@@ -90,12 +91,12 @@ def _has_tasks(snapshot: Snapshot, service: Service, version: int) -> bool:
 # -- access rules --------------------------------------------------------------------------------------------
 def _restrict(snapshot: Snapshot, service: Service, new: Exposure, old: Exposure) -> Exposure:
     ports = tuple(_restrict_port(port, old) for port in new.ports)
-    if new.web is None or old.web is None:
+    if new.web is None or old.web is None or new.web == old.web:
         return replace(new, ports=ports)
     routes = [_restrict_route(route, new.web, old.web) for route in new.web.routes]
     for part in _iter_removed_routes(new.web, old.web):
         scope, restricted = list_scopes(part)[0], _restrict_route(part, new.web, old.web)
-        parent = _find_route(routes, scope) or part
+        parent = find_route(routes, scope) or part
         is_same = restricted.rules == parent.rules and _find_rewrite(old.web, part) == _find_rewrite(
             old.web, parent
         )
@@ -129,7 +130,7 @@ def _restrict_route(route: WebRoute, new: Web, old: Web) -> WebRoute:
     if not route.port:
         return route
     served = [other for other in old.routes if not other.to]
-    matches = [_find_route(served, scope) for scope in list_scopes(route)]
+    matches = [find_route(served, scope) for scope in list_scopes(route)]
     sources, rules = [*filter(None, matches)] if all(matches) else served, route.rules or _NO_RULES
     if not all(source.port for source in sources) or len({*filter(any, map(_get_logins, sources))}) > 1:
         return replace(route, rules=replace(rules, allow=_NOBODY))
@@ -169,22 +170,9 @@ def _iter_removed_routes(new: Web, old: Web) -> Iterator[WebRoute]:
             for scope, matches in zip(
                 scopes, ("inside", "exact") if scopes[1:] else (route.matches,), strict=True
             ):
-                parent = _find_route(new.routes, scope)
+                parent = find_route(new.routes, scope)
                 if parent is not None and parent.port and scope not in list_scopes(parent):
                     yield replace(parent, host=host, path=route.path, matches=matches)
-
-
-def _find_route(routes: Sequence[WebRoute], scope: MatchScope) -> WebRoute | None:
-    """Return the narrowest route that matches all of a scope's requests."""
-    hosts = (scope.host, f"*.{scope.host.partition('.')[2]}")
-    ranked = {
-        (own.host == scope.host, len(own.path), own.exact): route
-        for route in routes
-        if route.host in hosts
-        for own in list_scopes(route)
-        if own.contains(scope)
-    }
-    return ranked[max(ranked)] if ranked else None
 
 
 def _is_requested_by_another(snapshot: Snapshot, service: Service, route: WebRoute) -> bool:
@@ -219,5 +207,5 @@ def get_backend_rewrites(service: Service, task: Task) -> tuple[Rewrite, ...]:
 
 def _find_rewrite(web: Web, route: WebRoute) -> tuple[tuple[str, ...], str]:
     """Return the prefixes that a version strips and adds on a route, or the route's own if it is new."""
-    rules = (_find_route(web.routes, list_scopes(route)[0]) or route).rules or _NO_RULES
+    rules = (find_route(web.routes, list_scopes(route)[0]) or route).rules or _NO_RULES
     return rules.strip, rules.add

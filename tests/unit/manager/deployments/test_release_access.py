@@ -283,3 +283,23 @@ async def test_old_version_does_not_keep_a_path_from_another_service(rig):
     await sleep(1)
     entries = plan.build_proxy_maps([get_site(rig, "api"), get_site(rig)], WebProxyConfig())[plan.SITES_MAP]
     assert entries["a.test/api/"] == str(get_site(rig, "api").ports[80])
+
+
+@pytest.mark.parametrize("case", list_seeds(8))
+@with_rig
+async def test_failed_release_is_undone_unless_that_would_drop_a_rule(rig, case):
+    await prepare(rig)
+    random, releases, is_requested = Random(case), Releases(rig), case % 2 == 0
+    config = UpdateConfig(
+        parallelism=1, order="start-first", failure_action="pause" if is_requested else "rollback"
+    )
+    for image in ("v1", "missing"):
+        await sleep(2)
+        await releases.deploy(
+            image, generate_version(random), {"update_config": config}, rollback_on_failure=is_requested
+        )
+    await rig.change_leader()
+    await sleep(30)
+    releases.verify()
+    is_safe = keeps_all(releases.doors["v1"], releases.doors["missing"])
+    assert (rig.image("web"), rig.serving("web")) == ("v1" if is_safe else "missing", ["v1"])
