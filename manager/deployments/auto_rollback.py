@@ -14,7 +14,7 @@ from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ServiceMode, ServiceSpec
 from shoal_common.api.stacks.deployments import (
-    REQUESTS_FAILING,
+    REQUEST_CODES,
     Deployment,
     DeploymentSource,
     DeploymentState,
@@ -47,7 +47,7 @@ def choose_rollback(snapshot: Snapshot, deployment: Deployment) -> RollbackChoic
     for state in (DeploymentState.SUCCESSFUL, DeploymentState.SUPERSEDED):
         for other in reversed(earlier):
             candidate = snapshot.deployments[other.id]
-            if candidate.state is not state or candidate.code == REQUESTS_FAILING:
+            if candidate.state is not state or candidate.code in REQUEST_CODES:
                 continue
             if state is DeploymentState.SUCCESSFUL or not _is_same_release(other, revision):
                 return _check_target(snapshot, deployment, other)

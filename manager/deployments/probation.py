@@ -28,7 +28,7 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressState
-from shoal_common.api.stacks.deployments import REQUESTS_FAILING, Deployment, DeploymentState, Revision
+from shoal_common.api.stacks.deployments import REQUEST_CODES, Deployment, DeploymentState, Revision
 
 
 def plan_probation(
@@ -69,7 +69,7 @@ def end_probation(snapshot: Snapshot, deployment: Deployment) -> Deployment:
     ended, revision = replace(deployment, probation=()), snapshot.revisions[deployment.id]
     if deployment.state is not DeploymentState.SUCCESSFUL:
         return ended
-    if deployment.code == REQUESTS_FAILING:  # suspected, and replaced before a request could clear it
+    if deployment.code in REQUEST_CODES:  # suspected, and replaced before a request could clear it
         ended = replace(ended, state=DeploymentState.SUPERSEDED)
     for service in _list_services(snapshot, deployment):
         if was_modified(service, revision):

@@ -7,6 +7,7 @@ deployment, and clients, `status` and alerts display it:
 - Successful, with the code `REQUESTS_FAILING`: suspected. It is no rollback target meanwhile.
 - Failed, with that code: confirmed. `Deployment.probation` then names the service, because the release is
   successful after all if the paths recover without a change.
+- Successful, with the code `PATHS_FAILING`: only some paths broke. It stays, but is no rollback target.
 
 Times are Unix seconds.
 """
@@ -36,6 +37,8 @@ from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND
 from shoal_common.api.stacks.deployments import (
     DEFAULT_PROGRESS_DEADLINE,
+    PATHS_FAILING,
+    REQUEST_CODES,
     REQUESTS_FAILING,
     Deployment,
     DeploymentState,
@@ -143,10 +146,8 @@ def _find_own_downtime(
         return None
     ready_at = _get_ready_time(snapshot, deployment)
     took_over_at = max(ready_at, get_drain_time(snapshot, service, deployment.created_at))
-    downtime, first = find_downtime(reports, max(since, ready_at)), _find_first_attempt(snapshot, deployment)
-    began_at = (
-        _get_first_effect(snapshot, first, service) if first is deployment else first.created_at / SECOND
-    )
+    downtime, first = find_downtime(reports, max(since, ready_at)), find_first_attempt(snapshot, deployment)
+    began_at = _get_first_effect(snapshot, deployment, service)
     if downtime is None or not broke_known_paths(downtime.counts, began_at, took_over_at):
         return None
     # The totals cover the paths that the nodes did not list.
@@ -160,6 +161,8 @@ def _find_own_downtime(
 
 def _get_first_effect(snapshot: Snapshot, deployment: Deployment, service: Service) -> float:
     """Return the time from which the release could cause errors. New tasks alone need a request."""
+    if (attempt := find_first_attempt(snapshot, deployment)) is not deployment:
+        return attempt.created_at / SECOND
     began_at, tasks = deployment.created_at, snapshot.tasks_of(service.id).values()
     is_alone = [*deployment.services.values()] == [service.id] and not list_other_changes(snapshot, service)
     labels = (service.previous_spec or service.spec).labels.items() ^ service.spec.labels.items()
@@ -175,7 +178,7 @@ def _get_first_effect(snapshot: Snapshot, deployment: Deployment, service: Servi
     return max(began_at / SECOND, first / SECOND - PROPAGATION_DELAY)
 
 
-def _find_first_attempt(snapshot: Snapshot, deployment: Deployment) -> Deployment:
+def find_first_attempt(snapshot: Snapshot, deployment: Deployment) -> Deployment:
     """Return the earliest of the unsuccessful releases that this one was meant to fix, or else itself."""
     target = _find_restored(snapshot, deployment)
     if target is not None and target.state is DeploymentState.SUCCESSFUL:
@@ -232,7 +235,7 @@ class RequestWatch(Struct, kw_only=True):
 def is_under_review(deployment: Deployment) -> bool:
     """Return True if later requests can still change the verdict, even after the probation."""
     is_open = deployment.state is DeploymentState.SUCCESSFUL or bool(deployment.probation)
-    return deployment.code == REQUESTS_FAILING and is_open
+    return deployment.code in REQUEST_CODES and is_open
 
 
 def plan_verdict(
@@ -280,7 +283,48 @@ def plan_verdict(
             break
         message = f"{name}: after the rollout, nearly all requests failed"
         verdict = replace(deployment, code=REQUESTS_FAILING, message=message)
+    if not verdict.code or (deployment.code == PATHS_FAILING and not deployment.probation):
+        verdict = _review_paths(snapshot, deployment, traffic, watch, now.wall / SECOND)
     return Step(deployment=verdict, wake_at=watch.due_at)
+
+
+def _review_paths(
+    snapshot: Snapshot, deployment: Deployment, traffic: TrafficHistory, watch: RequestWatch, now: float
+) -> Deployment:
+    """Mark a release after which some paths stopped working, until they recover without a change."""
+    sites = [(site, [*traffic.iter_counts(site.id, 0.0)]) for site in list_sites(snapshot, deployment.stack)]
+    for site, reports in sites:
+        if not _has_broken_paths(snapshot, deployment, site, reports, watch.excused_until):
+            continue
+        if not deployment.code and (
+            has_excuse(snapshot, site, deployment.created_at) or find_outside_change(snapshot, deployment)
+        ):
+            watch.excused_until = now
+            continue
+        message = f"{site.spec.name}: after the rollout, paths that had worked began to fail"
+        return replace(deployment, code=PATHS_FAILING, message=message)
+    if deployment.code == PATHS_FAILING and (
+        not any(_has_recovered(reports) for _, reports in sites) or find_outside_change(snapshot, deployment)
+    ):
+        return deployment
+    return replace(deployment, code="", message="")
+
+
+def _has_broken_paths(
+    snapshot: Snapshot, deployment: Deployment, site: Service, reports: Reports, since: float
+) -> bool:
+    """Return True if paths that worked until the release have failed ever since, whatever their share."""
+    if not any(counts.known_errors for _, counts in reports):
+        return False
+    ready_at = _get_ready_time(snapshot, deployment)
+    began_at = max(since, _get_first_effect(snapshot, deployment, site))
+    changed = filter(None, map(snapshot.services.get, deployment.services.values()))
+    took_over_at = max(
+        [ready_at, *(get_drain_time(snapshot, item, deployment.created_at) for item in changed)]
+    )
+    total = sum_counts(counts for sample, counts in reports if sample.start >= ready_at)
+    paths = (path for path in total.known_paths.values() if path.failing_since >= began_at)
+    return sum(path.errors for path in paths if path.worked_at < took_over_at) >= MIN_SUSPICIOUS_ERRORS
 
 
 def _review_failure(snapshot: Snapshot, deployment: Deployment, traffic: TrafficHistory) -> Deployment:

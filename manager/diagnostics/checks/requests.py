@@ -10,6 +10,7 @@ from manager.deployments.verdict import (
     Reports,
     broke_known_paths,
     find_downtime,
+    find_first_attempt,
     get_drain_time,
 )
 from manager.diagnostics.checks.deployments import suggest_stack_rollback
@@ -35,7 +36,7 @@ from manager.web.traffic import (
 from shoal_common.api.ingress.traffic import RequestCounts, sum_counts
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND, STACK_LABEL
-from shoal_common.api.stacks.deployments import REQUESTS_FAILING
+from shoal_common.api.stacks.deployments import REQUEST_CODES
 from shoal_common.api.states import Kind, UpdateState
 from shoal_common.api.storage.volumes import MovePhase
 from shoal_common.text.percentages import format_percentage, parse_percentage
@@ -205,6 +206,10 @@ def _began_with_update(snapshot: Snapshot, service: Service, history: Reports, a
                 first.append(outcomes)
     total, baseline = sum_counts(later), select_baseline(before).error_rate
     took_over_at = get_drain_time(snapshot, service, status.started_at) if status.completed_at else 0.0
+    # A reserve doesn't drain. It loses its traffic when the last new task is ready.
+    times = [task.state_since for task in snapshot.select_tasks(service.id, lambda task: task.is_desired)]
+    ready_at = max(times, default=0) / SECOND if status.completed_at else 0.0
+    took_over_at = max(took_over_at, ready_at if began_at < ready_at < ended_at else 0.0)
     took_over_at = (took_over_at or ended_at) + PROPAGATION_DELAY
     # If paths have stopped working altogether, their own history is the best evidence.
     if find_downtime(history) or at / SECOND - began_at > TRAFFIC_RETENTION:
@@ -239,7 +244,14 @@ def _add_remediation(
     problem: Problem, snapshot: Snapshot, service: Service, at: int, history: Reports
 ) -> Problem:
     revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
-    if revision and snapshot.deployments[revision.id].code == REQUESTS_FAILING:
+    if revision and snapshot.deployments[revision.id].code in REQUEST_CODES:
+        first = snapshot.revisions[find_first_attempt(snapshot, snapshot.deployments[revision.id]).id]
+        if snapshot.deployments[first.id].code not in REQUEST_CODES:
+            first = revision
+        summary, cause = first.summary, f"the errors began with revision {first.number}"
+        if changed := sorted((*summary.created, *summary.updated, *summary.removed)):
+            cause += f", which changed {', '.join(changed)}"
+        problem = replace(problem, context=cause)
         if rollback := suggest_stack_rollback(snapshot, revision.stack):
             return replace(problem, remediation=rollback)
     elif volume := _find_move(snapshot, service, history):

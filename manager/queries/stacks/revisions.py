@@ -12,7 +12,7 @@ from shoal_common.api.objects import DeployedService, Service
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import STACK_LABEL, NetworkSpec, StackSpec
 from shoal_common.api.stacks.deployments import (
-    REQUESTS_FAILING,
+    REQUEST_CODES,
     Deployment,
     DeploymentSource,
     DeploymentState,
@@ -130,11 +130,11 @@ def has_failed(snapshot: Snapshot, revision: Revision) -> bool:
 
 
 def is_failing_requests(snapshot: Snapshot, service: Service) -> bool:
-    """Return True if the service has its spec from the current revision, which fails nearly all requests."""
+    """Return True if the service has its spec from the current revision, which made requests fail."""
     revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
     if revision is None or service.state_version != revision.version:
         return False
-    return snapshot.deployments[revision.id].code == REQUESTS_FAILING
+    return snapshot.deployments[revision.id].code in REQUEST_CODES
 
 
 def is_deployed_from_git(snapshot: Snapshot, stack: str) -> bool:

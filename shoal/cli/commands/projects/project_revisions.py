@@ -19,7 +19,7 @@ from shoal.client.connection.client import Json
 from shoal.client.flags.parser import ParsedArguments
 from shoal.client.util import humanize
 from shoal.deploy.revisions import describe_outcome, format_commit, get_outcome
-from shoal_common.api.stacks.deployments import REQUESTS_FAILING, RevisionOutcome
+from shoal_common.api.stacks.deployments import REQUEST_CODES, RevisionOutcome
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
 from shoal_common.text.suggestion import Suggestion
@@ -106,7 +106,7 @@ def _describe(revision: Json, previous: Json) -> Iterator[str]:
             yield "with uncommitted changes"
     if health := revision.get("Health"):
         yield f"{health['Service']}: {health['Message']}".removeprefix(f"{revision['Stack']}_")
-    if revision["State"] == "failed" or revision.get("Code") == REQUESTS_FAILING:
+    if revision["State"] == "failed" or revision.get("Code") in REQUEST_CODES:
         yield " ".join(revision["Message"].removeprefix(f"{revision['Stack']}_").split())
     if missing := revision.get("Unavailable"):
         yield f"cannot be restored: {' '.join(filter(None, (missing['Kind'], missing['Name'])))} is missing"

@@ -12,6 +12,7 @@ from manager.deployments.verdict import assess_site, list_sites
 from node_agent.docker_api.resources.revision_outcomes import get_outcome
 from node_agent.host.traffic_meter import TrafficMeter
 from shoal_common.aio.supervise import background
+from shoal_common.api.commands import RollbackStack
 from shoal_common.api.objects import Volume
 from shoal_common.api.services.extensions import Dependency
 from shoal_common.api.specs import (
@@ -144,6 +145,29 @@ async def test_release_that_is_replaced_while_suspected_is_no_way_back(rig):
         await rig.deploy(web("v3"))
         await sleep(80)
     assert rig.states == ["successful", "superseded", "successful"]
+
+
+@pytest.mark.parametrize("case", ["broken", "recovers", "broken before", "broken later"])
+@with_rig
+async def test_revision_that_breaks_some_paths_is_named_and_is_no_way_back(rig, case):
+    async with visited(rig, service("api")) as site:
+        site.paths = ["/", "/", "/static"]
+        site.statuses["/"] = 500 if case == "broken before" else 200
+        await sleep(2)
+        await rig.deploy(service("api", "v2"), rollback_on_failure=True)
+        await sleep(15 if case == "broken later" else 0.1)
+        site.statuses["/"] = 500
+        await sleep(80)
+        await rig.change_leader()
+        (problem,) = list_problems(rig)
+        if case in ("broken", "recovers"):
+            assert problem.context == "the errors began with revision 3, which changed shop_api"
+            assert problem.remediation.code == "roll_back_stack"
+        site.paths, site.statuses["/"] = ["/"], 200 if case == "recovers" else 500
+        await sleep(40)
+        assert rig.states == ["successful"] * 3
+        await rig.execute(RollbackStack(request_id="r", name="shop"))
+    assert find_rollback_target(rig.snapshot, "shop").number == (2 if case == "broken" else 3)
 
 
 GOOD = {

@@ -72,7 +72,7 @@ const PARTICIPLES = { create: "created", update: "updated", remove: "removed" };
  * @param {boolean} isDegraded Whether one of its services has a problem now.
  */
 export function outcomeBadge({ State: state, Code: code, RollbackCause: cause }, isDegraded) {
-  if (state === "successful" && (isDegraded || code === "requests_failing")) {
+  if (state === "successful" && (isDegraded || ["requests_failing", "paths_failing"].includes(code))) {
     return badge("warning", "Degraded");
   }
   // An automatic rollback that succeeds still means that the user's deployment did not.
