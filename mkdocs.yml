@@ -82,6 +82,7 @@ nav:
       - reference/cli.md
       - reference/compose.md
       - reference/builds.md
+      - reference/variables.md
       - reference/project-files.md
       - reference/gitops.md
       - reference/service-options.md

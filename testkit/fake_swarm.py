@@ -84,6 +84,7 @@ from node_agent.docker_api.resources.stacks import StackFileHandlers
 from node_agent.docker_api.resources.status import StatusHandlers
 from node_agent.docker_api.resources.tasks import TaskHandlers
 from node_agent.docker_api.resources.usage import UsageHandlers
+from node_agent.docker_api.resources.variables import VariableHandlers
 from node_agent.docker_api.resources.volume_moves import VolumeMoveHandlers
 from node_agent.docker_api.resources.volumes import VolumeHandlers
 from node_agent.docker_api.resources.webhooks import WebhookHandlers
@@ -458,6 +459,7 @@ async def run_fake_swarm(
                 AuditResource(api, clock),
                 StackCheckHandlers(api, swarm.check_network),
                 StackFileHandlers(api),
+                VariableHandlers(api, clock),
                 StackDeployHandlers(api),
                 StackRevisionHandlers(api),
                 GitOpsResource(api),

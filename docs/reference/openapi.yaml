@@ -1031,6 +1031,54 @@ paths:
           description: An object with `NodeID` or `Error`.
           content: {application/json: {schema: {type: object}}}
         default: {$ref: '#/components/responses/Error'}
+  /shoal/stacks/{name}/variables:
+    parameters: [{$ref: '#/components/parameters/name'}]
+    get:
+      operationId: listVariables
+      summary: List a project's stored variables and files, without their values
+      description: A team member gets `restricted_variables` if the project has a Git sync or a restricted service.
+      tags: [stacks]
+      x-role: deploy
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/StoredValues'}}}
+        default: {$ref: '#/components/responses/Error'}
+    post:
+      operationId: changeVariables
+      summary: Set or remove stored variables and files
+      description: Keeps the other keys, deploys nothing, and returns the new list.
+      tags: [stacks]
+      x-role: deploy
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [Values]
+              properties:
+                Values:
+                  type: object
+                  additionalProperties: {type: [string, 'null']}
+                  description: In base64, by key. Null removes a value.
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/StoredValues'}}}
+        default: {$ref: '#/components/responses/Error'}
+  /shoal/stacks/{name}/variables/read:
+    parameters: [{$ref: '#/components/parameters/name'}]
+    post:
+      operationId: readVariables
+      summary: Read the stored values, and record that in the audit log
+      tags: [stacks]
+      x-role: deploy
+      responses:
+        '200':
+          description: Success.
+          content: {application/json: {schema: {$ref: '#/components/schemas/StoredValues'}}}
+        default: {$ref: '#/components/responses/Error'}
   /shoal/stacks/{name}/fingerprint:
     parameters: [{$ref: '#/components/parameters/name'}]
     get:
@@ -2930,6 +2978,11 @@ components:
             Text: {type: string}
             Variables: {type: object, additionalProperties: {type: [string, 'null']}}
             EnvFiles: {type: [array, 'null'], items: {type: string}}
+            Stored:
+              type: [object, 'null']
+              description: >-
+                How the stored variables were used. Unless its `ChangeID` is the current one, a project is rejected
+                with `variables_changed`.
             UnsetVariables: {type: array, items: {type: string}}
             IsProject: {type: boolean}
             Directory: {type: string, description: HOST:PATH. Empty keeps the stored value.}
@@ -2995,6 +3048,19 @@ components:
             Makes the deployment a restart, which changes only files. It has the new specs of deployed services,
             by full name, and they are used only if a file changes.
         RestartedVersions: {type: object, additionalProperties: {type: integer}}
+    StoredValues:
+      type: object
+      properties:
+        Keys: {type: array, items: {type: string}, description: 'Names of variables, and paths that start with `./`.'}
+        Values: {type: object, additionalProperties: {type: string}, description: In base64. Empty in a list.}
+        ChangeID: {type: string, description: Identifies the last change.}
+        Waiting: {type: array, items: {type: string}, description: Keys whose change or removal isn't deployed.}
+        Unreviewed:
+          type: object
+          additionalProperties: {type: string}
+          description: For an administrator, the team member who changed each key.
+        IsSynced: {type: boolean}
+        SyncKeys: {type: array, items: {type: string}, description: The unreadable files and variables of a Git sync.}
     PlanRequest:
       type: object
       required: [Manifest]
@@ -3065,7 +3131,8 @@ components:
             properties:
               Code:
                 enum: [drift, lost_variables, ambiguous_data, unreachable_data, shared_volume, unused_data, replica_outage,
-                  prune_all, other_services, override_git, stale_values, replaced_values]
+                  prune_all, other_services, override_git, stale_values, replaced_values, lost_values, member_values,
+                  other_env_files]
                 description: '`ambiguous_data` requires an entry in the request''s `Choices`.'
               Message: {type: string}
               Names: {type: array, items: {type: string}}

@@ -13,6 +13,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from http.client import IncompleteRead
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,7 +27,7 @@ from shoal.console.api_client import DaemonClient as ConsoleDaemon
 from shoal.console.live import StreamMultiplexer
 from shoal_common.api.specs import STACK_LABEL
 from testkit.api_client import ClientResponse, Connection, filtered, send_request
-from testkit.assertions import mentions
+from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed, output, run
 from testkit.forked_cli import shoal
@@ -805,3 +806,34 @@ def test_member_mounts_an_allowed_host_path_with_up(world: World, tmp_path: Path
         up(member, *volumes)
         assert manager.get("/services/paths_web")["Shoal"]["StickyPaths"] == [str(share)]
     member.shoal("down", "-p", "paths")
+
+
+@pytest.mark.soak
+def test_members_value_reaches_a_restricted_setting_only_after_a_confirmation(
+    world: World, tmp_path: Path
+) -> None:
+    service = {
+        "image": "shoal-lab",
+        "command": "sleep 1000",
+        "stop_grace_period": "0s",
+        "privileged": "${FULL}",
+    }
+    (tmp_path / "compose.yaml").write_text(json.dumps({"services": {"app": service}}))
+    admin, project = world.manager.shoal, ("project", "-p", "kiosk", "-f", str(tmp_path / "compose.yaml"))
+    member = partial(world.people["ann"].shoal, *project)
+    admin("team", "create", "kiosk", "--stack", "kiosk")
+    try:
+        admin("team", "add", "kiosk", "ann", "--role", "deploy")
+        member("env", "set", "FULL=false")
+        admin(*project, "up", "-d")
+        member("env", "set", "FULL=true")
+        for command in (("up", "-d"), ("run", "app", "true")):
+            with fails_with("ann", "FULL", "--yes"):
+                admin(*project, *command)
+        admin(*project, "up", "-d", "--yes")
+        member("down")
+        with fails_with("administrator"):
+            member("env", "ls", "--show-values")
+    finally:
+        admin(*project, "down", "--volumes", "--yes")
+        admin("team", "rm", "kiosk")

@@ -14,7 +14,7 @@ from integration.compose.steps import IMAGE, LINES, MARKS, Interruption, Step, d
 from shoal.cli.commands.stacks.stack_gitops import GITOPS_FLAGS
 from testkit.registry import REGISTRY
 
-OWN_COMMANDS = {"backup", "history", "port-forward", "restore", "rollback", "status"}
+OWN_COMMANDS = {"backup", "env", "history", "port-forward", "restore", "rollback", "status"}
 OWN_FLAGS = {
     "up": {
         "build-timeout",
@@ -24,6 +24,7 @@ OWN_FLAGS = {
         *(flag.name for flag in GITOPS_FLAGS),
     },
     "commit": {"no-pause"},
+    "config": {"stored"},
     "cp": {"quiet"},
     "wait": {"yes", "wait-timeout"},
     **{name: {"yes"} for name in ("kill", "pause", "start", "unpause")},

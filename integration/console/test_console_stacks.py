@@ -252,3 +252,37 @@ volumes: {data: {}}
     expect(page.get_by_role("button", name="Scale to 2 replicas")).not_to_have_class(filled)
     page.goto("about:blank")  # a pending preview would get a 404
     first.shoal("stack", "rm", "rows")
+
+
+def test_stored_variable_is_edited_and_deployed(page: Page, first: Daemon, tmp_path: Path) -> None:
+    (tmp_path / ".env").write_text("PAYMENT_KEY=first-key")
+    (tmp_path / "compose.yaml").write_text("""
+services:
+  api: {image: shoal-lab, command: sleep 1000, secrets: [key], network_mode: none, stop_grace_period: 0s}
+secrets: {key: {environment: PAYMENT_KEY}}
+""")
+    project = ("project", "-p", "till", "-f", str(tmp_path / "compose.yaml"))
+    first.shoal(*project, "create")
+    page.goto("/stacks?deploy=till")
+    expect(page.locator(".planned")).to_contain_text("till_key is unchanged")
+    expect(page.get_by_label("PAYMENT_KEY")).to_be_visible()
+
+    first.shoal(*project, "env", "import", str(tmp_path / ".env"))
+    page.reload()
+    stored = page.get_by_role("region", name="Stored variables")
+    stored.get_by_role("button", name="Change, PAYMENT_KEY").click()
+    stored.get_by_label("Value").fill("second-key")
+    stored.get_by_role("button", name="Store PAYMENT_KEY").click()
+    expect(page.locator(".planned")).to_contain_text("till_key will be")
+    page.get_by_role("button", name="Deploy till").click()
+    wait_until(lambda: first.tasks("till_api"), what="the task runs")
+    assert first.shoal(*project, "exec", "-T", "api", "cat", "/run/secrets/key") == "second-key"
+    audit = first.shoal("audit", "--filter", "stack=till")
+    assert "project env set till PAYMENT_KEY" in audit
+    assert "read the variables of till" in audit
+    assert "-key" not in audit
+
+    first.shoal(*project, "down")
+    assert "second-key" in first.shoal(*project, "env", "ls", "--show-values")
+    assert "PAYMENT_KEY" in first.shoal(*project, "down", "--volumes", "--yes")
+    assert not first.shoal(*project, "env", "ls", "-q")

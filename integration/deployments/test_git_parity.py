@@ -16,6 +16,7 @@ from integration.upgrades.test_cluster_upgrade import level
 from integration.upgrades.test_cluster_upgrade_from import extract_commit
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit import commands, forked_cli, node_disk
+from testkit.assertions import fails_with
 from testkit.cluster_rig import REPOSITORY
 from testkit.git_server import Repository, serve_repository
 from testkit.remote_checkout import SERVICE, start_remote_cluster
@@ -122,6 +123,45 @@ def test_containers_are_the_same_from_git(remote, tmp_path, source):
     assert reports[0]
     assert reports[0] == reports[1]
     assert remote.manager.get("/secrets") == []
+
+
+@pytest.mark.parametrize("is_imported", [True, False], ids=["stored first", "synced first"])
+def test_sync_deploys_stored_variables(remote, tmp_path, is_imported):
+    def shoal(line):
+        return run(remote, repository, "-p", "app", *line.split())
+
+    def list_tasks():
+        return [task["ID"] for task in remote.manager.tasks("app_web")]
+
+    repository, web = Repository(tmp_path), {**SERVICE, "env_file": ".env", "secrets": ["key"]}
+    compose = {"services": {"web": web}, "secrets": {"key": {"environment": "KEY"}}}
+    repository.push(
+        "First", compose__yaml=json.dumps(compose), __gitignore=".env", __env="KEY=old\nOTHER=kept"
+    )
+    with serve_repository(repository, host=remote.client):
+        repository.git("remote", "add", "origin", repository.url)
+        try:
+            if is_imported:
+                shoal("project env import .env")
+                (repository.tree / ".env").write_text("KEY=foreign\nOTHER=foreign")
+                with fails_with("contradicts", "KEY"):
+                    shoal(f"up --git {repository.url} --env-file .env")
+            shoal("up -d")
+            tasks = list_tasks()
+            shoal(f"up --git {repository.url}")
+            assert "stack sync app" in shoal("project env set KEY=new")
+            assert list_tasks() == tasks
+            run(remote, repository, "stack", "sync", "app")
+            assert shoal("project exec -T web cat /run/secrets/key") == "new"
+            assert {"KEY=new", "OTHER=kept"} <= {*shoal("project exec -T web env").split()}
+            assert ("kept" in shoal("project env ls --show-values")) == is_imported
+            if not is_imported:
+                with fails_with("lose", "OTHER"):
+                    shoal("up -d")
+            with fails_with("KEY", "--yes"):
+                shoal("down --volumes")
+        finally:
+            shoal("down --volumes --yes")
 
 
 def test_sync_of_version_1_2_restarts_nothing(archive, tmp_path):

@@ -325,6 +325,21 @@ def record(state: State, revisions: Mapping[int, Revision]) -> State:
     return replace(state, revisions={**state.revisions, **revisions})
 
 
+# -- stored variables ----------------------------------------------------------------------------------------
+class StagingPasswords(NamedTuple):
+    """No checkout's `.env` appears here, because it is production's."""
+
+    stored: str = ""
+    deployed: tuple[str, ...] = ()
+    """Of each revision. The last one runs."""
+
+    def after(self, verb: str, new: str) -> "StagingPasswords":
+        if verb in ("import", "set", "unset"):
+            return self._replace(stored="" if verb == "unset" else new)
+        history = {"up": (*self.deployed, self.stored), "rollback": self.deployed[:-1], "down": ()}
+        return self._replace(deployed=history.get(verb, self.deployed))
+
+
 # -- other changes -------------------------------------------------------------------------------------------
 def write(state: State, path: str, content: str | None) -> State:
     """A container writes a file, or deletes it if `content` is None."""

@@ -8,6 +8,7 @@
 5. A checkout's umask, owner, file system and registry login change nothing. A Git sync acts as a fresh clone.
 6. An outdated password is deployed only after a confirmation.
 7. A deployment succeeds despite a leader change, a drain or a reboot during the delivery of its files.
+8. A second project with stored variables never runs with the first one's password, nor the reverse.
 
 The model's prediction covers the files of rules 2 to 4. Shoal is asked only for the names of its revisions
 and volumes.
@@ -25,7 +26,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple, assert_never
 
 from integration.week import model
-from integration.week.application import MAIN, SERVICES, SYNTAX_ERROR, Application, is_within
+from integration.week.application import DB_PASSWORD, MAIN, SERVICES, SYNTAX_ERROR, Application, is_within
 from integration.week.checkouts import Clone, Team
 from integration.week.model import Outcome, Source, State
 from integration.week.probe import Observation, observe, parse_report
@@ -39,6 +40,7 @@ from integration.week.steps import (
     Fault,
     Interruption,
     Race,
+    Staging,
     Step,
     Sync,
     VolumeOperation,
@@ -134,6 +136,7 @@ class Player:
         self._has_built = False
         """Whether a command may have built an image since the last rollback."""
         self._versions = count(1)
+        self._staging, self._staging_name = model.StagingPasswords(), f"{app.name}-staging"
         self._evictions = site.evictions
 
     def play(self, step: Step) -> None:
@@ -149,6 +152,8 @@ class Player:
             case Credentials(who, action):
                 self._team.change_credentials(step, self._name_version(who))
                 self.history.append(f"{who} {action}")
+            case Staging():
+                self._play_staging(step)
             case Sync():
                 self._play_sync(step.command)
             case Interruption():
@@ -165,8 +170,12 @@ class Player:
                 self._play_race(step)
             case _:
                 assert_never(step)
+        if self._staging.deployed and not isinstance(step, Edit):
+            _require(self._observe_staging() <= {self._staging.deployed[-1]}, "staging has another password")
 
     def clean_up(self) -> None:
+        if self._staging != model.StagingPasswords():
+            self._run(self._team.check_out("ann"), "-p", self._staging_name, "down", "--volumes", "--yes")
         self._run(self._team.check_out("ann"), "down", "--volumes", "--yes", "--rmi", "local")
 
     # -- commands --------------------------------------------------------------------------------------------
@@ -406,6 +415,39 @@ class Player:
         self._check(states, shown, running=selection, checks_start=len(winners) < 2)
 
     # -- surroundings ----------------------------------------------------------------------------------------
+    def _play_staging(self, step: Staging) -> None:
+        clone, verb, new = (
+            self._team.check_out(step.command.who),
+            step.command.verb,
+            self._name_version("staging"),
+        )
+        if verb == "import":
+            clone.write({"../staging.env": f"{DB_PASSWORD}={new}\nSTAGE=staging"})
+        arguments = {
+            "import": ("../staging.env",),
+            "set": (f"{DB_PASSWORD}={new}",),
+            "unset": (DB_PASSWORD,),
+            "ls": ("--show-values",),
+            "up": ("-d", "--yes", *("--env-file", ".env") * step.contradicts, "db"),
+            "restart": ("--yes", "db"),
+        }.get(verb, ())
+        result = self._run(clone, "-p", self._staging_name, *step.command.name.split(), *arguments)
+        if step.contradicts:
+            _require(result.exit_code == 1 and DB_PASSWORD in result.err, "the contradiction is not reported")
+        else:
+            self._require_success(result)
+            self._staging = self._staging.after(verb, new)
+        _require(verb != "ls" or self._staging.stored in result.out, "the stored password has changed")
+        if verb in ("up", "restart", "rollback", "down") and not step.contradicts:
+            _require(
+                self._observe_staging() == {*self._staging.deployed[-1:]}, "staging has another password"
+            )
+        self._check(self._states)
+
+    def _observe_staging(self) -> set[str]:
+        reports = observe(self._site.nodes, self._staging_name).get("db", {}).values()
+        return {report.files[DB_PASSWORD] for report in reports}
+
     def _play_sync(self, command: Command) -> None:
         def attempt(fresh: Clone, _: Command) -> Outcome:
             source, before, earlier = fresh.read(), self._seen, self._states[0]

@@ -10,6 +10,7 @@ tests/unit/testkit/test_week.py checks that each command of the CLI is either pl
 import random
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import zip_longest
 from typing import Literal, NamedTuple, get_args
 
 from integration.week.application import SERVICES, Application, with_dependencies
@@ -141,7 +142,17 @@ class Interruption(NamedTuple):
     fault: Fault
 
 
-Step = Credentials | Sync | Interruption | Edit | Command | Write | VolumeOperation | BadRelease | Race
+class Staging(NamedTuple):
+    """A command for a second project in the same checkouts. It runs only `db`, and stores its password."""
+
+    command: Command
+    contradicts: bool = False
+    """True if the command is also given production's `.env`."""
+
+
+Step = (
+    Staging | Credentials | Sync | Interruption | Edit | Command | Write | VolumeOperation | BadRelease | Race
+)
 
 
 def list_commands(step: Step) -> list[Command]:
@@ -166,9 +177,25 @@ def generate_week(seed: int) -> tuple[Application, list[Step]]:
             chosen.append(partial(episodes.interrupt, fault))
     episodes.rng.shuffle(chosen)
     steps = [Command("ann", "up"), Write(Command("ann", "project exec"), "row")]
-    for episode in chosen:
-        steps += episode()
+    staging = _plan_staging(random.Random(seed)) if seed % 2 == 0 else []
+    for episode, others in zip_longest(chosen, staging):
+        steps += (*(others or ()), *episode())
     return app, [*steps, Command("ci", "up", insists=True)]
+
+
+def _plan_staging(rng: random.Random) -> list[list[Staging]]:
+    """Return the groups of steps that go between production's episodes."""
+
+    def plan(*names: str) -> list[Staging]:
+        return [Staging(Command(rng.choice(TEAM), name)) for name in names]
+
+    groups = [
+        plan("project env set", "project restart", "up", "project rollback", "project env ls"),
+        [Staging(Command(rng.choice(TEAM), "up"), contradicts=True)],
+        plan("project env unset", "up", "project env set"),
+        plan("down", "up"),
+    ]
+    return [plan("project env import", "up"), *rng.sample(groups, 3)]
 
 
 class _Episodes:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from manager.access.teams.variables import get_environment
 from manager.controlapi.references import list_dependencies
 from manager.controlapi.revisions import (
     Services,
@@ -235,6 +236,14 @@ def _get_commit(snapshot: Snapshot, revision: Revision) -> Commit:
 
 
 def _warn_about_stored_files(snapshot: Snapshot, sync: GitOpsState | None, target: Revision) -> Iterator[str]:
+    environment = get_environment(snapshot, target.stack)
+    if environment.values and (
+        keys := environment.list_differences(unpack_content(target).spec.stored_digests)
+    ):
+        yield (
+            f"revision {target.number} was not deployed with the stored value of {', '.join(keys)}. The "
+            "stored variables are unchanged, and the next deployment uses them"
+        )
     stored = None if sync is None else snapshot.get_by_name(Kind.SECRET, sync.repository.local_files)
     if stored is not None and stored.created_at > target.created_at:
         yield (

@@ -123,6 +123,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "person": "user_certificate_expiring",
     "deployment-failed": "deployment_failed",
     "repository": "stack_sync_failed",
+    "variables-waiting": "variables_waiting",
     "repository-away": "stack_repository_unreachable",
     "repository-warnings": "stack_sync_warnings",
     "notify": "notification_failed",

@@ -145,6 +145,7 @@ def _iter_objects(snapshot: Snapshot) -> Iterator[Object]:
         snapshot.certificates,
         snapshot.revisions,
         snapshot.deployments,
+        snapshot.environments,
     ):
         yield from table.values()
 

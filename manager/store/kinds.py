@@ -17,6 +17,7 @@ from shoal_common.api.objects import (
     Volume,
 )
 from shoal_common.api.stacks.deployments import Deployment, Revision
+from shoal_common.api.stacks.variables import Environment
 from shoal_common.api.states import Kind
 
 TABLES: Mapping[Kind, str] = {
@@ -31,6 +32,7 @@ TABLES: Mapping[Kind, str] = {
     Kind.CERTIFICATE: "certificates",
     Kind.REVISION: "revisions",
     Kind.DEPLOYMENT: "deployments",
+    Kind.ENVIRONMENT: "environments",
 }
 """The `Snapshot` and `Changes` field name for each kind.
 
@@ -62,6 +64,8 @@ def kind_of(item: Object) -> Kind:
             return Kind.REVISION
         case Deployment():
             return Kind.DEPLOYMENT
+        case Environment():
+            return Kind.ENVIRONMENT
         case Cluster():
             return Kind.CLUSTER
         case _:

@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.access.teams.git_syncs import explain_revoked_sync
+from manager.access.teams.variables import get_stored_values
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.docker_api.resources.stack_check import DeployRequest
@@ -246,6 +247,7 @@ class GitOpsController:
             )
             return _mark_rejected(sync, commit, problem)
 
+        stored = get_stored_values(snapshot, stack.id)
         # Viewers can read the problem and the warnings, which may quote a variable's value.
         is_secret = make_secret_predicate(secret.spec.data for secret in snapshot.secrets.values())
         mask = partial(mask_secret_values, variables=sync.repository.variables, is_secret=is_secret)
@@ -267,10 +269,12 @@ class GitOpsController:
             ):
                 raise CommitRejected(rejection, ROLLED_BACK)
         except CommitRejected as rejection:
+            if get_stored_values(await self._swarm.read(), stack.id).change_id != stored.change_id:
+                raise OutOfSequence(f"stack {stack.id}") from rejection  # the next poll plans again
             return _mark_rejected(sync, commit, mask(str(rejection)), rejection.code)
 
         # The subprocesses have masked their own messages.
-        local = read_local_files(snapshot, sync.repository)
+        local = replace(read_local_files(snapshot, sync.repository), stored=stored)
         mask_local = partial(mask_local_values, local=local, stack=stack.id)
         warnings: list[str] = []
         # With `prune`, the deployment removes the missing services instead.

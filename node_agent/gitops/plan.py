@@ -10,7 +10,15 @@ from manager.diagnostics.problem import format_name_list
 from manager.queries.stacks.revisions import find_rollback_cause, is_deployed_from_git
 from manager.store.snapshot import Snapshot
 from shoal.deploy.manifest import Manifest
-from shoal.deploy.plan import DRIFT, LOST_VARIABLES, OTHER_SERVICES, PRUNE_ALL, SHARED_VOLUME
+from shoal.deploy.plan import (
+    DRIFT,
+    LOST_VALUES,
+    LOST_VARIABLES,
+    OTHER_SERVICES,
+    PRUNE_ALL,
+    SHARED_VOLUME,
+    VARIABLES_CHANGED,
+)
 from shoal_common.api.errors import OutOfSequence, ShoalError, Unavailable
 from shoal_common.api.features import DEFERRED_COMMITS, DEPLOYMENTS
 from shoal_common.api.objects import Service, Stack
@@ -41,7 +49,7 @@ def list_implied_confirmations(snapshot: Snapshot, stack: str, sync: GitOpsState
     if sync.deployed.id and is_deployed_from_git(snapshot, stack):
         return implied
     # New settings were confirmed before they were stored, and a manual deploy's variables are drift.
-    return (*implied, LOST_VARIABLES)
+    return (*implied, LOST_VARIABLES, LOST_VALUES)
 
 
 def hash_manifest(manifest: Manifest) -> str:
@@ -116,7 +124,11 @@ def is_permanent_rejection(error: ShoalError, stack: Stack, latest: Snapshot | N
 
     Transient causes are the lack of a leader and a concurrent change to the stack or its services.
     """
-    if isinstance(error, Unavailable | OutOfSequence) or error.code == "plan_stale" or latest is None:
+    if (
+        isinstance(error, Unavailable | OutOfSequence)
+        or error.code in ("plan_stale", VARIABLES_CHANGED)
+        or latest is None
+    ):
         return False
     return latest.stacks.get(stack.id) == stack
 

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from manager.access.teams.variables import get_stored_values
 from manager.queries.stacks.revisions import is_deployed_from_git
 from manager.secrets.secret_consumers import (
     SecretParser,
@@ -40,6 +41,7 @@ from shoal_common.api.stacks.gitops import (
     normalize_path,
 )
 from shoal_common.api.stacks.local_files import LocalFiles, LocalFilesUpdate, parse_local_files
+from shoal_common.api.stacks.variables import describe_unreviewed
 from shoal_common.api.states import Kind
 from shoal_common.system.background_priority import move_to_background
 from shoal_common.system.python import build_python_command, build_python_environment
@@ -83,6 +85,8 @@ class DeployPlanner:
         Raises CommitRejected, or RepositoryError if another attempt may succeed.
         """
         job = _build_job(snapshot, stack, repository, commit, read_local_files(snapshot, repository))
+        if unreviewed := job.local.stored.unreviewed:  # before a build can use them
+            raise CommitRejected(f"{describe_unreviewed(unreviewed)}. To accept that, set up the sync again")
         _, prepared = await self._render_and_prepare(
             job,
             repository,
@@ -240,7 +244,7 @@ def _build_job(
         env_files=repository.env_files or (),
         project_directory=repository.project_directory or "",
         variables=dict(repository.variables),
-        local=local,
+        local=replace(local, stored=get_stored_values(snapshot, stack)) if repository.is_project else local,
         is_like_clone=repository.is_like_clone,
         age_key=_read_secret(snapshot, repository.age_key, parse_age_key).decode("utf-8", "replace"),
         prune=repository.prune,

@@ -41,6 +41,7 @@ from node_agent.docker_api.resources.tasks import TaskHandlers
 from node_agent.docker_api.resources.teams import TeamAdminHandlers
 from node_agent.docker_api.resources.upgrades import UpgradeHandlers
 from node_agent.docker_api.resources.usage import UsageHandlers
+from node_agent.docker_api.resources.variables import VariableHandlers
 from node_agent.docker_api.resources.volume_backups import VolumeBackupHandlers
 from node_agent.docker_api.resources.volume_moves import VolumeMoveHandlers
 from node_agent.docker_api.resources.volume_replicas import VolumeReplicaHandlers
@@ -115,6 +116,7 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
         ClusterResource(swarm, clock, product=VERSION),
         StackCheckHandlers(swarm, api.networks.check_name_available),
         StackFileHandlers(swarm),
+        VariableHandlers(swarm, clock),
         StackRevisionHandlers(
             swarm,
             images,

@@ -14,7 +14,10 @@ from shoal.deploy.data import ANY_SOURCE
 from shoal.deploy.pending import PendingDeployment, RenderedStack
 from shoal.deploy.plan import (
     DRIFT,
+    LOST_VALUES,
     LOST_VARIABLES,
+    MEMBER_VALUES,
+    OTHER_ENV_FILES,
     OTHER_SERVICES,
     REPLACED_VALUES,
     REPLICA_OUTAGE,
@@ -25,6 +28,7 @@ from shoal.deploy.plan import (
     Plan,
 )
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import fill_template
 
 _PROMPTS = {
     UNUSED_DATA: ("Continue without this data?", "use --yes to continue without this data"),
@@ -38,6 +42,15 @@ _PROMPTS = {
         "Continue without these variables?",
         "set these variables in the environment or in .env, or use --yes to deploy without them",
     ),
+    LOST_VALUES: (
+        "Continue without these values?",
+        "store them with `<project env import FILE>`, or use --yes to deploy without them",
+    ),
+    MEMBER_VALUES: (
+        "Deploy these values?",
+        "review them with `<project env ls --show-values>`, then use --yes to accept them",
+    ),
+    OTHER_ENV_FILES: ("Continue?", "use --yes to confirm"),
     STALE_VALUES: (
         "Deploy your older values?",
         "put the current values in the file, or use --yes to deploy the older ones",
@@ -112,10 +125,13 @@ def confirm_plan(session: Session, plan: Plan, prompts: Collection[str]) -> list
     """
     for confirmation in plan.confirmations:
         code = confirmation.code
-        # Some CI services give their jobs a terminal.
-        if code == REPLACED_VALUES and has_keyboard(session) and not is_ci_job(session.env):
+        if code in (REPLACED_VALUES, OTHER_ENV_FILES) and (
+            not has_keyboard(session) or is_ci_job(session.env)
+        ):
+            continue  # only a person is asked, and some CI services give their jobs a terminal
+        if code == REPLACED_VALUES:
             code = STALE_VALUES
-        if code not in prompts:
+        if code not in (*prompts, MEMBER_VALUES):
             continue
         if code == SHARED_VOLUME:
             confirm_volume_sharing(session)
@@ -125,5 +141,5 @@ def confirm_plan(session: Session, plan: Plan, prompts: Collection[str]) -> list
             # `check_plan` has printed the warning. An error repeats it, because logs may keep only errors.
             if session.is_terminal and confirmation.message in plan.warnings:
                 message = "The warning above needs confirmation"
-            confirm_destructive_action(session, message, question, non_interactive_hint=hint)
+            confirm_destructive_action(session, message, question, non_interactive_hint=fill_template(hint))
     return [confirmation.code for confirmation in plan.confirmations]

@@ -29,6 +29,7 @@ from shoal_common.text.suggestion import SELECTION_HEADER, Reader, Suggestion
 
 if TYPE_CHECKING:
     from shoal.client.connection.client import Client
+    from shoal_common.api.stacks.variables import StoredValues
 
 
 class Session(ClientContext):
@@ -63,6 +64,8 @@ class Session(ClientContext):
         """The flags of the command, if it has any that select Compose files."""
         self.piped_files: dict[str, bytes] = {}
         """Compose files that can be read only once, such as standard input, by path."""
+        self.stored_values: dict[str, StoredValues] = {}
+        """By project. They are read once, so that the whole command has the same ones."""
         self.has_format = False
         """True if the command was given --format. Such output is the same for every reader."""
         self.assume_yes = False

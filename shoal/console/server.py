@@ -91,7 +91,9 @@ class Console:
         router = application.router
         router.add_get("/live", self._handle_live)
         router.add_get("/terminal", self._handle_terminal)
-        router.add_post("/api/stacks/{does:read|plan|keep|deploy|remove}", self._handle_stack_operation)
+        router.add_post(
+            "/api/stacks/{does:read|plan|keep|deploy|remove|variables}", self._handle_stack_operation
+        )
         router.add_get("/api/stacks/{name}/summary", self._handle_stack_summary)
         router.add_post("/api/lines/{does:read|change}", self._handle_service_editor)
         router.add_post("/api/removed", self._add_undo_entry)
@@ -244,6 +246,7 @@ class Console:
             "keep": stacks.apply_edits,
             "deploy": stacks.deploy,
             "remove": stacks.remove,
+            "variables": stacks.change_variables,
         }
         try:
             payload = dict(await request.clone(client_max_size=MAX_DEPLOY_BYTES).json())

@@ -8,7 +8,9 @@ environment.
 import base64
 import errno
 import json
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
@@ -18,7 +20,7 @@ from msgspec.structs import replace
 from yaml import YAMLError
 
 from shoal.client.context import ClientContext
-from shoal.client.errors import ApiError, CliError
+from shoal.client.errors import ApiError, CliError, DaemonUnavailable
 from shoal.client.images import registry_auth
 from shoal.deploy import apply
 from shoal.deploy.deployed import check_manager, fetch_deployed_project, fetch_project_tasks
@@ -26,6 +28,8 @@ from shoal.deploy.manifest import Manifest, Policies
 from shoal.deploy.pending import RenderedStack
 from shoal.deploy.plan import (
     AMBIGUOUS_DATA,
+    LOST_VALUES,
+    MEMBER_VALUES,
     PRUNE_ALL,
     REPLICA_OUTAGE,
     UNREACHABLE_DATA,
@@ -36,12 +40,15 @@ from shoal.deploy.plan import (
 )
 from shoal.deploy.planner.steps import step_to_json
 from shoal.deploy.project import console_deploy, removal
+from shoal.deploy.project.env_import import parse_import
 from shoal.deploy.project.render import COMPOSE_POLICIES
+from shoal.deploy.project.stored_values import fetch_stored_values, store_values
 from shoal.deploy.removal import remove_stack
 from shoal.deploy.render import StackFiles, render_stack
 from shoal.deploy.stack_name import validate_stack_name
 from shoal.deploy.stack_source import InvalidStackError, find_used_variables
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
+from shoal_common.api.stacks.variables import StoredValues
 from stack_specs.document import ScalarNode, parse
 from stack_specs.drift import FileChange, apply_file_change
 from stack_specs.edit import CannotEdit
@@ -55,7 +62,14 @@ _RESTORABLE_KINDS, _FILE_KINDS = ("service", "network"), ("secret", "config")
 
 It cannot restore secrets or configs, because it never receives their contents.
 """
-_EXPLICIT_CONFIRMATIONS = (UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE, PRUNE_ALL)
+_EXPLICIT_CONFIRMATIONS = (
+    UNREACHABLE_DATA,
+    UNUSED_DATA,
+    REPLICA_OUTAGE,
+    PRUNE_ALL,
+    LOST_VALUES,
+    MEMBER_VALUES,
+)
 """Codes that a deploy request must list. The page shows the other consequences next to the Deploy button."""
 Json = dict[str, Any]
 
@@ -121,6 +135,9 @@ class TrackedVariables(Mapping[str, str]):
         The frontend shows an input for each.
         """
 
+    def discard(self, names: Sequence[str]) -> None:
+        self._values = {name: value for name, value in self._values.items() if name not in names}
+
     def __getitem__(self, name: str) -> str:
         self.used[name] = name in self._values
         return self._values[name]
@@ -150,7 +167,7 @@ class StackOperations:
         self._session = session
 
     def validate(self, payload: Json) -> Json:
-        """Validate the file without contacting the daemon.
+        """Validate the file. The daemon is asked only for a project's stored variables.
 
         The frontend calls this whenever the user pauses typing.
         """
@@ -178,10 +195,17 @@ class StackOperations:
         uploads = UploadedFiles(text, payload.get("files") or {}, existing)
         # The forked session's environment has the registry credentials, which the file must not read.
         variables = TrackedVariables(self._session.env, payload.get("variables") or {})
+        stored: StoredValues | None = None
 
         def parse_and_run(session: ClientContext) -> Json:
+            nonlocal stored
+            if is_project and name:
+                with suppress(DaemonUnavailable):  # the plan reports it
+                    stored = fetch_stored_values(session.client, name)
+                    # The page fills in the deployed values, which would bring back one that was unset.
+                    variables.discard(stored.waiting if stored.keys else ())
             try:
-                parse_file = _parse_project if is_project else _parse_stack
+                parse_file = partial(_parse_project, stored=stored) if is_project else _parse_stack
                 return operation(session, parse_file(session, payload, uploads, variables))
             except (StackError, InvalidStackError) as failure:
                 error = failure.error if isinstance(failure, InvalidStackError) else failure
@@ -198,7 +222,31 @@ class StackOperations:
             f"{kind} {name} is unchanged: upload {file} to update it"
             for (kind, name), file in uploads.unchanged.items()
         ]
-        return {**result, "variables": find_used_variables(text, variables) if is_project else variables.used}
+        if not is_project:
+            return {**result, "variables": variables.used}
+        used = find_used_variables(text, variables) | {
+            key: key in variables for key in _list_data_variables(text)
+        }
+        if stored is not None:
+            result["stored"] = {"keys": stored.keys, "waiting": stored.waiting}
+            used = {key: is_set for key, is_set in used.items() if key not in stored.keys}
+        return {**result, "variables": used}
+
+    def change_variables(self, payload: Json) -> Json:
+        """Store a project's `values`, where null removes one, or the variables in the text of `envFile`."""
+
+        def store(session: ClientContext) -> Json:
+            try:
+                texts = msgspec.convert(payload.get("values") or {}, dict[str, str | None])
+                values = {key: None if text is None else text.encode() for key, text in texts.items()}
+                if "envFile" in payload:
+                    values |= parse_import(session, "the env file", str(payload["envFile"]).encode())
+            except (msgspec.ValidationError, UnicodeEncodeError) as error:
+                raise CliError(f"invalid values: {error}") from error
+            store_values(session.client, validate_stack_name(str(payload.get("stack", ""))), values)
+            return {}
+
+        return self._run(payload, store)
 
     def apply_edits(self, payload: Json) -> Json:
         """Write drift (manual changes to the deployed services) back into the file's text.
@@ -301,10 +349,17 @@ def _parse_stack(
 
 
 def _parse_project(
-    session: ClientContext, payload: Json, uploads: UploadedFiles, variables: TrackedVariables
+    session: ClientContext,
+    payload: Json,
+    uploads: UploadedFiles,
+    variables: TrackedVariables,
+    *,
+    stored: StoredValues | None,
 ) -> ParsedFile:
     text, name = str(payload.get("text", "")), str(payload.get("stack", ""))
-    edited = console_deploy.parse_edited_project(text, name, variables, uploads.read)
+    edited = console_deploy.parse_edited_project(
+        text, name, variables, uploads.read, stored=stored, existing=payload.get("present") or {}
+    )
     for warning in edited.project.warnings:
         session.warn(warning)
 
@@ -326,6 +381,9 @@ def _preview(payload: Json, session: ClientContext, file: ParsedFile) -> Json:
     plan = pending.plan
     is_deployed = any(step.id for step in plan.steps if step.kind == "service")
     apply.report_plan_warnings(session, plan)
+    for note in plan.notes:
+        if note.path == ("variables",):
+            session.warn(str(note))
     return {
         "steps": list(map(step_to_json, plan.steps)),
         "confirmations": [
@@ -401,6 +459,11 @@ def map_files_to_existing_objects(
             if isinstance(source, ScalarNode) and name in existing.get(kind, ()):
                 objects_by_file[PurePosixPath(source.source_text).name] = (kind, name)
     return objects_by_file
+
+
+def _list_data_variables(text: str) -> list[str]:
+    """Return the variables that secrets and configs take their data from, even if the file is invalid."""
+    return re.findall(r"""\benvironment["']?:[ \t]*["']?([A-Za-z_]\w*)["']?[ \t]*(?:[,}#\r\n]|$)""", text)
 
 
 # -- error reporting -----------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from shoal.deploy.data import DataRequirements
 from shoal_common.api.stacks.deployments import DeploymentOptions
+from shoal_common.api.stacks.variables import StoredUse
 from shoal_common.api.storage.file_deliveries import TreeUpdate
 from shoal_common.api.values import Value
 from stack_specs.errors import FieldError, StackError, format_key_path
@@ -39,6 +40,8 @@ class StackFile(Value, frozen=True, kw_only=True):
     """Variables that the file uses but that have no value. Dropping a stored value requires confirmation."""
     env_files: tuple[str, ...] | None = None
     """See `StackSpec.env_files`."""
+    stored: StoredUse | None = None
+    """None if the project has no stored variables."""
 
 
 class ValueSource(Value, frozen=True, kw_only=True):

@@ -18,6 +18,9 @@ from stack_specs.plan_note import PlanNote
 CREATE, UPDATE, REMOVE, KEEP, REJECTED = "create", "update", "remove", "keep", "refused"
 """Step actions."""
 
+VARIABLES_CHANGED = "variables_changed"
+"""Rejection code of a manifest that was not rendered from the current stored variables."""
+
 # Confirmation codes.
 DRIFT = "drift"
 """The deployment reverts manual changes to services."""
@@ -27,6 +30,12 @@ STALE_VALUES = "stale_values"
 """An untracked file would undo a change that another checkout made after the file was last edited."""
 REPLACED_VALUES = "replaced_values"
 """An untracked file was edited after another checkout's change, but has a value from before that change."""
+LOST_VALUES = "lost_values"
+"""The switch to or from stored variables drops a deployed value."""
+MEMBER_VALUES = "member_values"
+"""An administrator deploys restricted settings with stored values that a team member has changed."""
+OTHER_ENV_FILES = "other_env_files"
+"""The deployment removes a hostname, and its variables come from elsewhere than those of the last one."""
 AMBIGUOUS_DATA = "ambiguous_data"
 """Data exists on several nodes. Only an entry in the request's choices resolves this."""
 UNREACHABLE_DATA = "unreachable_data"
@@ -111,6 +120,8 @@ class Precondition(Value, frozen=True, kw_only=True):
     """Version of the stored stack file, or 0 if there is none."""
     versions: Mapping[str, int] = {}
     """Spec versions of the services, secrets and configs that the plan covers, by ID."""
+    variables: str = ""
+    """The `change_id` of the stored variables."""
 
 
 class ResolvedImage(Value, frozen=True, kw_only=True):

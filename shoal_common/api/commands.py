@@ -29,6 +29,7 @@ from shoal_common.api.states import Kind
 from shoal_common.api.storage.cluster_backups import RepositoryAccess
 from shoal_common.api.storage.file_deliveries import TreeUpdate
 from shoal_common.api.storage.volumes import PREVIOUS_FILES_ID, ServiceRestore, VolumeBackup
+from shoal_common.text.humanize import format_names
 
 
 # -- Building blocks -----------------------------------------------------------------------------------------
@@ -654,6 +655,10 @@ class DeployStack(_Command, frozen=True, kw_only=True, tag=21):
     """The project's files. Volumes that are not listed keep their version."""
     values: Mapping[str, ValueChange] | None = None
     """None keeps the stack's records."""
+    deployed_change: Id = ""
+    """The `Environment.change_id` with which the whole project is deployed."""
+    reviewed_change: Id = ""
+    """The `Environment.change_id` up to which an administrator accepts the team members' changes."""
 
     def audit_args(self) -> AuditArgs:
         # Only the file is stored, after a service change or when a removed stack reappears.
@@ -699,6 +704,8 @@ class SetStackRepository(_Command, frozen=True, kw_only=True, tag=23):
     """Expected version of the stack object, or 0 for a new stack."""
     logins: Mapping[str, str] = {}
     """Added to `Stack.sync_logins`."""
+    reviewed_change: Id = ""
+    """As in `DeployStack`."""
 
     def audit_args(self) -> AuditArgs:
         return "stack deploy --git", ObjectRef(Kind.STACK, self.name)
@@ -714,6 +721,36 @@ class RemoveStack(_Command, frozen=True, kw_only=True, tag=22):
 
     def audit_args(self) -> AuditArgs:
         return "stack unfollow" if self.repository_only else "stack rm", ObjectRef(Kind.STACK, self.name)
+
+
+class ChangeVariables(_Command, frozen=True, kw_only=True, tag=80):
+    """Set or remove some of a project's stored variables and files."""
+
+    request_id: Id
+    name: str
+    values: Mapping[str, bytes | None]
+    """None removes a value."""
+
+    def audit_args(self) -> AuditArgs:
+        action = "unset" if {*self.values.values()} == {None} else "set"
+        return (
+            f"project env {action}",
+            ObjectRef(Kind.STACK, self.name),
+            format_names(sorted(self.values), 20),
+        )
+
+
+VARIABLES_READ = "read the variables of"
+
+
+class RecordVariablesRead(_Command, frozen=True, kw_only=True, tag=81):
+    """Record in the audit log that a project's stored values are read. Changes no other state."""
+
+    request_id: Id
+    name: str
+
+    def audit_args(self) -> AuditArgs:
+        return VARIABLES_READ, ObjectRef(Kind.STACK, self.name)
 
 
 # -- Teams ---------------------------------------------------------------------------------------------------
@@ -763,6 +800,8 @@ UserCommand = (
     | DeployStack
     | RollbackStack
     | RemoveStack
+    | ChangeVariables
+    | RecordVariablesRead
     | BackUpVolume
     | SetBackupPolicy
     | RestoreVolume

@@ -44,6 +44,7 @@ from shoal_common.api.commands import (
     CancelUpgrade,
     CancelVolumeMove,
     ChangeTeams,
+    ChangeVariables,
     Command,
     ControlClusterBackups,
     CreateNetwork,
@@ -56,6 +57,7 @@ from shoal_common.api.commands import (
     RebootNodes,
     RebuildReplica,
     RecordFailedLogins,
+    RecordVariablesRead,
     ReleaseVolumeCopy,
     RemoveStack,
     RemoveVolumeCopy,
@@ -118,6 +120,7 @@ from shoal_common.api.stacks.compose_names import is_extended_name
 from shoal_common.api.stacks.deployments import PROTECT_REVISIONS_LABEL, Deployment, Revision
 from shoal_common.api.stacks.gitops import GitOpsState
 from shoal_common.api.stacks.origins import Origin
+from shoal_common.api.stacks.variables import Environment
 from shoal_common.api.states import Availability, Kind
 from shoal_common.api.storage.backup_settings import BACKUP_LABELS
 from shoal_common.api.storage.sticky_paths import is_host_path
@@ -180,6 +183,8 @@ _COMMAND_FEATURES: Mapping[type[Command], Feature] = {
     SetStackRepository: features.STACK_FILES,
     RollbackStack: features.DEPLOYMENTS,
     RemoveStack: features.STACK_FILES,
+    ChangeVariables: features.STORED_VARIABLES,
+    RecordVariablesRead: features.STORED_VARIABLES,
     SetVolumePrimary: features.VOLUME_PINNING,
     ReleaseVolumeCopy: features.VOLUME_RELEASE,
     RemoveVolumeCopy: features.VOLUME_PINNING,
@@ -215,6 +220,8 @@ def feature_for_command(command: Command, current: Object | None = None) -> Feat
     """
     pinning_feature = features.VOLUME_PINNING if _enables_volume_pinning(command, current) else None
     inner = command.command if isinstance(command, AsUser) else command
+    if isinstance(inner, SetStackRepository) and inner.reviewed_change:
+        return features.STORED_VARIABLES
     if isinstance(inner, RestoreService) and inner.others:
         return features.PROJECT_RESTORES
     if isinstance(inner, RestoreVolume | RestoreService | ControlClusterBackups) and inner.skips_damaged:
@@ -289,6 +296,8 @@ def _feature_for_sync(sync: GitOpsState) -> Feature:
 
 
 def _feature_for_deploy(command: DeployStack) -> Feature:
+    if command.spec.stored_digests or command.deployed_change or command.reviewed_change:
+        return features.STORED_VARIABLES
     if command.spec.env_files is not None:
         return features.ENV_FILES
     if command.values:
@@ -342,7 +351,7 @@ def _enables_volume_pinning(command: Command, current: Object | None) -> bool:
 
 
 # -- Changes -------------------------------------------------------------------------------------------------
-def _feature_for_change(change: Change) -> Feature | None:  # noqa: PLR0912
+def _feature_for_change(change: Change) -> Feature | None:  # noqa: C901, PLR0912
     match change:
         case Put(object=Network() as network):
             return _feature_for_network(network)
@@ -360,6 +369,8 @@ def _feature_for_change(change: Change) -> Feature | None:  # noqa: PLR0912
             return features.DATA_VERSIONS
         case Put(object=Stack() as stack):
             return _feature_for_stack(stack)
+        case Put(object=Environment()) | Remove(kind=Kind.ENVIRONMENT):
+            return features.STORED_VARIABLES
         case Remove(kind=Kind.STACK):
             return features.STACK_FILES
         case Put(object=Revision() | Deployment()) | Remove(kind=Kind.REVISION | Kind.DEPLOYMENT):
@@ -499,6 +510,8 @@ def _feature_for_history(change: Change) -> Feature:
 
 
 def _feature_for_stack(stack: Stack) -> Feature:
+    if stack.spec.stored_digests:
+        return features.STORED_VARIABLES
     if stack.spec.env_files is not None:
         return features.ENV_FILES
     if stack.sync_logins:

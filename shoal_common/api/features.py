@@ -404,6 +404,8 @@ KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
 ENV_FILES = Feature(17, "recording a project's env files")
 """StackSpec.env_files. Implicit: below this level, it is not set."""
+STORED_VARIABLES = Feature(17, "storing a project's variables")
+"""Environment, its commands, and StackSpec.stored_digests."""
 INTERNAL_PORTS = Feature(17, "waiting for a backend's exposed ports")
 """PortHistory.internal. Implicit: below this level, a backend without checks is ready when it starts."""
 RESERVES = Feature(17, "keeping an old task in reserve")

@@ -60,6 +60,7 @@ from shoal_common.api.specs import (
 from shoal_common.api.stacks.deployments import Deployment, Revision
 from shoal_common.api.stacks.gitops import GitOpsState
 from shoal_common.api.stacks.value_changes import ValueChange
+from shoal_common.api.stacks.variables import Environment
 from shoal_common.api.states import (
     NODE_LEFT_MESSAGE,
     InvalidTransition,
@@ -861,4 +862,5 @@ Object = (
     | Certificate
     | Revision
     | Deployment
+    | Environment
 )

@@ -413,6 +413,11 @@ class StackSpec(Value, frozen=True, kw_only=True):
     """Directory of a project's last `up`, as HOST:PATH; empty if unknown."""
     env_files: tuple[str, ...] | None = None
     """The files that supplied its variables, relative to the directory if inside it. None if unknown."""
+    stored_digests: Mapping[str, str] = {}
+    """The stored values that it was deployed with, by key. Empty for one that a service may lack.
+
+    No route returns them, because a weak password can be guessed from its digest.
+    """
 
 
 class IPAMConfig(Value, frozen=True, kw_only=True):

@@ -93,6 +93,7 @@ class Kind(enum.StrEnum):
     CERTIFICATE = "certificate"
     REVISION = "revision"
     DEPLOYMENT = "deployment"
+    ENVIRONMENT = "environment"
 
 
 NODE_LEFT_MESSAGE = "node left the swarm"

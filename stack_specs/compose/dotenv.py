@@ -96,6 +96,20 @@ def parse_dotenv(
     return variables
 
 
+def format_dotenv(variables: Mapping[str, str]) -> str:
+    """Return an env file with exactly these values, in the plainest form, which other parsers accept too."""
+    return "".join(f"{name}={_quote(value)}\n" for name, value in variables.items())
+
+
+def _quote(value: str) -> str:
+    if not re.search(r"""[\s$#'"]""", value):
+        return value
+    if not re.search(r"['\\\r\n]", value):
+        return f"'{value}'"
+    escaped = re.sub(r'[\\"$]', r"\\\g<0>", value).replace("\n", r"\n").replace("\r", r"\r")
+    return f'"{escaped}"'
+
+
 def _line_number_at(source: bytes, position: int) -> int:
     return source.count(b"\n", 0, position) + 1
 
@@ -113,7 +127,11 @@ def _parse_name(text: str, start: int) -> tuple[str, bool, int]:
         raise ValueError("missing variable name; expected NAME=value")
     name = match["name"].strip()
     if not _VALID_NAME.fullmatch(name):
-        raise ValueError(f"invalid variable name {name!r}; expected NAME=value")
+        # The line is not quoted, because it may be a part of a private key.
+        raise ValueError(
+            "invalid variable name; expected NAME=value. If the line continues a value, put that whole value "
+            "in double quotes"
+        )
     return name, match["end"] in ("=", ":"), match.end()
 
 

@@ -199,6 +199,14 @@ def load_env_files(
     paths: Sequence[str], env: Mapping[str, str], files: FileReader, unset: UnsetVariables, budget: SizeBudget
 ) -> Mapping[str, str]:
     """Return `env` extended with the variables of the env files. Raises StackError."""
+    # The environment takes precedence, so that a single command can override a file.
+    return chain_env(env, parse_env_files(paths, env, files, unset, budget))
+
+
+def parse_env_files(
+    paths: Sequence[str], env: Mapping[str, str], files: FileReader, unset: UnsetVariables, budget: SizeBudget
+) -> dict[str, str]:
+    """Return only the variables of the env files. Raises StackError."""
     variables: dict[str, str] = {}
     for path in paths:
         try:
@@ -207,5 +215,4 @@ def load_env_files(
             variables = dotenv.parse_dotenv(source, env.get, variables, warn, budget)
         except ValueError as error:
             raise StackError(file=path, line=None, path=(), problem=str(error)) from error
-    # The environment takes precedence, so that a single command can override a file.
-    return chain_env(env, variables)
+    return variables

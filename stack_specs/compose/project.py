@@ -5,11 +5,12 @@ raise project.locate_error(FieldError(("services", "web", "ports"), "too many po
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
 
+from shoal_common.api.stacks.variables import StoredUse
 from stack_specs.compose.model import EnvFile, Model, Service
 from stack_specs.compose.model_codec import encode_struct
 from stack_specs.compose.source_map import SourceMap
@@ -57,6 +58,13 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     """The `env_file` entries that were merged into the selected services."""
     included_environments: Mapping[KeyPath, Mapping[str, str]] = {}
     """For each secret and config of an included project, that project's variables."""
+    stored: StoredUse | None = None
+    """Set if the project was loaded with variables that the cluster stores for it."""
+    stored_files: Mapping[str, bytes] = {}
+    """The contents that take the place of local files, by absolute path."""
+
+    def with_stored_files(self, read: Callable[[str], bytes]) -> Callable[[str], bytes]:
+        return lambda path: self.stored_files[path] if path in self.stored_files else read(path)
 
     def get_environment(self, path: KeyPath) -> Mapping[str, str]:
         """Return the variables from which the secret or config at `path` can take its data."""

@@ -192,6 +192,12 @@ async def remove_stack(world):
         await _send(world, api.RemoveService, id=service)
 
 
+@step(api.ChangeVariables, api.RecordVariablesRead, weight=0.2)
+async def change_variables(world, flag):
+    await _send(world, api.ChangeVariables, name=STACK, values={"KEY": b"value" if flag else None})
+    await _send(world, api.RecordVariablesRead, name=STACK)
+
+
 @step(api.ChangeTeams, weight=0.5)
 async def create_team(world):
     await _send(world, api.ChangeTeams, change=PutTeam(team=Team(name="shop", stacks=(STACK,)), is_new=True))

@@ -34,6 +34,7 @@ from manager.access.teams.services import (
     check_volume_access,
     is_scale_down_only,
 )
+from manager.access.teams.variables import check_variable_access
 from manager.store.apply import apply_change_set
 from manager.store.indexes import get_published_ports
 from manager.store.snapshot import Snapshot
@@ -51,12 +52,14 @@ from shoal_common.api.changes import (
 from shoal_common.api.commands import (
     BackUpVolume,
     ChangeTeams,
+    ChangeVariables,
     CreateConfig,
     CreateNetwork,
     CreateSecret,
     CreateService,
     DeployStack,
     ObjectRef,
+    RecordVariablesRead,
     RestoreVolume,
     SetBackupPolicy,
     SetVolumePrimary,
@@ -71,6 +74,7 @@ from shoal_common.api.objects import Cluster, Config, Network, Secret, Service, 
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import STACK_LABEL, NetworkSpec, StackSpec
 from shoal_common.api.stacks.deployments import Deployment, Revision
+from shoal_common.api.stacks.variables import Environment
 from shoal_common.api.states import Kind, TaskState
 from shoal_common.text.suggestion import Suggestion, get_reader
 
@@ -80,7 +84,7 @@ _TEAM_OWNED_KINDS = frozenset({Kind.SERVICE, Kind.SECRET, Kind.CONFIG, Kind.NETW
 """Kinds owned by a stack, and therefore by a team. Nodes and settings are reserved for administrators."""
 
 
-def authorize_command(snapshot: Snapshot, scope: Scope, command: UserCommand) -> None:
+def authorize_command(snapshot: Snapshot, scope: Scope, command: UserCommand) -> None:  # noqa: PLR0912
     """Raise Forbidden if a command targets or references objects outside the user's scope.
 
     `authorize_changes` would also deny it, but runs after validation. Validation errors could leak which
@@ -122,6 +126,9 @@ def authorize_command(snapshot: Snapshot, scope: Scope, command: UserCommand) ->
             check_volume_access(snapshot, scope, source or name, source_stacks)
         case BackUpVolume(name=name) | StopVolumeJob(name=name) | SetBackupPolicy(name=name):
             check_volume_access(snapshot, scope, name)
+        case ChangeVariables(name=name) | RecordVariablesRead(name=name):
+            check_stack_access(snapshot, scope, name)
+            check_variable_access(snapshot, name)
         case ChangeTeams(change=change):
             authorize_team_change(scope, change)
         case _:
@@ -133,7 +140,7 @@ def check_stack_access(snapshot: Snapshot, scope: Scope, name: str) -> None:
     _check_ownership(snapshot, scope, Stack(id=name, spec=StackSpec(name=name)))
 
 
-def authorize_changes(snapshot: Snapshot, scope: Scope, changes: Iterable[Change]) -> None:
+def authorize_changes(snapshot: Snapshot, scope: Scope, changes: Iterable[Change]) -> None:  # noqa: PLR0912
     """Raise Forbidden unless the user is allowed to make all of the changes."""
     changes = tuple(changes)
     changed = [change.object for change in changes if isinstance(change, Put)]
@@ -151,6 +158,8 @@ def authorize_changes(snapshot: Snapshot, scope: Scope, changes: Iterable[Change
                 _check_object_spec(snapshot, scope, after)
                 if not isinstance(after, Service):
                     snapshot = _with_new_object(snapshot, after)
+            case Put(object=Environment(id=name)) | Remove(kind=Kind.ENVIRONMENT, id=name):
+                check_stack_access(snapshot, scope, name)
             case Put(object=Cluster() as cluster):
                 authorize_cluster_update(snapshot, scope, cluster)
             case Put(object=Volume(id=name)):

@@ -41,6 +41,7 @@ from manager.diagnostics.checks.start_order import annotate_blocked_services
 from manager.diagnostics.checks.subnets import check_subnets
 from manager.diagnostics.checks.task_ports import check_task_ports
 from manager.diagnostics.checks.user_certificates import check_user_certificates
+from manager.diagnostics.checks.variables import check_variables
 from manager.diagnostics.checks.volume_replicas import check_volume_replicas
 from manager.diagnostics.checks.volumes import check_volumes
 from manager.diagnostics.checks.web import check_forward_auth, check_ingress_nodes, check_traefik_labels
@@ -131,6 +132,7 @@ def build_cluster_status(
         *check_user_certificates(snapshot, at),
         *check_second_servers(snapshot),
         *check_gitops_stacks(snapshot),
+        *check_variables(snapshot, full_snapshot or snapshot),
         *check_image_updates(snapshot, at),
         *check_receivers(snapshot),
         *check_secrets(snapshot),

@@ -55,7 +55,7 @@ def build_team_status(
         return tuple(
             _redact_problem(full_snapshot, scope, problem)
             for problem in problems
-            if problem.kind in _TEAM_KINDS or problem.code == "deployment_failed"
+            if problem.kind in _TEAM_KINDS or problem.code in ("deployment_failed", "variables_waiting")
         )
 
     return replace(

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.access.teams.git_syncs import assign_sync
+from manager.access.teams.variables import get_stored_values
 from manager.queries.stacks.revisions import is_deployed_from_git
 from manager.secrets.secret_consumers import get_usable_secret_data
 from manager.store.snapshot import Snapshot
@@ -77,7 +78,10 @@ class GitOpsSetupResource:
         update, snapshot = await decode_body(request, RepositoryUpdate), await self._swarm.read()
         name = request.params["name"]
         is_unchanged = plan_sync(snapshot, name, update).deployed.id and is_deployed_from_git(snapshot, name)
-        if snapshot.services_of_stack(name) and not (is_unchanged or request.query.get_bool("accept-losses")):
+        values = get_stored_values(snapshot, name)
+        needs_review = update.is_project and values.unreviewed
+        needs_check = needs_review or (snapshot.services_of_stack(name) and not is_unchanged)
+        if needs_check and not request.query.get_bool("accept-losses"):
             _check_losses(name, await self._fetch_preview(name, PreviewRequest(repository=update)))
             snapshot = await self._swarm.read()  # a poll may have stored its result meanwhile
         sync = replace(
@@ -95,6 +99,7 @@ class GitOpsSetupResource:
             following=assign_sync(snapshot, sync, TEAM_USER.get()),
             version=0 if stack is None else stack.version,
             logins=update.logins if snapshot.feature_level >= SYNC_LOGINS.level else {},
+            reviewed_change=values.change_id if needs_review else "",
         )
         try:
             await self._swarm.execute(command)

@@ -132,7 +132,7 @@ class StackDeployer:
 
     async def plan(self, request: PlanRequest) -> Plan:
         """Return the plan for a manifest. A problem with the manifest is the plan's rejection."""
-        planned, _ = await self._plan(request, {})
+        planned, _, _ = await self._plan(request, {})
         return planned.plan
 
     async def apply(self, request: ApplyRequest, author: str) -> ApplyResult:
@@ -163,7 +163,7 @@ class StackDeployer:
         Raises `plan_stale`, `confirmation_required`, or the plan's rejection.
         """
         manifest = request.manifest
-        planned, snapshot = await self._plan(request, request.digests)
+        planned, snapshot, unfiltered = await self._plan(request, request.digests)
         plan = planned.plan
         # A plan that stopped early has no precondition to compare.
         is_complete = bool(plan.steps) or not (plan.rejection or plan.placement.ambiguous)
@@ -176,6 +176,7 @@ class StackDeployer:
         _check_confirmations(plan, request.confirmations)
         _check_trees(manifest)
 
+        from node_agent.docker_api.resources.variable_plans import record_variables  # noqa: PLC0415
         from shoal.deploy.planner.commit import list_apply_warnings, list_requests  # noqa: PLC0415 - see `_plan`
 
         def build_commands() -> Sequence[DeployCommand]:
@@ -221,12 +222,15 @@ class StackDeployer:
             version=_get_version(snapshot, plan.stack),
             deployment=replace(manifest.options, restart_only=selected, default_failure_actions=defaults),
         )
+        command = record_variables(unfiltered, manifest, plan, command)
         return PreparedDeployment(plan, command, tuple(dict.fromkeys(warnings)))
 
     async def _plan(
         self, request: PlanRequest, digests: Mapping[str, ResolvedImage]
-    ) -> tuple[PlannedDeployment, Snapshot]:
-        """Run the planner. Also returns the caller's view of the cluster from before its first read."""
+    ) -> tuple[PlannedDeployment, Snapshot, Snapshot]:
+        """Run the planner. Also returns the caller's view of the cluster from before its first read,
+        and the unfiltered state against which it checked the stored variables.
+        """
         stack, received_at = request.manifest.stack, self._clock.wall()
         snapshot = await self.authorize(stack)
         shared = merge_saved_logins(
@@ -247,8 +251,14 @@ class StackDeployer:
 
             return plan_deployment(api, manifest, request.choices, digests)
 
+        def review(planned: PlannedDeployment, state: Snapshot) -> Plan:
+            from node_agent.docker_api.resources.variable_plans import review_variables  # noqa: PLC0415
+
+            return review_variables(state, manifest, planned, is_admin=self._member is None)
+
         for _ in range(MAX_ATTEMPTS):
             before = await self._swarm.read()
+            snapshot = before if self._member is None else await self._member.cluster.read()
             async with self._slots:
                 planned = await self._threads.run(self._reads, run)
             rejection = planned.plan.rejection
@@ -257,11 +267,12 @@ class StackDeployer:
                 plan = await asyncio.to_thread(_confirm_values, before, manifest, plan, received_at)
                 if _has_new_env_files(before, manifest):
                     plan = replace(plan, is_file_changed=True)
-                return planned._replace(plan=plan), before
+                plan = await asyncio.to_thread(review, planned._replace(plan=plan), snapshot)
+                return planned._replace(plan=plan), before, snapshot
             # A concurrent deploy can cause any rejection, for example by creating one of the services.
             is_same = _get_version(await self._swarm.read(), stack) == _get_version(before, stack)
             if is_same and rejection.code != OutOfSequence.code:
-                return planned, before
+                return planned, before, snapshot
         raise _stale_error(await self._swarm.read(), stack)
 
     async def _resolve_service(
@@ -459,6 +470,8 @@ def _rejection_error(rejection: Rejection) -> ShoalError:
 
 def _is_stale(snapshot: Snapshot, expected: Precondition, actual: Precondition) -> bool:
     """Return True if a spec changed. A service's version also advances when its status changes."""
+    if expected.variables != actual.variables:
+        return True
     if expected.stack_version != actual.stack_version or expected.versions.keys() != actual.versions.keys():
         return True
     return any(

@@ -32,6 +32,7 @@ from node_agent.docker_api.resources.stack_revisions import StackRevisionHandler
 from node_agent.docker_api.resources.stacks import StackFileHandlers
 from node_agent.docker_api.resources.system import SystemHandlers
 from node_agent.docker_api.resources.tasks import TaskHandlers
+from node_agent.docker_api.resources.variables import VariableHandlers
 from node_agent.docker_api.resources.volume_backups import VolumeBackupHandlers
 from node_agent.docker_api.teams.containers import TeamContainerHandlers
 from node_agent.docker_api.teams.networks import TeamNetworkHandlers
@@ -105,6 +106,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         ServiceRestoreHandlers(swarm, swarm.backups, swarm.unfiltered, swarm.user),
         VolumeBackupHandlers(swarm, swarm.backups),
         StackFileHandlers(swarm),
+        VariableHandlers(swarm, clock, TeamMember(swarm.scope, swarm.unfiltered)),
         ProjectFileHandlers(swarm.unfiltered, node_resources, content, swarm.scope),
         StackRevisionHandlers(
             swarm,

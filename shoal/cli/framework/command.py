@@ -361,7 +361,7 @@ def resolve_command(root: CommandGroup, path: str, args: Sequence[str]) -> Invoc
     while isinstance(command, CommandGroup) and rest:
         if rest[0].startswith("-") and command.flags:
             group_flags, rest = parse_args(rest, (*command.flags, HELP), interspersed=False)
-            flags = tuple(to_long_flags(group_flags))
+            flags += tuple(to_long_flags(group_flags))
         subcommand = None
         if rest and not rest[0].startswith("-"):
             subcommand = command.find(rest[0])

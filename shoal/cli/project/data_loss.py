@@ -11,14 +11,16 @@ from shoal.deploy.project.removal import NodeVolume, check_replicas_reachable
 from shoal_common.text.escape import escape_control_chars
 
 
-def confirm_data_loss(session: Session, volumes: Sequence[NodeVolume], *, assume_yes: bool) -> None:
-    """Prompt before deleting non-empty volumes. Raises CliError if declined or there is no terminal."""
+def confirm_data_loss(
+    session: Session, volumes: Sequence[NodeVolume], *, assume_yes: bool, stored: Sequence[str] = ()
+) -> None:
+    """Prompt before deleting data or variables. Raises CliError if declined or there is no terminal."""
     check_replicas_reachable(session, volumes)
-    if assume_yes or not any(volume.size for volume in volumes):
-        return
-    confirm_destructive_action(
-        session, f"This will delete all data in {describe_volumes(volumes)}", "Continue?"
-    )
+    losses = [f"all data in {describe_volumes(volumes)}"] if any(volume.size for volume in volumes) else []
+    if stored:
+        losses.append(escape_control_chars(f"the stored variables {', '.join(stored)}"))
+    if losses and not assume_yes:
+        confirm_destructive_action(session, f"This will delete {', and '.join(losses)}", "Continue?")
 
 
 def describe_volumes(volumes: Sequence[NodeVolume]) -> str:

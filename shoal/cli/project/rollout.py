@@ -25,6 +25,7 @@ from shoal.client.errors import ApiError, CliError, ConvergenceError
 from shoal.deploy.apply import apply_deployment, describe_conflict
 from shoal.deploy.pending import PendingDeployment, RenderedStack, upload
 from shoal.deploy.plan import (
+    LOST_VALUES,
     OTHER_SERVICES,
     REPLICA_OUTAGE,
     STALE_VALUES,
@@ -44,7 +45,14 @@ from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import join_names
 from stack_specs.compose.project import Project
 
-INCIDENTAL_PROMPTS = (UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE, OTHER_SERVICES, STALE_VALUES)
+INCIDENTAL_PROMPTS = (
+    UNREACHABLE_DATA,
+    UNUSED_DATA,
+    REPLICA_OUTAGE,
+    OTHER_SERVICES,
+    STALE_VALUES,
+    LOST_VALUES,
+)
 """The prompts of a command that deploys only on its way to something else."""
 _MAX_ATTEMPTS = 3
 

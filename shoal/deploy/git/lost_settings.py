@@ -17,6 +17,7 @@ from typing import NamedTuple
 from shoal.client.connection.client import Json
 from shoal.deploy.git.messages import RenderJob
 from shoal.deploy.manifest import Manifest
+from shoal.deploy.plan import Plan
 from shoal.deploy.stack_source import find_used_variables, list_merged_files
 from stack_specs.compose.project import list_source_names
 from stack_specs.names import STACK_IMAGE_LABEL
@@ -50,8 +51,9 @@ def describe_lost_settings(
     if job.is_takeover:
         # A committed `.env` file often has placeholders for the values that a deployment overrides.
         replaced = {name for name in used - lost if _may_differ(name, variables[name], manifest, running)}
-        lost |= {*replaced, *rotated} - {*job.variables, "PWD"}
-        lost |= {*_iter_lost_environment(manifest, running, job.variables, lost)}
+        explicit = {**job.variables, **job.local.stored.variables}
+        lost |= {*replaced, *rotated} - {*explicit, "PWD"}
+        lost |= {*_iter_lost_environment(manifest, running, explicit, lost)}
     if lost:
         yield (
             f"the sync would drop the current value of {', '.join(sorted(lost))}. To keep a variable, run "
@@ -117,15 +119,32 @@ def _iter_lost_environment(
             is_explicit = name in explicit and name in after
             if not value or after.get(name) == value or (is_explicit and explicit[name] in after[name]):
                 continue
-            key = rf"""(?<![\w$])(?<!\$\{{){re.escape(name)}["']?[ \t]*[:=][ \t"']*"""
-            literal = re.escape(value.replace("$", "$$"))
-            if re.search(rf"""{key}{literal}[\s"',}}\]]""", f"{running.text}\n"):
+            key = _match_key(name)
+            if _is_written(name, value, running.text):
                 continue  # the commit edits the file
             # An entry such as `URL: db://${PASSWORD}@db` is accounted for by its variables.
             inputs = find_used_variables(" ".join(re.findall(rf"{key}([^,\n]*)", running.text)), {})
             # --env doesn't reach an entry of an `env_file`, even if another service interpolates that name.
             if is_explicit or inputs.keys().isdisjoint({*explicit, *reported}):
                 yield name
+
+
+def iter_dropped_environment(plan: Plan, text: str) -> Iterator[str]:
+    """Yield the entries that the plan empties or removes, and whose value is not in the deployed `text`."""
+    for step in plan.steps:
+        if step.kind == "service" and step.specs is not None:
+            before, after = map(_parse_environment, step.specs)
+            dropped = (name for name, value in before.items() if value and not after.get(name))
+            yield from (name for name in dropped if not _is_written(name, before[name], text))
+
+
+def _match_key(name: str) -> str:
+    return rf"""(?<![\w$])(?<!\$\{{){re.escape(name)}["']?[ \t]*[:=][ \t"']*"""
+
+
+def _is_written(name: str, value: str, text: str) -> bool:
+    literal = re.escape(value.replace("$", "$$"))
+    return bool(re.search(rf"""{_match_key(name)}{literal}[\s"',}}\]]""", f"{text}\n"))
 
 
 def _parse_environment(spec: Json) -> dict[str, str]:

@@ -34,6 +34,7 @@ from shoal.deploy.planner.steps import format_plan, step_to_json
 from shoal.deploy.project.build_tags import Holds
 from shoal.deploy.project.change_summary import describe_orphans, format_project_plan
 from shoal_common.api.registry_logins import get_registry, select_login
+from shoal_common.api.stacks.variables import describe_unreviewed
 from shoal_common.api.storage.file_deliveries import format_paths
 from stack_specs.names import STACK_IMAGE_LABEL
 
@@ -53,6 +54,10 @@ def _prepare(context: ClientContext, job: PrepareJob, holds: Holds) -> PreparedC
     refusal = missing_image or _explain_refusal(pending.plan)
     if job.is_preview:
         losses = _fetch_losses(context, job, pending, builds)
+        if unreviewed := job.job.local.stored.unreviewed:
+            losses.append(
+                f"{describe_unreviewed(unreviewed)}, and a sync deploys with an administrator's rights"
+            )
         for loss in losses:
             context.warn_once(loss)
         registries = _list_registries(pending.manifest) if job.registry_auth else []

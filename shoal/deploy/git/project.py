@@ -36,10 +36,12 @@ from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.published_images import use_published_images
 from shoal.deploy.project.relative_binds import check_relative_binds
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
+from shoal.deploy.project.stored_values import StoredView
 from shoal_common.api.images.image_gc import normalize_image_name
 from shoal_common.api.images.images import has_build_tag
 from shoal_common.api.stacks.deployments import DeploymentSource
 from shoal_common.api.stacks.gitops import list_named_files
+from shoal_common.api.stacks.variables import StoredUse
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.values import Value
 from stack_specs.compose.files import NoProjectFiles, ProjectOptions, find_project_files
@@ -105,6 +107,8 @@ class ParsedProject(Value, frozen=True, kw_only=True):
     variable_files: tuple[str, ...] = ()
     env_files: tuple[EnvFile, ...] = ()
     included_environments: tuple[tuple[KeyPath, dict[str, str]], ...] = ()
+    stored: StoredUse | None = None
+    stored_files: Mapping[str, bytes] = {}
     other_name: str = ""
     """See `RenderedCommit.project_name`."""
 
@@ -140,8 +144,9 @@ def _select_project(job: RenderJob) -> ProjectOptions:
 def find_first_file(job: RenderJob, files: RepositoryFiles) -> str:
     """Return the path of the first file that `up` loads from the extracted commit, or an empty string."""
     tree = _CommitTree(job, files)
+    env = tree.env | job.local.stored.variables
     try:
-        path = find_project_files(_select_project(job), tree, tree.env, tree.cwd).paths[0]
+        path = find_project_files(_select_project(job), tree, env, tree.cwd).paths[0]
     except NoProjectFiles:
         return ""
     except StackError as error:
@@ -156,7 +161,7 @@ def parse_commit_project(job: RenderJob, files: RepositoryFiles) -> ParsedProjec
     tree, options = _CommitTree(job, files), _select_project(job)
     options = replace(options, files=[os.path.join(tree.cwd, name) for name in options.files])
     try:
-        project = read_project(replace(options, name=job.stack), files=tree, env=tree.env, cwd=tree.cwd)
+        project = _load_project(job, replace(options, name=job.stack), tree)
         check_relative_binds(project)
     except StackError as error:
         raise CliError(str(error)) from error
@@ -178,6 +183,18 @@ def parse_commit_project(job: RenderJob, files: RepositoryFiles) -> ParsedProjec
     return replace(parsed, warnings=(warning, *parsed.warnings), other_name=name)
 
 
+def _load_project(job: RenderJob, options: ProjectOptions, tree: _CommitTree) -> Project:
+    """Nobody can read the files that the sync took from a checkout, so they stay as defaults."""
+    if not job.local.stored.values:
+        return read_project(options, files=tree, env=tree.env, cwd=tree.cwd)
+    view = StoredView(job.local.stored, options, name=job.stack, files=tree, env=tree.env, cwd=tree.cwd)
+    project = view.load()
+    if names := view.list_contradictions(project, job.variables):
+        warning = f"the stored value of {', '.join(names)} takes precedence over the sync's --env"
+        return replace(project, warnings=(*project.warnings, warning))
+    return project
+
+
 def flatten_project(project: Project) -> ParsedProject:
     locations = {}
     for path in _iter_key_paths(project.to_dict(in_yaml=True)):
@@ -194,6 +211,8 @@ def flatten_project(project: Project) -> ParsedProject:
         locations=locations,
         variable_files=project.variable_files,
         env_files=project.env_files,
+        stored=project.stored,
+        stored_files=project.stored_files,
         included_environments=tuple((path, dict(env)) for path, env in project.included_environments.items()),
     )
 
@@ -275,7 +294,7 @@ def _add_local_files(project: Project, tree: _CommitTree) -> None:
     visible = {os.path.realpath(source) for source in sources if is_within(tree.root, source)}
     for path, file in tree.local.items():
         if any(is_subpath(path, source) for source in visible):
-            add_local_file(tree.root, path, file)
+            add_local_file(tree.root, path, replace(file, data=project.stored_files.get(path, file.data)))
 
 
 def list_builds(project: Project) -> dict[str, Build]:

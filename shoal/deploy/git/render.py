@@ -56,7 +56,9 @@ def render_commit(job: RenderJob, files: RepositoryFiles) -> RenderedCommit:
         except OSError as error:
             result = RenderedCommit(path=path)
             raise CliError(f"{path}: {error.strerror}") from error
-        result = RenderedCommit(path=path, text=text, variables=find_used_variables(text, job.shell))
+        result = RenderedCommit(
+            path=path, text=text, variables=find_used_variables(text, job.shell | job.local.stored.variables)
+        )
         result = _parse(job, files, result)
     except CliError as error:
         refusal = sanitize_message(error.message, job)

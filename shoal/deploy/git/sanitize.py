@@ -5,7 +5,8 @@ import re
 
 from shoal.deploy.git.files import CHECKOUT_DIRECTORY
 from shoal.deploy.git.messages import RenderJob
-from shoal_common.api.stacks.local_files import LocalFiles
+from shoal_common.api.stacks.local_files import LocalFile, LocalFiles
+from shoal_common.api.stacks.variables import is_file_key
 from stack_specs.redact import is_likely_secret, mask_secret_values
 
 _ORDINARY_VALUE = re.compile(r"[a-z]{1,7}|\d{1,5}")
@@ -20,8 +21,9 @@ def sanitize_message(text: str, job: RenderJob) -> str:
 
 def mask_local_values(text: str, local: LocalFiles, stack: str) -> str:
     """Replace the values in the local files with their names, except project names, which advice uses."""
-    values = dict(local.variables)
-    for path, file in local.files.items():
+    values = {**local.variables, **local.stored.variables}
+    stored = {key: LocalFile(data=data) for key, data in local.stored.values.items() if is_file_key(key)}
+    for path, file in {**local.files, **stored}.items():
         content = file.data.decode(errors="replace")
         # A syntax error quotes a line, and a secret's file has no names.
         values[path] = content

@@ -105,6 +105,16 @@ def record_values(manifest: Manifest, plan: Plan, records: Records, now: int, au
     return dict(sorted(updated.items(), key=lambda item: item[1].changed_at)[-MAX_RECORDS:])
 
 
+def list_changed_variables(manifest: Manifest, plan: Plan, records: Records) -> list[tuple[str, str]]:
+    """Return the variables whose deployed value the plan replaces, each with its `env_file` or ""."""
+    return [
+        (use.name, use.source.scope)
+        for use in _iter_uses(manifest, plan, records)
+        if use.source.kind in ("variables", "env_file")
+        and records.get(use.key, ValueChange()).digest not in ("", use.digest)
+    ]
+
+
 def _name_checkout(manifest: Manifest) -> str:
     return manifest.file.directory[:_MAX_TEXT_LENGTH]
 

@@ -148,14 +148,17 @@ def build_secret_flags(
         if not secret.file and not secret.environment:
             raise FieldError(path, "cannot be used in a build", "specify `file:` or `environment:`")
         data = read_data(
-            path, secret, project.get_environment(path), read or (lambda file: Path(file).read_bytes())
+            path,
+            secret,
+            project.get_environment(path),
+            project.with_stored_files(read or (lambda file: Path(file).read_bytes())),
         )
-        if secret.file and read is None:
+        if secret.file and read is None and secret.file not in project.stored_files:
             source = f"src={secret.file}"
         elif b"\0" in data:
             raise FieldError(
                 path,
-                "binary build secrets are not supported in GitOps deployments",
+                "binary build secrets are not supported in GitOps deployments or as stored files",
                 "encode the secret as base64",
             )
         else:

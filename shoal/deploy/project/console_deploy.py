@@ -4,8 +4,8 @@ The console has only the file's text, not the project directory. Built images an
 files are therefore carried over from the deployed services.
 """
 
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -15,8 +15,11 @@ from shoal.deploy.pending import RenderedStack
 from shoal.deploy.project.published_images import use_published_images
 from shoal.deploy.project.relative_binds import check_relative_binds
 from shoal.deploy.project.render import UpOptions, convert_with_images, render_project
+from shoal.deploy.project.stored_values import StoredView
 from shoal_common.api.stacks.deployments import DeploymentSource
+from shoal_common.api.stacks.variables import StoredValues
 from stack_specs.compose.files import ProjectOptions
+from stack_specs.compose.model import Config, Secret
 from stack_specs.compose.project import Project
 from stack_specs.compose.project_loader import read_project
 
@@ -24,6 +27,7 @@ VIRTUAL_DIR = "/project"
 """Placeholder project directory, used to recognize project-relative paths."""
 VIRTUAL_FILE = f"{VIRTUAL_DIR}/compose.yaml"
 ReadFile = Callable[[str], bytes]
+Item = TypeVar("Item", Secret, Config)
 
 
 class _VirtualFiles:
@@ -51,13 +55,59 @@ class EditedProject(NamedTuple):
         return len(self.project.model.services)
 
 
-def parse_edited_project(text: str, name: str, variables: Mapping[str, str], read: ReadFile) -> EditedProject:
-    """Parse the edited file. Raises StackError or InvalidStackError if it is invalid."""
-    choice = ProjectOptions(files=(VIRTUAL_FILE,), name=name)
-    project = read_project(choice, files=_VirtualFiles(text, read), env=variables, cwd=VIRTUAL_DIR)
+def parse_edited_project(
+    text: str,
+    name: str,
+    variables: Mapping[str, str],
+    read: ReadFile,
+    *,
+    stored: StoredValues | None = None,
+    existing: Mapping[str, Collection[str]] = {},
+) -> EditedProject:
+    """Parse the edited file. Raises StackError or InvalidStackError if it is invalid.
+
+    `existing` has the names of the project's secrets and configs, by kind.
+    """
+    choice, files = ProjectOptions(files=(VIRTUAL_FILE,), name=name), _VirtualFiles(text, read)
+    if stored is not None and stored.values:
+        view = StoredView(stored, choice, name=name, files=files, env=variables, cwd=VIRTUAL_DIR)
+        project = _keep_build_arguments_waiting(view.load(), stored)
+    else:
+        project = read_project(choice, files=files, env=variables, cwd=VIRTUAL_DIR)
+    project = _keep_existing_data(project, existing)
     check_relative_binds(project)
     convert_with_images(project, {}, read)  # finds unsupported keys and missing files
     return EditedProject(project, read)
+
+
+def _keep_existing_data(project: Project, existing: Mapping[str, Collection[str]]) -> Project:
+    """Use a deployed secret or config as it is if its variable has no value."""
+    model, warnings = project.model, [*project.warnings]
+
+    def keep(kind: str, item: Item) -> Item:
+        is_unset = item.environment and item.environment not in project.environment
+        if not is_unset or item.name not in existing.get(kind, ()):
+            return item
+        warnings.append(f"{kind} {item.name} is unchanged: set {item.environment} to update it")
+        return replace(item, environment="", external=True)
+
+    secrets = {key: keep("secret", item) for key, item in model.secrets.items()}
+    configs = {key: keep("config", item) for key, item in model.configs.items()}
+    return replace(project, model=replace(model, secrets=secrets, configs=configs), warnings=tuple(warnings))
+
+
+def _keep_build_arguments_waiting(project: Project, stored: StoredValues) -> Project:
+    builds = (service.build for service in project.model.services.values() if service.build)
+    arguments = {value for build in builds for value in build.args.values()}
+    names = tuple(
+        key for key, value in stored.variables.items() if key in stored.waiting and value in arguments
+    )
+    if not names or project.stored is None:
+        return project
+    warning = f"images are not built here, so they lack the new value of {', '.join(names)}"
+    return replace(
+        project, stored=replace(project.stored, overridden=names), warnings=(*project.warnings, warning)
+    )
 
 
 def render_edited_project(context: ClientContext, edited: EditedProject, policies: Policies) -> RenderedStack:

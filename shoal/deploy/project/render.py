@@ -184,7 +184,9 @@ def convert_with_images(
     unbuilt = {
         key: key for key, service in project.model.services.items() if service.build and not service.image
     }
-    facts = ConversionContext(files=files, read_file=read, images={**unbuilt, **images})
+    facts = ConversionContext(
+        files=files, read_file=project.with_stored_files(read), images={**unbuilt, **images}
+    )
     try:
         return convert_project(project, facts)
     except StackError as error:
@@ -216,14 +218,17 @@ def _build_stack_file(project: Project, converted: ConvertedProject, source: Dep
         if value and project.environment.get(name) == value
     )
     file = StackFile(
-        text=text, variables={**arguments, **redact_variables(values, converted.requests)}, is_project=True
+        text=text,
+        variables={**arguments, **redact_variables(values, converted.requests)},
+        is_project=True,
+        stored=project.stored,
     )
     if source not in (DeploymentSource.CLI, DeploymentSource.GIT):
         return file
     file = replace(file, env_files=list_env_files(project))
     # With a `.env` file, variables are assumed to be unset on purpose. A sync's stored one isn't on disk.
     env_file = f"{project.directory}/.env"
-    if not (env_file in project.variable_files or os.path.exists(env_file)):
+    if not (env_file in (*project.variable_files, *project.stored_files) or os.path.exists(env_file)):
         file = replace(file, unset_variables=tuple(name for name in used if name not in values))
     if source is DeploymentSource.GIT:
         return file

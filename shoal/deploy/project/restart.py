@@ -49,7 +49,7 @@ def render_restart(
     manifest = Manifest(
         stack=stack,
         objects=StackRequests(secrets=used.secrets, configs=used.configs),
-        file=with_checkout(StackFile(is_project=True), project),
+        file=with_checkout(StackFile(is_project=True, stored=project.stored), project),
         values=list_value_sources(
             project, used, files.embedded_paths, read_file, shell, transfers=files.transfers
         ),

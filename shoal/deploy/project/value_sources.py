@@ -48,13 +48,15 @@ def list_value_sources(
     `shell` has the client's own variables. It is None for a Git sync, whose files have no age.
     """
 
+    @project.with_stored_files
     def read_again(path: str) -> bytes:
         # A pipe, as in `--env-file <(vault ...)`, can be read only once.
         return read(path) if shell is None or os.path.isfile(path) else b""
 
     referenced = set[str]()
+    stored = () if project.stored is None else project.stored.used
     sources = [*_iter_env_files(project, read_again, referenced)]
-    sources += _iter_variables(project, read_again, referenced, shell or ())
+    sources += _iter_variables(project, read_again, referenced, {*(shell or ()), *stored})
     model = project.model
     secrets = {**embedded, **{item.name: item.file for item in model.secrets.values()}}
     configs = {**embedded, **{item.name: item.file for item in model.configs.values()}}
@@ -67,7 +69,7 @@ def list_value_sources(
         for item in objects.configs
     )
     paths = () if shell is None else {source.file for source in sources if os.path.isfile(source.file)}
-    statuses = git.read_statuses(paths)
+    statuses = git.read_statuses(path for path in paths if path not in project.stored_files)
 
     def add_age(source: ValueSource) -> ValueSource:
         status = statuses.get(source.file, "tracked")

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
+from shoal_common.api.stacks.variables import StoredValues
 from shoal_common.api.values import Value
 
 _ASSIGNMENT = re.compile(r"""(?m)^\s*(?:export\s+)?([\w.-]+)[ \t]*[=:][ \t]*["']?(.*?)["']?(?: +#.*)?\s*$""")
@@ -39,6 +40,8 @@ class LocalFiles(Value, frozen=True, kw_only=True):
     variables: Mapping[str, str] = {}
     logins: Mapping[str, str] = {}
     """For the base images of builds, by registry."""
+    stored: StoredValues = StoredValues()
+    """The project's stored variables, which take precedence. They are added when the secret is read."""
 
     def __repr__(self) -> str:
         return f"LocalFiles({[*self.files, *self.variables]})"

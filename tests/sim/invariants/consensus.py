@@ -18,6 +18,7 @@ TABLES = (
     *("cluster", "nodes", "services", "tasks", "networks", "secrets", "configs", "volumes", "revisions"),
     *(
         "deployments",
+        "environments",
         "templates",
         "template_versions",
         "requests",

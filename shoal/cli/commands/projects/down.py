@@ -33,6 +33,7 @@ from shoal.deploy.deployed import (
 )
 from shoal.deploy.project import removal
 from shoal.deploy.project.lifecycle import get_dependencies
+from shoal.deploy.project.stored_values import fetch_stored_keys, store_values
 from shoal_common.api.features import COMPOSE_COMMANDS
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.compose.files import NoProjectFiles
@@ -67,12 +68,16 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
     if outline is not None and not should_remove_orphans(flags, outline.environment):
         orphans = [service for service in project.services if service not in outline.services]
     volumes = []
+    stored = fetch_stored_keys(session.client, name).keys if flags.is_enabled("volumes") else ()
     if flags.is_enabled("volumes"):
         volumes = _select_volumes(
             session, flags, project, orphans, outline=outline, local_project=local_project
         )
+        if stored and orphans:
+            session.print_line("Keeping the stored variables: a service stays")
+            stored = ()
         # Confirm before stopping anything, so that declining has no effect.
-        confirm_data_loss(session, volumes, assume_yes=flags.is_enabled("yes"))
+        confirm_data_loss(session, volumes, assume_yes=flags.is_enabled("yes"), stored=stored)
 
     targets = [ProjectTarget(service) for service in project.services if service not in orphans]
     tasks = fetch_project_tasks(session, project, targets)
@@ -87,6 +92,9 @@ def _down(session: Session, parsed: ParsedArguments) -> None:
         results = removal.tear_down_project(session, project, tasks, volumes, timeout=timeout)
     if results and results[0]:
         session.print_line(f"Deleted the rollback history of {name}")
+    if stored and False not in results:
+        store_values(session.client, name, dict.fromkeys(stored))
+        session.print_line(f"Deleted the stored variables {', '.join(stored)}")
     _remove_images(session, parsed, project)
     if flags.is_enabled("volumes"):
         for directory in removal.describe_bind_mounts(session, tasks):
@@ -197,7 +205,12 @@ down = Command(
         Flag("remove-orphans", SWITCH, "Also remove services that the Compose files do not define"),
         Flag("rmi", TEXT, "Remove images from all nodes: local (built ones) or all", complete="local|all"),
         TIMEOUT_FLAG,
-        Flag("volumes", SWITCH, "Delete the project's volumes on all nodes", short="v"),
+        Flag(
+            "volumes",
+            SWITCH,
+            "Delete the project's volumes on all nodes, and its stored variables",
+            short="v",
+        ),
         YES,
     ),
     waits=Waits.OTHER,

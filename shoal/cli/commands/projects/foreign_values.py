@@ -2,6 +2,7 @@
 
 Only `up` chooses a project's env files. Commands that deploy on their way to something else keep the deployed
 values instead, so that restarting staging without its --env-file cannot give it production's secret.
+Likewise, only `up` deploys a change of the stored variables.
 
 A variable can reach a file through defaults, paths, `extends` and `include`. To find its uses, the project is
 therefore loaded again with another value.
@@ -15,7 +16,11 @@ from typing import Any, Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from shoal.cli.commands.projects.project import get_explicit_project_name, load_project_files
+from shoal.cli.commands.projects.project import (
+    create_stored_view,
+    get_explicit_project_name,
+    load_project_files,
+)
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import CliError
@@ -25,8 +30,10 @@ from shoal.deploy.deployed import format_project_location
 from shoal.deploy.pending import RenderedStack
 from shoal.deploy.project.render import list_env_files
 from shoal.deploy.stack_source import find_used_variables
+from shoal_common.api.stacks.variables import StoredValues, is_file_key
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_names
+from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.files import ProjectOptions, chain_env
 from stack_specs.compose.project import Project
 from stack_specs.compose.project_loader import read_project
@@ -41,13 +48,17 @@ class ForeignValues(NamedTuple):
     """None if the command has the project's own env files."""
     variables: Mapping[Part, Sequence[str]] = {}
     """The parts that must stay as they are deployed, each with the variables that could change it."""
+    waiting: tuple[str, ...] = ()
+    """The stored values that are not deployed yet."""
 
     def describe(self) -> str:
         """Return the variables, the reason and the remedy."""
         names = sorted({name for names in self.variables.values() for name in names})
         files = self.last_deploy.get("EnvFiles")
         # No command is suggested, because an `up` with the present flags would deploy the foreign values.
-        if files is None:
+        if {*names} <= {*self.waiting}:
+            reason = f"the stored value is not deployed yet. To deploy it, run `{Suggestion('up -d')}`"
+        elif files is None:
             reason = "the project's env files are not recorded yet. Deploy it once with its own env files"
         else:
             flags = " ".join(f"--env-file {file}" for file in files) or "no env file"
@@ -72,6 +83,7 @@ class ForeignValues(NamedTuple):
             manifest.file,
             variables=self.last_deploy["Variables"],
             env_files=None if files is None else tuple(files),
+            stored=manifest.file.stored and replace(manifest.file.stored, overridden=self.waiting),
         )
         if file.env_files and file.env_files == manifest.file.env_files:
             file = replace(file, directory="")  # only the stored directory tells the files apart
@@ -88,13 +100,26 @@ def fetch_foreign_values(
 ) -> ForeignValues:
     """`deployed` has the services that the command may update, by key."""
     last_deploy = fetch_last_deploy(session, project.model.name)
-    if last_deploy is None or _has_own_env_files(session, flags, project, last_deploy):
+    if last_deploy is None:
+        return ForeignValues()
+    own = session.stored_values.get(project.model.name, StoredValues())
+    has_own_files = _has_own_env_files(session, flags, project, last_deploy)
+    if has_own_files and not own.waiting:
         return ForeignValues()
     stored = last_deploy["Variables"]
 
     def load(values: Mapping[str, str]) -> dict[Part, object]:
         def read(options: ProjectOptions, env: Mapping[str, str], **sources: Any) -> Project:
-            return read_project(options, env=chain_env(values, env), **sources)
+            env = chain_env(values, env)
+            if not own.values:
+                return read_project(options, env=env, **sources)
+            altered = {
+                key: b"SHOAL_CHANGED=1\n" if is_file_key(key) else value.encode()
+                for key, value in values.items()
+                if key in own.waiting
+            }
+            changed = replace(own, values={**own.values, **altered})
+            return create_stored_view(changed, options, name=project.model.name, env=env, **sources).load()
 
         services = tuple(project.model.services)
         return _describe_parts(load_project_files(session, flags, services, read, is_deployed=True))
@@ -114,11 +139,12 @@ def fetch_foreign_values(
                 return {part for part in parts if other.get(part) != local[part]}
         return parts
 
-    suspects = sorted(name for name in _list_suspects(project, last_deploy) if name not in session.env)
+    others = set() if has_own_files else _list_suspects(project, last_deploy) - {*session.env, *own.values}
+    suspects = sorted({*others, *own.waiting})
     variables: dict[Part, list[str]] = {}
     for part, name in _bisect(suspects if parts else [], find_changes):
         variables.setdefault(part, []).append(name)
-    return ForeignValues(last_deploy, variables)
+    return ForeignValues(last_deploy, variables, own.waiting)
 
 
 def _has_own_env_files(session: Session, flags: Flags, project: Project, last_deploy: Json) -> bool:
@@ -181,11 +207,13 @@ def _describe_parts(project: Project) -> dict[Part, object]:
         parts["secret", secret.name] = (
             secret,
             project.get_environment(("secrets", key)).get(secret.environment),
+            project.stored_files.get(secret.file),
         )
     for key, config in project.model.configs.items():
         parts["config", config.name] = (
             config,
             project.get_environment(("configs", key)).get(config.environment),
+            project.stored_files.get(config.file),
         )
     for key, service in project.model.services.items():
         parts["service", key] = service

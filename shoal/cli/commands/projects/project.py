@@ -9,12 +9,12 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
 from shoal.cli.session import Session
-from shoal.client.errors import CliError
+from shoal.client.errors import ApiError, CliError, DaemonUnavailable
 from shoal.client.flags.parser import LIST, SWITCH, TEXT, TIME_LIMIT, Flag, Flags, ParsedArguments
 from shoal.client.util.cwd import get_working_directory
 from shoal.deploy.deployed import DeployedProject, ProjectTarget, fetch_deployed_project
@@ -30,6 +30,10 @@ from stack_specs.compose.project_loader import (
 )
 from stack_specs.errors import StackError
 from stack_specs.yaml_scalars import as_mapping
+
+if TYPE_CHECKING:
+    from shoal.deploy.project.stored_values import StoredView
+    from shoal_common.api.stacks.variables import StoredValues
 
 TIMEOUT_FLAG = Flag("timeout", TIME_LIMIT, "Grace period before containers are killed", short="t")
 PROJECT_FLAGS = (
@@ -132,14 +136,78 @@ def load_project_files(
         raise CliError(f"{error}{advice}") from error
 
 
+def load_with_stored_values(
+    session: Session,
+    flags: Flags,
+    services: tuple[str, ...],
+    reader: Callable[..., Project] = read_project,
+    *,
+    is_deployed: bool = False,
+    overrides: Mapping[str, str] = {},
+) -> Project:
+    """Like `load_project_files`, with the project's stored variables if it has any."""
+
+    def read(options: ProjectOptions, *, files: _LocalFiles, env: Mapping[str, str], cwd: str) -> Project:
+        local_env = chain_env(overrides, env)
+        try:
+            project = reader(options, files=files, env=local_env, cwd=cwd)
+        except StackError as error:  # a fresh clone may be valid only with the stored values
+            name = options.name or read_project_name(options, files=files, env=local_env, cwd=cwd)
+            try:
+                stored = _fetch_stored_values(session, name)
+            except DaemonUnavailable as failure:
+                raise CliError(f"{error}\nStored variables were not checked: {failure.message}") from error
+            if not stored.values:
+                raise
+        else:
+            name = project.model.name
+            if not (stored := _fetch_stored_values(session, name)).values:
+                return project
+        view = create_stored_view(
+            stored, options, name=name, files=files, env=env, cwd=cwd, overrides=overrides
+        )
+        from shoal.cli.project import stored_checks  # noqa: PLC0415 - lazy import
+
+        project = stored_checks.mark_local_inputs(session, view, view.load(reader))
+        return project if is_deployed else stored_checks.check_stored_values(session, view, files, project)
+
+    return load_project_files(session, flags, services, read, is_deployed=is_deployed)
+
+
+def _fetch_stored_values(session: Session, name: str) -> StoredValues:
+    from shoal.deploy.project.stored_values import fetch_stored_values  # noqa: PLC0415 - lazy import
+
+    if name not in session.stored_values:
+        session.stored_values[name] = fetch_stored_values(session.client, name)
+    return session.stored_values[name]
+
+
+def create_stored_view(stored: StoredValues, options: ProjectOptions, **sources: Any) -> StoredView:
+    from shoal.deploy.git_query import ask_git, require_answer  # noqa: PLC0415 - lazy import
+    from shoal.deploy.project.stored_values import StoredView  # noqa: PLC0415
+
+    def is_committed(path: str) -> bool:
+        directory, name = os.path.split(os.path.realpath(path))
+        return bool(
+            require_answer(ask_git(directory, "ls-files", "--", name), f"whether {path} is committed")
+        )
+
+    return StoredView(stored, options, is_committed=is_committed, **sources)
+
+
 def load_project(
-    session: Session, flags: Flags, services: tuple[str, ...] = (), *, is_deployed: bool = False
+    session: Session,
+    flags: Flags,
+    services: tuple[str, ...] = (),
+    *,
+    is_deployed: bool = False,
+    overrides: Mapping[str, str] = {},
 ) -> Project:
     """Load the project selected by the flags and print its warnings. Raises CliError if it is invalid.
 
     `is_deployed` is for a command that acts only on deployed services.
     """
-    project = load_project_files(session, flags, services, read_project, is_deployed=is_deployed)
+    project = load_with_stored_values(session, flags, services, is_deployed=is_deployed, overrides=overrides)
     for warning in project.warnings:
         session.warn(f"WARNING: {warning}")
     return project
@@ -184,8 +252,16 @@ def load_outline(session: Session, flags: Flags, project: DeployedProject) -> Pr
     """
     if flags.text("project-name") and "file" not in flags:
         return None
+
+    def read(options: ProjectOptions, **sources: Any) -> ProjectOutline:
+        with suppress(ApiError):  # a member may stop a project without access to its variables
+            if (stored := _fetch_stored_values(session, project.name)).values:
+                view = create_stored_view(stored, options, name=project.name, **sources)
+                return read_project_outline(view.options, files=view, env=view.env, cwd=view.cwd)
+        return read_project_outline(options, **sources)
+
     try:
-        return load_project_files(session, flags, (), read_project_outline)
+        return load_project_files(session, flags, (), read)
     except CliError as error:
         if isinstance(error.__cause__, NoProjectFiles):
             return None  # COMPOSE_PROJECT_NAME named the project
@@ -258,7 +334,7 @@ def try_load_project(session: Session, flags: Flags) -> Project | None:
     if "-" in flags.get_list("file"):
         return None
     try:
-        return load_project_files(session, flags, (), read_project, is_deployed=True)
+        return load_with_stored_values(session, flags, (), is_deployed=True)
     except CliError:
         return None
 
@@ -277,7 +353,7 @@ def load_external_volumes(session: Session, flags: Flags) -> tuple[str, ...]:
     Other invalid files are accepted, because a cleanup job often lacks the deployment's variables.
     """
     try:
-        return load_project_files(session, flags, (), read_project, is_deployed=True).external_volumes
+        return load_with_stored_values(session, flags, (), is_deployed=True).external_volumes
     except CliError as error:
         with suppress(CliError):
             volumes = as_mapping(load_project_files(session, flags, (), read_merged_files).get("volumes"))
@@ -339,6 +415,11 @@ group = CommandGroup(
             "shoal.cli.commands.projects.down",
             "down",
             "Remove the project and its rollback history, preserving its data",
+        ),
+        "env": LazyCommand(
+            "shoal.cli.commands.projects.project_env",
+            "group",
+            "Manage the variables that the cluster stores for the project",
         ),
         "events": LazyCommand(_EXEC, "events", "Stream events for services and for containers on this node"),
         "exec": LazyCommand(_EXEC, "exec_", "Run a command in a running service container"),

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from shoal.cli.commands.projects.project import PROJECT_FLAGS, load_project_files
+from shoal.cli.commands.projects.project import PROJECT_FLAGS, load_project_files, load_with_stored_values
 from shoal.cli.formatting.render import format_table
 from shoal.cli.framework.command import Command
 from shoal.cli.session import Session
@@ -44,7 +44,8 @@ def _show_config(session: Session, parsed: ParsedArguments) -> None:
         resolve_env_files=not any(map(flags.is_enabled, ("no-env-resolution", *_LISTERS))),
     )
     hashed = () if flags.text("hash", "*") == "*" else tuple(flags.text("hash").split(","))
-    project = load_project_files(session, flags, parsed.args or hashed, reader)
+    load = load_with_stored_values if flags.is_enabled("stored") else load_project_files
+    project = load(session, flags, parsed.args or hashed, reader)
     for warning in project.warnings:
         session.warn(f"WARNING: {warning}")
     if flags.is_enabled("quiet"):
@@ -184,6 +185,7 @@ config = Command(
         Flag("profiles", SWITCH, "List profile names"),
         Flag("quiet", SWITCH, "Validate the project without printing it", short="q"),
         Flag("services", SWITCH, "List service names"),
+        Flag("stored", SWITCH, "Use the variables that the cluster stores for the project"),
         Flag("variables", SWITCH, "List the variables that the files use, with their defaults"),
         Flag("volumes", SWITCH, "List volume names"),
     ),

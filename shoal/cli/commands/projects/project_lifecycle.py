@@ -31,7 +31,7 @@ from shoal.cli.services.verdict import wait_for_verdict
 from shoal.cli.session import Session
 from shoal.cli.stack_file_sync import sync_change_to_stack_file
 from shoal.client.connection.client import Json, get_or_none
-from shoal.client.errors import CliError, SilentExit
+from shoal.client.errors import ApiError, CliError, SilentExit
 from shoal.client.flags import values
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.waiting import explain_interrupt
@@ -97,7 +97,13 @@ def _load_local_and_deployed(session: Session, flags: Flags) -> tuple[Project | 
                 "with -f FILE"
             )
         return local_project, project
-    local_project = load_project(session, flags, is_deployed=True)
+    try:
+        local_project = load_project(session, flags, is_deployed=True)
+    except ApiError as error:
+        if not error.has_code("restricted_variables"):
+            raise
+        session.warn(f"! File changes were not applied: {error.cause}")
+        return None, fetch_selected_project(session, flags)
     identity.confirm_same_project(session, local_project)
     return local_project, fetch_deployed_project(session, local_project.model.name)
 

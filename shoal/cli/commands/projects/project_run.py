@@ -27,6 +27,7 @@ from shoal.cli.project import run_overrides
 from shoal.cli.project.identity import confirm_same_project
 from shoal.cli.project.rollout import INCIDENTAL_PROMPTS, deploy_and_wait
 from shoal.cli.project.run_streams import run_attached, wait_until_exit_is_reported, wait_until_started
+from shoal.cli.project.stored_checks import require_review
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError, SilentExit
@@ -57,6 +58,7 @@ def _run(session: Session, parsed: ParsedArguments) -> None:
     """Run the command and exit with its exit code."""
     flags, (name, *command) = parsed.flags, parsed.args
     project = load_project(session, flags, (name,))
+    project = require_review(session, project, "the container is created with your rights")
     variables = run_overrides.read_variables(session, project, flags)
     ports, mounts = run_overrides.read_ports(flags), run_overrides.read_mounts(flags)
     tty = _should_allocate_tty(session, flags)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from shoal.cli.commands.projects.foreign_values import fetch_foreign_values
 from shoal.cli.project import rollout
+from shoal.cli.project.stored_checks import require_review
 from shoal.cli.session import Session
 from shoal.client.flags.parser import Flags
 from shoal.client.services.feature_gate import fetch_feature_level
@@ -35,6 +36,7 @@ def restart_with_files(
             "instead"
         )
         return False
+    project = require_review(session, project)
     services = {key: deployed.services[key] for key in specs}
     foreign = fetch_foreign_values(session, flags, project, services, only_files=True)
     if foreign.variables:

@@ -32,6 +32,7 @@ from shoal.cli.commands.stacks.stack_gitops import ROLLBACK_FLAG
 from shoal.cli.confirmations import ALL_PROMPTS, confirm_plan
 from shoal.cli.framework.command import Command, Waits, repeat_flags
 from shoal.cli.project import abort_on_exit, existing_services, failures, rollout
+from shoal.cli.project.env_flag import parse_variables
 from shoal.cli.project.external_networks import ensure_external_networks, preview_external_networks
 from shoal.cli.project.follow_logs import AttachedLogs, ExitPolicy, follow_until_exit
 from shoal.cli.project.identity import confirm_same_project
@@ -68,7 +69,7 @@ from shoal.deploy.project.published_images import (
 from shoal.deploy.project.render import render_project
 from shoal_common.api.features import COMPOSE_COMMANDS, PROJECT_FILES
 from shoal_common.api.images.images import has_build_tag
-from shoal_common.text.suggestion import Suggestion
+from shoal_common.text.suggestion import Suggestion, repeat_flag
 from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.resources import external_networks
 
@@ -76,8 +77,10 @@ from stack_specs.compose.swarm.resources import external_networks
 def _up(session: Session, parsed: ParsedArguments) -> None:
     session.announce_project_context = lambda: None  # the output names the cluster
     # The selection is the reader's, and another attempt can raise other questions.
-    omitted = {"detach", "yes", *(flag.name for flag in PROJECT_FLAGS)}
+    omitted = {"detach", "yes", "env", *(flag.name for flag in PROJECT_FLAGS)}
     options = repeat_flags(parsed.flags, [name for name in parsed.flags.names() if name not in omitted])
+    # A value may be secret, so only its name is repeated.
+    options += repeat_flag("--env", (entry.partition("=")[0] for entry in parsed.flags.get_list("env")))
     session.up_command = Suggestion(
         "up -d" if parsed.flags.is_enabled("detach") else "up", *options, *parsed.args
     )
@@ -100,7 +103,8 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
 def _build_and_deploy(session: Session, parsed: ParsedArguments, holds: Holds) -> None:
     """Deploy the project, wait for its services to start, and follow their logs."""
     flags = parsed.flags
-    project = load_project(session, flags, parsed.args)
+    overrides = parse_variables(session.env, flags.get_list("env"))
+    project = load_project(session, flags, parsed.args, overrides=overrides)
     # As in Compose. With --remove-orphans, an accidentally emptied file would remove every service.
     if not project.model.services:
         raise CliError(
@@ -402,7 +406,8 @@ up = Command(
         Flag("wait", SWITCH, "Wait for all services to be running, then exit (same as --detach)"),
         *(flag._replace(short="") for flag in LOG_FLAGS),  # -t means --timeout here
         YES,
-        *stack_gitops.GITOPS_FLAGS,
+        Flag("env", LIST, "Override variables once, or with --git for the sync (KEY=VALUE)"),
+        *(flag for flag in stack_gitops.GITOPS_FLAGS if flag.name != "env"),
         stack_gitops.BUILD_TIMEOUT,
     ),
     waits=Waits.SERVICES,

@@ -9,13 +9,16 @@ from __future__ import annotations
 import os
 import posixpath
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import cached_property
 
 import msgspec
 from msgspec.structs import replace
 
+from shoal.cli.project.env_flag import parse_variables
 from shoal.cli.project.external_networks import ensure_external_networks
 from shoal.cli.project.identity import confirm_same_project
+from shoal.cli.project.stored_checks import describe_contradiction
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, get_or_none
 from shoal.client.errors import CliError
@@ -25,6 +28,7 @@ from shoal.client.util.known_hosts import read_host_keys
 from shoal.deploy.git.working_tree import WorkingTree, find_root, read_local_file
 from shoal.deploy.project.files.git import list_ignored
 from shoal.deploy.project.files.sources import Checkout
+from shoal.deploy.project.stored_values import fetch_stored_values
 from shoal_common.api.features import CHECKOUT_OPTIONS
 from shoal_common.api.stacks.gitops import (
     DEFAULT_POLL_INTERVAL,
@@ -39,9 +43,12 @@ from shoal_common.api.stacks.project_files import UNWANTED_NAMES
 from shoal_common.api.storage.file_deliveries import format_paths
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.suggestion import Suggestion
+from stack_specs.compose.dotenv import parse_dotenv
 from stack_specs.compose.files import ProjectOptions
 from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.resources import external_networks
+from stack_specs.limits import SizeBudget
 
 _KEPT_OPTIONS = {
     "Every": ("every",),
@@ -70,7 +77,7 @@ class SyncRequest:
             self._source = parse_git_location(flags.text("git"), needs_path=not has_file)
         except ValueError as error:
             raise CliError(f"invalid argument for --git: {error}") from error
-        self._variables = _parse_variables(session.env, flags.get_list("env"))
+        self._variables = parse_variables(session.env, flags.get_list("env"))
         self._stacks = {row["Name"]: row for row in session.client.get("/shoal/stacks")}
         self._is_supported = fetch_feature_level(session.client) >= CHECKOUT_OPTIONS.level
         self._names_file = bool(posixpath.basename(self._source.path))
@@ -123,6 +130,9 @@ class SyncRequest:
         # A sync that runs nothing is still being set up.
         is_new = not (stored and row["Services"])
         takes_local = self._flags.value("local-files", default=is_new)
+        if self._is_project and (own := fetch_stored_values(self._session.client, stack)).keys:
+            self._check_stored_variables(stack, own.variables, has_files=bool(stored.get("LocalFiles")))
+            takes_local = self._flags.is_enabled("local-files")  # the checkout's may be another project's
         needs_tree = takes_local or not stored or self._flags.has_any(*_CHECKOUT_FLAGS)
         tree = self._tree if needs_tree else None
         body = self._build_settings(stored, tree)
@@ -146,6 +156,24 @@ class SyncRequest:
             verb = "Would store" if self._flags.is_enabled("dry-run") else "Storing"
             self._session.warn(escape_control_chars(f"{verb} in a secret for the sync: {', '.join(names)}"))
         return {**body, "Local": msgspec.to_builtins(local)}
+
+    def _check_stored_variables(self, stack: str, variables: Mapping[str, str], *, has_files: bool) -> None:
+        """A sync keeps what its flags give it, so they cannot override a stored value once."""
+        if self._flags.is_enabled("local-files"):
+            command = Suggestion("project env import FILE", project=stack)
+            if not has_files:
+                raise CliError(f"{stack} has stored variables. Instead of --local-files, run `{command}`")
+            self._session.warn(
+                f"WARNING: stored variables override these files. To change them, run `{command}`"
+            )
+        sources = {"--env": self._variables}
+        for path in filter(os.path.isfile, self._flags.get_list("env-file")):
+            with suppress(ValueError):  # it may be encrypted
+                data = read_local_file(path).data
+                sources[path] = parse_dotenv(data, variables.get, {}, lambda *_: None, SizeBudget())
+        for source, values in sources.items():
+            if names := sorted(name for name, value in values.items() if variables.get(name, value) != value):
+                raise CliError(describe_contradiction(source, names, stack, f"omit {source}"))
 
     def _fetch_stored_variables(self, stack: str) -> dict[str, str]:
         """Return the variables of an earlier --env. A secret one gets a stand-in, so that the files load."""
@@ -262,19 +290,6 @@ def _select_project(settings: Json) -> ProjectOptions:
         directory=settings.get("ProjectDirectory", ""),
         profiles=settings.get("Profiles", ()),
     )
-
-
-def _parse_variables(env: Mapping[str, str], entries: list[str]) -> dict[str, str]:
-    """Parse --env entries like `run --env`: a bare name takes its value from the client's environment."""
-    variables = {}
-    for text in entries:
-        name, equals, value = text.partition("=")
-        if name and not equals and name not in env:
-            raise CliError(f'invalid argument "{text}" for --env: the variable is not set. Use KEY=VALUE')
-        if not name:
-            raise CliError(f'invalid argument "{text}" for --env: expected KEY=VALUE')
-        variables[name] = value if equals else env[name]
-    return variables
 
 
 def _iter_unstored_files(project: Project, root: str, local: LocalFilesUpdate) -> Iterator[str]:

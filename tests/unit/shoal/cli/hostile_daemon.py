@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.server
 import json
 import socketserver
+from base64 import b64encode
 from contextlib import suppress
 from typing import Any
 
@@ -311,6 +312,8 @@ def answer(method: str, path: str) -> Any:
             "runs": RUNS,
             "run": {"Run": 1},
             "plan": {"Stack": "a", "Orphans": [EVIL]},
+            "variables": {"Keys": [EVIL], "SyncKeys": [EVIL]} if "b" in parts else {},
+            "read": {"Keys": [EVIL], "Values": {EVIL: b64encode(EVIL.encode()).decode()}},
             "deployments": {"Warnings": [EVIL]},
             "restore": {
                 "ID": "a",

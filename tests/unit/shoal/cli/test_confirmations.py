@@ -7,7 +7,7 @@ import pytest
 from shoal.cli.confirmations import ALL_PROMPTS, check_plan, confirm_plan
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
-from shoal.deploy.plan import REPLACED_VALUES, UNUSED_DATA, Confirmation, Plan
+from shoal.deploy.plan import OTHER_ENV_FILES, REPLACED_VALUES, UNUSED_DATA, Confirmation, Plan
 
 MESSAGE = "service db stops using the data in volume data"
 
@@ -63,3 +63,13 @@ def test_only_a_person_is_asked_about_an_edited_file(tmp_path, out, stdin, env, 
     )
     assert confirm_plan(session, plan, ALL_PROMPTS) == [REPLACED_VALUES]
     assert ("[y/N]" in output.getvalue()) == asks
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_only_a_person_is_asked_about_other_env_files(tmp_path, is_terminal):
+    output, stdin = StringIO(), BytesIO(b"y\n")
+    output.isatty = stdin.isatty = lambda: is_terminal
+    session = Session(host=None, tls=None, env={}, config_dir=tmp_path, out=output, stdin=stdin)
+    plan = Plan(stack="shop", confirmations=(Confirmation(code=OTHER_ENV_FILES, message="removes"),))
+    assert confirm_plan(session, plan, ALL_PROMPTS) == [OTHER_ENV_FILES]
+    assert ("[y/N]" in output.getvalue()) == is_terminal

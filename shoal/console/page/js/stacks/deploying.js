@@ -21,6 +21,7 @@ import { createLogin } from "./login.js";
 import { repositoryOf } from "./repository.js";
 import { createSince } from "./since.js";
 import { betterName, othersOf } from "./stacks.js";
+import { createStoredVariables } from "./stored_variables.js";
 import { createVariables, valuesOf } from "./variables.js";
 
 /** Milliseconds without a key press before the file is checked. */
@@ -119,6 +120,7 @@ export function showDeploying(root, { api, go, model, parameters }) {
     pause: stored.pause,
   });
   const variables = createVariables({ values: draft.variables, changed: () => change(false) });
+  const storedVariables = createStoredVariables({ api, onChange: () => change(true) });
   const field = element(
     "section",
     {
@@ -133,6 +135,7 @@ export function showDeploying(root, { api, go, model, parameters }) {
     said,
     variables.element,
     files.element,
+    storedVariables.element,
   );
   root.append(
     pageHeader(
@@ -189,6 +192,7 @@ export function showDeploying(root, { api, go, model, parameters }) {
       .catch(({ message }) => ({ refusal: { text: message } }));
     if (mine !== page.question) return undefined;
     variables.draw(answer.variables ?? {}, !answer.refusal, draft.text);
+    storedVariables.draw(draft.stack, answer.stored);
     return { ...answer, sent };
   }
 

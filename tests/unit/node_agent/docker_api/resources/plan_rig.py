@@ -30,6 +30,7 @@ from node_agent.docker_api.resources.stack_check import StackCheckHandlers
 from node_agent.docker_api.resources.stack_plans import StackDeployer, StackPlanHandlers
 from node_agent.docker_api.resources.stacks import StackFileHandlers
 from node_agent.docker_api.resources.tasks import TaskHandlers
+from node_agent.docker_api.resources.variables import VariableHandlers
 from node_agent.docker_api.resources.volumes import VolumeHandlers
 from node_agent.docker_api.teams.handlers import SharedDependencies, build_team_routes
 from node_agent.docker_api.teams.routes import filter_allowed_routes
@@ -239,6 +240,7 @@ async def plan_rig(directory, *objects, threads=None, **cluster_fields):
         SecretConfigHandlers(swarm, Kind.CONFIG),
         StackCheckHandlers(swarm, networks.check_name_available),
         StackFileHandlers(swarm),
+        VariableHandlers(swarm, clock),
         GitOpsResource(swarm),
         GitOpsSetupResource(swarm, MagicMock()),
         VolumeHandlers(swarm, MagicMock()),

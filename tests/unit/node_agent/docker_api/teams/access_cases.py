@@ -21,6 +21,7 @@ from shoal_common.api.commands import Renewal
 from shoal_common.api.objects import UpdateStatus
 from shoal_common.api.services.canaries import CanaryState
 from shoal_common.api.specs import ConfigSpec, NetworkSpec, SecretSpec, StackSpec
+from shoal_common.api.stacks.variables import Environment
 from shoal_common.api.states import Kind, UpdateState
 from shoal_common.api.storage.file_deliveries import TreeUpdate
 from shoal_common.api.storage.volumes import BackupRun, VolumeBackup, VolumeRestore
@@ -229,6 +230,15 @@ def for_each_part(send, **fields):
     ]
 
 
+def with_variables(snapshot, x):
+    stored = Environment(id=x.stack, values={x.metadata: x.data.encode()}, is_restricted=x.is_removed)
+    return apply_changes(update(snapshot, snapshot.stacks.get(x.stack), gitops=None), Put(object=stored))
+
+
+def variable_cases(build, **fields):
+    return [write(build, prepare=with_variables, **fields)]
+
+
 def deploy_request(x, *parts):
     return Request(f"/shoal/stacks/{x.stack}/deploy", {"Text": "services: {}", "Requests": parts})
 
@@ -398,6 +408,11 @@ MEMBER_ROUTES = {
     "DELETE /shoal/stacks/{name}/file": [
         write(lambda x: stack_path(x, "file"), restricted=True, may_be_missing=True)
     ],
+    "GET /shoal/stacks/{name}/variables": variable_cases(lambda x: stack_path(x, "variables")),
+    "POST /shoal/stacks/{name}/variables": variable_cases(
+        lambda x: Request(stack_path(x, "variables"), {"Values": {"KEY": "bmV3"}})
+    ),
+    "POST /shoal/stacks/{name}/variables/read": variable_cases(lambda x: stack_path(x, "variables/read")),
     "GET /shoal/stacks/{name}/fingerprint": [read(lambda x: stack_path(x, "fingerprint"))],
     "GET /shoal/stacks/{name}/deployments": [read(lambda x: stack_path(x, "deployments?check=1&drift=1"))],
     "GET /shoal/stacks/{name}/deployments/{revision}": [read(lambda x: stack_path(x, "deployments/2"))],
@@ -606,6 +621,12 @@ MEMBER_COMMANDS = {
         *for_each_reference(lambda own, *spec: deploy(own, create_service(own, *spec))),
     ],
     commands.RollbackStack: [write(lambda x: commands.RollbackStack(request_id="r", name=x.stack, to=1))],
+    commands.ChangeVariables: variable_cases(
+        lambda x: commands.ChangeVariables(request_id="r", name=x.stack, values={x.metadata: None})
+    ),
+    commands.RecordVariablesRead: variable_cases(
+        lambda x: commands.RecordVariablesRead(request_id="r", name=x.stack)
+    ),
     commands.RemoveStack: [
         write(
             lambda x: commands.RemoveStack(request_id="r", name=x.stack), restricted=True, may_be_missing=True

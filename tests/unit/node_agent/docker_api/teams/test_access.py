@@ -77,6 +77,7 @@ DOCUMENTED_ROUTES = {
     "service update": "POST /services/{id}/update",
     "service run": "POST /shoal/services/{id}/run",
     "stack rollback": "POST /shoal/stacks/{name}/rollback",
+    "project env": "POST /shoal/stacks/{name}/variables",
     "secret update": "POST /secrets/{id}/update",
     "config update": "POST /configs/{id}/update",
     "exec": "POST /containers/{id}/exec",

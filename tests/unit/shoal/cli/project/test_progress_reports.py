@@ -18,9 +18,19 @@ from shoal.deploy.progress import Progress, Result, Target, Tracker, WaitOptions
 from shoal.deploy.project import lifecycle
 from shoal.deploy.wait import ServicesFailed
 from shoal_common.api.stacks.project_data import build_stopped_spec
+from shoal_common.api.stacks.variables import StoredValues
 
 SPEC = {"Name": "shop_web", "Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}}
 SHOP = DeployedProject("shop", {"web": {"ID": "s1", "Spec": SPEC, "Version": {"Index": 1}}})
+
+
+def make_session() -> Any:
+    return MagicMock(
+        **{
+            "stored_values.__contains__.return_value": True,
+            "stored_values.__getitem__.return_value": StoredValues(),
+        }
+    )
 
 
 def test_the_reason_is_shown_although_the_node_with_the_logs_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -63,7 +73,7 @@ def test_log_of_a_failed_task_shows_the_error_above_a_long_stack_trace(
 def test_a_command_says_at_once_what_it_waits_for(
     monkeypatch: pytest.MonkeyPatch, command: str, said: str
 ) -> None:
-    session: Any = MagicMock()
+    session: Any = make_session()
     monkeypatch.setattr(project_lifecycle, "fetch_selected_project", lambda *_: SHOP)
     monkeypatch.setattr(
         project_lifecycle,
@@ -78,7 +88,7 @@ def test_scale_waits_for_all_services_at_once_by_their_names(monkeypatch: pytest
     monkeypatch.setattr(project_lifecycle, "fetch_selected_project", lambda *_: SHOP)
     monkeypatch.setattr(lifecycle, "update_service_spec", changed)
     monkeypatch.setattr(project_lifecycle, "wait_until_running", waited)
-    session: Any = MagicMock()
+    session: Any = make_session()
     project_lifecycle.scale.handler(session, ParsedArguments(Flags({}), ("web=3",)))
     assert changed.call_args.args[2]["Mode"] == {"Replicated": {"Replicas": 3}}
     assert waited.call_args.args[2] == {"web": Target("s1", since=2)}
@@ -111,7 +121,7 @@ def test_scale_starts_dependencies_that_are_stopped_or_have_exited(
     monkeypatch.setattr(
         lifecycle, "update_service_spec", lambda _, service, spec, *__: changed.update({service["ID"]: spec})
     )
-    project_lifecycle.scale.handler(MagicMock(), ParsedArguments(Flags(flags), ("web=3",)))
+    project_lifecycle.scale.handler(make_session(), ParsedArguments(Flags(flags), ("web=3",)))
     assert list(changed) == expected
     assert not any(lifecycle.is_stopped({"Spec": spec}) for spec in changed.values())
 

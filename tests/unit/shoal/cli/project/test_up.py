@@ -21,6 +21,7 @@ from shoal.deploy.planner.placement import apply_placement, place
 from shoal.deploy.project import change_summary
 from shoal.deploy.project.changed_keys import to_compose_keys
 from shoal.deploy.project.mount_sources import describe_data
+from shoal_common.api.stacks.variables import StoredValues
 from stack_specs.difference import FieldChange
 from stack_specs.plan_note import PlanNote
 from testkit.assertions import GoldenTable
@@ -164,7 +165,13 @@ def test_a_file_that_has_lost_its_services_stops_none(
     """It ends before it asks the swarm: this session knows none."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "compose.yaml").write_text("services: {}")
-    here = SimpleNamespace(command_line=None, env={"HOME": str(tmp_path)}, warn=print, piped_files={})
+    here = SimpleNamespace(
+        command_line=None,
+        env={"HOME": str(tmp_path)},
+        warn=print,
+        piped_files={},
+        stored_values={tmp_path.name: StoredValues()},
+    )
     with GOLDEN.raises(CliError, "project: no service selected"):
         up.handler(cast("Session", here), parse_args(["--remove-orphans"], up.flags))
 

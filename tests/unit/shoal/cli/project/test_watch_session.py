@@ -4,12 +4,13 @@ import io
 
 import pytest
 
-from shoal.cli.commands.projects.project import load_project
+from shoal.cli.commands.projects.project import load_project, resolve_project_name
 from shoal.cli.project import watch_session
 from shoal.cli.prompts import confirm_destructive_action
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import Flags
+from shoal_common.api.stacks.variables import StoredValues
 
 COMPOSE = """
 name: notes
@@ -24,6 +25,7 @@ def test_yes_does_not_answer_the_prompts_of_a_redeploy(tmp_path, monkeypatch):
         host=f"unix://{tmp_path}/none.sock", tls=None, env={}, config_dir=tmp_path, out=io.StringIO()
     )
     session.assume_yes = True
+    session.stored_values[resolve_project_name(session, Flags({}))] = StoredValues()
 
     def deploy(session, *_, **__):
         confirm_destructive_action(session, "The data is unreachable", "Continue?")

@@ -24,7 +24,9 @@ def find(tmp_path):
         file.write_text(json.dumps({"name": "shop", "services": {"api": api | dict(service)}, **sections}))
         last = {"EnvFiles": ["staging"], "Variables": {}, "Directory": "other:/shop", "Text": "", **stored}
         client = SimpleNamespace(get=lambda *_: last)
-        session = SimpleNamespace(client=client, env=dict(shell), piped_files={}, warn=pytest.fail)
+        session = SimpleNamespace(
+            client=client, env=dict(shell), piped_files={}, stored_values={}, warn=pytest.fail
+        )
         flags = Flags({"file": [str(file)], **dict(flags)})
         found = fetch_foreign_values(
             session, flags, load_project(session, flags), DEPLOYED, only_files=only_files

@@ -1,0 +1,232 @@
+"""`shoal project env`: manage the variables and files that the cluster stores for a project."""
+
+from __future__ import annotations
+
+import getpass
+import os
+from codecs import BOM_UTF8
+from collections.abc import Mapping
+
+import msgspec
+
+from shoal.cli.commands.projects.project import (
+    PROJECT_FLAGS,
+    confirm_project,
+    get_explicit_project_name,
+    load_project_files,
+    resolve_project_name,
+)
+from shoal.cli.formatting.columns import Column, print_objects
+from shoal.cli.formatting.render import FORMAT, QUIET
+from shoal.cli.framework.command import Command, CommandGroup
+from shoal.cli.prompts import YES, confirm_destructive_action
+from shoal.cli.session import Session
+from shoal.client.errors import CliError
+from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
+from shoal.client.services.feature_gate import require_feature_level
+from shoal.client.util.cwd import get_working_directory
+from shoal.deploy.deployed import check_manager
+from shoal.deploy.project.env_import import parse_import
+from shoal.deploy.project.stored_values import (
+    fetch_stored_keys,
+    fetch_stored_values,
+    format_variables_path,
+    store_values,
+)
+from shoal_common.api.features import STORED_VARIABLES
+from shoal_common.api.stacks.variables import (
+    DOTENV_KEY,
+    StoredValues,
+    is_file_key,
+    make_file_key,
+)
+from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.humanize import format_names
+from shoal_common.text.suggestion import Suggestion
+from stack_specs.compose.files import NoProjectFiles, find_project_files
+from stack_specs.compose.project_loader import read_merged_files
+from stack_specs.limits import read_limited
+from stack_specs.yaml_scalars import Value, as_mapping
+
+_MAX_NAMES = 20
+COLUMNS = (
+    Column("Name", "NAME", lambda row, _: row["Name"]),
+    Column("Type", "TYPE", lambda row, _: row["Type"]),
+    Column("Status", "STATUS", lambda row, _: row["Status"]),
+    Column("Value", "VALUE", lambda row, _: row.get("Value", "")),
+)
+
+
+def _select_project(session: Session, flags: Flags) -> str:
+    name = resolve_project_name(session, flags)
+    check_manager(session)
+    require_feature_level(session.client, STORED_VARIABLES.level, "cannot store a project's variables")
+    return name
+
+
+def _store(session: Session, flags: Flags, project: str, values: Mapping[str, bytes | None]) -> None:
+    confirm_project(session, flags)
+    stored = store_values(session.client, project, values)
+    verb = "Removed" if None in values.values() else "Stored"
+    session.print_line(f"{verb} {format_names(sorted(values), _MAX_NAMES)} in project {project}")
+    if not stored.keys:
+        session.print_line("The project has no stored variables now, so deployments read .env again")
+    elif stored.waiting:
+        command = Suggestion("stack sync", project) if stored.is_synced else Suggestion("up -d")
+        session.print_advice(f"To deploy the change, run `{command}`")
+
+
+def _set(session: Session, parsed: ParsedArguments) -> None:
+    entries = [argument.partition("=") for argument in parsed.args]
+    if len(entries) > 1 and not all(equals for _, equals, _ in entries):
+        raise CliError("expected NAME=VALUE, or a single NAME whose value is on standard input")
+    project = _select_project(session, parsed.flags)
+    values = {
+        name: os.fsencode(value) if equals else _read_value(session, name) for name, equals, value in entries
+    }
+    _store(session, parsed.flags, project, values)
+
+
+def _read_value(session: Session, name: str) -> bytes:
+    if session.stdin.isatty():
+        value = os.fsencode(getpass.getpass(escape_control_chars(f"Value of {name}: ")))
+    else:
+        # As in the shell's $(...), the final line break is not part of the value.
+        value = _read_input(session, "-").removeprefix(BOM_UTF8).removesuffix(b"\n").removesuffix(b"\r")
+    session.close()  # the connection may have timed out
+    if not value:  # the command before the pipe may have failed
+        raise CliError(f"standard input has no value. To store an empty one, specify {name}=")
+    return value
+
+
+def _read_input(session: Session, path: str) -> bytes:
+    try:
+        if path == "-":
+            return read_limited(session.stdin)
+        with open(path, "rb") as file:
+            return read_limited(file)
+    except OSError as error:
+        raise CliError(f"cannot read {path}: {error.strerror}") from error
+
+
+def _unset(session: Session, parsed: ParsedArguments) -> None:
+    project = _select_project(session, parsed.flags)
+    stored = fetch_stored_keys(session.client, project).keys
+    keys = (
+        make_file_key(name) if is_file_key(name) or (name not in stored and f"./{name}" in stored) else name
+        for name in parsed.args
+    )
+    _store(session, parsed.flags, project, dict.fromkeys(keys))
+
+
+def _import(session: Session, parsed: ParsedArguments) -> None:
+    flags, (path,) = parsed.flags, parsed.args
+    project, data = _select_project(session, flags), _read_input(session, path)
+    session.close()  # the connection may have timed out
+    values = {_choose_key(session, flags, path): data}
+    if DOTENV_KEY in values:
+        is_named = get_explicit_project_name(session, flags)
+        values = parse_import(session, path, data, project="" if is_named else project)
+    elif not data and path == "-":
+        raise CliError("standard input is empty")
+    stored = fetch_stored_values(session.client, project).values
+    if replaced := sorted(key for key, value in values.items() if stored.get(key, value) != value):
+        warning = (
+            f"This will replace the stored value of {format_names(replaced, _MAX_NAMES)} in project {project}"
+        )
+        confirm_destructive_action(session, escape_control_chars(warning), "Continue?")
+    _store(session, flags, project, values)
+
+
+def _choose_key(session: Session, flags: Flags, path: str) -> str:
+    """A file that the Compose files refer to is stored under its own path. Any other has variables."""
+    directory = cwd = get_working_directory(session.env)
+    referenced = set[str]()
+    try:
+        directory = load_project_files(session, flags, (), find_project_files).directory.path
+        if "as" not in flags:
+            referenced = _list_referenced_paths(load_project_files(session, flags, (), read_merged_files))
+    except CliError as error:
+        if not isinstance(error.__cause__, NoProjectFiles) and "as" not in flags:
+            raise CliError(
+                f"{error.message}\nTo import variables without the Compose files, add --as .env"
+            ) from error
+
+    def make_key(base: str, name: str) -> str:
+        return make_file_key(os.path.relpath(os.path.join(base, name), directory))
+
+    if "as" in flags:
+        return make_key(directory, flags.text("as"))
+    key = make_key(cwd, path)
+    return key if key in {make_key(directory, name) for name in referenced} else DOTENV_KEY
+
+
+def _list_referenced_paths(tree: Mapping[str, Value]) -> set[str]:
+    entries = [*as_mapping(tree.get("secrets")).values(), *as_mapping(tree.get("configs")).values()]
+    for service in map(as_mapping, as_mapping(tree.get("services")).values()):
+        for value in map(service.get, ("env_file", "label_file", "volumes")):
+            entries += value if isinstance(value, list) else [value]
+    paths = (as_mapping(entry).get(key, entry) for entry in entries for key in ("file", "path", "source"))
+    return {path for path in paths if isinstance(path, str)}
+
+
+def _list(session: Session, parsed: ParsedArguments) -> None:
+    flags, client = parsed.flags, session.client
+    path, has_values = format_variables_path(_select_project(session, flags)), flags.is_enabled("show-values")
+    stored = msgspec.convert(client.post(f"{path}/read") if has_values else client.get(path), StoredValues)
+    rows = [
+        {
+            "Name": key,
+            "Type": "file" if is_file_key(key) else "variable",
+            "Status": "waiting" if key in stored.waiting else "deployed",
+            "Value": stored.values.get(key, b"").decode(errors="replace"),
+        }
+        for key in stored.keys
+    ]
+    if not flags.is_enabled("quiet"):
+        rows += ({"Name": key, "Type": "sync", "Status": "unreadable"} for key in stored.sync_keys)
+    fields = ("Name", "Type", "Status", *["Value"] * has_values)
+    print_objects(session, COLUMNS, fields, rows, flags, key="Name")
+
+
+group = CommandGroup(
+    "env",
+    {
+        "import": Command(
+            "import",
+            _import,
+            help='Store the variables of an env file, or a secret file ("-" for standard input)',
+            arguments="FILE",
+            flags=(
+                Flag("as", TEXT, "Path in the project that the file stands for", complete="file"),
+                YES,
+                *PROJECT_FLAGS,
+            ),
+            complete="file",
+        ),
+        "ls": Command(
+            "ls",
+            _list,
+            help="List the stored variables and files",
+            flags=(FORMAT, QUIET, Flag("show-values", SWITCH, "Also show the values"), *PROJECT_FLAGS),
+            aliases=("list",),
+        ),
+        "set": Command(
+            "set",
+            _set,
+            help="Store variables, reading an omitted value from standard input",
+            arguments="NAME[=VALUE]...",
+            flags=(YES, *PROJECT_FLAGS),
+        ),
+        "unset": Command(
+            "unset",
+            _unset,
+            help="Remove stored variables or files",
+            arguments="NAME...",
+            flags=(YES, *PROJECT_FLAGS),
+        ),
+    },
+    help="Manage the variables that the cluster stores for the project",
+    flags=PROJECT_FLAGS,
+    scope="cluster",
+)

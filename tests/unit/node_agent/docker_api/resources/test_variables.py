@@ -1,0 +1,116 @@
+"""Stored variables give nobody new rights, and every deployment has the current ones."""
+
+import msgspec
+import pytest
+
+from manager.access.teams.variables import get_environment
+from manager.controlapi.control import dry_run_command
+from shoal.deploy.plan import MEMBER_VALUES, VARIABLES_CHANGED
+from shoal_common.api.access.teams import PutTeam, RemoveTeam, Team
+from shoal_common.api.commands import ChangeTeams, ChangeVariables, CreateSecret, SetStackRepository
+from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Cluster
+from shoal_common.api.specs import SecretSpec
+from shoal_common.api.stacks.gitops import GitOpsState, Repository
+from shoal_common.api.stacks.local_files import LocalFile, LocalFiles
+from shoal_common.api.stacks.variables import StoredUse
+from testkit.snapshots import snapshot_with
+from tests.unit.node_agent.docker_api.resources.plan_rig import plan_rig, project_manifest, with_file
+
+pytestmark = pytest.mark.slow
+PATH = "/shoal/stacks/shop/variables"
+PLAIN = "services: {web: {image: web}, db: {image: db}}"
+RESTRICTED = "services: {web: {image: web, cap_add: [SYS_ADMIN]}, db: {image: db}}"
+
+
+async def store(rig, user, value=b"1"):
+    return await rig.send("POST", PATH, {"Values": {"KEY": value}}, user)
+
+
+def render(rig, text, **policies):
+    use = StoredUse(change_id=get_environment(rig.snapshot, "shop").change_id)
+    return with_file(project_manifest(text, **policies), stored=use)
+
+
+async def list_readers(rig):
+    users = ("admin", "ann", "vic", "bob")
+    return [user for user in users if (await rig.send("POST", f"{PATH}/read", None, user)).status == 200]
+
+
+async def test_deployment_with_earlier_values_or_none_is_rejected(tmp_path):
+    async with plan_rig(tmp_path) as rig:
+        await store(rig, "ann")
+        earlier = render(rig, PLAIN)
+        await store(rig, "ann", b"2")
+        for manifest in (earlier, project_manifest(PLAIN)):
+            assert (await rig.try_apply(manifest, "ann")).body["code"] == VARIABLES_CHANGED
+        assert not rig.snapshot.services
+
+
+async def test_change_waits_until_every_service_is_deployed(tmp_path):
+    async with plan_rig(tmp_path) as rig:
+        for value, only, waiting in ((b"1", None, []), (b"2", ("web",), ["KEY"]), (b"2", None, [])):
+            await store(rig, "ann", value)
+            await rig.apply(render(rig, PLAIN, only=only), "ann")
+            listing = (await rig.send("GET", PATH)).body
+            assert (listing["Waiting"], listing["Values"]) == (waiting, {})
+
+
+async def test_removing_a_restricted_service_does_not_open_the_variables(tmp_path):
+    async with plan_rig(tmp_path) as rig:
+        await store(rig, "admin")
+        assert await list_readers(rig) == ["admin", "ann"]
+        await rig.apply(render(rig, RESTRICTED))
+        assert (await rig.send("DELETE", "/services/shop_web", None, "ann")).status == 200
+        await rig.apply(render(rig, PLAIN), "ann", confirmations=("drift",))
+        assert await list_readers(rig) == ["admin"]
+        assert (await store(rig, "ann", None)).body["code"] == "restricted_variables"
+        await rig.apply(render(rig, PLAIN))
+        assert await list_readers(rig) == ["admin", "ann"]
+
+
+async def test_sync_closes_the_variables_and_its_own_files_stay_unreadable(tmp_path):
+    data = msgspec.msgpack.encode(LocalFiles(files={".env": LocalFile(data=b"OLD=1")}))
+    sync = GitOpsState(repository=Repository(url="https://localhost/a", path="a.yml", local_files="files"))
+    async with plan_rig(tmp_path) as rig:
+        await rig.swarm.execute(CreateSecret(id="files", spec=SecretSpec(name="files", data=data)))
+        await rig.swarm.execute(SetStackRepository(request_id="sync", name="shop", following=sync))
+        assert (await store(rig, "ann")).body["code"] == "restricted_variables"
+        await store(rig, "admin")
+        assert await list_readers(rig) == ["admin"]
+        read = (await rig.send("POST", f"{PATH}/read")).body
+        assert (read["Values"], read["SyncKeys"]) == ({"KEY": "MQ=="}, [".env"])
+
+
+async def test_administrator_is_asked_once_before_a_members_value_meets_a_restricted_setting(tmp_path):
+    async with plan_rig(tmp_path) as rig:
+        await store(rig, "ann")
+        await rig.apply(render(rig, PLAIN))
+        assert (await rig.try_apply(render(rig, RESTRICTED))).body["code"] == "confirmation_required"
+        await rig.apply(render(rig, RESTRICTED), confirmations=(MEMBER_VALUES,))
+        await rig.apply(render(rig, RESTRICTED.replace("SYS", "NET")))
+
+
+@pytest.mark.parametrize(
+    ("handover", "successor"),
+    [
+        (RemoveTeam(name="a"), "a"),
+        (RemoveTeam(name="a"), "b"),
+        (PutTeam(team=Team(name="a", stacks=("sh*",))), "b"),
+    ],
+)
+def test_next_team_starts_without_variables(handover, successor):
+    def create(name):
+        return PutTeam(team=Team(name=name, stacks=("shop",)), is_new=True)
+
+    snapshot, seen = snapshot_with(Cluster(id="c", feature_level=FEATURE_LEVEL)), []
+    for command in (
+        ChangeVariables(request_id="1", name="shop", values={"OLD": b"1"}),
+        ChangeTeams(request_id="2", change=create("a")),
+        ChangeTeams(request_id="3", change=handover),
+        ChangeTeams(request_id="4", change=create(successor)),
+        ChangeVariables(request_id="5", name="shop", values={"NEW": b"1"}),
+    ):
+        snapshot, _ = dry_run_command(snapshot, command)
+        seen.append([*get_environment(snapshot, "shop").values])
+    assert seen == [["OLD"], ["OLD"], ["OLD"], [], ["NEW"]]
