@@ -166,7 +166,11 @@ class Healing:
                     self._world.is_stack_edited = True
                 yield f"{name} has a bad spec"
             elif self._is_paused_by_engine_crash(service):
-                problems = (one for one in self._list_problems() if one["Code"] == "update_paused")
+                problems = (
+                    one
+                    for one in self._list_problems()
+                    if one["Code"] in ("update_paused", "rollback_withheld")
+                )
                 if problem := next((one for one in problems if service["ID"] in one["IDs"]), None):
                     self._run_remedy(problem)
                 yield f"an engine crash paused the update of {name}"

@@ -99,21 +99,23 @@ def _explain_hold(snapshot: Snapshot, service: Service, held: RollbackDecision, 
 def list_ways_out(snapshot: Snapshot, stack: str) -> list[str]:
     """Return how to go forward and back if the stack's release is held, or else nothing."""
     held = [service for _, service in sorted(snapshot.services_of_stack(stack).items()) if get_hold(service)]
-    if not held and not _is_stack_held(snapshot, stack):
+    decision = get_hold(held[0]) if held else None
+    if not (reason := decision.error if decision else _explain_stack_hold(snapshot, stack)):
         return []
     back = _suggest_way_back(snapshot, held[0]) if held else suggest_stack_rollback(snapshot, stack)
     return [
-        f"The release is held. To go forward, {_describe_way_forward(held)}",
+        f"The release is held, because {reason}. To go forward, {_describe_way_forward(held)}",
         f"To go back, run `{back.command}`" if back else f"To go back, {_REDEPLOY}",
     ]
 
 
-def _is_stack_held(snapshot: Snapshot, stack: str) -> bool:
-    """Return True if the stack's revision has failed, and the rollback that it asked for was withheld."""
+def _explain_stack_hold(snapshot: Snapshot, stack: str) -> str:
+    """Return why the rollback that the stack's failed revision asked for was withheld, or ""."""
     revision = snapshot.current_revision(stack)
     if revision is None or snapshot.deployments[revision.id].state is not DeploymentState.FAILED:
-        return False
-    return choose_rollback(snapshot, snapshot.deployments[revision.id]).is_held
+        return ""
+    choice = choose_rollback(snapshot, snapshot.deployments[revision.id])
+    return choice.obstacle if choice.is_held else ""
 
 
 def _describe_way_forward(held: Sequence[Service]) -> str:
@@ -146,6 +148,7 @@ def _explain_service_rollback(snapshot: Snapshot, problem: Problem, problems: _P
         item for item in problems.items if item.code != _ROLLED_BACK or item.ids[0] not in follower_ids
     ]
     notes = [f"{_list_names(followers)} went back with it"] if followers else []
+    notes += _note_kept_databases(snapshot, service.spec.labels.get(STACK_LABEL, ""))
     if release is not None and (stayed := [*_iter_remaining(snapshot, release, members)]):
         notes.append(f"{_list_names(stayed)} stayed on revision {release.number}")
     _add_migrations(
@@ -175,7 +178,7 @@ def _iter_remaining(snapshot: Snapshot, release: Revision, services: Sequence[Se
 
 def _explain_stack_rollback(snapshot: Snapshot, problem: Problem, problems: _Problems) -> None:
     current = snapshot.current_revision(str(problem.details["stack"]))
-    if current is not None and _is_stack_held(snapshot, current.stack):
+    if current is not None and _explain_stack_hold(snapshot, current.stack):
         back = suggest_stack_rollback(snapshot, current.stack)
         problems.items[problems.items.index(problem)] = replace(
             problem,
@@ -188,16 +191,21 @@ def _explain_stack_rollback(snapshot: Snapshot, problem: Problem, problems: _Pro
     if current is None or (failed := find_rollback_cause(snapshot, current)) is None:
         return
     release = snapshot.revisions[failed.id]
-    target = snapshot.revisions.get(revision_id(current.stack, current.options.rollback_to))
-    kept = {} if target is None else find_downgrades(snapshot, target)
     _add_migrations(
         snapshot,
         problem,
         problems,
-        [f"{format_name_list([*kept])} stayed on revision {release.number}"] if kept else [],
+        _note_kept_databases(snapshot, current.stack),
         release=release,
         service_ids={*failed.services.values()},
     )
+
+
+def _note_kept_databases(snapshot: Snapshot, stack: str) -> list[str]:
+    current = snapshot.current_revision(stack)
+    target = current and snapshot.revisions.get(revision_id(stack, current.options.rollback_to))
+    kept = find_downgrades(snapshot, target) if target else {}
+    return [f"{name} was not rolled back, because {reason}" for name, reason in kept.items()]
 
 
 def _add_migrations(

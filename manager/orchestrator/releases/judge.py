@@ -9,6 +9,7 @@
 A deployment takes over the verdict on its services. See docs/design/deployments.md.
 """
 
+from collections.abc import Hashable
 from functools import partial
 
 from msgspec.structs import replace
@@ -55,7 +56,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, UpdateStatus
 from shoal_common.api.services.progress import ProgressCode
 from shoal_common.api.services.rollback_decisions import RollbackOutcome
-from shoal_common.api.specs import SECOND
+from shoal_common.api.specs import SECOND, STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentState, Revision
 from shoal_common.api.states import UpdateState
 from shoal_common.api.update_codes import UpdateCode, UpdateFailure
@@ -71,6 +72,7 @@ class Judge:
     def __init__(self, context: ReconcileContext, state: ReleaseState) -> None:
         self.state = state
         self._context, self._snapshot, self._now = context, context.snapshot, context.timestamp.monotonic
+        self._excuses: dict[Hashable, bool] = {}
 
     def plan(self, service: Service) -> bool:
         """Act on a release that stalls or fails. Return True if the service was modified."""
@@ -167,9 +169,16 @@ class Judge:
             if {*list_other_changes(snapshot, service)} <= {*list_jobs(snapshot, revision)}:
                 return True
         is_deployed = revision is not None and service.state_version <= revision.version
-        return has_excuse(
-            snapshot, service, revision.created_at if revision and is_deployed else service.update_started_at
+        since = revision.created_at if revision and is_deployed else service.update_started_at
+        # A release that breaks many services of a stack must not scan that stack for each of them.
+        neighbors = (
+            service.spec.labels.get(STACK_LABEL),
+            *(item.target for item in service.spec.task_template.networks),
         )
+        relations = (service.extensions.depends_on, *snapshot.dependents_of(service.spec.name))
+        if (key := (since, service.state_version, neighbors, relations)) not in self._excuses:
+            self._excuses[key] = has_excuse(snapshot, service, since)
+        return self._excuses[key]
 
     def _has_failing_reserve(self, service: Service) -> bool:
         """A reserve that has just been restarted may merely be between two crashes."""
@@ -197,7 +206,7 @@ class Judge:
         if probation.ends_at <= self._now:
             return self._end_probation(service, probation, is_own=is_own)
         self._context.requeue_at(probation.get_wake_time(self._now), service.id)
-        if failure is None or not self._has_heartbeats(service, failure.since):
+        if failure is None or not (get_hold(service) or self._has_heartbeats(service, failure.since)):
             return False
         reason = f"because {' '.join(failure.message.split())[: update_deadline.MAX_CAUSE_LENGTH]}"
         # A stack that can't go back still needs its reserve.

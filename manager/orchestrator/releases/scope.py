@@ -9,7 +9,7 @@ from manager.queries.services.image_versions import is_automatic_update
 from manager.queries.services.references import ROLLBACK
 from manager.queries.stacks.revisions import find_service_revision
 from manager.store.snapshot import Snapshot
-from shoal_common.api.objects import Service
+from shoal_common.api.objects import PastSpec, Service
 from shoal_common.api.services.hooks import pre_start_job_name
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentSource, DeploymentState, Revision
@@ -45,16 +45,24 @@ def list_other_changes(snapshot: Snapshot, service: Service) -> list[str]:
     They count from the end of the version that it would restore, which can be several failed releases ago.
     """
     target = (service.previous_spec or service.spec).task_template
-    since = next((past.at for past in service.history if past.spec.task_template == target), 0)
+    past = next((past for past in service.history if past.spec.task_template == target), None)
     group = [service, *list_followers(snapshot, service)]
     own = {member.spec.name for member in group}
     changes = {pre_start_job_name(member.spec.name) for member in group if member.extensions.pre_start}
     for revision in snapshot.revisions_of(service.spec.labels.get(STACK_LABEL, "")):
-        if (revision.changed_at or revision.created_at) >= since:
+        if past is None or _is_later(revision, past):
             summary = revision.summary
             changes |= {*summary.created, *summary.updated, *summary.removed} - own
             changes.update(list_jobs(snapshot, revision), (f"the files of {name}" for name in summary.files))
     return sorted(changes)
+
+
+def _is_later(revision: Revision, past: PastSpec) -> bool:
+    if revision.options.source is DeploymentSource.DRIFT:
+        return revision.changed_at >= past.at
+    # A revision's new secret or config can reach the service after the commit.
+    has_replaced = revision.version > past.version and past.spec.name in revision.summary.updated
+    return revision.created_at >= past.at or (has_replaced and past.spec.name not in revision.summary.files)
 
 
 def list_jobs(snapshot: Snapshot, revision: Revision) -> list[str]:

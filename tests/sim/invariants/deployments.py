@@ -170,6 +170,7 @@ class DeploymentChecker:
                 and not is_forbidden
                 and not self._has_only_identical_targets(before, new)
                 and not self._would_downgrade(before, new)
+                and not self._would_drop_access(before, new)
                 and new.finished_at != old.finished_at  # otherwise, the next revision ended its probation
             ):
                 expected.append(old.number)
@@ -201,6 +202,15 @@ class DeploymentChecker:
             f"{name} has started" in failed.message
             for target in self._revisions.values()
             for name in _list_upgraded(snapshot, target)
+        )
+
+    def _would_drop_access(self, snapshot, failed):
+        """Only a stack with a website or a port on one address can be held for this."""
+        services = get_services(snapshot).values()
+        if " would lose " in failed.message:
+            return any(service.extensions.web for service in services)
+        return " would no longer be limited " in failed.message and any(
+            port.host_ip for service in services if service.endpoint for port in service.endpoint.ports
         )
 
     def _has_only_identical_targets(self, snapshot, failed):

@@ -164,3 +164,14 @@ async def test_crashes_do_not_erase_the_proof_that_a_database_was_ready(rig):
     rig.outage = "crash"
     await sleep(30)
     assert list_default_downgrades(rig.snapshot, "shop") == ["shop_db"]
+
+
+@pytest.mark.parametrize("case", [None, ROLLS_BACK], ids=["stack", "service first"])
+@with_rig
+async def test_status_names_the_database_that_a_rollback_kept(rig, case):
+    images = (("v1", "v1"), ("crash-3", "v2"))
+    await release(
+        rig, *([service("web", app, update_config=case), with_volume("db", db)] for app, db in images)
+    )
+    (problem,) = status(rig.snapshot, at=rig.clock.wall()).problems
+    assert mentions(problem.context, "shop_db")

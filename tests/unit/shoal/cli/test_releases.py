@@ -185,3 +185,18 @@ def test_history_of_an_older_daemon_fits_80_columns_without_losing_text():
     change = "".join(line[header.index("CHANGE") :] for line in lines).replace(" ", "")
     assert cause.replace(" ", "") in change
     assert row["CommitSubject"] in change
+
+
+@pytest.mark.slow
+def test_plan_and_outcome_agree_on_whether_a_failure_would_be_held(shoal, name):
+    def up(*builds):
+        web, worker = (f"web@sha256:{build:064}" for build in builds)
+        write_file(name, web, **{"x-shoal": {"web": [f"{name}.example.org=80"]}})
+        project = json.loads(Path("compose.yaml").read_text())
+        project["services"]["worker"] = {"image": worker, "stop_grace_period": "1ms"}
+        Path("compose.yaml").write_text(json.dumps(project))
+        output = shoal("up -d")
+        return "held if" in output, "holds it" in output
+
+    assert up(1, 1) == up(2, 2) == (False, False)
+    assert up(3, 4) == (True, True)
