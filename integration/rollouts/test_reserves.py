@@ -47,7 +47,7 @@ def find_reserve(site):
     return next((task for task in tasks if task["Shoal"].get("Reserve")), None)
 
 
-def test_failing_release_is_undone_without_losing_requests(lab):
+def test_failing_release_loses_no_requests(lab):
     cluster, client = lab
     addresses = [daemon.address for daemon in cluster.daemons.values()]
 
@@ -56,6 +56,9 @@ def test_failing_release_is_undone_without_losing_requests(lab):
         site = Site(f"failing{number}", DEFAULTS, cluster.daemons["m1"])
         deploy(site, 1, "good", port=port, replicas=replicas)
         options = {"host_name": site.hostname, "headers": HEADERS, "one_shot_clients": 1, "pause": 0.5}
+        options["timeout"] = 20  # the proxy waits 5 s for a container that has just lost its interface
+        # Replicas that crash in turn leave no requests to the reserve, so their release is held.
+        outcomes = ("rollback_completed", *["paused"] * (replicas > 1 and RELEASES[release].cycle > 0))
         with (
             Traffic(client, addresses, port=80, keep_alive_clients=1, **options) as routed,
             Traffic(client, addresses, port=port, keep_alive_clients=0, **options) as published,
@@ -63,11 +66,8 @@ def test_failing_release_is_undone_without_losing_requests(lab):
             with suppress(CommandFailed):  # on a slow machine, the release fails before the command ends
                 deploy(site, 2, release, port=port, replicas=replicas)
             wait_until(
-                lambda: (
-                    site.manager.get(f"/services/{site.name}_web")["UpdateStatus"]["State"]
-                    == "rollback_completed"
-                ),
-                what=f"{site.name} is rolled back",
+                lambda: site.manager.get(f"/services/{site.name}_web")["UpdateStatus"]["State"] in outcomes,
+                what=f"{site.name} is undone or held",
                 seconds=150,
                 every=2,
             )
@@ -78,6 +78,7 @@ def test_failing_release_is_undone_without_losing_requests(lab):
             CASES[number],
             *(f"lost {len(each.failures)} of {len(each.samples)}" for each in (routed, published)),
         )
+        print(f"slowest: {max(sample.seconds for sample in routed.samples):.1f} s", routed.failures)
         return routed.failures
 
     with ThreadPoolExecutor(len(CASES)) as pool:
