@@ -57,8 +57,10 @@ def earlier_results_still_hold(site):
 @contextmanager
 def restarting_nothing(site):
     def list_containers():
-        script = "shoal ps -q | xargs -r shoal inspect -f '{{.Name}} {{.State.StartedAt}}' | sort"
-        return [site.servers[name].run(script) for name in site.nodes]
+        """Return each replica's newest container, because an earlier release's reserve can end at any time."""
+        script = "shoal ps -q | xargs -r shoal inspect -f '{{.State.StartedAt}} {{.Name}}'"
+        rows = sorted(row for name in site.nodes for row in site.servers[name].run(script).splitlines())
+        return {row.partition(" ")[2].rsplit(".", 1)[0]: row for row in rows}
 
     before = list_containers()
     yield
