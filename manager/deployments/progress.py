@@ -52,6 +52,7 @@ from manager.queries.services.stopped import is_stopped
 from manager.queries.storage.file_deliveries import is_awaiting_files, iter_tree_mounts
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
+from manager.web.version_rules import is_access_deferred
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.ids import Id
 from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT, format_port_list
@@ -111,6 +112,7 @@ class ServiceProgress(Struct, frozen=True, kw_only=True, gc=False):
             UpdateCode.DISRUPTION_BUDGET,
             ProgressCode.MONITORING_ERRORS,
             ProgressCode.AWAITING_CLIENTS,
+            ProgressCode.AWAITING_OLD_TASKS,
         )
 
 
@@ -549,6 +551,9 @@ def _describe_running(
         return replace(
             progress, code=str(ProgressCode.MONITORING_ERRORS), message="monitoring the HTTP error rate"
         )
+    if not progress.has_reserve and is_access_deferred(snapshot, service):
+        message = "waiting for the old tasks to stop, whose access rules still apply"
+        return replace(progress, code=str(ProgressCode.AWAITING_OLD_TASKS), message=message)
     return replace(progress, state=ProgressState.HEALTHY, message=healthy_message)
 
 

@@ -199,7 +199,7 @@ def get_backend_rewrites(service: Service, task: Task) -> tuple[Rewrite, ...]:
     if own is None or own.web is None or not has_rewrite_changes(service):
         return ()
     return tuple(
-        (route.address, *rewrite)
+        (route.address, route.matches, *rewrite)
         for route in get_allocated_routes(service)
         if route.port and (rewrite := _find_rewrite(own.web, route)) != _find_rewrite(Web(), route)
     )

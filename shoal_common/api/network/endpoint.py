@@ -134,8 +134,8 @@ class DataKey(Value, frozen=True, kw_only=True):
 
 
 # -- Services ------------------------------------------------------------------------------------------------
-Rewrite = tuple[str, tuple[str, ...], str]
-"""(route address, `WebRules.strip`, `WebRules.add`)"""
+Rewrite = tuple[str, str, tuple[str, ...], str]
+"""(route address, `WebRoute.matches`, `WebRules.strip`, `WebRules.add`)"""
 
 
 def format_port_key(protocol: str, published_port: int) -> str:

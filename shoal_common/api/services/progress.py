@@ -39,6 +39,8 @@ class ProgressCode(enum.StrEnum):
     """Not a failure, because a node may join or free up capacity."""
     MONITORING_ERRORS = "monitoring_error_rate"
     """All replicas are updated, but HTTP errors can still fail the update."""
+    AWAITING_OLD_TASKS = "awaiting_old_tasks"
+    """The update grants access, which applies when the old tasks have stopped."""
     AWAITING_CLIENTS = "awaiting_clients"
     """An old task is kept for clients on a node that is restarting or silent."""
     NO_TASKS = "no_tasks"

@@ -38,8 +38,8 @@ def resolve_site(service: ServiceEndpoint) -> WebSite | None:
 
 def _resolve_route(route: WebRoute, selected: Protocols) -> WebRoute:
     protocols, rewrites = selected
-    for address, strip, add in rewrites:
-        if address == route.address and (route.rules or route.port):
+    for address, matches, strip, add in rewrites:
+        if (address, matches) == (route.address, route.matches) and (route.rules or route.port):
             rules = replace(route.rules or WebRules(port=route.port), strip=strip, add=add)
             route = replace(route, port=0, rules=rules)
     return replace(route, protocol=dict(protocols).get(route.address, route.protocol))

@@ -303,3 +303,17 @@ async def test_failed_release_is_undone_unless_that_would_drop_a_rule(rig, case)
     releases.verify()
     is_safe = keeps_all(releases.doors["v1"], releases.doors["missing"])
     assert (rig.image("web"), rig.serving("web")) == ("v1" if is_safe else "missing", ["v1"])
+
+
+@with_rig
+async def test_release_that_grants_access_has_no_reserve_and_waits_for_the_old_task(rig):
+    await prepare(rig)
+    await deploy_all(rig, site("v1", auth="ann"))
+    next_status = rig._next_status
+    rig._next_status = lambda task, image: None if image == "v1" else next_status(task, image)
+    await rig.deploy(site("v2"), rollback_on_failure=True)
+    await sleep(10)
+    assert (rig.states[-1], SECRETS[get_site(rig).users]) == ("running", "ann")
+    rig._next_status = next_status
+    await sleep(10)
+    assert (rig.states[-1], rig.serving("web"), get_site(rig).users) == ("successful", ["v2"], ())
