@@ -28,6 +28,7 @@ from shoal.deploy.deployed import (
 )
 from shoal.deploy.progress import Result, Target, Tracker, WaitOptions
 from shoal.deploy.project import lifecycle
+from shoal.deploy.service_order import get_dependencies, with_dependencies
 from shoal.deploy.wait import fetch_progress
 from shoal_common.api.services.progress import ProgressCode, ProgressState
 from shoal_common.text.escape import escape_control_chars
@@ -150,9 +151,7 @@ class Run:
 
     def _is_preparation(self, name: str) -> bool:
         """Return True for a service, such as a migration, whose successful exit lets another one start."""
-        return any(
-            lifecycle.get_dependencies(self._project, other).get(name) == _COMPLETED for other in self._names
-        )
+        return any(get_dependencies(self._project, other).get(name) == _COMPLETED for other in self._names)
 
     def _find_obstacle(self, name: str, results: Mapping[str, Result]) -> str:
         """Return why the service will not run as it was deployed, or an empty string."""
@@ -162,7 +161,7 @@ class Run:
             return f"{name}: {row.message}"
         if has_started or row.state != ProgressState.WAITING:
             return ""
-        for other, condition in lifecycle.get_dependencies(self._project, name).items():
+        for other, condition in get_dependencies(self._project, name).items():
             if other not in results:
                 return f"{name}: {row.message}"
             result = results[other]
@@ -198,7 +197,7 @@ def run_until_exit(
     """
     if policy.exit_code_from in project.services.keys() - names:
         names = [*names, policy.exit_code_from]
-    services = lifecycle.with_dependencies(project, {name: project.services[name] for name in names})
+    services = with_dependencies(project, {name: project.services[name] for name in names})
     keys = {service["ID"]: name for name, service in services.items()}
     targets = {name: Target(item["ID"], item["Version"]["Index"]) for name, item in services.items()}
     run, nodes = Run(project, names, policy, earlier), NameCache(session.client, resolve=True)

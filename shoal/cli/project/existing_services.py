@@ -31,6 +31,7 @@ from shoal.deploy.planner.exited_services import needs_restart
 from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project import lifecycle, removal
 from shoal.deploy.project.render import UpOptions
+from shoal.deploy.service_order import get_dependencies, with_dependencies
 from shoal_common.api.services import replicas
 from shoal_common.api.stacks.project_data import build_stopped_spec
 from shoal_common.text.suggestion import Suggestion
@@ -77,8 +78,7 @@ def find_reruns(project: DeployedProject, selected: Collection[str], flags: Flag
     return [
         name
         for name, service in services.items()
-        if name in jobs
-        or (lifecycle.is_stopped(service) and jobs & lifecycle.get_dependencies(project, name).keys())
+        if name in jobs or (lifecycle.is_stopped(service) and jobs & get_dependencies(project, name).keys())
     ]
 
 
@@ -103,7 +103,7 @@ class Resumption:
             fetch_deployed_project(session, project.model.name),
             select_services(project, parsed),
         )
-        ordered = lifecycle.with_dependencies(deployed, deployed.services)
+        ordered = with_dependencies(deployed, deployed.services)
         self._services = {name: service for name, service in ordered.items() if name in selected}
         tasks = fetch_project_tasks(session, deployed, [ProjectTarget(name) for name in self._services])
         reruns = find_reruns(deployed, selected, parsed.flags) if is_test_run(parsed.flags) else ()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from itertools import groupby
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +26,7 @@ from shoal.deploy.deployed import (
     fetch_project_tasks,
     is_reserve,
 )
+from shoal.deploy.service_order import plan_stop_order
 from shoal_common.api.features import REMOTE_SIGNALS
 from shoal_common.api.services.exit_reasons import PRE_STOP_ENDED, PRE_STOP_FAILED
 from shoal_common.api.stacks.project_data import (
@@ -69,44 +69,6 @@ def build_restarted_spec(spec: Mapping[str, Any]) -> dict[str, Any]:
     template = updated["TaskTemplate"]
     template["ForceUpdate"] = int(template.get("ForceUpdate") or 0) + 1
     return updated
-
-
-def with_dependencies(project: DeployedProject, services: Mapping[str, Json]) -> dict[str, Json]:
-    """Return the services and their transitive dependencies in the project, dependencies first."""
-    ordered: dict[str, Json] = {}
-    seen = set[str]()
-
-    def add(names: Iterable[str]) -> None:
-        for name in names:
-            if name in project.services and name not in seen:
-                seen.add(name)
-                add(get_dependencies(project, name))
-                ordered[name] = project.services[name]
-
-    add(services)
-    return ordered
-
-
-def get_dependencies(project: DeployedProject, name: str) -> dict[str, str]:
-    """Map a deployed service's dependencies to their conditions."""
-    depends_on = (project.services[name].get("Shoal") or {}).get("DependsOn") or ()
-    return {
-        str(other["Service"]).removeprefix(f"{project.name}_"): other.get("Condition", "")
-        for other in depends_on
-    }
-
-
-def plan_stop_order(project: DeployedProject, names: Collection[str]) -> list[list[str]]:
-    """Group services into batches, with dependents before their dependencies.
-
-    Transitive dependencies through services outside `names` are honored.
-    """
-    depth = dict.fromkeys(project.services, 0)
-    for name in reversed(with_dependencies(project, project.services)):
-        for other in get_dependencies(project, name):
-            if other in depth:
-                depth[other] = max(depth[other], depth[name] + 1)
-    return [list(batch) for _, batch in groupby(sorted(names, key=depth.__getitem__), depth.__getitem__)]
 
 
 def find_restart_dependents(recreated: Collection[str], project: Project) -> dict[str, str]:

@@ -30,12 +30,7 @@ from shoal.deploy.planner.api import HttpApi
 from shoal.deploy.planner.existing import fetch_stored_file
 from shoal.deploy.project.files.sources import Checkout, format_project_path
 from shoal.deploy.project.files.state import format_volume_name
-from shoal.deploy.project.lifecycle import (
-    has_pre_stop_hooks,
-    plan_stop_order,
-    stop_services,
-    wait_for_tasks_to_exit,
-)
+from shoal.deploy.project.lifecycle import has_pre_stop_hooks, stop_services, wait_for_tasks_to_exit
 from shoal.deploy.project.mount_sources import collect_mount_sources
 from shoal.deploy.removal import (
     remove_objects,
@@ -43,6 +38,7 @@ from shoal.deploy.removal import (
     remove_stack_file,
     retry_while_in_use,
 )
+from shoal.deploy.service_order import plan_stop_order
 from shoal_common.api.images.images import DIRECTORY_IMAGE_LABEL, directory_image_tag
 from shoal_common.api.stacks.project_data import format_tree_claim, is_tree_volume
 from shoal_common.api.states import NODE_LEFT_MESSAGE

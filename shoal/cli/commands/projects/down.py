@@ -32,8 +32,8 @@ from shoal.deploy.deployed import (
     fetch_project_tasks,
 )
 from shoal.deploy.project import removal
-from shoal.deploy.project.lifecycle import get_dependencies
 from shoal.deploy.project.stored_values import fetch_stored_keys, store_values
+from shoal.deploy.service_order import get_dependencies
 from shoal_common.api.features import COMPOSE_COMMANDS
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.compose.files import NoProjectFiles

@@ -47,6 +47,7 @@ from shoal.deploy.deployed import (
 from shoal.deploy.planner.exited_services import filter_services_to_restart, has_exited
 from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project import lifecycle
+from shoal.deploy.service_order import plan_stop_order, with_dependencies
 from shoal_common.api.images.images import directory_image_tag
 from shoal_common.api.services.progress import RESTART_STABILITY_PERIOD
 from shoal_common.api.stacks.project_data import is_tree_volume
@@ -183,7 +184,7 @@ def _add_dependencies(
         if outline is not None and services.keys() <= outline.active:
             active = {name: service for name, service in project.services.items() if name in outline.active}
             project = project._replace(services=active)
-    return lifecycle.with_dependencies(project, services)
+    return with_dependencies(project, services)
 
 
 def _fetch_start_specs(
@@ -255,7 +256,7 @@ def _restart_services(
     specs = {name: lifecycle.build_restarted_spec(project.services[name]["Spec"]) for name in names}
     if _deploy_file_edits(session, parsed, project, "Restarting", specs, local_project=local_project):
         return
-    batches = lifecycle.plan_stop_order(project, specs)
+    batches = plan_stop_order(project, specs)
     while batches:
         batch = batches.pop()
         skipped = ", ".join(name for later in reversed(batches) for name in later)

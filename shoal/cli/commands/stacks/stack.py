@@ -25,9 +25,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags.key_values import FILTER, group_filters
 from shoal.client.flags.parser import SWITCH, Flag, ParsedArguments
 from shoal.client.util.names import natural_sort_key
-from shoal.client.waiting import Waiter
 from shoal.deploy.stack_name import validate_stack_name
-from shoal_common.text.suggestion import Suggestion
 from stack_specs.names import NAMESPACE_LABEL
 
 HEADERS = {
@@ -40,7 +38,6 @@ HEADERS = {
 LISTING = Listing(HEADERS, ("Name", "Services"))
 GITOPS_LISTING = LISTING._replace(default_fields=("Name", "Services", "Commit", "Repository", "Problem"))
 """Listing used when any stack syncs from a Git repository."""
-TERMINAL_STATES = frozenset(("complete", "shutdown", "failed", "rejected", "remove", "orphaned"))
 
 
 # -- ls, ps and services -------------------------------------------------------------------------------------
@@ -111,11 +108,11 @@ def _add_stack_filter(user_filters: dict[str, list[str]], stack: str) -> dict[st
 # -- rm ------------------------------------------------------------------------------------------------------
 def _rm(session: Session, parsed: ParsedArguments) -> None:
     """Remove stacks and wait for their tasks to stop. As in Docker, volumes are preserved."""
-    from shoal.deploy.removal import remove_stack  # noqa: PLC0415 - only needed by `stack rm`
+    from shoal.deploy.removal import remove_stack, wait_for_stack_removal  # noqa: PLC0415 - only needed by `stack rm`
 
     errors = []
     for name in map(validate_stack_name, parsed.args):
-        removed = remove_stack(session, name)
+        removed = remove_stack(session, name, in_order=not parsed.flags.is_enabled("detach"))
         if removed is None:
             session.warn(f"Nothing found in stack: {name}")
         elif not removed:
@@ -127,34 +124,6 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
             )
     if errors:
         raise CliError("\n".join(errors))
-
-
-def wait_for_stack_removal(session: Session, stack: str) -> int:
-    """Wait until the stack's tasks have stopped, which frees their ports and volumes for the next deploy.
-
-    Doesn't wait for tasks on nodes that are down. Returns the number of such tasks.
-    """
-    client, filters = session.client, {"label": [f"{NAMESPACE_LABEL}={stack}"]}
-    ongoing = (
-        f"Stack {stack} was removed, and its tasks are still stopping. To follow them, run "
-        f"`{Suggestion('stack ps', stack)}`"
-    )
-    with Waiter(session, ongoing) as waiter:
-        while True:
-            tasks = waiter.poll(lambda: client.list("/tasks", filters))
-            remaining = [task for task in tasks if _get_state(task) not in TERMINAL_STATES]
-            if not remaining:
-                return 0
-            nodes = waiter.poll(lambda: client.list("/nodes"))
-            down = {node["ID"] for node in nodes if _get_state(node) == "down"}
-            if all(task.get("NodeID") in down for task in remaining):
-                return len(remaining)
-            waiter.pause()
-
-
-def _get_state(item: Json) -> str:
-    """Return the state of a task or node."""
-    return str((item.get("Status") or {}).get("State") or "")
 
 
 # -- command definitions -------------------------------------------------------------------------------------

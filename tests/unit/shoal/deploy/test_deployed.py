@@ -20,13 +20,8 @@ from shoal.deploy.deployed import (
     label_overlapping_tasks,
     select_current_tasks,
 )
-from shoal.deploy.project.lifecycle import (
-    build_restarted_spec,
-    build_started_spec,
-    is_stopped,
-    plan_stop_order,
-    with_dependencies,
-)
+from shoal.deploy.project.lifecycle import build_restarted_spec, build_started_spec, is_stopped
+from shoal.deploy.service_order import plan_stop_order, with_dependencies
 from shoal_common.api.stacks.project_data import build_stopped_spec
 from testkit.assertions import GoldenTable
 

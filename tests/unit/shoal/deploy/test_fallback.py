@@ -8,7 +8,6 @@ from typing import Any, cast
 
 import pytest
 
-from shoal.cli.commands.stacks.stack import wait_for_stack_removal
 from shoal.cli.commands.stacks.stack_deploy import deploy as deploy_command
 from shoal.cli.commands.stacks.stack_deploy import describe_ignored_flags
 from shoal.cli.session import Session
@@ -17,7 +16,7 @@ from shoal.client.flags.parser import parse_args
 from shoal.deploy.fallback import deploy_stack
 from shoal.deploy.planner.existing import ExistingStack
 from shoal.deploy.planner.prepare import PreparedStack
-from shoal.deploy.removal import retry_while_in_use
+from shoal.deploy.removal import retry_while_in_use, wait_for_stack_removal
 from stack_specs import convert, loader
 from testkit.assertions import GoldenTable
 
