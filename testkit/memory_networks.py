@@ -1,7 +1,8 @@
 """In-memory fake of `EngineNetworks`."""
 
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from ipaddress import IPv4Network
+from typing import Any
 
 import msgspec
 
@@ -61,18 +62,42 @@ class MemoryNetworks:
         self.connected.setdefault(container_id, []).append(network.name)
         return network.address or self.networks[network.name].gateway.rpartition(".")[0] + ".9"
 
-    async def detach_removed_network(self, container_id: str, name: str) -> None:
+    async def force_disconnect(self, container_id: str, name: str) -> None:
         """Record the disconnect."""
         self.connected.setdefault(container_id, []).append(f"-{name}")
+        self._set_endpoint(container_id, name, {})
 
     async def remove_stale_endpoints(self, name: str) -> None:
         if name in self.stale and self.refusal:
             raise EngineError(self.refusal)
         self.stale.discard(name)
 
-    async def list_attached(self, networks: Collection[str]) -> Sequence[AttachedContainer]:
+    async def list_attached(
+        self, networks: Collection[str], container_ids: Collection[str] = ()
+    ) -> Sequence[AttachedContainer]:
         """Return the `members` attached to any of these networks."""
-        return [member for member in self.members if member.addresses.keys() & set(networks)]
+        return [
+            member
+            for member in self.members
+            if member.addresses.keys() & set(networks) or member.container_id in container_ids
+        ]
+
+    async def inspect_attached(self, reference: str) -> AttachedContainer | None:
+        return next((member for member in self.members if member.container_id == reference), None)
+
+    async def connect_attached(self, container_id: str, network: str, settings: Mapping[str, Any]) -> None:
+        self._set_endpoint(container_id, network, settings)
+
+    def _set_endpoint(self, container_id: str, network: str, settings: Mapping[str, Any]) -> None:
+        for index, member in enumerate(self.members):
+            if member.container_id == container_id:
+                endpoints = {
+                    name: item for name, item in {**member.endpoints, network: settings}.items() if item
+                }
+                addresses = {name: item["IPAMConfig"]["IPv4Address"] for name, item in endpoints.items()}
+                self.members[index] = msgspec.structs.replace(
+                    member, endpoints=endpoints, addresses=addresses
+                )
 
     async def watch_attached(self) -> AsyncGenerator[None, None]:
         """Yield whenever the test sets `changed`."""

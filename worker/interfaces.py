@@ -16,7 +16,7 @@ from collections.abc import (
     Sequence,
 )
 from datetime import UTC, datetime
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -573,11 +573,25 @@ class AttachedContainer(Value, frozen=True, kw_only=True):
     pid: int = 0
     """0 if the container is not running."""
     stopped: bool = False
-    """True if the container has exited and the engine will not restart it."""
+    """True if the container has exited or failed to start, and the engine isn't restarting it."""
+    may_restart: bool = False
+    """True if the engine may start the container by itself, for example after a reboot."""
+    last_run: str = ""
+    """Changes with each start, also with one that fails."""
+    name: str = ""
+    hostname: str = ""
+    is_task: bool = False
+    """True for a task that was adopted from Docker Swarm. It keeps its addresses until it is removed."""
+    endpoints: Mapping[str, Mapping[str, Any]] = {}
+    """Docker's `EndpointSettings` on each engine network."""
     addresses: Mapping[str, str] = {}
     """The address that the container was created with on each engine network."""
     nameservers: tuple[str, ...] = ()
     """Upstream name servers that the engine's embedded resolver uses for this container."""
+
+    @property
+    def needs_addresses(self) -> bool:
+        return bool(self.pid) or self.may_restart
 
 
 class EngineNetworks(Protocol):
@@ -605,14 +619,25 @@ class EngineNetworks(Protocol):
     async def connect(self, container_id: str, network: EngineNetwork) -> str:
         """Connect a running container to the network, and return its address. Idempotent."""
 
-    async def detach_removed_network(self, container_id: str, name: str) -> None:
-        """Remove a network that no longer exists from the container's settings."""
+    async def force_disconnect(self, container_id: str, name: str) -> None:
+        """Remove a network, which may no longer exist, from the container's settings."""
 
     async def remove_stale_endpoints(self, name: str) -> None:
         """Release the addresses and interfaces that the engine failed to release when containers stopped."""
 
-    async def list_attached(self, networks: Collection[str]) -> Sequence[AttachedContainer]:
-        """Return the running and stopped standalone containers on these networks."""
+    async def list_attached(
+        self, networks: Collection[str], container_ids: Collection[str] = ()
+    ) -> Sequence[AttachedContainer]:
+        """Return the running and stopped standalone containers on these networks or with these IDs.
+
+        A stopped container that is on none of the networks has only its ID.
+        """
+
+    async def inspect_attached(self, reference: str) -> AttachedContainer | None:
+        """Return a container by its name or ID, or None if it does not exist."""
+
+    async def connect_attached(self, container_id: str, network: str, settings: Mapping[str, Any]) -> None:
+        """Connect a running or stopped standalone container, with Docker's `EndpointSettings`."""
 
     def watch_attached(self) -> AsyncGenerator[None, None]:
         """Yield whenever a standalone container may have been created, stopped or removed.

@@ -140,7 +140,7 @@ def test_a_running_container_joins_and_leaves(swarm: tuple[Daemon, Daemon], time
     for _ in range(times):
         worker.docker("network", "connect", "front", "late")
         assert "late" in joined(manager)
-        with pytest.raises(CommandFailed, match="endpoint with name late already exists in network front"):
+        with pytest.raises(CommandFailed, match="late is already attached to network front"):
             worker.docker("network", "connect", "front", "late")
         worker.docker("network", "disconnect", "front", "late")
         # a worker forgets a network soon after its last container left it, as Docker's do

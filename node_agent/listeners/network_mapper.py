@@ -6,17 +6,25 @@ that connects to one.
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from ipaddress import IPv4Network
 from typing import Any
 
-from node_agent.docker_api.passthrough.cluster_networks import EngineEndpoint, NetworkIdentity
+from node_agent.docker_api.passthrough.cluster_networks import (
+    EngineEndpoint,
+    NetworkIdentity,
+    parse_derived_mac,
+)
 from node_agent.docker_api.passthrough.prune import PruneCriteria, select_prunable_networks
 from node_agent.docker_api.resources.requests import resolve_object
 from node_agent.listeners.swarm_backend import SwarmBackend
+from node_agent.network_attachments.plan import build_endpoint_settings
+from shoal_common.api.contracts import AttachResponse
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound, ShoalError, Unavailable
 from shoal_common.api.ids import Id
 from shoal_common.api.network.addresses import derive_ipv6
 from shoal_common.api.operations.membership import LocalState
 from shoal_common.api.states import Kind
+from worker.data_plane.plan.attachment_records import Records
 from worker.data_plane.plan.object_names import derive_mac, engine_network_name_for
 from worker.interfaces import EngineNetworks
 
@@ -48,23 +56,7 @@ class SwarmNetworkMapper:
             self._swarm.is_manager or await self._engine.has_network(network)
         ):
             return None
-        if settings.get("MacAddress"):
-            raise InvalidArgument(
-                f"cannot set a MAC address on network {network}: MAC addresses are derived from IP "
-                "addresses. Omit the MAC address",
-                code="unsupported_field",
-                field="MacAddress",
-                network=network,
-            )
         ipam = settings.get("IPAMConfig") or {}
-        if ipam.get("IPv6Address"):
-            raise InvalidArgument(
-                f"cannot set an IPv6 address on network {network}: IPv6 addresses are derived from IPv4 "
-                "addresses. Use --ip instead of --ip6",
-                code="unsupported_field",
-                field="IPAMConfig.IPv6Address",
-                network=network,
-            )
         host_config = container.get("HostConfig") or {}
         # Docker's DNS also resolves a container's hostname.
         aliases = filter(None, (*(settings.get("Aliases") or ()), container.get("Hostname")))
@@ -78,18 +70,19 @@ class SwarmNetworkMapper:
             )
         except NotFound:
             return None  # not a swarm network; let the engine report the error
-        address = attached.attachment.address
-        ipam_config = {**ipam, "IPv4Address": address}
-        if ipv6_address := derive_ipv6(attached.network.ipv6_subnet, address):
-            ipam_config["IPv6Address"] = ipv6_address
-        endpoint_settings = {**settings, "IPAMConfig": ipam_config}
-        return EngineEndpoint(
+        endpoint = EngineEndpoint(
             engine_network_name_for(attached.network.network_id),
-            endpoint_settings,
+            build_endpoint_settings(settings, attached),
             attachment=attached.attachment.id,
             nameserver=nameserver,
-            mac_address=derive_mac(address),
+            mac_address=derive_mac(attached.attachment.address),
         )
+        try:
+            _check_derived_addresses(settings, attached)
+        except InvalidArgument:
+            await self.release_endpoints([endpoint])
+            raise
+        return endpoint
 
     async def release_endpoints(self, endpoints: Sequence[EngineEndpoint]) -> None:
         attachments = self._swarm.attachments
@@ -99,10 +92,22 @@ class SwarmNetworkMapper:
             with suppress(ShoalError):  # on failure, the next reconcile pass releases it
                 await attachments.detach(endpoint.attachment)
 
-    async def refresh_attachments(self) -> None:
+    async def refresh_attachments(self, *, release_now: bool = False) -> None:
         attachments = self._swarm.attachments
         if attachments is not None:
-            await attachments.reconcile()
+            await attachments.reconcile(release_now=release_now)
+
+    async def prepare_start(self, container: str) -> None:
+        if (attachments := self._swarm.attachments) is not None:
+            await attachments.prepare_start(container)
+
+    async def forget_released(self, container_id: str, network: str) -> bool:
+        attachments = self._swarm.attachments
+        return attachments is not None and await attachments.forget_released(container_id, network)
+
+    def get_records(self) -> Records:
+        attachments = self._swarm.attachments
+        return {} if attachments is None else attachments.records
 
     def find_bridge(self, network: str) -> str | None:
         network_id = self._resolve_network_id(network)
@@ -118,7 +123,7 @@ class SwarmNetworkMapper:
         """Remove unused swarm networks and return their names. A no-op on workers."""
         if self._swarm.state is not LocalState.ACTIVE or not self._swarm.is_manager:
             return ()
-        await self.refresh_attachments()  # release the attachments of containers that were just pruned
+        await self.refresh_attachments(release_now=True)
         names = []
         # Without a leader, skip swarm networks. The engine still prunes local ones.
         with suppress(Unavailable):
@@ -146,3 +151,27 @@ class SwarmNetworkMapper:
         except NotFound:
             return None
         return None if network.pending_delete else network.id
+
+
+def _check_derived_addresses(settings: Mapping[str, Any], attached: AttachResponse) -> None:
+    """Reject MAC and IPv6 addresses, except those that a copy of a container's description has."""
+    network = attached.network
+    if mac := settings.get("MacAddress"):
+        address = parse_derived_mac(mac)
+        if address is None or address not in IPv4Network(network.subnet):
+            raise InvalidArgument(
+                f"cannot set a MAC address on network {network.name}: MAC addresses are derived from IP "
+                "addresses. Omit the MAC address",
+                code="unsupported_field",
+                field="MacAddress",
+                network=network.name,
+            )
+    ipv6 = (settings.get("IPAMConfig") or {}).get("IPv6Address")
+    if ipv6 and ipv6 != derive_ipv6(network.ipv6_subnet, attached.attachment.address):
+        raise InvalidArgument(
+            f"cannot set an IPv6 address on network {network.name}: IPv6 addresses are derived from IPv4 "
+            "addresses. Use --ip instead of --ip6",
+            code="unsupported_field",
+            field="IPAMConfig.IPv6Address",
+            network=network.name,
+        )

@@ -26,7 +26,7 @@ from node_agent.membership.leave import leave_cluster
 from node_agent.membership.lifecycle import STILL_JOINING, NodeLifecycle
 from node_agent.membership.pending_join import PendingJoin
 from node_agent.membership.worker_component import WorkerSide
-from node_agent.network_attachments import NetworkAttachments
+from node_agent.network_attachments.controller import NetworkAttachments
 from node_agent.process import system
 from node_agent.state.keylock import format_unlock_key
 from node_agent.state.quarantine import list_quarantined_logs

@@ -31,7 +31,7 @@ from node_agent.manager_client import (
     make_stream_dialer,
 )
 from node_agent.membership.console_proxy import ConsoleProxy
-from node_agent.network_attachments import CallLeader, NetworkAttachments
+from node_agent.network_attachments.controller import CallLeader, NetworkAttachments
 from node_agent.process import system
 from node_agent.state.directory import NodeMetadata
 from node_agent.upgrade.handler import UpgradeHandler
@@ -154,7 +154,7 @@ async def run_worker(
         rpc_ports=(split_port(node.listen_addr)[1], get_bootstrap_address(node.listen_addr)[1]),
         console_handler=console_proxy.handle_connection,
         state=deps.state.root / "worker",
-        is_on_trial=lambda: deps.inventory.description.value.installation.state is InstallationState.TRIAL,
+        is_on_trial=partial(_is_on_trial, deps),
     )
     try:
         async with plane:
@@ -470,5 +470,11 @@ def _build_worker_side(
             call_leader=ask,
             clock=deps.clock,
             generate_id=system.generate_id,
+            records_file=deps.state.root / "worker" / "attachments.json",
+            is_on_trial=partial(_is_on_trial, deps),
         ),
     )
+
+
+def _is_on_trial(deps: NodeDependencies) -> bool:
+    return deps.inventory.description.value.installation.state is InstallationState.TRIAL

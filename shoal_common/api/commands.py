@@ -367,7 +367,7 @@ class RebuildReplica(_Command, frozen=True, kw_only=True, tag=42):
 
 # -- Network attachments -------------------------------------------------------------------------------------
 class AttachContainer(_Command, frozen=True, kw_only=True, tag=16):
-    """Attach a standalone container to an attachable network, or report that it stopped or started."""
+    """Attach a standalone container to an attachable network, or report its current names and state."""
 
     id: Id
     """Attachment ID."""
@@ -385,7 +385,7 @@ class AttachContainer(_Command, frozen=True, kw_only=True, tag=16):
 
 
 class DetachContainer(_Command, frozen=True, kw_only=True, tag=17):
-    """Release the address of a removed container. Unknown attachments are ignored."""
+    """Release the address of a stopped or removed container. Unknown attachments are ignored."""
 
     id: Id
     node_id: Id

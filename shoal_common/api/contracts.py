@@ -410,7 +410,7 @@ class NodeCA(Protocol):
 
 # -- Network attachments, streams and images -----------------------------------------------------------------
 class AttachRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """Attaches a container on the calling node to a network, or reports that it stopped or restarted.
+    """Attaches a container on the calling node to a network, or reports its current names and state.
 
     See `commands.AttachContainer`.
     """

@@ -348,5 +348,5 @@ class BridgeManager:
             container.pid, {network.address for network in missing if network.address}
         )
         for name in stale_networks:
-            await self._engine.detach_removed_network(container.id, name)
+            await self._engine.force_disconnect(container.id, name)
         return replace(container, addresses=addresses)

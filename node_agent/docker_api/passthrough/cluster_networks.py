@@ -5,6 +5,7 @@
 
 import re
 from collections.abc import Mapping, Sequence
+from ipaddress import IPv4Address
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
@@ -12,7 +13,8 @@ import msgspec
 from node_agent.docker_api.http.messages import ApiResponse, Json, error_body, json_response
 from node_agent.docker_api.passthrough.prune import PruneCriteria
 from shoal_common.api.errors import ShoalError
-from worker.data_plane.plan.object_names import NETWORK_LABEL, derive_mac
+from worker.data_plane.plan.attachment_records import NO_RECORD, EndpointRecord, Records
+from worker.data_plane.plan.object_names import NETWORK_LABEL, derive_mac, engine_network_name_for
 from worker.engines.docker.responses import EngineResponse
 from worker.engines.docker.versions import EngineVersions
 
@@ -68,8 +70,23 @@ class NetworkMapper(Protocol):
         """Release the endpoints of a container that the engine rejected."""
         ...
 
-    async def refresh_attachments(self) -> None:
-        """Refresh the attachments after a connect or disconnect, before the client's next request."""
+    async def refresh_attachments(self, *, release_now: bool = False) -> None:
+        """Refresh the attachments before the client's next request.
+
+        With `release_now`, stopped containers release their addresses without the usual delay.
+        """
+        ...
+
+    async def prepare_start(self, container: str) -> None:
+        """Give a stopped container its addresses back. Raises ShoalError."""
+        ...
+
+    async def forget_released(self, container_id: str, network: str) -> bool:
+        """Take a container off a network on which it has no address. Return False if there is none."""
+        ...
+
+    def get_records(self) -> Records:
+        """Return what the engine doesn't know about the containers on cluster networks."""
         ...
 
     def find_bridge(self, network: str) -> str | None:
@@ -95,6 +112,12 @@ def _is_bridge_name(name: str) -> bool:
     """Recognize a bridge by its name alone, for engine events, which carry no labels."""
     suffix = name.removeprefix(_NAME_PREFIX)
     return suffix != name and len(suffix) == 12 and suffix.isalnum()
+
+
+def parse_derived_mac(mac: object) -> IPv4Address | None:
+    """Return the address from which a MAC address is derived, or None."""
+    match = re.fullmatch("02:42((?::[0-9a-f]{2}){4})", str(mac).lower())
+    return None if match is None else IPv4Address(bytes.fromhex(match[1].replace(":", "")))
 
 
 async def rewrite_create_networks(
@@ -127,6 +150,9 @@ async def rewrite_create_networks(
     if mode in prepared:
         new_host_config["NetworkMode"] = prepared[mode].network
     translated = {**body, "NetworkingConfig": {"EndpointsConfig": endpoints}, "HostConfig": new_host_config}
+    # An inspect response repeats the first network's MAC address here.
+    if mode in prepared and parse_derived_mac(body.get("MacAddress")):
+        del translated["MacAddress"]
     return translated, list(prepared.values())
 
 
@@ -164,26 +190,45 @@ def translate_container_networks(container: Json, mapper: NetworkMapper) -> Json
     """Replace bridges with their cluster networks in a container inspect result or list entry."""
     translated = dict(container)
     settings = container.get("NetworkSettings") or {}
-    networks: Mapping[str, Json] = settings.get("Networks") or {}
+    record = mapper.get_records().get(container.get("Id", ""), NO_RECORD)
+    networks: dict[str, Json] = dict(settings.get("Networks") or {})
+    recorded = {}
+    for network_id, saved in record.endpoints.items():
+        bridge = engine_network_name_for(network_id)
+        recorded[bridge] = NetworkIdentity(network_id, saved.network_name)
+        if saved.is_released or bridge in networks:
+            networks[bridge] = _hide_assigned_addresses(
+                networks.get(bridge, {**saved.settings, "IPAddress": ""}), saved
+            )
     if networks:
         renamed = {}
         for name, endpoint in networks.items():
-            network = mapper.find_network(name)
+            network = recorded.get(name) or mapper.find_network(name)
             if network is None:
                 renamed[name] = endpoint
             else:
                 renamed[network.name] = _translate_endpoint(endpoint, network)
         translated["NetworkSettings"] = {**settings, "Networks": renamed}
-    host_config = container.get("HostConfig") or {}
-    mode = mapper.find_network(host_config.get("NetworkMode", ""))
-    if mode is not None:
-        translated["HostConfig"] = {**host_config, "NetworkMode": mode.name}
+    if host_config := dict(container.get("HostConfig") or {}):
+        mode = host_config.get("NetworkMode", "")
+        if network := recorded.get(mode) or mapper.find_network(mode):
+            host_config["NetworkMode"] = network.name
+        if "Dns" in host_config and record.upstreams is not None:
+            host_config["Dns"] = list(record.upstreams)
+        translated["HostConfig"] = host_config
     # A cluster network adds this mount. The engine's order is random, and scripts read `index .Mounts 0`.
     if mounts := container.get("Mounts"):
         translated["Mounts"] = sorted(
             mounts, key=lambda mount: mount.get("Destination") == "/etc/resolv.conf"
         )
     return translated
+
+
+def _hide_assigned_addresses(endpoint: Json, record: EndpointRecord) -> Json:
+    """Leave only what the user requested in `IPAMConfig`, so that a copy gets an address of its own."""
+    assigned = ("IPv4Address", "IPv6Address") if record.is_static is False else ("IPv6Address",)
+    ipam = {key: value for key, value in (endpoint.get("IPAMConfig") or {}).items() if key not in assigned}
+    return {**endpoint, "IPAMConfig": ipam}
 
 
 def _translate_endpoint(endpoint: Json, network: NetworkIdentity) -> Json:

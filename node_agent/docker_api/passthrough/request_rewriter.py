@@ -44,7 +44,7 @@ from node_agent.docker_api.passthrough.prune import (
     reject_native_prune,
 )
 from shoal_common.aio.clock import Clock
-from shoal_common.api.errors import InvalidArgument
+from shoal_common.api.errors import Conflict, InvalidArgument
 from shoal_common.api.storage.system_paths import is_engine_socket
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.responses import EngineResponse
@@ -75,10 +75,6 @@ def _redirect_mount(mount: Json, socket_path: str) -> Json:
 
 
 # -- routes --------------------------------------------------------------------------------------------------
-def _needs_translation(body: bytes) -> bool:
-    return mentions_task_bridge(body) or mentions_container_name(body)
-
-
 class RequestRewriter:
     """Handlers for the proxied requests that need rewriting."""
 
@@ -105,6 +101,9 @@ class RequestRewriter:
             Route("POST", "/containers/create", self.create),
             Route("GET", "/containers/json", self.list_containers),
             Route("GET", "/containers/{id}/json", self.inspect_container),
+            Route("POST", "/containers/{id}/start", self.start),
+            Route("POST", "/containers/{id}/restart", self.start),
+            Route("POST", "/containers/{id}/update", self.update),
             Route("POST", "/containers/prune", prune_containers),
             Route("POST", "/networks/prune", prune_networks),
             Route("POST", "/volumes/prune", make_volume_prune_handler(self._client, self._sticky_volumes)),
@@ -116,6 +115,9 @@ class RequestRewriter:
     def translate_event(self, line: bytes) -> bytes | None:
         """Translate an engine event for the `/events` stream."""
         return translate_network_event(line, self._mapper)
+
+    def _needs_translation(self, body: bytes) -> bool:
+        return bool(self._mapper.get_records()) or mentions_task_bridge(body) or mentions_container_name(body)
 
     async def create(self, request: ApiRequest) -> Response:
         """Create a container, replacing swarm networks with their bridges.
@@ -135,32 +137,47 @@ class RequestRewriter:
         if not endpoints:
             return EnginePassthrough(body=msgspec.json.encode(rewritten))
 
-        async def release_on_error(reply: EngineResponse) -> ApiResponse:
+        async def finish_create(reply: EngineResponse) -> ApiResponse:
             if not reply.ok:
                 await self._mapper.release_endpoints(endpoints)
                 return translate_engine_error(reply, self._mapper)
+            await self._mapper.refresh_attachments()
             return to_api_response(reply)
 
-        return EnginePassthrough(body=msgspec.json.encode(rewritten), transform_response=release_on_error)
+        return EnginePassthrough(body=msgspec.json.encode(rewritten), transform_response=finish_create)
+
+    async def start(self, request: ApiRequest) -> Response:
+        """Start or restart a container, which first gets its addresses back."""
+        await self._mapper.prepare_start(request.params["id"])
+        return EnginePassthrough()
+
+    async def update(self, request: ApiRequest) -> Response:
+        """Update a container. A stopped one gets its addresses back if the engine may now restart it."""
+        policy = (await request.json(dict[str, Any])).get("RestartPolicy")
+        if isinstance(policy, dict) and policy.get("Name") not in (None, "", "no"):
+            await self._mapper.prepare_start(request.params["id"])
+        return EnginePassthrough()
 
     async def list_containers(self, request: ApiRequest) -> Response:
         """List containers, translating bridge names to swarm network names."""
         expanded = await self._names.expand_name_filter(request.query)
         query = translate_container_query(
-            Query(expanded) if expanded else request.query, self._mapper.find_bridge
+            Query(expanded) if expanded else request.query,
+            self._mapper.find_bridge,
+            self._mapper.get_records(),
         )
 
         async def translate_response(reply: EngineResponse) -> ApiResponse:
             # Fast path: most lists need no translation and are not parsed.
-            if not reply.ok or (query.is_task is None and not _needs_translation(reply.body)):
+            if not reply.ok or (
+                query.is_task is None and not query.networks and not self._needs_translation(reply.body)
+            ):
                 return to_api_response(reply)
-            containers = filter(query.includes, reply.json() or ())
-            return json_response(
-                [
-                    translate_container_networks(self._names.with_compose_name(container), self._mapper)
-                    for container in containers
-                ]
+            containers = (
+                translate_container_networks(self._names.with_compose_name(container), self._mapper)
+                for container in reply.json() or ()
             )
+            return json_response(list(filter(query.includes, containers))[: query.limit])
 
         return EnginePassthrough(query=query.text or expanded, transform_response=translate_response)
 
@@ -168,7 +185,7 @@ class RequestRewriter:
         """Inspect a container, translating bridge names to swarm network names."""
 
         async def translate_response(reply: EngineResponse) -> ApiResponse:
-            if not reply.ok or not _needs_translation(reply.body):
+            if not reply.ok or not self._needs_translation(reply.body):
                 return to_api_response(reply)
             return json_response(
                 translate_container_networks(self._names.with_compose_name(reply.json()), self._mapper)
@@ -192,13 +209,21 @@ class RequestRewriter:
             body = {**body, "Container": container_id, "EndpointConfig": config}
         container = {"Name": name or reference}
         network, settings = request.params["id"], body.get("EndpointConfig") or {}
+        connected = details.get("NetworkSettings", {}).get("Networks") or {}
+        if connected.get(self._mapper.find_bridge(network), {}).get("EndpointID"):
+            raise Conflict(
+                f"{name} is already attached to network {network}",
+                code="already_exists",
+                kind="endpoint",
+                name=name,
+            )
         endpoint = await self._mapper.prepare_endpoint(network, settings, container=container)
         if endpoint is None:
             return EnginePassthrough(body=msgspec.json.encode(body))
         rewritten = {**body, "EndpointConfig": endpoint.settings_for(await self._client.get_versions())}
 
         async def finish_connect(reply: EngineResponse) -> ApiResponse:
-            if reply.ok and endpoint.network in (details.get("NetworkSettings", {}).get("Networks") or ()):
+            if reply.ok and endpoint.network in connected:
                 reply = await self._replace_endpoint(endpoint.network, rewritten)
             if not reply.ok:
                 await self._mapper.release_endpoints([endpoint])
@@ -219,13 +244,10 @@ class RequestRewriter:
 
     async def _replace_endpoint(self, bridge: str, body: Json) -> EngineResponse:
         """Apply a stopped container's new settings, as swarm mode does. On a bridge, Docker ignores them."""
-        # An attachment is released without a grace period only once its container has been seen.
-        await self._mapper.refresh_attachments()
         path = f"/networks/{quote_path_segment(bridge)}"
-        reply = await self._client.request(
-            "POST", f"{path}/disconnect", json={"Container": body["Container"]}
-        )
-        return await self._client.request("POST", f"{path}/connect", json=body) if reply.ok else reply
+        # This fails if the old endpoint has just been released.
+        await self._client.request("POST", f"{path}/disconnect", json={"Container": body["Container"]})
+        return await self._client.request("POST", f"{path}/connect", json=body)
 
     async def disconnect(self, request: ApiRequest) -> Response:
         """Disconnect a container from a network. On a swarm network, its address is then released."""
@@ -234,17 +256,19 @@ class RequestRewriter:
         if reference := fields.get("Container"):
             fields["Container"] = await self._names.translate(reference)
         body, bridge = msgspec.json.encode(fields), self._mapper.find_bridge(request.params["id"])
-        if bridge is None:
+        if bridge is None and not self._mapper.get_records():
             return EnginePassthrough(body=body)
 
         async def finish_disconnect(reply: EngineResponse) -> ApiResponse:
-            if not reply.ok:
+            details = await self._inspect_container(fields["Container"]) if reference else {}
+            was_released = await self._mapper.forget_released(details.get("Id", ""), request.params["id"])
+            if not reply.ok and not was_released:
                 return translate_engine_error(reply, self._mapper)
             await self._mapper.refresh_attachments()
-            return to_api_response(reply)
+            return ApiResponse(status=200)
 
         return EnginePassthrough(
-            path=f"/networks/{quote_path_segment(bridge)}/disconnect",
+            path=bridge and f"/networks/{quote_path_segment(bridge)}/disconnect",
             body=body,
             transform_response=finish_disconnect,
         )

@@ -74,7 +74,8 @@ def overlay_to_json(
         "EnableIPv6": bool(network.ipv6_subnet),
         "IPAM": {
             "Driver": ipam.driver or "default",
-            "Options": dict(ipam.options) or None,
+            # Swarm adds this option to any that the user has set.
+            "Options": {"com.docker.network.ipam.serial": "true", **ipam.options} if ipam.options else None,
             "Config": pools_to_json(network, range_field="IPRange") or None,
         },
         "Internal": network.spec.internal,

@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from node_agent.docker_api.resources.network_views import WorkerNetwork
 
 FILTERS = ("dangling", "driver", "id", "label", "name", "scope", "type")
-_DETACH_TIMEOUT = 1.5
-"""Seconds to wait for containers removed on other nodes to release their addresses.
+_DETACH_TIMEOUT = 3.0
+"""Seconds to wait for containers stopped on other nodes to release their addresses.
 
 If they have not done so by then, the managers reject the network's removal.
 """
@@ -326,13 +326,13 @@ class NetworksResource:
         return no_content()
 
     async def _wait_for_detach(self, network: Network) -> None:
-        """Wait briefly for removed containers to detach from the network.
+        """Wait briefly for stopped and removed containers to detach from the network.
 
         Clients often remove a network immediately after `docker rm -f`.
         """
         if not network.attachments:
             return
-        await self._mapper.refresh_attachments()  # detaches local containers now, even if this node is busy
+        await self._mapper.refresh_attachments(release_now=True)
         deadline = self._clock.monotonic() + _DETACH_TIMEOUT
         current = (await self._swarm.read()).networks.get(network.id)
         while current is not None and current.attachments and self._clock.monotonic() < deadline:

@@ -126,7 +126,7 @@ def _check_host_requirements(node: NodeRow, report: HostReport) -> Iterator[Plan
 
 
 def check_subnets(context: PlanContext) -> Iterator[PlanEntry]:
-    """Check that overlay subnets do not overlap host routes.
+    """Check that each overlay has one IPv4 subnet, which does not overlap host routes.
 
     Swarm isolates overlays in network namespaces, but Shoal routes them on the host. The ingress network is
     skipped because it gets a new subnet.
@@ -134,6 +134,13 @@ def check_subnets(context: PlanContext) -> Iterator[PlanEntry]:
     for network in context.inventory.networks:
         if network.ingress:
             continue
+        if sum(":" not in subnet for subnet in network.subnets) > 1:
+            yield PlanEntry(
+                kind="network",
+                names=(network.name,),
+                text="has several IPv4 subnets, and tasks can keep their addresses only in the first",
+                remediation="recreate the network with one larger --subnet",
+            )
         for subnet in network.subnets:
             overlaps = []
             for host, report in context.hosts.items():

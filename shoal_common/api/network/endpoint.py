@@ -72,7 +72,7 @@ class NetworkAttachment(Value, frozen=True, kw_only=True):
     """Container name, resolvable by tasks on the network."""
     aliases: tuple[str, ...] = ()
     stopped: bool = False
-    """A stopped container keeps its address, but its name does not resolve."""
+    """True if a stopped container still has its address. Its names don't resolve."""
 
 
 def is_encrypted(options: Labels) -> bool:

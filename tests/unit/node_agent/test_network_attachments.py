@@ -7,12 +7,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from node_agent.network_attachments import (
-    NetworkAttachments,
-    find_unreported_changes,
-    get_local_attachments,
-    match_containers,
-)
+from node_agent.network_attachments.controller import NetworkAttachments
+from node_agent.network_attachments.plan import get_local_attachments, match_containers
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.network.endpoint import EndpointUpdate, NetworkAttachment, OverlayNetwork, Peer
@@ -121,26 +117,6 @@ def test_attachments_that_only_the_managers_remember_are_looked_for_too() -> Non
     assert sorted(get_local_attachments(known, "me")) == ["g1", "g3"]
 
 
-def test_managers_are_told_of_containers_that_stopped_or_run_again() -> None:
-    def told(*, stopped: bool, node: str = "me") -> NodeNetworkState:
-        one = NetworkAttachment(id="g1", node_id=node, address="10.0.1.254", stopped=stopped)
-        return NodeNetworkState(view=EndpointView(networks={ONE: network(ONE, "10.0.1", one)}))
-
-    running = AttachedContainer(
-        container_id="c1", pid=PID, addresses={engine_network_name_for(ONE): "10.0.1.254"}
-    )
-    stopped = replace(running, pid=0, stopped=True)
-    neither = replace(running, pid=0)  # it was created a moment ago, or is about to be started again
-    news = {
-        (was, how): list(find_unreported_changes(told(stopped=was), "me", [now]))
-        for was in (False, True)
-        for how, now in enumerate((running, stopped, neither))
-    }
-    assert [key for key, found in news.items() if found] == [(False, 1), (True, 0)]
-    assert list(find_unreported_changes(told(stopped=False, node="other"), "me", [stopped])) == []
-    assert list(find_unreported_changes(told(stopped=False), "me", [])) == []
-
-
 def test_attachments_elsewhere_are_reached_and_resolved_like_tasks() -> None:
     here = NetworkAttachment(id="g1", node_id="me", address="10.0.1.254", name="Box", aliases=("db",))
     there = NetworkAttachment(id="g2", node_id="other", address="10.0.1.253", name="far")
@@ -187,7 +163,9 @@ async def test_neither_the_engine_nor_the_kernel_ends_the_look_after_attachments
     engine.members.append(
         AttachedContainer(container_id="c1", pid=PID, addresses={engine_network_name_for(ONE): "10.0.1.254"})
     )
-    told = network(ONE, "10.0.1", NetworkAttachment(id="g1", node_id="me", address="10.0.1.254"))
+    told = network(
+        ONE, "10.0.1", NetworkAttachment(id="g1", node_id="me", address="10.0.1.254", aliases=("c1",))
+    )
 
     async def ask(method: object, request: object) -> None:
         raise AssertionError(method, request)
@@ -199,7 +177,13 @@ async def test_neither_the_engine_nor_the_kernel_ends_the_look_after_attachments
             )
         )
         attachments = NetworkAttachments(
-            plane, engine, node_id="me", call_leader=ask, clock=clock, generate_id=lambda: "drawn"
+            plane,
+            engine,
+            node_id="me",
+            call_leader=ask,
+            clock=clock,
+            generate_id=lambda: "drawn",
+            records_file=tmp_path / "records",
         )
         datapath.failures.append(OSError(errno.EAGAIN, "interfaces change too fast"))
         async with background(attachments.run):

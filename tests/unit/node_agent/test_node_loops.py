@@ -19,7 +19,7 @@ NESTED_LOOPS = {
     "membership/swarm_node.py": 1,
     "membership/wireguard.py": 2,
     "membership/worker_component.py": 1,
-    "network_attachments.py": 1,
+    "network_attachments/controller.py": 1,
 }
 """Calls of `background` that run the engine, the manager, the mesh, or the parts of one supervised loop."""
 

@@ -189,7 +189,7 @@ def build_attachment_entries(network: OverlayNetwork, nodes: NodeContext) -> Ser
         peer = nodes.peers.get(attachment.node_id)
         if peer is not None and attachment.node_id != nodes.local_peer.node_id:
             remote[address] = peer.addr
-        # As in Docker, a stopped container keeps its address, but its name does not resolve.
+        # A stopped container may keep its address, but its names don't resolve.
         if attachment.stopped:
             continue
         for name in (attachment.name, *attachment.aliases):

@@ -7,7 +7,7 @@ Networks are recorded in files and set up with netlink and nftables. Only the fi
 import asyncio
 import os
 import shutil
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -330,16 +330,26 @@ class ContainerdNetworks:
         await _connect_namespace(container_id, [interface], create_namespace=False)
         return interface.address
 
-    async def detach_removed_network(self, container_id: str, name: str) -> None:
+    async def force_disconnect(self, container_id: str, name: str) -> None:
         self.addresses.release(container_id, name)
 
     async def remove_stale_endpoints(self, name: str) -> None:
         """No-op: only dockerd has endpoints."""
 
     # The parameter is required by the interface.
-    async def list_attached(self, networks: Collection[str]) -> Sequence[AttachedContainer]:  # noqa: ARG002
+    async def list_attached(
+        self,
+        networks: Collection[str],  # noqa: ARG002
+        container_ids: Collection[str] = (),  # noqa: ARG002
+    ) -> Sequence[AttachedContainer]:
         """Return an empty list. Standalone containers belong to dockerd and use its networks."""
         return []
+
+    async def inspect_attached(self, reference: str) -> AttachedContainer | None:  # noqa: ARG002
+        return None
+
+    async def connect_attached(self, container_id: str, network: str, settings: Mapping[str, object]) -> None:  # noqa: ARG002
+        raise EngineError("standalone containers require dockerd")
 
     async def watch_attached(self) -> AsyncGenerator[None, None]:
         """Yield once, then block: there are no standalone containers to watch."""

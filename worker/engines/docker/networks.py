@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Seque
 from typing import Any, NamedTuple
 
 from shoal_common.api.specs import DNSConfig
+from worker.engines.docker.attached_containers import read_attached_container
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.create import build_endpoint_settings
 from worker.engines.docker.events import PODMAN_EVENT_KINDS, NonTaskEventDetector
@@ -39,8 +40,20 @@ _BRIDGE_NAME = "com.docker.network.bridge.name"
 _MTU = "com.docker.network.driver.mtu"
 _ICC = "com.docker.network.bridge.enable_icc"
 """Bridge option that enables inter-container communication."""
-_MEMBERSHIP_EVENTS = ["create", "start", "die", "destroy", "connect", "disconnect", *PODMAN_EVENT_KINDS]
-"""Events that can change which containers are attached to a network."""
+_MEMBERSHIP_EVENTS = [
+    "create",
+    "start",
+    "die",
+    "destroy",
+    "connect",
+    "disconnect",
+    "rename",
+    "update",
+    *PODMAN_EVENT_KINDS,
+]
+"""Events that can change which containers are attached to a network, or their names."""
+_MAX_FILTER_VALUES = 500
+"""Keeps a list request within the engine's limit for headers."""
 
 
 class DockerNetworks:
@@ -134,14 +147,8 @@ class DockerNetworks:
         Raises SandboxError if the container can never be connected.
         """
         settings = build_endpoint_settings(network, await self._client.get_versions())
-        body = {"Container": container_id, "EndpointConfig": settings}
         try:
-            await self._client.request_checked(
-                "POST",
-                f"/networks/{quote_path_segment(network.name)}/connect",
-                json=body,
-                timeout=_REQUEST_TIMEOUT,
-            )
+            await self.connect_attached(container_id, network.name, settings)
         except EngineApiError as error:
             # If dockerd is killed while it starts a container, it keeps the container without a sandbox.
             if "network sandbox for container" in str(error):
@@ -162,7 +169,7 @@ class DockerNetworks:
         endpoint = ((details.get("NetworkSettings") or {}).get("Networks") or {}).get(network) or {}
         return str(endpoint.get("IPAddress") or "")
 
-    async def detach_removed_network(self, container_id: str, name: str) -> None:
+    async def force_disconnect(self, container_id: str, name: str) -> None:
         """Force-disconnect a container from a network, which may no longer exist."""
         body = {"Container": container_id, "Force": True}
         try:
@@ -180,46 +187,49 @@ class DockerNetworks:
         if not (await self._client.get_versions()).is_podman:
             await remove_stale_endpoints(self._client, name)
 
-    async def list_attached(self, networks: Collection[str]) -> Sequence[AttachedContainer]:
-        """Return the standalone (non-task) containers attached to these networks."""
-        if not networks:
-            return []
-        query = {"all": "1", "filters": json.dumps({"network": sorted(networks)})}
-        reply = await self._client.request_checked(
-            "GET", "/containers/json", query=query, timeout=_REQUEST_TIMEOUT
-        )
-        standalone = [
-            summary for summary in reply.json() if CLUSTER_LABEL not in (summary.get("Labels") or {})
-        ]
-        return [await self._inspect_attached(container) for container in standalone]
+    async def list_attached(
+        self, networks: Collection[str], container_ids: Collection[str] = ()
+    ) -> Sequence[AttachedContainer]:
+        """Return the standalone (non-task) containers on these networks or with these IDs."""
+        summaries = await self._list_standalone("network", networks)
+        others = set(container_ids).difference(summary["Id"] for summary in summaries)
+        containers = []
+        # Exited containers can pile up, so they are not inspected.
+        for summary in await self._list_standalone("id", others):
+            if summary.get("State") in ("created", "exited", "dead"):
+                containers.append(AttachedContainer(container_id=summary["Id"], stopped=True))
+            else:
+                summaries.append(summary)
+        return [*containers, *filter(None, [await self.inspect_attached(item["Id"]) for item in summaries])]
 
-    async def _inspect_attached(self, summary: Mapping[str, Any]) -> AttachedContainer:
-        """Return a container's addresses and, if it is running, its PID and nameservers."""
-        networks: Mapping[str, Any] = (summary.get("NetworkSettings") or {}).get("Networks") or {}
-        addresses = {}
-        for name, settings in networks.items():
-            # A stopped container has only its statically assigned address.
-            static_address = (settings.get("IPAMConfig") or {}).get("IPv4Address")
-            addresses[name] = static_address or settings.get("IPAddress", "")
-        if summary.get("State") not in ("running", "paused"):
-            return AttachedContainer(
-                container_id=summary["Id"],
-                addresses=addresses,
-                stopped=summary.get("State") in ("exited", "dead"),
+    async def _list_standalone(self, field: str, values: Collection[str]) -> list[Mapping[str, Any]]:
+        ordered, summaries = sorted(values), {}
+        for start in range(0, len(ordered), _MAX_FILTER_VALUES):
+            query = {"all": "1", "filters": json.dumps({field: ordered[start : start + _MAX_FILTER_VALUES]})}
+            reply = await self._client.request_checked(
+                "GET", "/containers/json", query=query, timeout=_REQUEST_TIMEOUT
             )
+            summaries.update({summary["Id"]: summary for summary in reply.json()})
+        return [
+            summary for summary in summaries.values() if CLUSTER_LABEL not in (summary.get("Labels") or {})
+        ]
+
+    async def inspect_attached(self, reference: str) -> AttachedContainer | None:
         try:
-            path = f"/containers/{summary['Id']}/json"
+            path = f"/containers/{quote_path_segment(reference)}/json"
             details = (await self._client.request_checked("GET", path, timeout=_REQUEST_TIMEOUT)).json()
         except EngineApiError as error:
             if error.status != 404:  # the container may still be running and must keep its rules
                 raise
-            return AttachedContainer(container_id=summary["Id"], addresses=addresses)
-        nameservers = tuple((details.get("HostConfig") or {}).get("Dns") or ())
-        return AttachedContainer(
-            container_id=summary["Id"],
-            pid=int(details["State"]["Pid"]),
-            addresses=addresses,
-            nameservers=nameservers,
+            return None
+        return await asyncio.to_thread(read_attached_container, details)
+
+    async def connect_attached(self, container_id: str, network: str, settings: Mapping[str, Any]) -> None:
+        await self._client.request_checked(
+            "POST",
+            f"/networks/{quote_path_segment(network)}/connect",
+            json={"Container": container_id, "EndpointConfig": settings},
+            timeout=_REQUEST_TIMEOUT,
         )
 
     async def watch_attached(self) -> AsyncGenerator[None, None]:

@@ -21,6 +21,8 @@ from node_agent.docker_api.passthrough.cluster_networks import (
 from node_agent.docker_api.passthrough.engine_compat import apply_compat_rules, find_compat_rules
 from node_agent.docker_api.passthrough.engine_request import EngineRequest
 from shoal_common.api.errors import Forbidden
+from testkit.no_cluster_networks import NoClusterNetworks
+from worker.data_plane.plan.attachment_records import ContainerRecord, EndpointRecord, Records
 from worker.engines.docker.responses import EngineResponse
 from worker.engines.docker.versions import MAX_API_VERSION, ApiVersion, EngineVersions
 
@@ -29,7 +31,7 @@ DOCKER_20 = EngineVersions(ApiVersion(1, 41), ApiVersion(1, 12), "20.10.24")
 PODMAN_4 = EngineVersions(ApiVersion(1, 41), ApiVersion(1, 24), "4.3.1", is_podman=True)
 
 
-class OneNetwork:
+class OneNetwork(NoClusterNetworks):
     """A node with one network of the cluster, `web`."""
 
     def __init__(self, nameserver: str = "") -> None:
@@ -52,9 +54,6 @@ class OneNetwork:
 
     async def release_endpoints(self, endpoints: Sequence[EngineEndpoint]) -> None:
         self.withdrawn += endpoints
-
-    async def refresh_attachments(self) -> None:
-        return
 
     def find_bridge(self, network: str) -> str | None:
         return "shoal-0123456789ab" if network == "web" else None
@@ -240,3 +239,24 @@ def test_other_events_are_told_as_they_are() -> None:
         b'{"Type":"container","x":"shoal-0123456789ab"}\n',
     ):
         assert translate_network_event(line, OneNetwork()) == line
+
+
+@pytest.mark.parametrize("is_static", [False, True])
+def test_stopped_container_is_described_as_the_user_created_it(is_static: bool) -> None:
+    ipam = {"IPv4Address": "10.0.1.9"}
+    endpoint = EndpointRecord(
+        network_name="web",
+        address="10.0.1.9",
+        is_static=is_static,
+        is_released=True,
+        settings={"IPAMConfig": ipam},
+    )
+
+    class Recorded(NoClusterNetworks):
+        def get_records(self) -> Records:
+            return {"c1": ContainerRecord(endpoints={"0123456789ab": endpoint}, upstreams=("10.99.0.250",))}
+
+    host_config = {"NetworkMode": "shoal-0123456789ab", "Dns": ["10.0.1.1"]}
+    shown = translate_container_networks({"Id": "c1", "HostConfig": host_config}, Recorded())
+    assert shown["HostConfig"] == {"NetworkMode": "web", "Dns": ["10.99.0.250"]}
+    assert shown["NetworkSettings"]["Networks"]["web"]["IPAMConfig"] == (ipam if is_static else {})

@@ -20,7 +20,9 @@ def asked(
 ) -> tuple[ContainerQuery, dict[str, object], dict[str, list[str]]]:
     """What is asked, its filters, and its other parameters."""
     names = {"web": "shoal-0123456789ab", "netid": "shoal-0123456789ab"}
-    given = translate_container_query(Query(urlencode({**others, "filters": json.dumps(filters)})), names.get)
+    given = translate_container_query(
+        Query(urlencode({**others, "filters": json.dumps(filters)})), names.get, {}
+    )
     sent = parse_qs(given.text or "")
     return given, json.loads(sent.pop("filters", ["{}"])[0]), sent
 

@@ -89,7 +89,7 @@ class NodeWithoutContainers(NoClusterNetworks):
     def __init__(self, swarm: ManagerWithOverlays) -> None:
         self._swarm = swarm
 
-    async def refresh_attachments(self) -> None:
+    async def refresh_attachments(self, *, release_now: bool = False) -> None:
         self._swarm.attachments = ()
 
 

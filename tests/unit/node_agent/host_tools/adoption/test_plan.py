@@ -126,6 +126,7 @@ def test_what_will_differ_is_said_by_name(where: str, value: object) -> None:
         (f"services/shop_db/{CONTAINER}/Hostname", "a" * 70),
         ("networks/ingress/Options", {"encrypted": ""}),
         ("networks/tools/IPAM/Config", [{"Subnet": "10.172.0.0/16"}]),
+        ("networks/tools/IPAM/Config", [{"Subnet": "10.0.2.0/24"}, {"Subnet": "10.0.9.0/24"}]),
     ],
 )
 def test_what_stands_in_the_way_is_said_with_its_cure(where: str, value: object) -> None:
