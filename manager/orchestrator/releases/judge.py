@@ -254,6 +254,8 @@ class Judge:
             )
         # The minute begins once the update has completed, and the revision's slowest service is healthy.
         is_starting = is_own and status is not None and status.state is UpdateState.UPDATING
+        if probation.first_failed_at and self._has_failing_reserve(service):
+            is_starting = False  # such an update may never complete, and must still be held in the end
         if revision is not None and is_live and probation.revision_version != revision.version:
             probation.revision_version, probation.verdict, is_starting = revision.version, None, True
         if is_starting:

@@ -218,10 +218,11 @@ async def test_hold_and_its_reserve_end_once_the_release_has_recovered(rig):
     assert not list_problems(rig)
 
 
+@pytest.mark.parametrize("case", [2, 10], ids=["monitor period", "probation"])
 @with_rig
-async def test_release_that_never_outlives_a_shared_outage_is_held(rig):
+async def test_release_that_never_outlives_a_shared_outage_is_held(rig, case):
     await release(rig, "project", "v2")
-    await sleep(10)
+    await sleep(case)
     rig.outage = "unready"
     await sleep(310)
     assert_held(rig, "v2")
