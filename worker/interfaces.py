@@ -375,6 +375,8 @@ class LocalImage(Value, frozen=True, kw_only=True):
     size: int = 0
     os: str = ""
     architecture: str = ""
+    upload_name: str = ""
+    """The name that a manager assigned, if a team member uploaded the image."""
 
     @property
     def built_at(self) -> datetime:

@@ -1100,6 +1100,39 @@ paths:
                     type: string
                     description: Always empty.
         default: {$ref: '#/components/responses/Error'}
+  /shoal/stacks/{name}/images:
+    parameters: [{$ref: '#/components/parameters/name'}]
+    post:
+      operationId: uploadImage
+      summary: Store an image under a name that the stack owns
+      description: >-
+        The body is the output of `docker save` for one image, optionally compressed with gzip. Its names are ignored,
+        and it must contain every layer. Fails with `invalid_image_archive`, `too_large`, `quota_exceeded` or `disk_error`.
+      tags: [stacks]
+      x-role: deploy
+      requestBody:
+        required: true
+        content: {application/x-tar: {schema: {type: string, format: binary}}}
+      responses:
+        '200':
+          description: An object with the assigned name in `Image`.
+          content: {application/json: {schema: {type: object}}}
+        default: {$ref: '#/components/responses/Error'}
+  /shoal/stacks/{name}/images/{tag}/reuse:
+    parameters:
+      - {$ref: '#/components/parameters/name'}
+      - {name: tag, in: path, required: true, schema: {type: string}}
+    post:
+      operationId: reuseImage
+      summary: Keep an earlier upload of the stack on this manager for an hour
+      description: Fails with `not_found` if no available node has the image.
+      tags: [stacks]
+      x-role: deploy
+      responses:
+        '200':
+          description: An object with the name in `Image`.
+          content: {application/json: {schema: {type: object}}}
+        default: {$ref: '#/components/responses/Error'}
   /shoal/stacks/{name}/plan:
     parameters: [{$ref: '#/components/parameters/name'}]
     post:
@@ -3602,6 +3635,7 @@ components:
         Stacks: {type: array, items: {type: string}, description: 'Names, or prefixes such as `shop-*`.'}
         LimitCPU: {type: integer, description: Team quota in nano CPUs.}
         LimitMemory: {type: integer, description: Team quota in bytes.}
+        LimitImages: {type: integer, description: 'Bytes of uploaded images on each manager, or 0 for 20 GiB.'}
         DefaultLimitCPU: {type: integer, description: 'Per task, for services without limits.'}
         DefaultLimitMemory: {type: integer, description: 'Per task, for services without limits.'}
         Notify:

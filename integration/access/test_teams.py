@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from integration.access import source_checks
 from node_agent.docker_api.http.audit_context import parse_actor_name
 from shoal.client.connection.endpoint import parse_endpoint
 from shoal.console.api_client import DaemonClient as ConsoleDaemon
@@ -30,6 +31,7 @@ from testkit.api_client import ClientResponse, Connection, filtered, send_reques
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed, output, run
+from testkit.engine_choice import skip_without_dockerd
 from testkit.forked_cli import shoal
 from testkit.git_server import Repository, serve_repository
 from testkit.restic_repository import make_repository
@@ -837,3 +839,17 @@ def test_members_value_reaches_a_restricted_setting_only_after_a_confirmation(
     finally:
         admin(*project, "down", "--volumes", "--yes")
         admin("team", "rm", "kiosk")
+
+
+def test_member_deploys_source_and_reaches_no_other_image(
+    world: World, tmp_path: Path, archive: Path
+) -> None:
+    """The manager's engine doubles as the member's Docker. `test_team_builds.py` has separate ones."""
+    skip_without_dockerd()
+    member = source_checks.Member(world.manager, "wiki", tmp_path, world.manager.engine_socket, archive)
+    source_checks.check_first_deployment(member)
+    source_checks.check_archives_reach_no_other_image(member, "shoal-lab:latest")
+    image = world.manager.get("/services/wiki_app")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+    update = ("service", "update", "--detach", "--no-resolve-image", "--image", image, "bank_web")
+    assert "another stack" in world.people["bob"].refused(*update)
+    world.manager.shoal("service", "rm", "wiki_app")

@@ -60,6 +60,7 @@ def _team_settings(team: Team) -> Mapping[str, str]:
         "stacks": ",".join(team.stacks),
         "limit-cpu": f"{team.limit_cpu / 1e9:g}",
         "limit-memory": f"{team.limit_memory / _MIB:.10g}MiB",
+        "limit-images": f"{team.limit_images / _MIB:.10g}MiB",
         "default-limit-cpu": f"{team.default_limit_cpu / 1e9:g}",
         "default-limit-memory": f"{team.default_limit_memory / _MIB:.10g}MiB",
     }

@@ -288,12 +288,10 @@ def _put_team(teams: Teams, team: Team, *, is_new: bool) -> Teams:
                 field="Stacks",
                 value=pattern,
             )
-    if team.limit_cpu < 0 or team.limit_memory < 0:
-        raise InvalidArgument(
-            "team limits cannot be negative",
-            code="invalid_value",
-            field="LimitCPU" if team.limit_cpu < 0 else "LimitMemory",
-        )
+    limits = {"LimitCPU": team.limit_cpu, "LimitMemory": team.limit_memory, "LimitImages": team.limit_images}
+    for field, limit in limits.items():
+        if limit < 0:
+            raise InvalidArgument("team limits cannot be negative", code="invalid_value", field=field)
     defaults = Limits(nano_cpus=team.default_limit_cpu, memory_bytes=team.default_limit_memory)
     check_resources(Resources(limits=defaults))
     if before is None and len(teams.teams) >= MAX_TEAMS:

@@ -8,6 +8,7 @@ from msgspec import Struct
 from shoal_common.api.images.build_holds import is_expired_hold
 from shoal_common.api.images.image_gc import NodeImage, ReferenceSet, normalize_image_name
 from shoal_common.api.images.images import DIRECTORY_IMAGE_LABEL, directory_image_tag
+from shoal_common.api.images.uploads import UPLOAD_NAME_LABEL
 from shoal_common.api.specs import SECOND, STACK_LABEL
 
 HIGH_THRESHOLD, LOW_THRESHOLD = 0.85, 0.80
@@ -124,6 +125,8 @@ def _is_generated_tag(tag: str, image: Mapping[str, Any], now: int) -> bool:
     labels = image.get("Labels") or {}
     if directory_image_tag(tag):
         return DIRECTORY_IMAGE_LABEL in labels
+    if tag == labels.get(UPLOAD_NAME_LABEL):
+        return True
     short_id: str = image["Id"].removeprefix("sha256:")[:12]
     is_old_hold = is_expired_hold(tag, now / SECOND, MIN_BUILD_AGE / SECOND)
     return STACK_LABEL in labels and (is_old_hold or tag.rpartition(":")[2] == short_id)

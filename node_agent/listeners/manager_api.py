@@ -51,6 +51,8 @@ from node_agent.docker_api.teams.console_listener import create_console_gateway
 from node_agent.docker_api.teams.gateway import TeamGateway
 from node_agent.docker_api.teams.handlers import SharedDependencies, build_team_routes
 from node_agent.docker_api.teams.sessions import SessionManager
+from node_agent.docker_api.uploads.handlers import ImageUploadHandlers
+from node_agent.docker_api.uploads.store import UploadStore
 from node_agent.gitops.on_demand import OnDemandGitOps
 from node_agent.listeners.manager_requests import LocalManagerRequests
 from node_agent.listeners.node_api import NodeApi
@@ -79,6 +81,15 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
         str(config.data),
         dependencies.image_ledger.reserve,
         dependencies.reused_images,
+    )
+    uploads = UploadStore(
+        swarm,
+        client,
+        clock,
+        directory=str(config.data),
+        copy_here=images.copy_here,
+        reserve=dependencies.image_ledger.reserve,
+        reused=dependencies.reused_images,
     )
     volume_adopter, planner_threads = VolumeAdopter(swarm, data_locations), PlannerThreads()
     gitops = OnDemandGitOps(
@@ -131,6 +142,7 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
         VolumeHandlers(swarm, lists.engine_client_for),
         data_locations,
         ProjectFileHandlers(swarm, lists, content),
+        ImageUploadHandlers(uploads),
         TeamAdminHandlers(swarm, clock, machine.generate_serial),
         AccountsResource(swarm, clock, passwords),
         AuditResource(swarm, clock),
@@ -146,7 +158,7 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
 
     # Team API
     node_services = SharedDependencies(
-        client, events, clock, images, api.system, lists, planner_threads, content
+        client, events, clock, images, api.system, lists, planner_threads, content, uploads
     )
     sessions = SessionManager(swarm, clock)
     api.team_gateway.target = gateway = TeamGateway(

@@ -69,6 +69,8 @@ class ClientContext:
         """Called before connecting, if the Compose file selects another context than the current one."""
         self.wait_limit: WaitLimit | None = None
         """The time that the user allows for waiting, or None for no limit."""
+        self.local_docker: ClientContext | None = None
+        """Set once a team member's command has used it. See `shoal.client.builder.local_docker`."""
 
     def fork(self, env: Mapping[str, str] | None = None) -> ClientContext:
         """Return a context for the same daemon and user, with its own connection and warnings.
@@ -214,6 +216,10 @@ class ClientContext:
         return Client(self.endpoint, timeout=self._timeout)
 
     @cached_property
+    def ping_headers(self) -> Mapping[str, str]:
+        return self.client.head("/_ping")
+
+    @cached_property
     def swarm_info(self) -> Json:
         """The daemon's swarm membership info, cached because engines are slow to return it."""
         from shoal.client.connection.client import fetch_swarm_info  # noqa: PLC0415 - lazy import for startup time
@@ -232,6 +238,8 @@ class ClientContext:
     def close(self) -> None:
         if self._client is not None:
             self._client.close()
+        if self.local_docker is not None:
+            self.local_docker.close()
 
     def warn_partial(self, reason: str) -> None:
         """Warn that the results are incomplete, which makes a command exit with status 1."""

@@ -106,7 +106,7 @@ def _match_target(services: Iterable[str], name: str) -> ProjectTarget | None:
 def check_manager(session: ClientContext) -> None:
     """Raise CliError unless the daemon is a usable swarm manager."""
     # Try the cheap ping header first. The engine spawns two processes to serve `/info`.
-    if session.client.head("/_ping").get("swarm") == "active/manager":
+    if session.ping_headers.get("swarm") == "active/manager":
         return
     swarm = session.swarm_info
     if swarm.get("ControlAvailable"):

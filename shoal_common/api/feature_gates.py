@@ -323,6 +323,8 @@ def _feature_for_team_change(change: TeamChange) -> Feature:
     if isinstance(change, AccountChange):
         return features.ACCOUNTS
     match change:
+        case PutTeam(team=team) if team.limit_images:
+            return features.UPLOAD_QUOTAS
         case PutTeam(team=team) if _has_default_limits(team):
             return features.DEFAULT_LIMITS
         case PutMember(role=TeamRole.LEAD):
@@ -473,6 +475,7 @@ def _feature_for_cluster(cluster: Cluster) -> Feature | None:
         features.CREDENTIAL_REVOCATION: teams is not None and bool(teams.issued or teams.tracks_all_issued),
         features.ACCOUNTS: teams is not None and _has_accounts(teams),
         features.DEFAULT_LIMITS: teams is not None and any(map(_has_default_limits, teams.teams)),
+        features.UPLOAD_QUOTAS: teams is not None and any(team.limit_images for team in teams.teams),
         features.TEAM_ALERTS: bool(cluster.team_notifications)
         or (teams is not None and any(team.notify for team in teams.teams)),
         features.TEAM_LEADS: teams is not None

@@ -33,6 +33,7 @@ from manager.access.teams.scope import (
     infer_stack,
     is_shared_network,
     list_volume_owners,
+    resolve_stack,
 )
 from manager.jobs import cronjob
 from manager.secrets.secret_consumers import iter_secret_consumers
@@ -42,7 +43,13 @@ from manager.web import routes
 from shoal_common.api.cluster_spec import TRAEFIK_LABELS
 from shoal_common.api.errors import Forbidden, NotFound
 from shoal_common.api.ids import Id
-from shoal_common.api.images.images import directory_image_repository, directory_image_tag
+from shoal_common.api.images.images import (
+    directory_image_repository,
+    directory_image_tag,
+    has_build_tag,
+    strip_digest,
+)
+from shoal_common.api.images.uploads import format_upload_repository, is_upload_name, is_upload_of
 from shoal_common.api.ingress.web import Web
 from shoal_common.api.objects import Config, Network, Secret, Service, Task, Template
 from shoal_common.api.services.autoscale import is_external_autoscaler
@@ -478,10 +485,13 @@ def _find_foreign_references(
 
 
 def _is_uploaded_content(scope: Scope, spec: ServiceSpec, mount: Mount) -> bool:
-    """Return True for a mount of files that were uploaded with the service's own project."""
+    """Return True for a mount of files or a build that were uploaded with the service's own project."""
     stack = spec.labels.get(STACK_LABEL, "")
     image = f"{directory_image_repository(stack)}:{directory_image_tag(mount.source)}"
-    return mount.type == "image" and mount.source == image and scope.can_modify(stack)
+    is_build = has_build_tag(mount.source) and mount.source.rpartition(":")[0] == format_upload_repository(
+        stack
+    )
+    return mount.type == "image" and (mount.source == image or is_build) and scope.can_modify(stack)
 
 
 def _find_option_violations(
@@ -495,6 +505,9 @@ def _find_option_violations(
         extensions, _ALLOWED_EXTENSIONS | {"devices"}
     )  # `find_host_access` checks devices
     yield from _find_disallowed_fields(extensions.run or RunOptions(), _ALLOWED_RUN_OPTIONS)
+    for image in filter(is_upload_name, (container.image, *(hook.image for hook in extensions.pre_start))):
+        if not is_upload_of(resolve_stack(snapshot.cluster, spec.name, spec.labels), image):
+            yield Violation("foreign_reference", f"image {strip_digest(image)} belongs to another stack")
     if task.log_driver is not None:
         if task.log_driver.name not in _ALLOWED_LOG_DRIVERS:
             yield Violation("log_driver", f"log driver {task.log_driver.name} is restricted")

@@ -85,7 +85,7 @@ class ProjectFileHandlers:
 
     async def inspect(self, request: ApiRequest) -> ApiResponse:
         """Return what the stack's services mount, and the volumes and host paths that may hold its data."""
-        stack, snapshot = self._authorize_stack(request), await self._swarm.read()
+        stack, snapshot = authorize_stack(request, self._member), await self._swarm.read()
         services = {}
         for service in snapshot.services_of_stack(stack).values():
             spec = service.spec.task_template.container
@@ -120,7 +120,7 @@ class ProjectFileHandlers:
 
     async def compare(self, request: ApiRequest) -> ApiResponse:
         """Return what uploading each of the listings would do."""
-        stack, snapshot = self._authorize_stack(request), await self._swarm.read()
+        stack, snapshot = authorize_stack(request, self._member), await self._swarm.read()
         semaphore = asyncio.Semaphore(MAX_CONCURRENT_COMPARISONS)
 
         async def compare_one(listing: Listing) -> Comparison:
@@ -161,7 +161,7 @@ class ProjectFileHandlers:
 
     async def place(self, request: ApiRequest) -> ApiResponse:
         """Select the node for a new volume that the plan does not place, as for team members."""
-        self._authorize_stack(request)
+        authorize_stack(request, self._member)
         query, snapshot = (
             await request.json(_PlacementQuery, max_bytes=MAX_DEPLOY_BYTES),
             await self._swarm.read(),
@@ -189,7 +189,7 @@ class ProjectFileHandlers:
 
     async def upload(self, request: ApiRequest) -> ApiResponse:
         """Store an upload as an image or in `volume`. A new volume needs `node`, and its project `path`."""
-        stack, snapshot = self._authorize_stack(request), await self._swarm.read()
+        stack, snapshot = authorize_stack(request, self._member), await self._swarm.read()
         if snapshot.feature_level < FILE_UPLOADS.level:
             raise FeatureLevelTooLow("cannot upload project files until all managers are upgraded")
         if not (name := request.query.get("volume")):
@@ -245,14 +245,6 @@ class ProjectFileHandlers:
     def _can_view_service(self, snapshot: Snapshot, name: str) -> bool:
         return self._member is None or self._member.can_view(resolve_service_stack(snapshot, name))
 
-    def _authorize_stack(self, request: ApiRequest) -> str:
-        stack = request.params["name"]
-        if not _NAME.fullmatch(stack):
-            raise InvalidArgument(f"invalid project name {stack!r}", code="invalid_value", field="name")
-        if self._member is not None and not self._member.can_modify(stack):
-            raise Forbidden(f"permission denied: you cannot deploy stack {stack}", code="permission_denied")
-        return stack
-
     def _authorize_volume(self, snapshot: Snapshot, stack: str, name: str) -> None:
         if not _NAME.fullmatch(name) or not is_tree_volume(name, stack):
             raise InvalidArgument(
@@ -260,6 +252,16 @@ class ProjectFileHandlers:
             )
         if self._member is not None:
             check_volume_access(snapshot, self._member, name)
+
+
+def authorize_stack(request: ApiRequest, member: Scope | None) -> str:
+    """Return the stack in the request's path, if the caller may deploy it."""
+    stack = request.params["name"]
+    if not _NAME.fullmatch(stack):
+        raise InvalidArgument(f"invalid project name {stack!r}", code="invalid_value", field="name")
+    if member is not None and not member.can_modify(stack):
+        raise Forbidden(f"permission denied: you cannot deploy stack {stack}", code="permission_denied")
+    return stack
 
 
 @contextmanager

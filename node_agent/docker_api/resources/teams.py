@@ -376,6 +376,7 @@ def team_to_json(team: Team, snapshot: Snapshot, members: Mapping[str, TeamRole]
         "Members": dict(members),
         "LimitCPU": team.limit_cpu,
         "LimitMemory": team.limit_memory,
+        "LimitImages": team.limit_images,
         "DefaultLimitCPU": team.default_limit_cpu,
         "DefaultLimitMemory": team.default_limit_memory,
         "Notify": [receiver.display_name for receiver in parse_receivers(team.notify)],

@@ -52,7 +52,10 @@ _DEPLOYER_HINTS = (
 """(method and path regex, hint) pairs for members with the `deploy` role."""
 _COMMON_HINTS = (
     ("POST /auth", "log in to the registry locally with `docker --context default login`"),
-    ("POST /(build|session|grpc)", "build the image elsewhere and push it to a registry"),
+    (
+        "POST /(build|session|grpc)",
+        "`shoal up` builds a project with your own Docker, and uploads the images",
+    ),
 )
 
 

@@ -1,9 +1,11 @@
 """Builds the API handlers for one user's view of the cluster."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from node_agent.docker_api.http.messages import ApiRequest, ApiResponse
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources.audit import AuditResource
 from node_agent.docker_api.resources.event_log import EventLog
@@ -43,7 +45,10 @@ from node_agent.docker_api.teams.swarm import TeamSwarm
 from node_agent.docker_api.teams.usage import TeamUsageHandlers
 from node_agent.docker_api.teams.volumes import TeamVolumeHandlers
 from node_agent.docker_api.teams.why import TeamExplainHandlers
+from node_agent.docker_api.uploads.handlers import ImageUploadHandlers
+from node_agent.docker_api.uploads.store import UploadStore
 from shoal_common.aio.clock import Clock
+from shoal_common.api.images.uploads import CLIENT_BUILDS_HEADER
 from shoal_common.api.states import Kind
 from worker.engines.docker.client import EngineClient
 
@@ -59,6 +64,7 @@ class SharedDependencies(NamedTuple):
     lists: NodeResourceHandlers
     planner_threads: PlannerThreads
     content: ContentImages
+    uploads: UploadStore
 
 
 async def _skip_network_check(_: str) -> None:
@@ -68,9 +74,14 @@ async def _skip_network_check(_: str) -> None:
     """
 
 
+async def _ping(system: SystemHandlers, request: ApiRequest) -> ApiResponse:
+    response = await system.ping(request)
+    return replace(response, headers={**response.headers, CLIENT_BUILDS_HEADER: "1"})
+
+
 def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Sequence[Route]:
     """Return all candidate routes. `routes.filter_allowed_routes` selects those that the user may call."""
-    engine, events, clock, images, system, node_resources, planner_threads, content = dependencies
+    engine, events, clock, images, system, node_resources, planner_threads, content, uploads = dependencies
     swarm.can_pull = partial(SharedImages.exists_in_registry, images)
 
     # The `resources` handlers see only the filtered view. The others filter the full state themselves.
@@ -108,6 +119,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         StackFileHandlers(swarm),
         VariableHandlers(swarm, clock, TeamMember(swarm.scope, swarm.unfiltered)),
         ProjectFileHandlers(swarm.unfiltered, node_resources, content, swarm.scope),
+        ImageUploadHandlers(uploads, swarm.scope),
         StackRevisionHandlers(
             swarm,
             images,
@@ -123,7 +135,11 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         StackCheckHandlers(swarm.unfiltered, _skip_network_check, user=swarm.user),
     )
     # `TeamContainerHandlers` serves a filtered /info.
-    system_routes = [route for route in system.routes() if route.pattern != "/info"]
+    system_routes = [
+        route._replace(handler=partial(_ping, system)) if route.pattern == "/_ping" else route
+        for route in system.routes()
+        if route.pattern != "/info"
+    ]
     routes = [*system_routes, *(route for resource in resources for route in resource.routes())]
     reads = ReadOnlyRoutes(filter_allowed_routes(routes, swarm.scope), None, is_admin=False)
     deployer = StackDeployer(

@@ -22,6 +22,7 @@ from shoal.deploy.pending import RenderedStack
 from shoal.deploy.plan import REPLICA_OUTAGE, STALE_VALUES, UNREACHABLE_DATA, UNUSED_DATA
 from shoal.deploy.project import build, built_images
 from shoal.deploy.project.build_tags import Holds
+from shoal.deploy.project.image_uploads import upload_builds
 from shoal.deploy.project.published_images import use_published_images
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions
 from stack_specs.compose.model import Build
@@ -72,7 +73,7 @@ def create_project_watcher(
             deploy_and_wait(
                 session,
                 updated_project,
-                {name: image},
+                upload_builds(session, project.model.name, {name: image}),
                 options,
                 prompts=(UNREACHABLE_DATA, UNUSED_DATA, REPLICA_OUTAGE, STALE_VALUES),
                 keep_deployed=keep_deployed,

@@ -21,6 +21,7 @@ from typing import BinaryIO, TextIO
 
 from shoal.client import plugins
 from shoal.client.builder.context import BuildContext, is_remote_context, prepare_build_context
+from shoal.client.builder.local_docker import builds_locally
 from shoal.client.builder.progress import BuildDisplay, display_trace_messages
 from shoal.client.connection.client import iter_json_stream
 from shoal.client.connection.docker_config import build_proxy_env, read_config
@@ -166,10 +167,10 @@ def build_with_api(session: ClientContext, flags: Flags, source: str, stdin: Bin
             )
             if session_id := stack.enter_context(session_context):
                 parameters["session"] = session_id
-            elif flags.has_any(*BUILDKIT_SESSION_FLAGS):
+            elif flags.has_any(*BUILDKIT_SESSION_FLAGS) and not builds_locally(session):  # /build says why
                 raise CliError(
                     "cannot pass secrets or SSH keys to the build: the daemon did not open a BuildKit "
-                    "session. Build as an administrator on a node with Docker Engine"
+                    "session. Build with Docker Engine"
                 )
         with notify_if_slow(session, "Sending build context to the builder"):
             response = session.client.stream(

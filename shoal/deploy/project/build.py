@@ -1,4 +1,4 @@
-"""Build a project's images on the connected node.
+"""Build a project's images on the connected node, or for a team member, on the client's Docker.
 
 A command uses the result of its own build, whatever else is built on the node. Services refer to that result
 by its short ID: `shop-web:3f2a9c0d1b2e`. A service therefore restarts only if its image changed, a rollback
@@ -20,6 +20,7 @@ from contextlib import closing
 
 from msgspec.structs import replace
 
+from shoal.client.builder.local_docker import LocalDocker, connect_builder
 from shoal.client.context import ClientContext
 from shoal.client.errors import CliError
 from shoal.deploy.deployed import fetch_deployed_project
@@ -71,6 +72,7 @@ def build_all(
         return {}
     from shoal.deploy.project.build_order import group_builds, order_builds  # noqa: PLC0415 - lazy import
 
+    engine = connect_builder(session)
     services = {**project.disabled, **project.model.services, **selected}
     overridden = {
         name: replace(service, build=replace(service.build, args={**service.build.args, **arguments}))
@@ -103,11 +105,11 @@ def build_all(
             first = next((other for other in sharing if describe(other) == describe(name)), name)
             sharing.setdefault(first, []).append(name)
         builds = {name: (names[name], settings) for name in sharing if (settings := services[name].build)}
-        for group in group_builds(builds, _get_parallel_limit(session, project)):
+        for group in group_builds(builds, _get_parallel_limit(engine, project)):
             if len(group) == 1:
-                build(session, group[0])
+                build(engine, group[0])
             else:
-                _build_together(session, group, build)
+                _build_together(engine, group, build)
     except FieldError as error:
         raise CliError(str(project.locate_error(error))) from error
     finally:
@@ -264,6 +266,8 @@ class _Builder:
         platforms = build_flags.select_platforms(
             service, project.environment, all_platforms=self._all_platforms
         )
+        if not platforms and isinstance(session, LocalDocker):
+            platforms = [session.node_platform]
         session.report_progress(f"Building {name}")
         with tempfile.TemporaryDirectory() as directory:
 
@@ -312,4 +316,6 @@ def build_image_with_files(
             lines.append(f"RUN {json.dumps(['rm', '-rf', '--', *removed])}")
         settings = Build(context=directory, dockerfile_inline="\n".join(lines))
         # Use a separate name so that `--no-build` never picks up this image.
-        return _Builder(project, holds).build(session, f"{name}-watched", Service(build=settings))
+        return _Builder(project, holds).build(
+            connect_builder(session), f"{name}-watched", Service(build=settings)
+        )

@@ -1,4 +1,4 @@
-"""The tags of a project's builds on the connected node, and the removal of old builds.
+"""The tags of a project's builds on the daemon that ran them, and the removal of old builds.
 
 A build has up to three tags:
 
@@ -117,7 +117,7 @@ class Holds:
         self._unclaimed.discard(hold)
 
         def run() -> None:
-            with closing(self._session.fork()) as fork:
+            with closing((self._session.local_docker or self._session).fork()) as fork:
                 # One version has revisions, but does not protect their images. Its leader removes old builds.
                 with suppress(CliError):
                     if obsolete and fetch_feature_level(fork.client) != DEPLOYMENTS.level:

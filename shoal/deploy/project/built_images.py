@@ -14,6 +14,7 @@ from typing import NamedTuple, TextIO
 
 from msgspec.structs import replace
 
+from shoal.client.builder.local_docker import NoLocalDocker, connect_builder
 from shoal.client.connection.client import Json, get_or_none
 from shoal.client.context import ClientContext
 from shoal.client.errors import CliError
@@ -24,10 +25,12 @@ from shoal.deploy.deployed import fetch_deployed_project
 from shoal.deploy.project.build import build_all, get_buildable_services, get_image_name, keep_deployed_names
 from shoal.deploy.project.build_records import BuildRecord, load_record, save_record
 from shoal.deploy.project.build_tags import Holds, add_tag, format_build_tag, has_tag
+from shoal.deploy.project.image_uploads import upload_builds
 from shoal.deploy.wait import stack_path
 from shoal_common.api.images.build_holds import HOLD_DURATION
 from shoal_common.api.images.image_gc import normalize_image_name
 from shoal_common.api.images.images import has_build_tag
+from shoal_common.api.images.uploads import is_upload_name
 from stack_specs.compose.model import Service
 from stack_specs.compose.project import Project
 from stack_specs.names import STACK_IMAGE_LABEL
@@ -69,7 +72,10 @@ def _fetch_builds(session: ClientContext, project: Project, name: str, service: 
 
 
 def _fetch_image(session: ClientContext, name: str) -> Json:
-    return get_or_none(session.client, f"/images/{name}/json")
+    try:
+        return get_or_none(connect_builder(session).client, f"/images/{name}/json")
+    except NoLocalDocker:  # a command that uses the deployed image needs no builder
+        return None
 
 
 def _select_latest(session: ClientContext, builds: _Builds) -> str | None:
@@ -81,7 +87,7 @@ def _select_latest(session: ClientContext, builds: _Builds) -> str | None:
         )
         return builds.own.image
     if builds.latest is not None:
-        add_tag(session, builds.named, builds.latest)
+        add_tag(connect_builder(session), builds.named, builds.latest)
     return builds.latest
 
 
@@ -155,6 +161,7 @@ def dry_run_builds(
 
 def push_build(session: ClientContext, name: str, build: str | None, out: TextIO | None) -> None:
     """Push a build under its image name, which the engine requires it to have. Raises CliError."""
+    session = connect_builder(session)
     if build is None:
         push_image(session, name, out)  # reports the missing image
         return
@@ -182,7 +189,7 @@ def ensure_images(
     if not buildable:
         return project, {}
     deployed = fetch_deployed_project(session, project.model.name).services
-    services, images, missing = {**project.model.services}, {}, {}
+    services, images, kept, missing = {**project.model.services}, {}, {}, {}
     for name, service in buildable.items():
         live = deployed.get(name)
         if name in rebuild:
@@ -199,10 +206,10 @@ def ensure_images(
         elif live:
             image = _get_deployed_image(live)
             if has_build_tag(image) or is_nodes_only((live.get("Shoal") or {}).get("ImageFrom")):
-                images[name] = image
+                kept[name] = image
             else:
                 services[name] = replace(service, build=None, image=image, pull_policy="")
-            if builds.latest not in (None, image) and has_build_tag(image):
+            if builds.latest not in (None, image) and has_build_tag(image) and not is_upload_name(image):
                 session.report_progress(f"Using the deployed image {image} for {name}, not the last build")
         elif builds.is_from_other_tool and (latest := _select_latest(session, builds)):
             images[name] = latest
@@ -211,6 +218,7 @@ def ensure_images(
         else:
             missing[name] = service
     images |= build_all(session, project, missing)
+    images = kept | upload_builds(session, project.model.name, images)
     for name, image in images.items():
         if name in deployed and image != (current := _get_deployed_image(deployed[name])):
             session.warn_once(f"Using {image} for {name}, which differs from the deployed image {current}")

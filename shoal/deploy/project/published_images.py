@@ -12,6 +12,7 @@ from functools import cache
 from msgspec.structs import replace
 
 from shoal.client.all_nodes import query_all_nodes
+from shoal.client.builder.local_docker import builds_locally
 from shoal.client.connection.client import Json, get_or_none
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError
@@ -19,6 +20,7 @@ from shoal.client.images import registry_auth
 from shoal.client.images.digests import is_nodes_only, resolve_digest, with_default_tag
 from shoal.deploy.deployed import fetch_deployed_project
 from shoal.deploy.project.build import get_image_name
+from shoal.deploy.project.build_records import load_record
 from shoal.deploy.project.build_tags import get_repository
 from shoal_common.api.images.image_gc import normalize_image_name
 from shoal_common.api.registry_logins import get_registry
@@ -53,7 +55,7 @@ def use_published_images(
         if service.build is not None
         and name not in rebuild
         and is_pullable(service)
-        and _should_pull(context, name, service, fetch_deployed)
+        and _should_pull(context, project, name, service, fetch_deployed)
     }
     # A build needs the builds that it uses as contexts.
     while needed := pulled & {
@@ -106,9 +108,13 @@ def _find_build_sources(project: Project) -> dict[str, str]:
 
 
 def _should_pull(
-    context: ClientContext, name: str, service: Service, fetch_deployed: Callable[[], Mapping[str, Json]]
+    context: ClientContext,
+    project: Project,
+    name: str,
+    service: Service,
+    fetch_deployed: Callable[[], Mapping[str, Json]],
 ) -> bool:
-    if not is_always_pulled(service) and _has_local_build(context, service.image):
+    if not is_always_pulled(service) and _has_local_build(context, project, service.image):
         return False
     deployed = fetch_deployed().get(name)
     # The build may have run on another node.
@@ -152,8 +158,13 @@ def is_published(context: ClientContext, image: str) -> bool:
     return any(resolve_digest(context.client, with_default_tag(image), login) for login in logins)
 
 
-def _has_local_build(context: ClientContext, image: str) -> bool:
-    """Return True if the connected node has the image, and did not get it from a registry."""
+def _has_local_build(context: ClientContext, project: Project, image: str) -> bool:
+    """Return True if the connected node has the image, and did not get it from a registry.
+
+    For a team member, only `project build` counts. A CI job that pushes with Docker expects a pull.
+    """
+    if (record := load_record(context, project, image)) and record.hold and builds_locally(context):
+        return True
     local = get_or_none(context.client, f"/images/{image}/json", not_found_statuses=(403, 404))
     if local is None:
         return False

@@ -57,6 +57,8 @@ class Team(Value, frozen=True, kw_only=True):
     """Per-task limit for services that specify none, in nano CPUs; 0 for unlimited."""
     default_limit_memory: int = 0
     """In bytes."""
+    limit_images: int = 0
+    """Quota for uploaded images on each manager, in bytes; 0 for `DEFAULT_UPLOAD_QUOTA`."""
     notify: tuple[str, ...] = ()
     """Receivers for problems with the team's services, in the format of `notifications.NOTIFY_LABEL`."""
 

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection,
 from contextlib import aclosing
 from typing import NamedTuple
 
+from shoal_common.api.images.uploads import UPLOAD_NAME_LABEL
 from worker.engines.containerd.images import ImageService
 from worker.engines.containerd.manifests import ImageContent
 from worker.engines.containerd.messages import Descriptor, Image
@@ -34,7 +35,13 @@ class ContainerdImageStore:
         if record is None:
             return None
         _, content = record
-        return LocalImage(id=content.id, layers=content.diff_ids, created=content.created, size=content.size)
+        return LocalImage(
+            id=content.id,
+            layers=content.diff_ids,
+            created=content.created,
+            size=content.size,
+            upload_name=(content.config.get("Labels") or {}).get(UPLOAD_NAME_LABEL, ""),
+        )
 
     async def _find(self, reference: str) -> tuple[Image, ImageContent] | None:
         """Return an image's record and content, or None."""

@@ -16,6 +16,7 @@ from urllib.parse import urlencode
 
 from shoal_common.aio.supervise import cancel_and_wait
 from shoal_common.api.images.images import image_digest
+from shoal_common.api.images.uploads import UPLOAD_NAME_LABEL
 from shoal_common.http.connection import AsyncConnection, PeerDisconnected
 from shoal_common.http.protocol import encode_chunk, encode_head
 from worker.engines.docker.client import EngineClient, quote_path_segment
@@ -69,6 +70,7 @@ class DockerImageStore:
             size=details.get("Size") or 0,
             os=details.get("Os") or "",
             architecture=details.get("Architecture") or "",
+            upload_name=((details.get("Config") or {}).get("Labels") or {}).get(UPLOAD_NAME_LABEL, ""),
         )
 
     async def count_shared_layers(self, layers: Sequence[str]) -> int:
@@ -132,6 +134,10 @@ class DockerImageStore:
     async def load(self, archive: AsyncIterator[bytes]) -> str:
         """Stream an archive to the engine and return the loaded image's ID."""
         return await post_archive(self._client, "/images/load", {"quiet": "1"}, archive, self._read_image_id)
+
+    async def load_named(self, archive: AsyncIterator[bytes]) -> None:
+        """Load an archive that names its image. The engine then reports no ID."""
+        await post_archive(self._client, "/images/load", {"quiet": "1"}, archive, self._read_progress)
 
     async def import_layer(self, archive: AsyncIterator[bytes], name: str, label: str) -> None:
         """Create an image from a tar archive of its files. `label` is KEY=VALUE."""

@@ -20,13 +20,14 @@ from shoal.client.flags.parser import BYTES, DECIMAL, LIST, SWITCH, TEXT, Flag, 
 from shoal.client.services.feature_gate import check_options_supported
 from shoal.client.util import humanize
 from shoal.client.util.names import natural_sort_key
-from shoal_common.api.features import DEFAULT_LIMITS, TEAM_ALERTS
+from shoal_common.api.features import DEFAULT_LIMITS, TEAM_ALERTS, UPLOAD_QUOTAS
 from shoal_common.text.suggestion import Suggestion
 
 CREATE_FLAGS = (
     Flag("stack", LIST, "Stack name or pattern owned by the team, such as 'shop-*' (repeatable)"),
     Flag("limit-cpu", DECIMAL, "Total CPU quota for the team's tasks (0 for unlimited)"),
     Flag("limit-memory", BYTES, "Total memory quota for the team's tasks (0 for unlimited)"),
+    Flag("limit-images", BYTES, "Disk quota for the images that members upload (0 for the default, 20G)"),
     Flag(
         "default-limit-cpu",
         DECIMAL,
@@ -41,6 +42,7 @@ CREATE_FLAGS = (
 LIMIT_FIELDS = {
     "limit-cpu": "LimitCPU",
     "limit-memory": "LimitMemory",
+    "limit-images": "LimitImages",
     "default-limit-cpu": "DefaultLimitCPU",
     "default-limit-memory": "DefaultLimitMemory",
 }
@@ -115,6 +117,8 @@ def _collect_settings(session: Session, flags: Flags) -> dict[str, Any]:
     # An older daemon would ignore default limits.
     gated_flags = [f"--{flag}" for flag in LIMIT_FIELDS if flag in flags and flag.startswith("default-")]
     check_options_supported(session.client, dict.fromkeys(gated_flags, DEFAULT_LIMITS.level))
+    if "limit-images" in flags:
+        check_options_supported(session.client, {"--limit-images": UPLOAD_QUOTAS.level})
     return settings
 
 

@@ -60,6 +60,7 @@ from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project import build, built_images, removal
 from shoal.deploy.project.build_tags import Holds
 from shoal.deploy.project.files.resolve import Selection, prepare_files
+from shoal.deploy.project.image_uploads import upload_builds
 from shoal.deploy.project.published_images import (
     is_pullable,
     require_present_images,
@@ -290,8 +291,10 @@ def _build_images(
     )
     services = {name: service for name, service in services.items() if name not in kept}
     if flags.is_enabled("dry-run"):
-        return images | built_images.dry_run_builds(session, project, services)
-    return images | build.build_all(session, project, services, holds)
+        images |= built_images.dry_run_builds(session, project, services)
+    else:
+        images |= build.build_all(session, project, services, holds)
+    return upload_builds(session, project.model.name, images, is_dry_run=flags.is_enabled("dry-run"))
 
 
 def _show_logs(

@@ -253,7 +253,7 @@ async def plan_rig(directory, *objects, threads=None, **cluster_fields):
     )
     listeners = {"engine": engine.routes(), "admin": [*routes, *StackPlanHandlers(swarm, deployer).routes()]}
     shared = SharedDependencies(
-        client, MagicMock(), clock, images, MagicMock(), MagicMock(), threads, MagicMock()
+        client, MagicMock(), clock, images, MagicMock(), MagicMock(), threads, MagicMock(), MagicMock()
     )
     for user in ("ann", "bob", "vic"):
         scope = get_user_scope(cluster, user)

@@ -434,6 +434,10 @@ MEMBER_ROUTES = {
         write(lambda x: Request(stack_path(x, f"files?volume={x.name('folder-src')}"), {})),
         Case(lambda own, x: Request(stack_path(own, f"files?volume={x.name('folder-src')}"), {})),
     ],
+    "POST /shoal/stacks/{name}/images": [read(lambda x: Request(stack_path(x, "images"), {}), status=400)],
+    "POST /shoal/stacks/{name}/images/{tag}/reuse": [
+        read(lambda x: stack_path(x, "images/0123456789ab/reuse"), status=404)
+    ],
     "POST /shoal/stacks/{name}/files/compare": [
         Case(
             lambda own, x, is_own=is_own: Request(

@@ -501,7 +501,7 @@ async def access_rig(directory):
     listeners = [bind_unix(f"{directory}/teams.sock", group=None, mode=0o600)]
     sockets = MagicMock(**{"teams.build_listeners.return_value": listeners})
     loops = NodeApi(
-        MagicMock(hostname="localhost", hosts=()),
+        MagicMock(hostname="localhost", hosts=(), data=directory),
         swarm,
         engine,
         SystemClock(),

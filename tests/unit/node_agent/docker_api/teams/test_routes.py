@@ -35,7 +35,7 @@ def test_every_request_is_judged() -> None:
     nothing = cast("Any", None)
     offered = build_team_routes(
         SharedDependencies(
-            nothing, nothing, nothing, nothing, SystemHandlers(nothing, nothing, nothing), *[nothing] * 3
+            nothing, nothing, nothing, nothing, SystemHandlers(nothing, nothing, nothing), *[nothing] * 4
         )._replace(events=SimpleNamespace(get_complete_since=None)),
         TeamSwarm(nothing, scope),
     )

@@ -1,0 +1,1 @@
+"""Receives the images that team members build. See docs/design/images.md."""
