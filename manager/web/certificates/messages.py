@@ -24,6 +24,10 @@ _CHECK_RECORDS_HINT = (
 )
 STOP_REDIRECT_HINT = 'Turn off the redirect in the proxy (at Cloudflare, "Always Use HTTPS"), then retry'
 _CHANGE_EMAIL_HINT = "Use a different email address"
+_FAILED_LOOKUP = re.compile(
+    r"could not resolve|no such host|NXDOMAIN|SERVFAIL|\blookup \S+( on \S+)?:", re.IGNORECASE
+)
+"""Some CAs report a failed DNS lookup as a connection error."""
 
 
 _ACME_ERROR_MESSAGES = {
@@ -116,8 +120,9 @@ def explain_failure(error: Exception) -> FailureExplanation:
                 RETRY_COMMAND,
             )
         case AcmeError():
+            is_lookup = error.kind == "connection" and _FAILED_LOOKUP.search(error.detail)
             summary, remediation, command = _ACME_ERROR_MESSAGES.get(
-                error.kind, ("the CA rejected the request", "", "")
+                "dns" if is_lookup else error.kind, ("the CA rejected the request", "", "")
             )
             return FailureExplanation(
                 AcmeFailureKind.REFUSED, f"{summary}: {error.detail}", remediation, command

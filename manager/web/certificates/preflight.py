@@ -94,6 +94,11 @@ def check_probe_results(
                 f"another process is listening on port 80 of {nodes[address]} ({detail})",
                 "Stop the process or move it to another port",
             )
+        if outcome is ProbeOutcome.MISMATCH and address in (configured or public_addresses):
+            raise ValidationBlocked(
+                f"a proxy at {address} did not pass the challenge for {name} to this cluster ({detail})",
+                f"Make it forward {challenge_path('')} to port 80 of the nodes, without access checks",
+            )
         if outcome is ProbeOutcome.MISMATCH:
             raise ValidationBlocked(
                 f"{name} resolves to {address}, which does not route to this cluster ({detail})",

@@ -11,6 +11,7 @@ from manager.web.url_checks.targets import Target
 
 _DOWNGRADE = "a proxy in front of the cluster forwards HTTPS to port 80"
 _GATEWAY_ERRORS = (502, 504, *range(520, 527))
+_TUNNEL_ERROR = 530
 _ORIGIN_TLS_ERRORS = (525, 526)
 """The statuses from 520 are Cloudflare's. 503 is missing, because access walls use it too."""
 
@@ -92,6 +93,11 @@ def judge(target: Target, visit: Visit, plain: Visit) -> Verdict:
             return _fail(Cause.HANDSHAKE, f"its certificate is invalid: {visit.certificate_error}")
         remark = visit.certificate_error and "the manager does not trust its certificate"
         return Verdict(UrlState.REACHABLE, remark)
+    if _TUNNEL_ERROR in (visit.status, plain.status):
+        return _fail(
+            Cause.GATEWAY,
+            "a proxy in front of the cluster cannot reach it, as with a stopped tunnel (status 530)",
+        )
     # A node that has loaded the certificate would have redirected the plain request.
     if target.awaits_certificate or (target.is_https and plain.scheme == "http"):
         return _judge_before_certificate(target, plain)

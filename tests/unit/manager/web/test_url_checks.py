@@ -47,6 +47,8 @@ def foreign(status, *redirects):
         (PENDING, foreign(525), foreign(525, 301), "failing challenge_redirected"),
         (PENDING._replace(uses_dns_challenge=True), foreign(525), foreign(525, 301), "waiting certificate"),
         (PLAIN, foreign(525, 301), foreign(525, 301), "failing https_disabled"),
+        (SECURE, foreign(530), foreign(530), "failing gateway"),
+        (PENDING, foreign(530), foreign(530, 301), "failing gateway"),
         (SECURE, foreign(521), foreign(521), "failing gateway"),
         (SECURE, SILENCE, SILENCE._replace(redirects=(308,)), "failing port_closed"),
         (SECURE, NO_TLS, NO_TLS._replace(redirects=(308,)), "failing handshake"),

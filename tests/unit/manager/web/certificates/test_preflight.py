@@ -7,7 +7,8 @@ import pytest
 
 from manager.store.snapshot import Snapshot
 from manager.store.tables import Map
-from manager.web.certificates.acme import challenge_path
+from manager.web.certificates.acme import AcmeError, challenge_path
+from manager.web.certificates.messages import explain_failure
 from manager.web.certificates.preflight import (
     SELF_CHECK_TOKEN,
     HttpPreflight,
@@ -135,3 +136,18 @@ def test_advice_prefers_the_configured_address_to_a_recorded_one():
     with pytest.raises(ValidationBlocked) as blocked:
         check_probe_results("a.test", [], nodes=NODES, public_addresses=[old, new], configured=[new])
     assert [address in blocked.value.remediation for address in (old, new)] == [False, True]
+
+
+def test_refusal_by_the_configured_proxy_does_not_blame_the_dns_record():
+    results, proxy = [ProbeResult("192.0.2.9", ProbeOutcome.MISMATCH, "403")], ["192.0.2.9"]
+    with pytest.raises(ValidationBlocked) as caught:
+        check_probe_results("a.example.org", results, nodes={}, public_addresses=proxy, configured=proxy)
+    assert "/.well-known/acme-challenge/" in caught.value.remediation
+
+
+@pytest.mark.parametrize(
+    ("detail", "advice"),
+    [('could not resolve URL "http://a.example.org"', "name servers"), ("connection refused", "port 80")],
+)
+def test_connection_error_of_the_ca_is_explained_by_its_cause(detail, advice):
+    assert advice in explain_failure(AcmeError("connection", detail)).remediation
