@@ -99,6 +99,8 @@ class Checkout:
         )
         self._credential, self._key_dir = credential, key_dir
         self._environment = prepare_git_environment(repository, credential, key_dir)
+        self._object_format = "sha1"
+        """The remote's hash algorithm, once `fetch_head` has seen it."""
 
     @property
     def url(self) -> str:
@@ -152,6 +154,7 @@ class Checkout:
             commits[name] = commit
         for name in names:
             if name in commits:
+                self._object_format = "sha256" if len(commits[name]) == 64 else "sha1"
                 return commits[name], name.removesuffix("^{}")
         if ref:
             raise RepositoryError(f"branch or tag {ref} not found", "ref")
@@ -159,7 +162,7 @@ class Checkout:
 
     async def fetch(self, name: str) -> Commit:
         """Shallow-fetch the ref's head commit. Raises RepositoryError."""
-        await self.run_git("init", "--quiet", "--bare")
+        await self.run_git("init", "--quiet", "--bare", f"--object-format={self._object_format}")
         await self._fetch(name, depth=1)
         output = await self.run_git("log", "-1", "--format=%H%n%ct%n%s", f"{_FETCHED_REF}^{{commit}}")
         commit_id, timestamp, subject = output.split("\n", 2)

@@ -41,3 +41,15 @@ async def test_token_does_not_follow_a_redirect_to_another_server(tmp_path):
         assert await fetch_head(old.url, b"") == commit
         with pytest.raises(RepositoryError, match=new.url):
             await fetch_head(old.url, b"ann:token")
+
+
+@pytest.mark.slow
+async def test_sha256_repository_is_fetched(tmp_path, monkeypatch):
+    monkeypatch.setenv("GIT_DEFAULT_HASH", "sha256")
+    repository = Repository(tmp_path)
+    pushed = repository.push("First", file="text")
+    with serve_repository(repository):
+        source = gitops.Repository(url=repository.url)
+        with temporary_checkout(tmp_path / "clones", tmp_path / "keys", source, b"") as checkout:
+            _, name = await checkout.fetch_head()
+            assert ((await checkout.fetch(name)).id, len(pushed)) == (pushed, 64)
