@@ -406,6 +406,8 @@ ENV_FILES = Feature(17, "recording a project's env files")
 """StackSpec.env_files. Implicit: below this level, it is not set."""
 STORED_VARIABLES = Feature(17, "storing a project's variables")
 """Environment, its commands, and StackSpec.stored_digests."""
+SHARED_IMAGE_BACKUPS = Feature(17, "backing up an image once for all its names")
+"""Implicit: below this level, each name has its own backup, which an older version needs for a restore."""
 UPLOAD_QUOTAS = Feature(17, "setting a quota for uploaded images")
 """Team.limit_images. An older manager would drop it."""
 INTERNAL_PORTS = Feature(17, "waiting for a backend's exposed ports")

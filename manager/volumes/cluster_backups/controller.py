@@ -32,7 +32,9 @@ from shoal_common.aio.clock import Clock
 from shoal_common.aio.stall_detector import StallDetector
 from shoal_common.aio.supervise import wait_first
 from shoal_common.api.errors import ShoalError, Unavailable
+from shoal_common.api.features import SHARED_IMAGE_BACKUPS
 from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.images.images import image_digest
 from shoal_common.api.specs import SECOND
 from shoal_common.api.storage.cluster_backups import (
     ClusterBackups,
@@ -199,10 +201,15 @@ class ClusterBackupController:
         )
         saved = [entry for entry in entries if entry.cluster_id == snapshot.cluster_id]
         essential, ids = list_shared_images(snapshot), []
+        saved_digests = set[str]()
         for reference in sorted(references):
+            if (digest := image_digest(reference)) in saved_digests:
+                continue
             try:
                 if backup_id := await self._save_image(reference, saved):
                     ids.append(backup_id)
+                    if digest and snapshot.feature_level >= SHARED_IMAGE_BACKUPS.level:
+                        saved_digests.add(digest)
                 elif reference in essential:
                     errors.append(f"image {reference}: no available node has it")
             except ShoalError as error:

@@ -37,6 +37,7 @@ from shoal_common.api.changes import Change, ChangeSet, Put, Remove
 from shoal_common.api.commands import UpdateService
 from shoal_common.api.errors import Internal, ShoalError
 from shoal_common.api.ids import Id
+from shoal_common.api.images.images import image_digest
 from shoal_common.api.ingress.certificates import WEB_ADDRESS_LABEL
 from shoal_common.api.ingress.dns_failover import DnsState
 from shoal_common.api.network.address_pools import ADDRESS_POOL_LABEL
@@ -233,10 +234,16 @@ def _select_backup(source: Snapshot, name: str, entries: Sequence[RepositoryBack
 
 def _select_images(source: Snapshot, available: Sequence[RepositoryBackup]) -> Mapping[str, str]:
     prefixes = {image_entry_name(reference): reference for reference in list_node_local_images(source)}
-    return {
-        reference: entry.backup.id
+    # References with the same digest share a backup.
+    backups = {
+        image_digest(reference) or reference: entry.backup.id
         for entry in available
         if (reference := prefixes.get(entry.volume.rpartition("-")[0] + "-"))
+    }
+    return {
+        reference: backup_id
+        for reference in sorted(prefixes.values())
+        if (backup_id := backups.get(image_digest(reference) or reference))
     }
 
 
