@@ -357,11 +357,13 @@ def _check_failures(snapshot: Snapshot, schedules: Mapping[str, str], now: int) 
     )
     for reason, volumes in group_by_failure(snapshot, failed):
         names = [volume.id for volume in volumes]
-        context = "no previous backup exists"
-        if oldest := min((volume.backup.at if volume.backup else 0) for volume in volumes):
+        times = [*map(_get_known_backup_time, volumes)]
+        # The repository may have backups of an earlier volume with this name.
+        context = "not backed up since it was created"
+        if oldest := min(times):
             context = f"previous backup: {_format_in_schedule_zone(oldest, schedules.get(names[0]))}"
-        elif any(volume.backup for volume in volumes):
-            context = "some have no previous backup"
+        elif any(times):
+            context = "some were not backed up since they were created"
         if all(volume.id in schedules and has_failed_backup(volume) for volume in volumes):
             context += f"; {RETRY_NOTE}"
         remediation = Remediation(
@@ -373,6 +375,13 @@ def _check_failures(snapshot: Snapshot, schedules: Mapping[str, str], now: int) 
         yield _make_problem(
             "backup-failed", names, "could not be backed up", reason, remediation, context=context
         )
+
+
+def _get_known_backup_time(volume: Volume) -> int:
+    """Return the time of the last backup, or else of the one that the volume was restored from, or 0."""
+    if volume.backup is not None:
+        return volume.backup.at
+    return max((files.backup_at for files in volume.previous_files), default=0)
 
 
 def _format_in_schedule_zone(timestamp: int, schedule: str | None) -> str:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.backup_repository import require_backup_repository
 from manager.controlapi.control import admit
+from manager.diagnostics.checks.backups import check_backups
 from manager.volumes.backups import plan
 from manager.volumes.backups.commands import build_dump_command
 from manager.volumes.backups.plan import DAY, BackupSource
@@ -18,7 +19,7 @@ from shoal_common.api.errors import FailedPrecondition, NotFound
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import SECOND, ServiceSpec
 from shoal_common.api.states import NodeState, TaskState
-from shoal_common.api.storage.volumes import VolumeBackup
+from shoal_common.api.storage.volumes import PreviousFiles, VolumeBackup
 from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.volumes.backups.test_restores import Restoring
@@ -369,3 +370,14 @@ def test_retention_deletes_nothing_during_a_restore():
     assert not plan.should_apply_retention(world.now, "data")
     world.finish()
     assert plan.should_apply_retention(world.now, "data")
+
+
+def test_failed_backup_of_a_restored_volume_names_the_restored_backup() -> None:
+    world = Saving()
+    world.look(HOUR)
+    world.look(60 * HOUR)
+    world.do(*plan.record_backup_failure(world.volume(), "node n1: wrong password", at=61 * HOUR))
+    restored = PreviousFiles(id="r", node_id="n1", backup_at=HOUR)
+    volumes = world.now.volumes.set("data", replace(world.volume(), previous_files=(restored,)))
+    (problem,) = check_backups(replace(world.now, volumes=volumes), 61 * HOUR)
+    assert "1970-01-01" in problem.context
