@@ -137,6 +137,8 @@ def _check_restore(snapshot: Snapshot, restore: ClusterRestore) -> Problem:
         "scheduled jobs, Git syncs, image updates, certificate renewals, DNS failover, alerts and backups "
         "are paused"
     )
+    if snapshot.cluster and snapshot.cluster.teams and snapshot.cluster.teams.teams:
+        reason += ". Team members need team-hosts in the managers' daemon.json, which is not restored"
     return _make_problem("cluster-inactive", "this restored cluster is not active", reason, _ACTIVATE)
 
 

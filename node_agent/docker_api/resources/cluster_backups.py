@@ -338,6 +338,7 @@ def restore_to_json(snapshot: Snapshot) -> Json:
         "UnplacedServices": find_unplaced_services(snapshot) if is_finished else {},
         "Hostnames": list_hostnames(snapshot),
         "Addresses": list_ingress_addresses(snapshot),
+        "HasTeams": bool(snapshot.cluster.teams and snapshot.cluster.teams.teams),
         "AutoLock": bool(snapshot.cluster.unlock_key),
     }
 

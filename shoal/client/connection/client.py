@@ -251,7 +251,8 @@ class Client:
                 "run as root or as a member of the socket's group"
             )
         if isinstance(error, FileNotFoundError | ConnectionRefusedError):
-            return DaemonUnavailable(address)
+            hint = "for team members, the manager's daemon.json must list this address in team-hosts"
+            return DaemonUnavailable(address, hint if self.endpoint.token else "")
         # OpenSSL reports the daemon's TLS alert, such as TLSV13_ALERT_CERTIFICATE_REQUIRED.
         alert = getattr(error, "reason", None) or ""
         if tls is not None and "ALERT" in alert:

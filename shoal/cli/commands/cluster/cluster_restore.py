@@ -204,6 +204,11 @@ def _iter_next_steps(status: Json) -> Iterator[str]:
     for name, labels in status.get("NodeLabels", {}).items():
         options = repeat_flag("--label-add", map("=".join, labels.items()))
         yield f"To give a node the labels of {name}, run `{Suggestion('node update', *options, 'NODE')}`."
+    if status.get("HasTeams"):
+        yield (
+            "A backup has no daemon settings. For team members and CI to connect, set team-hosts in "
+            "/etc/shoal/daemon.json on the managers, and restart shoald."
+        )
     if status["AutoLock"]:
         yield f"Autolock is on. Save the key that `{Suggestion('swarm unlock-key')}` prints."
     yield "Scheduled jobs, Git syncs, image updates, certificate renewals, alerts and backups are paused."
