@@ -15,6 +15,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "slow": "task_slow_start",
     "empty-volume": "volume_empty",
     "volume-options": "volume_options_mismatch",
+    "volume-path-changed": "volume_path_changed",
     "second-server": "database_directory_shared",
     "unmet": "allocation_failed",
     "waiting": "task_pending",

@@ -21,6 +21,7 @@ from manager.diagnostics.checks.forecasts import forecast_problems
 from manager.diagnostics.checks.gitops import check_gitops_stacks
 from manager.diagnostics.checks.host_access import check_host_access
 from manager.diagnostics.checks.image_updates import check_image_updates
+from manager.diagnostics.checks.image_volumes import check_image_volumes
 from manager.diagnostics.checks.images import check_lost_images, check_single_copies, check_single_platforms
 from manager.diagnostics.checks.jobs import check_jobs
 from manager.diagnostics.checks.leader_loops import check_leader_controllers
@@ -114,6 +115,7 @@ def build_cluster_status(
         *check_disruption_budgets(snapshot),
         *check_roles(snapshot, at),
         *check_volumes(snapshot),
+        *check_image_volumes(snapshot),
         *check_volume_replicas(snapshot, at),
         *check_backups(snapshot, at),
         *check_cluster_backups(snapshot, at),

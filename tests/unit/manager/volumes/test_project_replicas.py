@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from manager.diagnostics.checks.image_volumes import check_image_volumes
 from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.service_endpoints import build_service_endpoint
 from manager.orchestrator.canaries import update_canary_state
@@ -461,3 +462,14 @@ def test_a_project_owns_only_the_volumes_that_it_declares(name, is_external, lev
     world.create(db(mounts=(replace(volume(name)[0], volume_options=VolumeOptions(labels=labels)),)))
     world.replicas()
     assert world.now.volumes[name].project == project
+
+
+def test_moved_image_volume_is_reported_until_the_old_image_returns(monkeypatch):
+    monkeypatch.setitem(IMAGES, "postgres:18", ["/moved"])
+    world = Project()
+    world.create(db(replicas=1))
+    [(_, _, volume)] = world.replicas()
+    for image, expected in (("postgres:18", [volume]), ("postgres:2", [])):
+        world.update(replace(world.now.services["s1"].spec, task_template=db(image).task_template))
+        assert world.replicas()
+        assert [note.details["volume"] for note in check_image_volumes(world.now)] == expected

@@ -1,0 +1,44 @@
+"""Finds data that a replica left behind because its new image declares another VOLUME path. No I/O.
+
+A plan cannot tell, because the paths are known only once a node has pulled the image.
+"""
+
+from collections.abc import Iterator
+from posixpath import normpath
+
+from manager.diagnostics.problem import Problem, Remediation
+from manager.store.snapshot import Snapshot
+from shoal_common.api.states import Kind
+
+
+def check_image_volumes(snapshot: Snapshot) -> Iterator[Problem]:
+    for (name, slot), volumes in sorted(snapshot.indexes.anonymous_volumes.items()):
+        if len(volumes) < 2 or (service := snapshot.get_by_name(Kind.SERVICE, name)) is None:
+            continue
+        tasks = snapshot.tasks_of(service.id).values()
+        tasks_in_slot = (task for task in tasks if task.slot == slot and task.status.anonymous_volumes)
+        if (task := max(tasks_in_slot, key=lambda task: task.created_at, default=None)) is None:
+            continue
+        used = task.status.anonymous_volumes
+        mounted = {
+            *used,
+            *(normpath(mount.target) for mount in snapshot.template_of(task).spec.container.mounts),
+        }
+        newest = max((snapshot.volumes[key].created_at for key in volumes if key in used.values()), default=0)
+        for volume in (snapshot.volumes[key] for key in volumes):
+            # After a rollback, the unused volume is the newer one.
+            if volume.owner is None or volume.owner.target in mounted or volume.created_at >= newest:
+                continue
+            yield Problem(
+                type_key=f"volume-path-changed {volume.id}",
+                kind=Kind.SERVICE,
+                ids=(service.id,),
+                title=f"{name} no longer uses its data in volume {volume.id}",
+                reason=f"it now has a volume at {', '.join(sorted(used))}, but none at {volume.owner.target}",
+                remediation=Remediation(
+                    code="migrate_data",
+                    text="Deploy the previous image to export the data, or remove the obsolete volume",
+                ),
+                is_note=True,
+                details={"service": name, "volume": volume.id},
+            )
