@@ -28,7 +28,7 @@ from shoal_common.api.objects import Node, Service
 from shoal_common.api.registry_logins import get_saved_login
 from shoal_common.api.specs import Mode, Placement, service_mode
 from shoal_common.api.states import Availability, Kind, TaskState
-from shoal_common.text.registries import is_access_denied
+from shoal_common.text.registries import is_access_denied, summarize_html
 from shoal_common.text.suggestion import Suggestion
 
 REGISTRY_TIMEOUT, NODES_TIMEOUT = 30.0, 30.0
@@ -105,7 +105,7 @@ class UnpullableImageDetector:
         except TimeoutError:
             return "the registry did not respond in time"
         except ShoalError as error:
-            return str(error)
+            return summarize_html(str(error))
         return ""
 
 

@@ -24,6 +24,7 @@ from shoal_common.http.retry_after import parse_retry_after
 from shoal_common.http.sync_client import Response
 from shoal_common.http.sync_request import request
 from shoal_common.http.trust import apply_docker_verify_flags
+from shoal_common.text.registries import summarize_html
 
 MANIFEST_MEDIA_TYPES = (
     "application/vnd.oci.image.index.v1+json",
@@ -179,7 +180,7 @@ class RegistryClient:
         )
         content = parse_json_object(body)
         if content is None:  # for example, a captive portal's login page
-            raise RegistryError(f"{url}: the response is not a manifest: {body[:40]!r}")
+            raise RegistryError(summarize_html(f"{url}: the response is not a manifest: {body[:40]!r}"))
         if media_type not in MANIFEST_MEDIA_TYPES:  # some mirrors send the wrong Content-Type
             kind = "index" if "manifests" in content else "manifest"
             media_type = f"application/vnd.oci.image.{kind}.v1+json"
@@ -205,7 +206,7 @@ class RegistryClient:
             content = parse_json_object(page.body)
             if content is None:
                 raise RegistryError(
-                    f"{_strip_query(url)}: the response is not a tag list: {page.body[:40]!r}"
+                    summarize_html(f"{_strip_query(url)}: the response is not a tag list: {page.body[:40]!r}")
                 )
             # `tags` is null after a repository's last tag is deleted.
             tags += map(str, content.get("tags") or ())

@@ -44,3 +44,16 @@ def is_access_denied(error: str) -> bool:
 
 def is_rate_limited(error: str) -> bool:
     return re.search(_RATE_LIMITED, error, re.IGNORECASE) is not None
+
+
+def summarize_html(error: str) -> str:
+    """Replace a web page that an error quotes with its title. A proxy may answer in a registry's place."""
+    start = re.search(
+        r"""(\bb)?["']?(\s|\\[rn]){0,9}<(!doctype html|html|head|body)[\s>]""", error, re.IGNORECASE
+    )
+    if start is None:
+        return error
+    title = re.search(r"<(?:title|h1)>([^<]{1,100})<", error, re.IGNORECASE)
+    cause = re.sub(r"invalid character '<' looking for beginning of value:", "", error[: start.start()])
+    page = f'a web page titled "{" ".join(title[1].split())}"' if title else "a web page"
+    return f"{cause.strip()} the server answered with {page}".lstrip()

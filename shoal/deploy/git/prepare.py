@@ -36,6 +36,7 @@ from shoal.deploy.project.change_summary import describe_orphans, format_project
 from shoal_common.api.registry_logins import get_registry, select_login
 from shoal_common.api.stacks.variables import describe_unreviewed
 from shoal_common.api.storage.file_deliveries import format_paths
+from shoal_common.text.registries import summarize_html
 from stack_specs.names import STACK_IMAGE_LABEL
 
 
@@ -184,7 +185,7 @@ def _find_missing_image(context: ClientContext, pending: PendingDeployment, job:
             )
             if error.status == 400 or not is_certain or not (is_rejected or _can_query_registries(context)):
                 continue
-            cause = error.daemon_message
+            cause = summarize_html(error.daemon_message)
         return (
             f"services.{request.stack_name}.image: image {request.image} is not available ({cause}). "
             "Push it, or check its name and the managers' registry credentials"

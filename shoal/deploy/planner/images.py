@@ -20,7 +20,7 @@ from shoal.deploy.planner.api import Lookup, PlannerApi
 from shoal.deploy.planner.existing import ExistingStack
 from shoal_common.api.images.images import has_build_tag
 from shoal_common.api.registry_logins import select_login
-from shoal_common.text.registries import is_access_denied, is_rate_limited
+from shoal_common.text.registries import is_access_denied, is_rate_limited, summarize_html
 from stack_specs import images
 from stack_specs.errors import FieldError
 from stack_specs.names import STACK_IMAGE_LABEL
@@ -195,7 +195,8 @@ def diagnose_missing_image(api: ApiReader, request: ServiceRequest, auth: str | 
         if error.status not in (401, 403, 404) and not is_access_denied(error.daemon_message):
             return FieldError(
                 path,
-                f"image {image} is not on any node, and its registry is unreachable: {error.daemon_message}",
+                f"image {image} is not on any node, and its registry is unreachable: "
+                f"{summarize_html(error.daemon_message)}",
                 "check the image name and network connectivity, or load the image on a node with `shoal "
                 "load`",
             )

@@ -13,7 +13,7 @@ from shoal_common.api.objects import Task
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import STACK_LABEL, ContainerSpec, Mount, Placement, Platform, TaskSpec
 from shoal_common.api.states import TaskState
-from shoal_common.text.registries import is_access_denied, is_rate_limited
+from shoal_common.text.registries import is_access_denied, is_rate_limited, summarize_html
 from testkit.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.test_image_copies import Rig
@@ -125,3 +125,13 @@ async def test_mounted_image_gets_only_the_login_of_its_own_registry():
     task = AssignedTask(**ids, spec=spec, desired_state=TaskState.RUNNING, registry_auth="login")
     await provider.ensure(task, print)
     assert logins == {"a.test/app": "login", "a.test/data": "login", "b.test/data": ""}
+
+
+def test_web_page_in_a_registry_error_is_reduced_to_its_title():
+    page = r'"<!DOCTYPE html>\n<html><head><title>403 Forbidden</title></head></html>"'
+    error = (
+        f"error parsing HTTP 403 response body: invalid character '<' looking for beginning of value: {page}"
+    )
+    assert "<" not in summarize_html(error)
+    assert "403 Forbidden" in summarize_html(error)
+    assert summarize_html("no image <none>") == "no image <none>"

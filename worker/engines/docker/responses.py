@@ -19,6 +19,7 @@ from shoal_common.http.protocol import (
     get_response_framing,
 )
 from shoal_common.http.relay import relay_body
+from shoal_common.text.registries import summarize_html
 from worker.interfaces import EngineError, EngineUnavailable
 
 MAX_RESPONSE_SIZE = 64 * 1024 * 1024
@@ -57,7 +58,7 @@ class EngineApiError(EngineError):
     """An error response from the engine, with its HTTP status."""
 
     def __init__(self, status: int, message: str) -> None:
-        super().__init__(message)
+        super().__init__(summarize_html(message))
         self.status = status
 
 
