@@ -16,6 +16,7 @@ from testkit.registry import REGISTRY
 
 OWN_COMMANDS = {"backup", "env", "history", "port-forward", "restore", "rollback", "status"}
 OWN_FLAGS = {
+    "logs": {"grep"},
     "up": {
         "build-timeout",
         "overwrite",

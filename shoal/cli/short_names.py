@@ -100,6 +100,11 @@ class _Resolver:
                 self._is_resolved = bool(parsed.args)
             command.arity.check(len(parsed.args), self._path)
         except UsageError:
+            # Reading logs changes nothing, so -p may select any project.
+            logs = self._counterpart if rule.counterpart == "project logs" else None
+            if logs and "project-name" in logs[2].flags:
+                self._is_resolved = True
+                return logs
             # The `project` command has other flags, and may take any number of services.
             if self._is_in_project and (forwarded := self._forward(needs_names=False)):
                 return forwarded

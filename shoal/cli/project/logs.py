@@ -54,6 +54,8 @@ class LogOptions(NamedTuple):
     """The `since` and `until` query parameters."""
     hidden: Collection[str] = ()
     """Services to exclude."""
+    pattern: str = ""
+    """The value of --grep."""
 
 
 class LogLine(NamedTuple):
@@ -233,6 +235,8 @@ def _stream_service_logs(
         query["details"] = True  # the details identify the task
     if options.time_range:
         query["kept"] = True  # include retained logs of removed containers
+    if options.pattern:
+        query["grep"] = options.pattern
     if options.follow:
         query["follow"] = True
     # The timestamps also give `up`, which always has a time range, its `LogPosition`.

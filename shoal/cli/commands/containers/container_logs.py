@@ -21,6 +21,7 @@ from shoal_common.text.suggestion import Suggestion
 FLAGS = (
     Flag("details", SWITCH, "Show extra attributes from the logging driver"),
     Flag("follow", SWITCH, "Stream new log output", short="f"),
+    Flag("grep", TEXT, "Show only lines matching a pattern (`grep -E` syntax, evaluated on the nodes)"),
     Flag(
         "since", TEXT, "Show logs after a timestamp (e.g. 2013-01-02T13:23:37Z) or relative time (e.g. 42m)"
     ),
@@ -49,6 +50,13 @@ def _logs(session: Session, parsed: ParsedArguments) -> None:
             _show_service_logs(session, parsed)
         except CliError:
             raise error from None
+        return
+    if flags.text("grep"):
+        if not (task_id := (container["Config"].get("Labels") or {}).get("com.docker.swarm.task.id")):
+            raise CliError(
+                f"--grep searches services and their tasks. Pipe the logs of {name} to grep instead"
+            )
+        _show_service_logs(session, parsed._replace(args=(task_id,)))
         return
     with (
         session.client.stream(f"/containers/{container['Id']}/logs", _build_query(flags)) as response,

@@ -61,6 +61,7 @@ def parse_log_options(flags: Flags, *, follow: bool) -> LogOptions:
         show_prefix=not flags.is_enabled("no-log-prefix"),
         use_color=not flags.is_enabled("no-color"),
         time_range=parse_time_range(flags),
+        pattern=flags.text("grep"),
     )
 
 
@@ -87,6 +88,7 @@ logs = Command(
         # As in Compose, -f means --follow here. For the file, use --file or put -f before the subcommand.
         *(flag._replace(short="") if flag.name == "file" else flag for flag in PROJECT_FLAGS),
         Flag("follow", SWITCH, "Stream new log output", short="f"),
+        Flag("grep", TEXT, "Show only lines matching a pattern (`grep -E` syntax, evaluated on the nodes)"),
         Flag("index", UINT, "Container index, for services with multiple replicas"),
         *LOG_FLAGS,
         *TIME_RANGE_FLAGS,
