@@ -156,7 +156,9 @@ class RemoteContainers:
             task = find_remote_task(snapshot, name, local_node_id=self._nodes.node_id)
         if task is None:
             return None
-        if not _is_forwardable(method, "containers", verb):
+        # Terraform allows a removed service's containers only their grace period, and accepts Docker's 404.
+        is_leftover = verb == "wait" and task.service_id not in snapshot.services
+        if is_leftover or not _is_forwardable(method, "containers", verb):
             return _make_remote_container_error(snapshot, task, name)
         transform = passthrough.transform_response
         if verb == "exec":

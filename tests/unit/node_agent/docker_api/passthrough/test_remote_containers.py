@@ -11,14 +11,15 @@ from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiResponse, EnginePassthrough
 from node_agent.docker_api.passthrough.remote_containers import RemoteContainers, find_remote_task
 from node_agent.docker_api.passthrough.scoped_proxy import ScopedProxy
+from shoal_common.api.changes import Remove
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NoLeader
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
 from shoal_common.api.specs import ServiceSpec
-from shoal_common.api.states import TaskState
+from shoal_common.api.states import Kind, TaskState
 from shoal_common.http.protocol import Headers
 from testkit.assertions import raises_code
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import apply_changes, snapshot_with
 from worker.engines.docker.address import parse_engine_address
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.responses import EngineResponse
@@ -185,3 +186,9 @@ async def test_a_task_without_a_container_has_a_door_to_nothing() -> None:
             f"GET /containers/{ID}/json HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n".encode()
         )
         assert b"No such container" in await asyncio.wait_for(visitor.read(), 5)
+
+
+async def test_wait_for_a_remote_container_of_a_removed_service_is_not_found() -> None:
+    removed = apply_changes(swarm(task("t1", "n2", ID)), Remove(kind=Kind.SERVICE, id="s1"))
+    containers = RemoteContainers(Manager(removed))
+    assert (await containers.resolve("POST", f"/containers/{ID}/wait", EnginePassthrough())).status == 404
