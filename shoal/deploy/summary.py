@@ -198,7 +198,9 @@ def _format_replicas(service: Json, ready: int | str) -> str:
         return STOPPED
     if _is_job(service):
         counts = (status["RunningTasks"], "running"), (status["CompletedTasks"], "completed")
-        return ", ".join(f"{count} {state}" for count, state in counts if count) or "not running"
+        runs = _get_options(service).get("Runs") or {}
+        idle = "scheduled" if runs.get("Next") and not runs.get("Paused") else "not running"
+        return ", ".join(f"{count} {state}" for count, state in counts if count) or idle
     return f"{ready}/{status['DesiredTasks']}"
 
 

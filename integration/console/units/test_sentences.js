@@ -360,7 +360,7 @@ export function test_ten_services_have_ten_hues_and_keep_them() {
 
 export function test_long_names_keep_their_number() {
   equal(fittedName("shop_front", ".3", 200, widthOf), "shop_front.3");
-  equal(fittedName("shop_frontend", ".31", 120, widthOf), "frontend.31");
+  equal(fittedName("shop-staging_web", ".1", 130, widthOf), "sho…ing_web.1");
   equal(fittedName("frontend-of-old", ".31", 120, widthOf), "fron…-old.31");
   equal(fitted("abc", 5, widthOf).length, 1);
   equal(begun("no node has disk=ssd", 100, widthOf), "no node h…");

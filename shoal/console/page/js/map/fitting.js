@@ -34,13 +34,16 @@ export function begun(text, most, widthOf) {
 
 /**
  * Return a task's name, such as "shop_web" and ".3", in this width. The number stays complete. The stack's
- * name is removed first, as its neighbours have the same.
+ * name is shortened first, but never removed, because another stack may have a service with the same name.
  */
 export function fittedName(name, end, most, widthOf) {
   const tail = fitted(end, most * 0.6, widthOf);
   const room = most - widthOf(tail);
-  const own = name.slice(name.indexOf("_") + 1);
-  return fitted(own && widthOf(plain(name)) > room ? own : name, room, widthOf) + tail;
+  const at = name.indexOf("_");
+  if (at < 1 || widthOf(plain(name)) <= room) return fitted(name, room, widthOf) + tail;
+  const own = name.slice(at);
+  const stack = fitted(name.slice(0, at), Math.max(room - widthOf(plain(own)), room * 0.45), widthOf);
+  return stack + fitted(own, room - widthOf(stack), widthOf) + tail;
 }
 
 /**

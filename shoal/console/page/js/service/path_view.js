@@ -277,7 +277,8 @@ export function createPathView({ api, id, model }) {
           mayDeploy(service.Spec),
         ),
       );
-      answer.hidden = !ways.length;
+      const isJob = service.Spec.Mode?.ReplicatedJob || service.Spec.Mode?.GlobalJob || service.Shoal?.Runs;
+      answer.hidden = !ways.length || Boolean(isJob && !ready.length);
       const own = inOrder(ready)
         .map((tile) => [tile.end, places.get(tile.id)?.[0]])
         .filter(([, address]) => address);
