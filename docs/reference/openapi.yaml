@@ -2526,6 +2526,7 @@ components:
         Hostnames: {type: array, items: {type: string}}
         Addresses: {type: array, items: {type: string}}
         AutoLock: {type: boolean}
+        HasTeams: {type: boolean}
     RelayedTraffic:
       type: object
       properties:
@@ -3394,7 +3395,7 @@ components:
           description: Changes made since the deploy.
         WrittenBack:
           type: array
-          items: {type: object, properties: {Service: {type: string}, Path: {type: string}}}
+          items: {type: object, properties: {Service: {type: string}, Path: {type: string}, Replicas: {type: integer}}}
           description: Manual changes that were written to the stored file since the deploy. May be omitted.
         HeldBack:
           type: array

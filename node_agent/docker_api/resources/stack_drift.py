@@ -17,7 +17,7 @@ from shoal_common.api.errors import NotFound
 from shoal_common.api.features import ENV_FILES
 from shoal_common.api.images.images import directory_image_tag
 from shoal_common.api.objects import DeployedService, Network, Service, Stack
-from shoal_common.api.specs import STACK_LABEL
+from shoal_common.api.specs import STACK_LABEL, replica_count
 from stack_specs.difference import FieldChange, diff_specs
 from stack_specs.document import Document, parse
 from stack_specs.drift import (
@@ -103,7 +103,7 @@ def _compare_with_revision(snapshot: Snapshot, stack: Stack, deployed: Mapping[s
     ):
         recorded = content.baseline or content.services
         fields["WrittenBack"] = [
-            {"Service": name, "Path": change.path}
+            {"Service": name, "Path": change.path, "Replicas": replica_count(deployed[name].spec)}
             for name in sorted(recorded.keys() & deployed.keys())
             for change in find_service_drift(recorded[name], deployed[name], snapshot.networks)
         ]

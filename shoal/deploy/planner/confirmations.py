@@ -86,10 +86,18 @@ def warn_about_written_back(
     if manifest.options.source is not DeploymentSource.CLI:
         return
     paths = {(step.name, path) for step in steps for path in _iter_changed_paths(step)}
+    results = {(step.name, change.path): change.after for step in steps for change in step.changes}
+
+    def keeps_count(item: Json) -> bool:
+        """Starting a stopped service also changes its replicas. An older daemon doesn't report the count."""
+        if item["Path"] != "Mode.Replicated.Replicas":
+            return False
+        return "Replicas" not in item or results[item["Service"], item["Path"]] == str(item["Replicas"])
+
     names = dict.fromkeys(
         item["Service"].removeprefix(f"{manifest.stack}_")
         for item in stored_file.get("WrittenBack") or ()
-        if (item["Service"], item["Path"]) in paths and item["Path"] != "Mode.Replicated.Replicas"
+        if (item["Service"], item["Path"]) in paths and not keeps_count(item)
     )
     if names:
         yield (

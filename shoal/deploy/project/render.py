@@ -33,6 +33,7 @@ from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.host_paths import EmbeddedFile, normalize_bind_sources
 from stack_specs.compose.swarm.project import ConversionContext, ConvertedProject, convert_project
 from stack_specs.compose.swarm.resources import FileReader
+from stack_specs.compose.swarm.service import check_schedules
 from stack_specs.errors import FieldError, StackError, format_key_path
 from stack_specs.file_data import iter_encryption_warnings
 from stack_specs.plan_note import PlanNote
@@ -165,6 +166,14 @@ def apply_up_options(project: Project, scale: Mapping[str, int]) -> Project:
             deploy = replace(deploy, mode="replicated-job")
         services[name] = replace(normalize_bind_sources(service), deploy=deploy)
     return replace(project, model=replace(project.model, services=services))
+
+
+def check_before_builds(project: Project) -> None:
+    """Raise InvalidStackError now for a mistake that the managers would find only after the builds."""
+    try:
+        check_schedules(apply_up_options(project, {}).model)
+    except FieldError as error:
+        raise InvalidStackError(project.locate_error(error)) from error
 
 
 def _is_completion_awaited(name: str, others: Mapping[str, Service]) -> bool:

@@ -211,6 +211,23 @@ def _convert_ulimits(service: Service) -> Iterator[Json]:
 
 
 # -- mode and placement --------------------------------------------------------------------------------------
+def check_schedules(model: Model) -> None:
+    """Raise FieldError if a service that is not a job has a schedule."""
+    for name, service in model.services.items():
+        options = service.extensions.get("x-shoal")
+        mode = _get_mode_name(model, name, service.deploy or Deploy())
+        if isinstance(options, dict) and options.get("schedule") and mode in ("replicated", "global"):
+            raise FieldError(
+                ("services", name, "x-shoal", "schedule"),
+                "only jobs can be scheduled",
+                f"set deploy.mode to {mode}-job",
+            )
+
+
+def _get_mode_name(model: Model, name: str, deploy: Deploy) -> str:
+    return deploy.mode or ("replicated-job" if name in model.awaiting_services else "replicated")
+
+
 def _service_mode(model: Model, name: str, service: Service, deploy: Deploy) -> dict[str, Json]:
     """Return the service mode.
 
@@ -218,7 +235,7 @@ def _service_mode(model: Model, name: str, service: Service, deploy: Deploy) -> 
     count as a failed update.
     """
     replicas = service.scale if deploy.replicas is None else deploy.replicas
-    mode = deploy.mode or ("replicated-job" if name in model.awaiting_services else "replicated")
+    mode = _get_mode_name(model, name, deploy)
     match mode:
         case "global":
             return {"Global": {}}

@@ -67,7 +67,7 @@ from shoal.deploy.project.published_images import (
     share_builds,
     use_published_images,
 )
-from shoal.deploy.project.render import render_project
+from shoal.deploy.project.render import check_before_builds, render_project
 from shoal_common.api.features import COMPOSE_COMMANDS, PROJECT_FILES
 from shoal_common.api.images.images import has_build_tag
 from shoal_common.text.suggestion import Suggestion, repeat_flag
@@ -201,6 +201,7 @@ def _build_and_commit(
         confirm=confirm,
     )
     # Before the builds, which can take minutes.
+    check_before_builds(project)
     prepared = [prepare_files(session, project, selection)]
     if obstacle := prepared[0].find_obstacle():
         raise CliError(obstacle)

@@ -49,11 +49,28 @@ def test_up_warns_about_reverting_a_change_that_was_written_to_the_stored_file(s
 
 
 @pytest.mark.slow
-def test_up_does_not_warn_for_replicas_or_a_change_that_the_local_file_has(shoal):
+@pytest.mark.parametrize("count", [1, 2])
+def test_up_after_stop_warns_only_if_it_reverts_the_stored_replicas(shoal, count):
+    write_file("web")
+    shoal(f"up -d -p count{count}")
+    shoal(f"service update -d --replicas 2 count{count}_web")
+    shoal(f"project -p count{count} stop")
+    write_file("web", scale=count)
+    assert ("manual changes" in shoal(f"up -d -p count{count}")) == (count == 1)
+
+
+@pytest.mark.slow
+def test_schedule_without_a_job_mode_is_rejected_before_the_build(shoal):
+    write_file("localhost/web", build="./missing", **{"x-shoal": {"schedule": "0 3 * * *"}})
+    assert mentions(shoal("up -d -p nightly", code=1), "deploy.mode", "replicated-job")
+
+
+@pytest.mark.slow
+def test_up_does_not_warn_for_a_change_that_the_local_file_has(shoal):
     write_file("web")
     shoal("up -d -p kept")
     shoal("service update -d --env-add HAND=1 --replicas 2 kept_web")
-    write_file("web:2", environment={"HAND": "1", "OTHER": "1"})
+    write_file("web:2", environment={"HAND": "1", "OTHER": "1"}, scale=2)
     assert "manual changes" not in shoal("up -d -p kept")
 
 
