@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from shoal.cli.session import Session
 from shoal.client.all_nodes import query_all_nodes
 from shoal.client.connection.client import Json
-from shoal.client.errors import CliError
+from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import Flags
 from shoal.client.util.cwd import get_working_directory
 from shoal.client.util.files import read_option_file
@@ -140,6 +140,11 @@ def _declare_volume(session: Session, project: str, volumes: dict[str, Volume], 
     if name not in existing:
         if session.is_partial:
             raise CliError(f"volume {name} may be on a node that did not respond, so it was not created")
-        session.client.post("/volumes/create", {"Name": name})
+        try:
+            session.client.post("/volumes/create", {"Name": name})
+        except ApiError as error:
+            # A member's volume is created with its container, if the name is the team's.
+            if not error.has_code("permission_denied"):
+                raise
     volumes[name] = Volume(name=name, external=True)
     return name
