@@ -24,7 +24,7 @@ ENV PATH=/bin
 EXPOSE 80/udp
 WORKDIR /tmp
 COPY version /
-CMD ["sleep", "100000"]
+CMD ["sh", "-c", "echo first; echo second; exec sleep 100000"]
 """
 
 
@@ -33,7 +33,7 @@ class Member:
 
     def __init__(self, manager: Daemon, stack: str, directory: Path, docker: Path, rootfs: Path) -> None:
         self.manager, self.stack, self.directory = manager, stack, directory
-        manager.shoal("team", "create", stack, "--stack", stack)
+        manager.shoal("team", "create", stack, "--stack", stack, "--limit-images", "1G")
         self.token = manager.shoal("user", "token", stack, "--team", stack, "--role", "deploy").strip()
         self.env = {**os.environ, "SHOAL_TOKEN": self.token, "DOCKER_HOST": f"unix://{docker}"}
         (directory / "compose.yaml").write_text(f"name: {stack}{COMPOSE}")

@@ -64,11 +64,13 @@ def test_member_deploys_and_rolls_back_source(
         assert "Uploading" not in member.run("up", "--dry-run")
         check_first_deployment(member)
         check_archives_reach_no_other_image(member, "localhost/other:1")
-        assert "administrator" in member.run("build", "--secret", "id=key,src=version", ".", code=1)
+        assert "shoal up" in member.run("build", "--secret", "id=key,src=version", ".", code=1)
 
         member.edit("two")
         member.run("project", "build")
         assert "two" in member.run("project", "run", "--rm", "app", "cat", "/version")
+        member.run("project", "run", "--rm", "-v", "shop_scratch:/x", "app", "touch", "/x/file")
+        assert "bank_scratch" in member.run("project", "run", "--rm", "-v", "bank_scratch:/x", "app", code=1)
         assert "Uploading" not in member.run("up", "-d", "--no-build")
         assert member.read_version() == "two"
         assert "hold-" not in docker.docker("images")

@@ -849,6 +849,12 @@ def test_member_deploys_source_and_reaches_no_other_image(
     member = source_checks.Member(world.manager, "wiki", tmp_path, world.manager.engine_socket, archive)
     source_checks.check_first_deployment(member)
     source_checks.check_archives_reach_no_other_image(member, "shoal-lab:latest")
+    for selection in (("-p", "wiki", "app"), ("wiki_app",), ("wiki_app.1",)):
+        logs = member.run("logs", "--grep", "sec.nd", *selection)
+        assert ("first" in logs, "second" in logs) == (False, True)
+    world.manager.shoal("team", "update", "wiki", "--limit-images", "1M")
+    member.edit("two")
+    assert "--limit-images" in member.run("up", "-d", code=1)
     image = world.manager.get("/services/wiki_app")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
     update = ("service", "update", "--detach", "--no-resolve-image", "--image", image, "bank_web")
     assert "another stack" in world.people["bob"].refused(*update)

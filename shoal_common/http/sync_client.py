@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import io
 import socket
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Self
@@ -224,7 +225,10 @@ class Connection:
         A daemon that rejects a large upload responds and closes early. The resulting write error is
         suppressed, because the pending response contains the reason.
         """
-        with suppress(BrokenPipeError, ConnectionResetError):
+        closed: tuple[type[OSError], ...] = (BrokenPipeError, ConnectionResetError)
+        if ssl := sys.modules.get("ssl"):  # importing it would slow down commands without TLS
+            closed += (ssl.SSLEOFError,)
+        with suppress(*closed):
             for data in chunks:
                 # An empty chunk would terminate the body.
                 if data:

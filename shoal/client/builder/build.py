@@ -107,9 +107,9 @@ def should_use_buildx(session: ClientContext, flags: Flags, source: str) -> bool
         return False
     from shoal.client.builder.session import supports_sessions  # noqa: PLC0415 - lazy import, not needed for `--help`
 
-    return flags.has_any(*BUILDKIT_SESSION_FLAGS) or (
-        _uses_buildkit(session, flags) and supports_sessions(session.client)
-    )
+    if flags.has_any(*BUILDKIT_SESSION_FLAGS):
+        return not builds_locally(session)  # buildx would hide why a team member is refused
+    return _uses_buildkit(session, flags) and supports_sessions(session.client)
 
 
 def uses_other_builder(session: ClientContext, arguments: Iterable[str]) -> bool:

@@ -32,6 +32,7 @@ def test_yes_does_not_answer_the_prompts_of_a_redeploy(tmp_path, monkeypatch):
 
     monkeypatch.setattr(watch_session, "ProjectWatcher", lambda *arguments: arguments[-1])
     monkeypatch.setattr(watch_session.build, "build_all", lambda *_: {"web": "localhost/web"})
+    monkeypatch.setattr(watch_session, "upload_builds", lambda _session, _stack, builds: builds)
     monkeypatch.setattr(watch_session, "deploy_and_wait", deploy)
     redeploy = watch_session.create_project_watcher(session, load_project(session, Flags({})))
     assert session.assume_yes  # `project watch` has yet to run `up`

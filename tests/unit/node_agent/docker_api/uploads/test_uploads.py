@@ -1,0 +1,162 @@
+"""An uploaded archive yields one image with the stack's name and only its own layers, within the limits."""
+
+import gzip
+import io
+import json
+import tarfile
+import tempfile
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from node_agent.docker_api.uploads.archive import read_image, write_archive
+from node_agent.docker_api.uploads.quota import find_quota_error, list_uploads
+from node_agent.docker_api.uploads.store import Spool, UploadStore
+from node_agent.image_gc.plan import History, plan_collection
+from shoal_common.api.access.teams import Team
+from shoal_common.api.errors import Forbidden, InvalidArgument, TooLarge
+from shoal_common.api.images.images import DIRECTORY_IMAGE_LABEL
+from shoal_common.api.images.uploads import format_upload_repository
+from shoal_common.api.specs import SECOND, STACK_LABEL
+from stack_specs.images import validate_image
+from testkit.assertions import raises_code
+from testkit.image_archives import digest, pack, pack_image
+from testkit.memory_images import MemoryImageStore
+from worker.images import ImageFetcher
+from worker.interfaces import LocalImage
+
+NOW, MIB = 1_800_000_000, 1 << 20
+LAYER, OTHER = pack({"mine": b"1"}), pack({"theirs": b"2"})
+
+
+def convert(archive, stack="shop", limit=10 * MIB):
+    """Return the verified image, and the files that the engine gets."""
+    with tempfile.TemporaryFile() as file:
+        spool = Spool(file, tempfile.gettempdir(), limit)
+        spool.write(archive[:100])
+        spool.write(archive[100:])
+        image = read_image(file, stack, NOW, limit)
+        with tarfile.open(fileobj=io.BytesIO(b"".join(write_archive(file, image)))) as tar:
+            return image, {entry.name: tar.extractfile(entry).read() for entry in tar}
+
+
+def to_listing(image, *tags):
+    labels = json.loads(image.config)["config"]["Labels"]
+    return {"Id": digest(image.config), "Created": 0, "RepoTags": tags or [image.name], "Labels": labels}
+
+
+def test_no_name_in_an_archive_reaches_the_engine():
+    archive = pack_image(
+        [LAYER],
+        tags=["bank:1"],
+        files={"index.json": b"bank", "repositories": b"bank", "../bank": b""},
+        config={"Labels": {STACK_LABEL: "bank", DIRECTORY_IMAGE_LABEL: "bank"}, "labels": {"a": "bank"}},
+        parent="bank",
+        ROOTFS={"diff_ids": ["bank"]},
+    )
+    image, files = convert(archive)
+    assert "bank" not in repr(files)
+    assert json.loads(files["manifest.json"])[0]["RepoTags"] == [image.name]
+    assert image.name.startswith("shoal-upload/shop:")
+
+
+INVALID = {
+    "another image's layer": pack_image([LAYER], claims=[digest(OTHER)]),
+    "omitted base layer": pack_image([LAYER], claims=[digest(OTHER), digest(LAYER)]),
+    "link": pack_image(["../../other/layer.tar"], claims=[digest(OTHER)]),
+    "text of a chain ID": pack_image([f"{digest(LAYER)} {digest(OTHER)}".encode()]),
+    "layer that an engine would decompress": pack_image([pack({"BZh9": b""})]),
+    "two images": pack_image(
+        [LAYER],
+        files={
+            "manifest.json": json.dumps([{"Config": "config.json", "Layers": ["0/layer.tar"]}] * 2).encode()
+        },
+    ),
+    "future": pack_image([LAYER], created="2999-01-01T00:00:00Z"),
+    "labels": pack_image([LAYER], config={"Labels": [1]}),
+    "truncated": pack_image([LAYER])[:2000],
+    "truncated layer": pack_image([gzip.compress(LAYER)[:-20]]),
+    "trailing data": gzip.compress(pack_image([LAYER])) + b"more",
+    "empty": b"",
+}
+
+
+@pytest.mark.parametrize("case", INVALID)
+def test_invalid_archive_is_rejected(case):
+    with raises_code(InvalidArgument, "invalid_image_archive"):
+        convert(INVALID[case])
+
+
+def test_compression_and_links_do_not_change_the_image():
+    packed = pack_image([gzip.compress(LAYER), "../0/layer.tar"], claims=[digest(LAYER)] * 2)
+    assert convert(gzip.compress(packed))[1] == convert(pack_image([LAYER, LAYER]))[1]
+
+
+def test_layers_and_settings_change_the_name():
+    archives = pack_image([LAYER]), pack_image([OTHER]), pack_image([LAYER], config={"Cmd": ["a"]})
+    assert len({convert(archive)[0].name for archive in archives}) == 3
+
+
+def test_size_limit_applies_after_decompression():
+    large = pack({"zeros": bytes(200_000)})
+    for archive in (
+        gzip.compress(pack_image([LAYER], files={"unused": large})),
+        pack_image([LAYER, gzip.compress(large)], claims=[digest(LAYER)]),
+        pack_image([LAYER], claims=[digest(LAYER)] * 20),
+    ):
+        with pytest.raises(TooLarge):
+            convert(archive, limit=100_000)
+
+
+def test_similar_stacks_have_different_valid_repositories():
+    stacks = ("a-b", "a_b", "a.b", "A-b", "a-_b", "a-b-")
+    repositories = {*map(format_upload_repository, stacks)}
+    assert len(repositories) == len(stacks)
+    for repository in repositories:
+        validate_image(repository)
+
+
+def test_quota_counts_the_teams_uploads_and_shared_layers_once():
+    base = pack({"base": bytes(2 * MIB)})
+    first, second, unrelated = (
+        convert(pack_image(layers))[0] for layers in ([base], [base, LAYER], [LAYER, base])
+    )
+    foreign = convert(pack_image([OTHER]), "bank")[0]
+    listed = [to_listing(first), to_listing(foreign), to_listing(unrelated, "localhost/pulled:1")]
+    stored, team = list_uploads(listed, "shop".__eq__), Team(name="shop", limit_images=5 * MIB)
+    assert find_quota_error(team, stored, second.sizes) is None
+    assert find_quota_error(team, stored, unrelated.sizes).code == "quota_exceeded"
+
+
+async def test_full_quota_removes_only_uploads_that_nothing_needs():
+    needed, recent, tagged, unused, new = (convert(pack_image([pack({name: b""})]))[0] for name in "abcde")
+    listed = [*map(to_listing, (needed, recent, unused)), to_listing(tagged, tagged.name, "localhost/kept:1")]
+    engine = AsyncMock(**{"request_checked.return_value": MagicMock(json=lambda: listed)})
+    swarm = AsyncMock()
+    swarm.fetch_needed_images.side_effect = lambda images: [
+        image.id for image in images if needed.name in image.names
+    ]
+    store = UploadStore(swarm, engine, None, directory="", copy_here=None, reserve=None, reused={recent.name})
+    store._images = MemoryImageStore()
+    with raises_code(Forbidden, "quota_exceeded"):
+        await store._make_room(Team(name="shop", limit_images=4 * MIB), bool, new)
+    engine.request.assert_called_once_with("DELETE", f"/images/{unused.name}")
+
+
+def test_garbage_collection_considers_an_upload_unless_it_is_reserved():
+    image = convert(pack_image([LAYER]))[0]
+    for reserved, count in (((), 1), ([image.name], 0)):
+        candidates = plan_collection(
+            History(), [to_listing(image)], container_images=(), active_references=reserved, now=NOW * SECOND
+        )
+        assert len(candidates) == count
+
+
+async def test_node_gives_a_received_upload_only_its_assigned_name():
+    upload = LocalImage(id="sha256:a", layers=("a",), upload_name="shoal-upload/shop:1")
+    store = MemoryImageStore(upload, other := LocalImage(id="sha256:b", layers=("b",)))
+    fetcher = ImageFetcher(store, open_stream=None, get_manager_addr=str, clock=None)
+    await fetcher.tag(other, f"{upload.upload_name}@{other.id}")
+    for name in ("localhost/bank:1", "shoal-upload/bank:1", upload.upload_name):
+        await fetcher.tag(upload, f"{name}@{upload.id}")
+    assert store.names == {upload.upload_name: upload.id}
