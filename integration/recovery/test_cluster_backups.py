@@ -145,6 +145,10 @@ def test_enable_rejects_a_wrong_password_and_hides_the_state_from_workers(site):
         "the cluster has no copy of the key"
     )
     assert "@" not in old.shoal("volume", "backups", "--all")
+    images = [
+        entry for entry in json.loads(run_restic(site, "snapshots", "--json")) if "@image-" in str(entry)
+    ]
+    assert len(images) == 2, "the build that both services share, and the directory"
 
 
 def test_verification_finds_damaged_data(site):
