@@ -108,7 +108,10 @@ def should_use_buildx(session: ClientContext, flags: Flags, source: str) -> bool
     from shoal.client.builder.session import supports_sessions  # noqa: PLC0415 - lazy import, not needed for `--help`
 
     if flags.has_any(*BUILDKIT_SESSION_FLAGS):
-        return not builds_locally(session)  # buildx would hide why a team member is refused
+        # buildx reports a connection error well, but would hide why a team member is refused.
+        with suppress(CliError):
+            return not builds_locally(session)
+        return True
     return _uses_buildkit(session, flags) and supports_sessions(session.client)
 
 

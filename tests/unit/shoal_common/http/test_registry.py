@@ -263,7 +263,7 @@ def test_content_that_is_not_what_was_asked_for_is_refused(
         list(client(registry, pauses).stream_blob("x", 99))
     for page in (b"<html>Please log in</html>", b"[" * 100_000, b"[]"):
         registry.content["app/manifests/page"] = page
-        with pytest.raises(RegistryError, match=r"manifest.*b'"):
+        with pytest.raises(RegistryError, match=r"not a manifest: (b'[^<]|.*a web page)"):
             client(registry, pauses).fetch_manifest("page")
 
 
