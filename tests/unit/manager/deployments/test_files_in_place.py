@@ -38,7 +38,7 @@ async def edit_file(rig, action):
 @with_rig
 async def test_rollback_is_promised_only_if_a_process_tries_the_file(rig, case):
     await edit_file(rig, case)
-    probation = describe_probation(rig.snapshot, rig.snapshot.current_revision("shop"))
+    probation = describe_probation(rig.snapshot, rig.snapshot.current_revision("shop"))["Probation"]
     assert (probation is None) == (case == SILENT)
 
 
