@@ -52,7 +52,8 @@ class VariableHandlers:
         return json_response(stored)
 
     async def update(self, request: ApiRequest) -> ApiResponse:
-        body, name = await request.json(VariablesUpdate, max_bytes=MAX_DEPLOY_BYTES), request.params["name"]
+        await self._fetch(name := request.params["name"])  # denies access before a large body is read
+        body = await request.json(VariablesUpdate, max_bytes=MAX_DEPLOY_BYTES)
         await self._swarm.execute(
             ChangeVariables(request_id=self._swarm.generate_id(), name=name, values=body.values)
         )
