@@ -158,6 +158,10 @@ def test_sync_deploys_stored_variables(remote, tmp_path, is_imported):
             if not is_imported:
                 with fails_with("lose", "OTHER"):
                     shoal("up -d")
+            else:
+                shoal("project env unset OTHER")
+                shoal("up -d")
+                assert "OTHER" not in shoal("project exec -T web env")
             with fails_with("KEY", "--yes"):
                 shoal("down --volumes")
         finally:

@@ -74,7 +74,7 @@ NOT_CONTROL_API = re.compile(
 )
 """Commands that only read, or that a host executes. They are parsed here, and run in the integration tests."""
 NEEDS_USER_DATA = re.compile(
-    r".*\b(FILE|PORT|SECRET|SERVICE)\b|.* auth\.example\.org=|shoal (cluster upgrade|up|down)$"
+    r".*\b(FILE|PORT|SECRET|SERVICE)\b|.* auth\.example\.org=|shoal (cluster upgrade|up( -p \S+ -d)?|down)$"
 )
 """Only the user has these placeholders' values, the package or the project. The integration tests run such commands."""
 SAMPLES = {
