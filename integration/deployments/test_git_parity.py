@@ -154,6 +154,7 @@ def test_sync_deploys_stored_variables(remote, tmp_path, is_imported):
             run(remote, repository, "stack", "sync", "app")
             assert shoal("project exec -T web cat /run/secrets/key") == "new"
             assert {"KEY=new", "OTHER=kept"} <= {*shoal("project exec -T web env").split()}
+            assert "KEY=new" in shoal("project exec -T -e KEY web env").split()
             assert ("kept" in shoal("project env ls --show-values")) == is_imported
             if not is_imported:
                 with fails_with("lose", "OTHER"):

@@ -174,6 +174,19 @@ def load_with_stored_values(
     return load_project_files(session, flags, services, read, is_deployed=is_deployed)
 
 
+def load_deployed_view(session: Session, flags: Flags, name: str, reader: Callable[..., Content]) -> Content:
+    """Call any reader with a project's stored variables, for a command that deploys nothing."""
+
+    def read(options: ProjectOptions, **sources: Any) -> Content:
+        with suppress(ApiError):  # a member may stop a project without access to its variables
+            if (stored := _fetch_stored_values(session, name)).values:
+                view = create_stored_view(stored, options, name=name, **sources)
+                return reader(view.options, files=view, env=view.env, cwd=view.cwd)
+        return reader(options, **sources)
+
+    return load_project_files(session, flags, (), read)
+
+
 def _fetch_stored_values(session: Session, name: str) -> StoredValues:
     from shoal.deploy.project.stored_values import fetch_stored_values  # noqa: PLC0415 - lazy import
 
@@ -252,16 +265,8 @@ def load_outline(session: Session, flags: Flags, project: DeployedProject) -> Pr
     """
     if flags.text("project-name") and "file" not in flags:
         return None
-
-    def read(options: ProjectOptions, **sources: Any) -> ProjectOutline:
-        with suppress(ApiError):  # a member may stop a project without access to its variables
-            if (stored := _fetch_stored_values(session, project.name)).values:
-                view = create_stored_view(stored, options, name=project.name, **sources)
-                return read_project_outline(view.options, files=view, env=view.env, cwd=view.cwd)
-        return read_project_outline(options, **sources)
-
     try:
-        return load_project_files(session, flags, (), read)
+        return load_deployed_view(session, flags, project.name, read_project_outline)
     except CliError as error:
         if isinstance(error.__cause__, NoProjectFiles):
             return None  # COMPOSE_PROJECT_NAME named the project

@@ -21,7 +21,7 @@ from shoal.cli.commands.events import format_event
 from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
     fetch_selected_project,
-    load_project_files,
+    load_deployed_view,
     resolve_project_name,
 )
 from shoal.cli.commands.projects.project_logs import TIME_RANGE_FLAGS
@@ -56,7 +56,9 @@ def _exec(session: Session, parsed: ParsedArguments) -> None:
     name = _resolve_container_name(session, target, flags)
     if any("=" not in entry for entry in flags.get_list("env")):
         with suppress(CliError):  # without Compose files, only the client's variables apply
-            env = load_project_files(session, flags, (), find_project_files).env
+            env = load_deployed_view(
+                session, flags, resolve_project_name(session, flags), find_project_files
+            ).env
             variables = resolve_assignments(flags.get_list("env"), env)
             flags = flags.with_value("env", [f"{key}={value}" for key, value in variables.items()])
     flags = flags.with_value("interactive", flags.value("interactive", True))
