@@ -150,6 +150,7 @@ def test_held_release_serves_the_old_version_behind_the_rules_of_both(
         "routers.all.rule": "Host(`shop.example`,`staff.example`,`wiki.example`)",
         "routers.api.rule": "Host(`shop.example`) && PathPrefix(`/api`)",
         "routers.api.middlewares": "office",
+        "routers.api.priority": "100",
         "services.app.loadbalancer.server.port": "4000",
     }
     manager.shoal("swarm", "update", "--traefik-labels")
