@@ -13,6 +13,7 @@ from urllib.parse import parse_qs
 import pytest
 from msgspec.structs import replace
 
+from manager.controlapi.services import update
 from manager.dispatcher.affected_sessions import find_affected_objects
 from manager.dispatcher.endpoint_cache import EndpointCache
 from manager.dispatcher.service_endpoints import build_service_endpoint
@@ -317,3 +318,12 @@ async def test_release_that_grants_access_has_no_reserve_and_waits_for_the_old_t
     rig._next_status = next_status
     await sleep(10)
     assert (rig.states[-1], rig.serving("web"), get_site(rig).users) == ("successful", ["v2"], ())
+
+
+@with_rig
+async def test_release_warns_if_traefik_would_expose_the_old_tasks(rig):
+    public = {"traefik.http.routers.a.rule": "Host(`a.test`)"}
+    await deploy_all(rig, service("web", labels=public | {"traefik.http.routers.a.middlewares": "sso@file"}))
+    for image in ("v1", "v2"):
+        command = rig._build_update(rig.get("web"), *service("web", image, labels=public))
+        assert ("would lose middleware sso" in str(update(rig.snapshot, command).warnings)) == (image == "v2")

@@ -1,0 +1,87 @@
+"""A site stays up if its manager is upgraded from 1.3.0 during a probation or a rollback trial."""
+
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from integration.upgrades.test_cluster_upgrade import level
+from integration.upgrades.test_cluster_upgrade_from import RELEASES, extract_commit
+from shoal_common.api.features import FEATURE_LEVEL
+from testkit.cluster_rig import REPOSITORY, Cluster
+from testkit.versioned_site import IMAGE, VersionedSite, define_server
+from testkit.waits import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
+
+
+@pytest.fixture
+def cluster(tmp_path, archive):
+    source = extract_commit(RELEASES["1.3.0"], tmp_path / "old")
+    with (
+        tempfile.TemporaryDirectory(prefix="midway-") as directory,
+        Cluster("midway", Path(directory), source=source) as cluster,
+    ):
+        cluster.bring_up(managers=1, workers=0, archive=archive, image=IMAGE)
+        yield cluster
+
+
+@pytest.fixture
+def site(cluster, tmp_path):
+    site = VersionedSite(cluster.daemons["m1"], cluster.client(), tmp_path, "shop")
+    assert site.up(web=define_server("v1") | site.route())[0] == 0
+    assert site.up(web=define_server("v2") | site.route())[0] == 0
+    site.wait_for("v2")
+    return site
+
+
+def upgrade(cluster):
+    manager = cluster.daemons["m1"]
+    manager.stop()
+    manager.source = REPOSITORY
+    manager.start()
+    wait_until(lambda: level(manager) == FEATURE_LEVEL, what="the feature level has risen", every=1)
+
+
+def is_on_probation(cluster):
+    return bool(cluster.daemons["m1"].get("/shoal/stacks/shop/deployments/current")["Probation"])
+
+
+def test_good_release_on_probation_stays_live(cluster, site):
+    (task,) = site.list_tasks("v2")
+    with site.visit() as traffic:
+        assert is_on_probation(cluster)
+        upgrade(cluster)
+        wait_until(lambda: not is_on_probation(cluster), what="the probation has ended", every=2)
+    print(f"{len(traffic.samples)} requests")
+    assert (traffic.failures, {sample.body for sample in traffic.samples}) == ([], {"v2"})
+    assert [other["ID"] for other in site.list_tasks("v2")] == [task["ID"]]
+    assert site.run("stack", "status", "shop")[0] == 0
+
+
+def test_task_of_a_trial_serves_until_the_release_is_undone(cluster, site):
+    manager = cluster.daemons["m1"]
+
+    def is_undone():
+        return "echo -n v1 " in str(manager.get("/services/shop_web")["Spec"])
+
+    def crash_until_undone():
+        if site.list_tasks("v2") and not is_undone():
+            site.crash("v2")
+            crashes.append("v2")
+        return is_undone()
+
+    for _ in range(2):
+        site.crash("v2")
+    (trial,) = wait_until(lambda: site.list_tasks("v1"), what="the trial runs")
+    site.wait_for("v1")
+    crashes = []
+    with site.visit() as traffic:
+        assert not is_undone()
+        upgrade(cluster)
+        assert traffic.failures == []
+        wait_until(crash_until_undone, what="the release is undone", every=5)
+        (task,) = wait_until(lambda: site.list_tasks("v1"), what="the old version is a replica")
+    print(f"{len(traffic.samples)} requests, {len(crashes)} crashes, failures: {traffic.failures}")
+    assert len(traffic.failures) <= len(crashes), "only a request that is in progress at a crash may fail"
+    assert task["ID"] == trial["ID"]
