@@ -91,7 +91,7 @@ def _build_note(result: Result) -> ProgressBar | None:
         return None
     if row.has_canaries or row.code in ("disruption_budget", ProgressCode.AWAITING_CLIENTS):
         return ProgressBar("", row.update_message.removeprefix("update in progress; "))
-    if row.code == ProgressCode.MONITORING_ERRORS:
+    if row.code in (ProgressCode.MONITORING_ERRORS, ProgressCode.AWAITING_OLD_TASKS):
         return ProgressBar("verify", row.message)
     if result.is_done:
         return (
