@@ -7,6 +7,7 @@ the worker thread.
 
 import socket
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from socket import AF_INET, AF_INET6
 
 from shoal_common.api.network.addresses import derive_ipv6, extract_ipv4
@@ -19,6 +20,7 @@ from shoal_common.kernel.rtnetlink import (
     list_neighbors,
     set_fdb_entry,
     set_neighbor,
+    unpin_bridge_mac,
 )
 from worker.data_plane.kernel.change_monitor import NeighborWatch
 from worker.data_plane.plan.desired import Tunnel
@@ -125,5 +127,9 @@ class ForwardingEntries:
                 if subnet:
                     requests.append(set_neighbor(index, derive_ipv6(subnet, address), mac))
         self._netlink.execute(*requests)
+        # The bridge has learned that these addresses are behind the tunnel. If a local container gets one and
+        # only listens, its frames would be dropped until that entry expires, after five minutes.
+        with suppress(OSError):  # The routing mesh has no bridge.
+            self._netlink.execute(*(unpin_bridge_mac(index, derive_mac(address)) for address in removed))
         device.entries = desired
         self._devices[index] = device

@@ -376,3 +376,17 @@ def test_device_that_is_deleted_right_after_its_creation_is_retried(stack):
     devices = TunnelDevices(netlink, watch)
     assert devices.apply(build_mesh(2), recheck=True)
     assert devices.apply(build_mesh(2), recheck=True) == {}
+
+
+def test_bridge_forgets_that_a_released_address_was_remote(netlink):
+    """Otherwise, a local container that gets the address is unreachable until it sends a frame."""
+    run("ip link add br0 up type bridge")
+    entries = {"10.0.1.7": "10.99.0.2", "10.0.1.8": "10.99.0.2"}
+    tunnel = Tunnel(key="n", device="sv-0123456789ab", vni=4097, local="", port=4789, mtu=1450, bridge="br0")
+    devices = TunnelDevices(netlink)
+    assert not devices.apply({tunnel.device: replace(tunnel, entries=entries)}, recheck=False)
+    for address in entries:
+        run(f"bridge fdb add {derive_mac(address)} dev {tunnel.device} master dynamic")
+    remaining = replace(tunnel, entries={"10.0.1.8": "10.99.0.2"})
+    assert not devices.apply({tunnel.device: remaining}, recheck=False)
+    assert [run("bridge fdb").count(derive_mac(address)) for address in entries] == [0, 2]
