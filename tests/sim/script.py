@@ -95,9 +95,11 @@ def _generate_serving(seed):
     rng = Random(f"serving {seed}")
     order = rng.choice(("start-first", "stop-first"))
     definition = {"image": "app:1", "replicas": 4, "order": order, "readiness.http": "80/ready"}
-    if seed % 2:  # with start-first order, the service then has reserves
-        definition |= {"port": "ingress", "failure-action": "rollback"}
+    if has_reserves := seed % 2:
+        definition |= {"order": "start-first", "port": "ingress", "failure-action": "rollback"}
     steps = [Step(0.5, "create_service", {"new_service": "web", "definition": definition})]
+    if has_reserves:
+        steps.append(Step(10, "update_service", {"service": "web", "changes": {"image": "slow:1"}}))
     for turn in range(2, 7):
         image = f"{rng.choice(('app', 'slow', rng.choice(BROKEN_IMAGES)))}:{turn}"
         arguments = {

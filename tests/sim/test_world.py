@@ -145,7 +145,7 @@ def test_short_pauses_and_link_cuts_replace_nothing():
 
 @pytest.mark.soak
 def test_reserves_end_after_faults_and_further_updates():
-    assert "reserves" in run("--theme=serving", "--seeds=24")
+    assert "reserves" in run("--theme=serving", "--seeds=8")
 
 
 @pytest.mark.slow
