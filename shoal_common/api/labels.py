@@ -17,6 +17,7 @@ from shoal_common.api.cluster_spec import (
 from shoal_common.api.external_addresses import PUBLIC_ADDRESS_LABEL
 from shoal_common.api.images.image_gc import IMAGE_GC_LABEL
 from shoal_common.api.images.image_updates import AUTO_UPDATE_AT
+from shoal_common.api.images.uploads import UPLOAD_LAYERS_LABEL, UPLOAD_NAME_LABEL
 from shoal_common.api.ingress.certificates import ACME_LABELS, WEB_ADDRESS_LABEL
 from shoal_common.api.ingress.dns_failover import DNS_ADOPT_LABEL, DNS_FAILOVER_LABEL, DNS_PROVIDER_LABEL
 from shoal_common.api.ingress.web import CONSOLE_LABEL, TRUSTED_PROXIES_LABEL
@@ -105,6 +106,8 @@ def misplaced_label_hint(label: str, value: str) -> str:
         return f"is a network label. Set it with `{create}`"
     if label in _NODE_LABELS:
         return f"is a node label. Set it with `{Suggestion('node update --label-add', assignment, 'NODE')}`"
+    if label in (UPLOAD_NAME_LABEL, UPLOAD_LAYERS_LABEL):
+        return "is an image label, which a manager sets when it receives an upload"
     if label in _CLUSTER_LABELS:
         return "is a swarm setting. See `shoal swarm update --help`"
     return ""
