@@ -23,6 +23,7 @@ from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task
+from shoal_common.api.services.exit_reasons import PROCESS_EXITED
 from shoal_common.api.services.progress import ProgressCode
 from shoal_common.api.states import TaskState
 from shoal_common.api.update_codes import UpdateCode
@@ -248,7 +249,11 @@ def _list_unready_tasks(
         task
         for tasks in slots.values()
         for task in tasks
-        if task.is_desired and task.state is TaskState.RUNNING and not is_task_unreachable(snapshot, task)
+        if task.is_desired
+        and task.state is TaskState.RUNNING
+        and not is_task_unreachable(snapshot, task)
+        # An exit is judged by its cause, which a busy engine may take long to report.
+        and not task.status.err.startswith(PROCESS_EXITED)
     ]
     unhealthy = [task for task in running if task.is_unhealthy]
     if len(unhealthy) > release.max_failure_ratio * len(probation.restarts):

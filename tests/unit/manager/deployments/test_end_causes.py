@@ -36,6 +36,15 @@ async def test_code_decides_instead_of_the_error(rig, case):
     assert (bool(rig.serving("app")), rig.states[-1]) == EFFECTS[case]
 
 
+@with_rig
+async def test_probation_waits_for_a_slow_engine_to_name_the_cause(rig):
+    await rig.deploy(service("app"))
+    await sleep(10)
+    await rig.report("app", TaskState.RUNNING, exit_reasons.PROCESS_EXITED, ready=False)
+    await sleep(40)
+    assert rig.states == ["successful"]
+
+
 @pytest.mark.parametrize("case", [ONE_SHOT, RestartPolicy(condition="on-failure", max_attempts=1)])
 @with_rig
 async def test_rejected_replacement_does_not_use_up_the_restart_policy(rig, case):
