@@ -275,6 +275,7 @@ class Judge:
             )
         return Release(
             finished_at=max(
+                held.at if (held := get_hold(service)) else 0,
                 service.update_status.completed_at if service.update_status else 0,
                 self._snapshot.deployments[revision.id].finished_at if revision else 0,
             ),

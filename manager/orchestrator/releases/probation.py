@@ -52,7 +52,7 @@ class Release(Struct, frozen=True, kw_only=True):
     """The rollout of the version that is on probation."""
 
     finished_at: int
-    """Wall-clock time, or 0 while the rollout is in progress."""
+    """Wall-clock time at which the rollout completed or first failed, or 0 while it is in progress."""
     rolls_back: bool
     max_failure_ratio: float = 0.0
     patience: float = CONFIRMATION_PERIOD
@@ -262,9 +262,7 @@ def _list_unready_tasks(
         return []
     # A task that is started again, for example on another node, may take long to become ready.
     return [
-        task
-        for task in running
-        if task.was_ready or task.id in probation.was_ready or task.created_at <= release.finished_at
+        task for task in running if task.id in probation.was_ready or task.created_at <= release.finished_at
     ]
 
 
