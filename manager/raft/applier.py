@@ -20,11 +20,14 @@ class SnapshotRestore:
         self._reader = reader
         self._restoration = machine.begin_restore()
         self._next_chunk = 0
+        self.size = 0
 
     def step(self) -> bool:
         """Feed the next chunk to the state machine. Return True once the restore is complete."""
         if self._next_chunk < self._reader.count:
-            self._restoration.feed(self._reader.read(self._next_chunk))
+            chunk = self._reader.read(self._next_chunk)
+            self._restoration.feed(chunk)
+            self.size += len(chunk)
             self._next_chunk += 1
             return False
         self._restoration.finish()
@@ -43,6 +46,8 @@ class Applier:
         self.applied = 0
         self.entries_since_snapshot = 0
         self.bytes_since_snapshot = 0
+        self.snapshot_size = 0
+        """The bytes of the last snapshot that was restored or saved."""
 
     @property
     def is_restoring(self) -> bool:
@@ -76,7 +81,7 @@ class Applier:
             elif item.step():
                 self._queue.popleft()
                 self._pending_restores -= 1
-                self.applied = item.index
+                self.applied, self.snapshot_size = item.index, item.size
                 self.reset_snapshot_counters()
             if should_stop():
                 return

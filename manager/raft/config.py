@@ -14,6 +14,7 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     core: Settings = Settings()
     snapshot_entries: int = 10_000
     snapshot_bytes: int = 64 * MIB
+    min_snapshot_entries: int = 1000  # enough for a snapshot, if they are larger than the previous one
     keep_entries: int = 500  # entries retained after a snapshot, for slow followers
     max_pending: int = 4096  # proposals not yet applied
     max_pending_bytes: int = 64 * MIB

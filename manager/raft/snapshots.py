@@ -93,12 +93,17 @@ class SnapshotManager:
     def save_if_due(self) -> None:
         """Start a snapshot if the entry or byte threshold is reached (by default 10,000 entries or 64 MiB).
 
+        A small state is saved sooner, once the log has outgrown it, so that a restart has little to replay.
         The state is captured immediately, then encoded and written in the background.
         """
         applier, config = self._applier, self._config
         due = (
             applier.entries_since_snapshot >= config.snapshot_entries
             or applier.bytes_since_snapshot >= config.snapshot_bytes
+            or (
+                applier.entries_since_snapshot >= config.min_snapshot_entries
+                and applier.bytes_since_snapshot >= applier.snapshot_size
+            )
         )
         if due and not (self._is_saving or applier.is_restoring):
             self._is_saving = True
@@ -117,7 +122,9 @@ class SnapshotManager:
         try:
             sink = await self._writer.submit(lambda: self._storage.begin_snapshot(snapshot), frees_space=True)
             try:
+                self._applier.snapshot_size = 0
                 for chunk in capture.chunks():
+                    self._applier.snapshot_size += len(chunk)
                     await self._writer.submit(_make_write_job(sink, chunk), frees_space=True)
                     # Encoding a chunk takes milliseconds, so yield to let heartbeats through.
                     await asyncio.sleep(0)

@@ -247,6 +247,32 @@ def test_restarted_member_applies_its_log_before_a_leader_is_elected() -> None:
     run(main())
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_early_snapshot_is_taken_once_the_log_outgrows_the_last_one(restarts: bool) -> None:
+    async def main() -> None:
+        async with cluster("a", config=RaftConfig(min_snapshot_entries=10)) as group:
+            node = await group.leader()
+
+            async def write(count: int, size: int) -> int:
+                """Return the index of the snapshot after these writes."""
+                for _ in range(count):
+                    await node.raft.propose(b"x" * size)
+                await asyncio.sleep(1)
+                reader = node.storage.open_snapshot()
+                return 0 if reader is None else reader.snapshot.index
+
+            assert await write(5, 1000) == 0
+            assert await write(5, 1) == 10
+            if restarts:
+                await node.stop()
+                node.start()
+                await group.leader()
+            assert await write(20, 1) == 10
+            assert await write(1, 6000) > 30
+
+    run(main())
+
+
 def test_leader_with_a_full_disk_steps_down_and_catches_up_later() -> None:
     async def main() -> None:
         async with cluster(
