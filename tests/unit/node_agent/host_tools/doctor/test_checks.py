@@ -556,6 +556,15 @@ def test_a_firewall_that_eats_our_traffic_is_found_with_its_rule(rule: str, cure
         assert all(one.remediation and one.level != OK for one in found)
 
 
+@pytest.mark.parametrize("count", [0, 1, 3])
+def test_uncertain_rules_are_named_in_one_line(count: int) -> None:
+    rules = [f"-A INPUT -p tcp -m tcp --dport 25 -j NFQUEUE --queue-num {queue}" for queue in range(count)]
+    findings = judged(HEALTHY["Docker 28.5"], *rules)
+    assert [finding.level for finding in findings] == [OK] * (2 if count else 1)
+    assert ("--queue-num 0" in findings[0].text) == (count > 0)
+    assert ("2 more" in findings[0].text) == (count == 3)
+
+
 def test_an_encrypted_network_needs_a_port_of_its_own() -> None:
     saved = after(OPEN, "-I INPUT -p udp -m udp --dport 4790 -j DROP")
     facts = changed(firewalls=(iptables_rules.parse_filter_table(saved, tool="iptables"),))
