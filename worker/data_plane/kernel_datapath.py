@@ -103,6 +103,7 @@ class KernelDatapath:
 
         For `is_behind_nat`, `rpc_ports` and `is_on_trial`, see `DatapathChoice.create_data_plane`.
         """
+        self._runtime = runtime
         self._rpc_ports = rpc_ports
         self._is_on_trial = is_on_trial
         self._is_behind_nat = is_behind_nat
@@ -515,7 +516,10 @@ class KernelDatapath:
         def run_operation() -> T:
             if self._kernel is None:
                 self._kernel = KernelReconciler(
-                    self._namespace, rpc_ports=self._rpc_ports, is_on_trial=self._is_on_trial
+                    self._namespace,
+                    rpc_ports=self._rpc_ports,
+                    is_on_trial=self._is_on_trial,
+                    runtime=self._runtime,
                 )
                 self._checker.own_port_id = self._kernel.port_id
                 if self._change_monitor is not None:

@@ -55,6 +55,7 @@ from worker.data_plane.kernel.rulesets import (
     release_sandbox,
     remove_tables,
 )
+from worker.data_plane.kernel.table_fingerprints import FINGERPRINTS_FILE
 from worker.data_plane.plan.desired import KernelPlan
 from worker.data_plane.plan.flows import ServedPort, build_flow_queries, is_stale_flow
 from worker.data_plane.plan.host_firewall import HostTraffic, TaskBridge
@@ -95,7 +96,12 @@ class KernelReconciler:
     """Programs the network namespaces of the node and its tasks."""
 
     def __init__(
-        self, namespace: Path | None, *, rpc_ports: Sequence[int] = (), is_on_trial: Callable[[], bool] = bool
+        self,
+        namespace: Path | None,
+        *,
+        rpc_ports: Sequence[int] = (),
+        is_on_trial: Callable[[], bool] = bool,
+        runtime: Path | None = None,
     ) -> None:
         """For `rpc_ports` and `is_on_trial`, see `DatapathChoice.create_data_plane`."""
         self._is_on_trial = is_on_trial
@@ -109,7 +115,7 @@ class KernelReconciler:
         self._node_table = ManagedTable(
             None if namespace is None else str(namespace), history_size=1000, is_shared=True
         )
-        self._sandboxes = SandboxTables()
+        self._sandboxes = SandboxTables(runtime and runtime / FINGERPRINTS_FILE)
         self._resets = ConnectionResets(namespace)
         self._interfaces = ContainerInterfaces()
         self._replica_ports = ReplicaPorts(self._netlink)

@@ -8,8 +8,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from enum import Enum, auto
 from itertools import zip_longest
+from pathlib import Path
 from socket import AF_INET, AF_INET6
-from typing import TypeVar
+from typing import TypeVar, TypeVarTuple
 
 from shoal_common.api.ids import Id
 from shoal_common.api.network.addresses import extract_ipv4
@@ -26,6 +27,7 @@ from worker.data_plane.kernel.conntrack import (
 from worker.data_plane.kernel.elements import NFNL_SUBSYS_NFTABLES, encode_element_changes
 from worker.data_plane.kernel.interfaces import disable_route_localnet
 from worker.data_plane.kernel.nft import NftError, Ruleset, open_ruleset
+from worker.data_plane.kernel.table_fingerprints import digest_rules, load_fingerprints, save_fingerprints
 from worker.data_plane.plan.desired import SandboxRules
 from worker.data_plane.plan.flows import UDP, UNREPLIED_TCP, Flow, FlowQuery
 from worker.data_plane.plan.object_names import ANCHOR_TABLE, SHADOW_TABLE, TABLE, derive_mac
@@ -42,8 +44,7 @@ from worker.data_plane.plan.vip import ENGINE_RESOLVER, UDP_VIP_SET, VipTranslat
 
 VipMaps = tuple[Mapping[str, VipTranslation], ...]
 """One map from VIP to translation per network."""
-B = TypeVar("B")
-A = TypeVar("A")
+Arguments = TypeVarTuple("Arguments")
 R = TypeVar("R")
 
 
@@ -112,6 +113,14 @@ class ManagedTable:
     @property
     def netlink(self) -> Netlink:
         return self.ruleset.netlink
+
+    @property
+    def generation(self) -> int:
+        return self._generation
+
+    def adopt(self, table: Table, generation: int) -> None:
+        """Take over a table that is known to be in the kernel at this generation."""
+        self._applied, self._generation = table, generation
 
     def apply(self, table: Table, *, recheck: bool, differ: "_TableDiffer | None" = None) -> TableChange:
         """Bring the kernel's table up to date, incrementally if possible. Raises NftError."""
@@ -224,7 +233,10 @@ class ManagedTable:
 class SandboxTables:
     """Reconciles the VIP tables in the namespaces of all local tasks."""
 
-    def __init__(self) -> None:
+    def __init__(self, fingerprints: Path | None = None) -> None:
+        """`fingerprints` is the file through which one daemon hands the tables to the next."""
+        self._fingerprints = fingerprints
+        self._inherited = load_fingerprints(fingerprints) if fingerprints else {}
         self._tables: dict[Id, tuple[tuple[int, int], ManagedTable]] = {}
         """((PID, namespace inode), table) by task ID."""
         self._applied: dict[Id, SandboxRules] = {}
@@ -243,13 +255,18 @@ class SandboxTables:
             if all(namespaces[other] != sandbox for other in desired):
                 release_sandbox(*sandbox)
         differ, diff_backends = _memoize_by_identity(diff_tables), _memoize_by_identity(_diff_backends)
+        digest = _memoize_by_identity(digest_rules)
         problems = {}
         for task_id, rules in desired.items():
             pid, namespace = namespaces[task_id]
             try:
-                table_change = self._apply_task(
-                    task_id, rules, pid, namespace, recheck=recheck, differ=differ
-                )
+                managed = self._open(task_id, pid, namespace)
+                if inherited := self._inherited.pop(task_id, None):
+                    generation = managed.ruleset.read_generation()
+                    if inherited == ((pid, namespace), generation, digest(rules)):
+                        managed.adopt(rules.table, generation)
+                        self._applied[task_id] = rules
+                table_change = managed.apply(rules.table, recheck=recheck, differ=differ)
                 self._delete_stale_flows(
                     task_id, rules, pid, diff_backends=diff_backends, table_change=table_change
                 )
@@ -261,17 +278,8 @@ class SandboxTables:
                 self._close(task_id)
         return problems
 
-    def _apply_task(
-        self,
-        task_id: Id,
-        rules: SandboxRules,
-        pid: int,
-        namespace: int,
-        *,
-        recheck: bool,
-        differ: "_TableDiffer",
-    ) -> TableChange:
-        """Reconcile one task's table. A restarted container has a new namespace and gets a new table."""
+    def _open(self, task_id: Id, pid: int, namespace: int) -> ManagedTable:
+        """Return one task's table. A restarted container has a new namespace and gets a new table."""
         sandbox, managed = self._tables.get(task_id, ((0, 0), None))
         if managed is None or sandbox[1] != namespace:
             self._close(task_id)
@@ -279,7 +287,7 @@ class SandboxTables:
                 raise NftError(f"process {pid} of task {task_id} has exited")
             managed = ManagedTable(get_netns_path(pid))
             self._tables[task_id] = ((pid, namespace), managed)
-        return managed.apply(rules.table, recheck=recheck, differ=differ)
+        return managed
 
     def _delete_stale_flows(
         self,
@@ -329,6 +337,14 @@ class SandboxTables:
             self._tables.pop(task_id)[1].close()
 
     def close(self) -> None:
+        if self._fingerprints:
+            digest = _memoize_by_identity(digest_rules)
+            fingerprints = {
+                task_id: (sandbox, managed.generation, digest(self._applied[task_id]))
+                for task_id, (sandbox, managed) in self._tables.items()
+                if task_id in self._applied
+            }
+            save_fingerprints(self._fingerprints, fingerprints)
         for task_id in list(self._tables):
             self._close(task_id)
 
@@ -437,18 +453,18 @@ def find_removed_backends(before: VipMaps, after: VipMaps) -> set[tuple[str, str
     return pairs
 
 
-def _memoize_by_identity(function: Callable[[B, A], R]) -> Callable[[B, A], R]:
-    """Memoize a two-argument function by argument identity.
+def _memoize_by_identity(function: Callable[[*Arguments], R]) -> Callable[[*Arguments], R]:
+    """Memoize a function by argument identity.
 
     Tasks on the same networks share their tables, so each difference is computed once per pass.
     """
-    results: dict[tuple[int, int], tuple[B, A, R]] = {}
+    results: dict[tuple[int, ...], tuple[object, R]] = {}
 
-    def memoized(before: B, after: A) -> R:
+    def memoized(*arguments: *Arguments) -> R:
         # Keep the arguments alive, so that their id() values are not reused.
-        key = (id(before), id(after))
+        key = tuple(map(id, arguments))
         if key not in results:
-            results[key] = before, after, function(before, after)
-        return results[key][2]
+            results[key] = arguments, function(*arguments)
+        return results[key][1]
 
     return memoized
