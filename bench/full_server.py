@@ -91,7 +91,9 @@ class Run:
             for metric, goal in (("up_cpu", 1.3), ("recovery", 1.2))
             for size in (FEW_PROJECTS, full)
         ]
-        rows.append(("inspections", f"{full}_vs_{FEW_PROJECTS}", "", (full, False), (FEW_PROJECTS, False), 1.5))
+        rows.append(
+            ("inspections", f"{full}_vs_{FEW_PROJECTS}", "", (full, False), (FEW_PROJECTS, False), 1.5)
+        )
         rows.append(("restart_cpu", f"{full}_vs_0", "s", (full, False), (0, False), 2))
         for metric, suffix, unit, *cases, goal in rows:
             ours, peer = ([mean(self._samples[metric, *case])] for case in cases)

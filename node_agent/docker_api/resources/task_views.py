@@ -27,7 +27,12 @@ from node_agent.docker_api.resources.views import (
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Attachment, Service, Task, Template
 from shoal_common.api.reports import ContainerStatus
-from shoal_common.api.services.exit_reasons import PRE_STOP_FAILED, UNHEALTHY, format_swarm_unhealthy_error
+from shoal_common.api.services.exit_reasons import (
+    ENDED_UNKNOWN,
+    PRE_STOP_FAILED,
+    UNHEALTHY,
+    format_swarm_unhealthy_error,
+)
 from shoal_common.api.states import TaskState
 
 _encoder = msgspec.json.Encoder()
@@ -75,6 +80,8 @@ def task_to_json(task: Task, snapshot: Snapshot, *, shared_views: ViewProvider =
     service = snapshot.services.get(task.service_id)
     if service is not None and is_canary(task, service):
         view["Shoal"]["Canary"] = True
+    if task.status.end_cause == ENDED_UNKNOWN:
+        view["Shoal"]["ResultUnknown"] = True
     if slot := _slot(task, service):
         view["Slot"] = slot
     if task.job_iteration or (service is not None and _is_job(service)):

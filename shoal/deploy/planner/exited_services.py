@@ -155,9 +155,13 @@ def _has_ended_task(service: Json, tasks: Iterable[ProjectTask]) -> bool:
     return any(
         task.is_finished
         and task.state in _EXITED_STATES
-        and not (_is_job(service) and task.state == "complete")
+        and not (_is_job(service) and _may_have_completed(task))
         for task in tasks
     )
+
+
+def _may_have_completed(task: ProjectTask) -> bool:
+    return task.state == "complete" or bool((task.task.get("Shoal") or {}).get("ResultUnknown"))
 
 
 def has_exited(service: Json, tasks: Sequence[ProjectTask]) -> bool:

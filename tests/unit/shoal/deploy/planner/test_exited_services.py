@@ -31,6 +31,15 @@ def test_global_service_restarts_only_for_a_task_that_should_run(availability, i
     assert find_exited_services(api, services, jobs_only=True) == set()
 
 
+@pytest.mark.parametrize("jobs_only", [False, True])
+@pytest.mark.parametrize(("details", "expected"), [({}, {"job"}), ({"ResultUnknown": True}, set())])
+def test_failed_job_is_retried_unless_it_may_have_finished(details, expected, jobs_only):
+    services = {"job": {"ID": "s", "Spec": {"Mode": {"ReplicatedJob": {}}}}}
+    task = {"ID": "t", "ServiceID": "s", "DesiredState": "shutdown", "Status": {"State": "failed"}}
+    api = SimpleNamespace(list=lambda *_: [{**task, "Shoal": details}])
+    assert find_exited_services(api, services, jobs_only=jobs_only) == expected
+
+
 def test_update_that_a_user_paused_is_not_retried():
     codes = ("paused", "task_failed", "pre_start_failed")
     services = {code: {"UpdateStatus": {"State": "paused", "Code": code}} for code in codes}
