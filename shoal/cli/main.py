@@ -55,8 +55,8 @@ EXIT_BROKEN_PIPE = 141
 """Shell exit code for SIGPIPE (128 + 13). Python ignores the signal, so the client returns the code
 explicitly.
 """
-GC_THRESHOLD = 50_000
-"""Net allocations between garbage collections. Python's default is 700."""
+GC_THRESHOLD = 200_000
+"""Net allocations between garbage collections. Python's default is 700. Loading `up` takes over 50,000."""
 _DAEMON_DIRECTORIES = ("/run/shoal", "/var/lib/shoal")
 
 # -- global flags --------------------------------------------------------------------------------------------
