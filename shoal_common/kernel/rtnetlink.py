@@ -247,9 +247,19 @@ def list_links(netlink: Netlink) -> dict[str, Link]:
     return {link.name: link for link in map(_parse_link, dump)}
 
 
+def find_link(netlink: Netlink, name: str) -> Link | None:
+    """Look up one link, at a cost that doesn't depend on how many the host has."""
+    try:
+        return _parse_link(netlink.query(_GETLINK, _IFINFO.pack(0, 0, 0, 0, 0) + pack_string(3, name)))
+    except NetlinkError as error:
+        if error.errno not in (errno.ENODEV, errno.ERANGE):  # The latter means that the name is too long.
+            raise
+        return None
+
+
 def get_link(netlink: Netlink, name: str) -> Link:
     """Return a link. Raises NetlinkError, because another process can delete even a new one."""
-    if (link := list_links(netlink).get(name)) is None:
+    if (link := find_link(netlink, name)) is None:
         raise NetlinkError(errno.ENODEV, f"find link {name}")
     return link
 

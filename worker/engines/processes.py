@@ -7,6 +7,7 @@ detected with a pidfd. Otherwise the process is polled once a second.
 import asyncio
 import os
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 from shoal_common.aio.clock import Clock
@@ -36,6 +37,7 @@ def is_process_gone(pid: int) -> bool:
         return False
 
 
+@cache
 def read_boot_id() -> str:
     return _BOOT_ID_PATH.read_text().strip()
 

@@ -17,6 +17,7 @@ from shoal_common.kernel.rtnetlink import (
     Link,
     add_address,
     add_bridge,
+    find_link,
     get_link,
     keep_hardware_address,
     list_ipv4_addresses,
@@ -34,8 +35,7 @@ log = logging.getLogger(__name__)
 
 def find_missing_bridges(netlink: Netlink, bridges: Iterable[BridgeNetwork]) -> list[BridgeNetwork]:
     """Return the networks whose bridge interface does not exist."""
-    links_by_name = list_links(netlink)
-    return [network for network in bridges if network.bridge not in links_by_name]
+    return [network for network in bridges if find_link(netlink, network.bridge) is None]
 
 
 def create_bridge(netlink: Netlink, network: BridgeNetwork) -> None:
@@ -43,7 +43,7 @@ def create_bridge(netlink: Netlink, network: BridgeNetwork) -> None:
 
     The engine's firewall rules refer to the bridge by name.
     """
-    if network.bridge in list_links(netlink):
+    if find_link(netlink, network.bridge) is not None:
         return
     netlink.execute(add_bridge(network.bridge))
     link = get_link(netlink, network.bridge)

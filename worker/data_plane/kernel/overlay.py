@@ -24,6 +24,7 @@ from shoal_common.kernel.rtnetlink import (
     add_vxlan,
     delete_link,
     find_autoconfigured_links,
+    find_link,
     get_link,
     list_ipv4_addresses,
     list_links,
@@ -85,13 +86,12 @@ class TunnelDevices:
             if problem:
                 problems[tunnel.key] = problem
 
-        # List the links again to get the indexes of new devices. Encrypted devices need no entries, because
+        # Look the devices up again, because some may be new. Encrypted devices need no entries, because
         # the encryption helper forwards their frames.
-        existing_links = list_links(self._netlink)
         by_index = {
-            existing_links[name].index: tunnel
+            link.index: tunnel
             for name, tunnel in tunnels.items()
-            if name in existing_links and not tunnel.encrypted
+            if not tunnel.encrypted and (link := find_link(self._netlink, name)) is not None
         }
         self._entries.refresh(by_index, recheck=recheck)
         for index, tunnel in by_index.items():

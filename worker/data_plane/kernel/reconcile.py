@@ -21,6 +21,7 @@ from shoal_common.kernel.netns import enter_netns
 from shoal_common.kernel.routes import Route, find_overlapping_route
 from shoal_common.kernel.rtnetlink import (
     delete_link,
+    find_link,
     list_ipv4_addresses,
     list_ipv6_addresses,
     list_links,
@@ -363,7 +364,7 @@ class KernelReconciler:
             raise OSError(errno.EBUSY, str(error)) from error
 
     def remove_bridge(self, name: str) -> None:
-        bridge = list_links(self._netlink).get(name)
+        bridge = find_link(self._netlink, name)
         if bridge is not None:
             self._netlink.execute(delete_link(bridge.index))
 

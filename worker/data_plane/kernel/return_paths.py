@@ -15,8 +15,8 @@ from shoal_common.kernel.rtnetlink import (
     RoutingRule,
     add_default_route,
     delete_default_route,
+    find_link,
     list_default_routes,
-    list_links,
     list_routing_rules,
     read_routing_digest,
 )
@@ -74,7 +74,7 @@ class ReturnPaths:
         # A previous daemon or pass may have left IPv6 rules.
         had_ipv6 = self._applied is None or self._applied[2]
         self._applied = None
-        link = list_links(self._netlink).get(ROUTING_MESH_DEVICE)
+        link = find_link(self._netlink, ROUTING_MESH_DEVICE)
         settings = _Settings(mark_base, 0 if link is None else link.index, wants_shortcuts)
         self._ipv4.apply(paths, settings, recheck=recheck)
         if has_ipv6:
