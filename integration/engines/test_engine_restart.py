@@ -1,5 +1,6 @@
 """Tasks that dockerd stops are replaced, and jobs that finish during its outage do not run again."""
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 
 from testkit.api_client import send_request
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.commands import CommandFailed
 from testkit.engine_choice import skip_without_dockerd
 from testkit.netlab import Engine, engine_skip_reason
 from testkit.waits import wait_until
@@ -130,6 +132,46 @@ def test_exits_while_the_daemon_is_stopped_are_judged_by_evidence(node, engine, 
             "failed",
             "shutdown",
         }
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("is_project", [False, True])
+def test_deployment_does_not_repeat_a_job_that_may_have_finished(node, engine, tmp_path, is_project):
+    file, stack = tmp_path / "compose.yaml", "project" if is_project else "stack"
+    job = {
+        "image": IMAGE,
+        "command": ["sh", "-c", SCRIPT.replace("$", "$$"), "job"],
+        "volumes": [f"{tmp_path}:/data"],
+        "deploy": {"mode": "replicated-job"},
+    }
+
+    def deploy(seconds: str) -> None:
+        app = {"image": IMAGE, "init": True, "command": ["sleep", seconds]}
+        file.write_text(json.dumps({"services": {"job": job, "app": app}}))
+        if is_project:
+            node.shoal("project", "-p", stack, "-f", str(file), "up", "-d")
+        else:
+            node.shoal("stack", "deploy", "--resolve-image=never", "-c", str(file), "--detach=false", stack)
+
+    (tmp_path / "job.finish").touch()
+    deploy("1000")
+    (tmp_path / "job.finish").unlink()
+    node.shoal("service", "update", "--force", "--detach", "--no-resolve-image", f"{stack}_job")
+    status = wait_state(node, f"{stack}_job", "running")
+    node.stop()
+    finish(tmp_path, "job", status)
+    engine.restart()
+    node.start("--engine", f"unix://{engine.socket}")
+    wait_state(node, f"{stack}_job", "failed")
+
+    for seconds in ("1000", "2000"):
+        with pytest.raises(CommandFailed, match="may have been interrupted"):
+            deploy(seconds)
+    wait_starts(tmp_path, job=2)
+    assert "may have been interrupted" in str(node.get("/shoal/status"))
+    node.shoal("service", "run", f"{stack}_job")
+    deploy("2000")
+    wait_starts(tmp_path, job=3)
 
 
 def test_nothing_runs_twice_with_live_restore(node, engine, tmp_path):
