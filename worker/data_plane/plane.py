@@ -576,7 +576,8 @@ class DataPlane:
         self._state = node_state.with_task(self._state, local_task)
         try:
             await self._ensure_bridges(name, local_task)
-            await self._refresh_dns_config()
+            if not was_known:  # After a restart, the first repair has read it for all adopted tasks.
+                await self._refresh_dns_config()
             await self._reconcile()
             # Behind a default deny, a task on a new bridge could not resolve names yet.
             await self._wait_for_firewall(setup_only=True)
