@@ -512,6 +512,7 @@ CLOSED_ROUTES = """
     GET /shoal/sessions /shoal/sign-in /shoal/snapshot /shoal/upgrade /shoal/users
     GET /shoal/volumes/{name}/copy /shoal/volumes/{name}/move /swarm /swarm/unlockkey
     POST /containers/create /containers/prune /images/prune /libpod/system/prune /libpod/volumes/prune
+    POST /containers/{id}/restart /containers/{id}/start /containers/{id}/update
     POST /networks/prune /networks/{id:*}/connect /networks/{id:*}/disconnect /nodes/{id}/update
     POST /shoal/account/passkeys /shoal/account/passkeys/begin /shoal/account/password
     POST /shoal/cluster/activate /shoal/cluster/backup /shoal/cluster/backup/run
