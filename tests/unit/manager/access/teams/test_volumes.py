@@ -12,6 +12,8 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import (
     BackUpVolume,
+    ChangeVariables,
+    RecordVariablesRead,
     RemoveStack,
     RestoreVolume,
     RollbackStack,
@@ -176,7 +178,8 @@ def test_volume_of_a_stack_with_the_teams_prefix_is_hidden_from_every_command(ev
         restore(name),
     ]
     volume_commands = {kind for kind in get_args(UserCommand) if "name" in kind.__struct_fields__}
-    assert volume_commands - {RollbackStack, RemoveStack} == set(map(type, commands))
+    stack_commands = {RollbackStack, RemoveStack, ChangeVariables, RecordVariablesRead}
+    assert volume_commands - stack_commands == set(map(type, commands))
     for command in (*commands, replace(restore("shop_data"), source=name)):
         with raises_code(NotFound, "not_found"):
             authorize_command(snapshot, ann, command)
