@@ -40,10 +40,9 @@ async def _leave_locked(lifecycle: NodeLifecycle, *, force: bool) -> None:
     if node is None:
         raise SwarmLocked
     if not force:
-        raise Unavailable(
+        raise SwarmLocked(
             "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message. "
-            "Leaving erases this manager's copy of the swarm state.",
-            code="swarm_locked",
+            "Leaving erases this manager's copy of the swarm state."
         )
     await lifecycle.remove_cluster_state(node.cluster_id)
 

@@ -23,9 +23,10 @@ class SwarmLocked(Unavailable):
 
     code = "swarm_locked"
 
-    def __init__(self) -> None:
+    def __init__(self, message: str = "") -> None:
         super().__init__(
-            'Swarm is encrypted and needs to be unlocked before it can be used. Please use "docker swarm '
+            message
+            or 'Swarm is encrypted and needs to be unlocked before it can be used. Please use "docker swarm '
             'unlock" to unlock it.'
         )
 

@@ -97,7 +97,7 @@ async def test_so_does_a_locked_one_though_it_can_tell_nobody(tmp_path: Path) ->
     host.state.keys.lock(format_unlock_key(b"u" * 32))
     host.state.keys.clear_local_key()  # as a daemon that has just started
     life = host.started()
-    with pytest.raises(SwarmLocked):
+    with pytest.raises(SwarmLocked, match="--force"):
         await leave_cluster(life, force=False)
     await leave_cluster(life, force=True)
     assert (host.state.swarm_dir.exists(), host.cleaned) == (False, [CLUSTER])
