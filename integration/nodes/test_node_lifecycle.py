@@ -157,6 +157,19 @@ def test_a_failed_join_leaves_the_node_outside_and_clean(founded: Daemon, two: D
 
 
 @pytest.mark.soak
+def test_pending_join_completes_when_the_manager_responds(founded: Daemon, two: Daemon) -> None:
+    token = founded.docker("swarm", "join-token", "-q", "worker")
+    founded.pause()
+    try:
+        with fails_with("Timeout was reached", "7946/tcp"):
+            two.docker("swarm", "join", "--advertise-addr", two.address, "--token", token, founded.address)
+        assert is_in(two, "pending")
+    finally:
+        founded.resume()
+    wait_until(lambda: is_in(two, "active"), what="the node joins by itself")
+
+
+@pytest.mark.soak
 def test_the_last_manager_stays_one(founded: Daemon) -> None:
     with pytest.raises(CommandFailed, match="attempting to demote the last manager of the swarm"):
         founded.docker("node", "demote", "one")
