@@ -110,9 +110,9 @@ class DeploymentChecker:
                     if name not in changed and not is_idle and _has_outdated_task(after, new[dependency]):
                         self._required_restarts.add(name)
             return
-        # A service may have become idle by the time that its restart is due.
-        for name in (get_pending_restarts(before) - get_pending_restarts(after)) & old.keys():
-            if _is_idle(before, old[name]):
+        # A service may have become idle, or been removed, by the time that its restart is due.
+        for name in get_pending_restarts(before) - get_pending_restarts(after):
+            if name not in old or _is_idle(before, old[name]):
                 self._required_restarts.discard(name)
         for name in () if is_outside else new.keys() & old.keys():
             if new[name].spec.task_template.force_update > old[name].spec.task_template.force_update:
