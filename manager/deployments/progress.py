@@ -423,9 +423,9 @@ def _check_update_status(
             return _fail(progress, ProgressCode.ROLLED_BACK, describe_exit(cause), cause.id)
         return _fail(progress, failure.code or ProgressCode.ROLLED_BACK, message, failure.task_id)
     if held := get_hold(service):
-        cause = held.message if message == status.message else message
+        reason = held.message if message == status.message else message
         return _fail(
-            progress, failure.code, f"{cause}. Not rolled back, because {held.error}", failure.task_id
+            progress, failure.code, f"{reason}. Not rolled back, because {held.error}", failure.task_id
         )
     if is_paused(service) and failure.code:
         return _fail(progress, failure.code, message, failure.task_id)
