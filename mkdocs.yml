@@ -57,6 +57,7 @@ nav:
           - guides/build-images.md
           - guides/secret-stores.md
           - guides/ci.md
+          - guides/staging.md
           - guides/previews.md
           - guides/gitops.md
           - guides/rollback.md
