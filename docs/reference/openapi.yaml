@@ -518,6 +518,7 @@ paths:
       operationId: resolveImage
       summary: Resolve an image on the nodes to a pinned reference
       tags: [images]
+      x-role: deploy
       responses:
         '200':
           description: Success.

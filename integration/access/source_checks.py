@@ -70,6 +70,7 @@ def check_first_deployment(member: Member) -> None:
     assert member.read_version() == "one"
     (task,) = member.manager.wait_running(f"{member.stack}_app", 1)
     assert task["Spec"]["ContainerSpec"]["Image"].startswith(f"shoal-upload/{member.stack}:")
+    assert "@sha256:" in task["Spec"]["ContainerSpec"]["Image"]
     assert "Uploading" not in member.run("up", "-d")
     assert member.manager.wait_running(f"{member.stack}_app", 1)[0]["ID"] == task["ID"]
 

@@ -45,7 +45,7 @@ from node_agent.docker_api.teams.swarm import TeamSwarm
 from node_agent.docker_api.teams.usage import TeamUsageHandlers
 from node_agent.docker_api.teams.volumes import TeamVolumeHandlers
 from node_agent.docker_api.teams.why import TeamExplainHandlers
-from node_agent.docker_api.uploads.handlers import ImageUploadHandlers
+from node_agent.docker_api.uploads.handlers import ImageUploadHandlers, UploadPins
 from node_agent.docker_api.uploads.store import UploadStore
 from shoal_common.aio.clock import Clock
 from shoal_common.api.images.uploads import CLIENT_BUILDS_HEADER
@@ -120,6 +120,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         VariableHandlers(swarm, clock, TeamMember(swarm.scope, swarm.unfiltered)),
         ProjectFileHandlers(swarm.unfiltered, node_resources, content, swarm.scope),
         ImageUploadHandlers(uploads, swarm.scope),
+        UploadPins(images, swarm.scope),
         StackRevisionHandlers(
             swarm,
             images,

@@ -9,9 +9,11 @@ from node_agent.docker_api.http.audit_context import AUDIT_ACTOR
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources.project_files import authorize_stack
+from node_agent.docker_api.resources.shared_images import SharedImages
 from node_agent.docker_api.uploads.store import UploadStore
-from shoal_common.api.errors import NotFound
-from shoal_common.api.images.uploads import format_upload_repository
+from shoal_common.api.errors import Forbidden, NotFound
+from shoal_common.api.images.images import has_build_tag
+from shoal_common.api.images.uploads import UPLOAD_PREFIX, format_upload_repository
 
 log = logging.getLogger("shoal.accounts")
 
@@ -38,3 +40,28 @@ class ImageUploadHandlers:
         if not re.fullmatch("[0-9a-f]{12}", tag) or not await self._store.reuse(name):
             raise NotFound(f"image {name} not found", code="not_found", kind="image", name=name)
         return json_response({"Image": name})
+
+
+class UploadPins:
+    """Lets a member's plan pin an upload to its ID and platform, like any build. Other images stay hidden."""
+
+    def __init__(self, images: SharedImages, member: Scope) -> None:
+        self._images, self._member = images, member
+
+    def routes(self) -> Sequence[Route]:
+        return (Route("GET", "/shoal/images/{name:*}/pinned", self.inspect, role="deploy"),)
+
+    async def inspect(self, request: ApiRequest) -> ApiResponse:
+        name = request.params["name"]
+        repository = name.rpartition(":")[0]
+        # The repository of a stack with an unusual name doesn't spell it out.
+        stacks = filter(
+            self._member.can_modify, (repository.removeprefix(UPLOAD_PREFIX), *self._member.writable_patterns)
+        )
+        if not has_build_tag(name) or repository not in map(format_upload_repository, stacks):
+            raise Forbidden(
+                "permission denied: team members can look up only the uploads of their stacks",
+                code="permission_denied",
+                required_role="admin",
+            )
+        return await self._images.inspect_pinned(request)

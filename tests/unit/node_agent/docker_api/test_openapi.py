@@ -113,7 +113,11 @@ def test_operations_match_routes():
 
 def test_roles_match_team_allowlist():
     documented = {key: operation["x-role"] for key, operation in OPERATIONS.items() if "x-role" in operation}
-    assert documented == {key: role for key, role in REQUIRED_ROLES.items() if key[1].startswith("/shoal/")}
+    assert documented == {
+        (method, path.replace(":*}", "}")): role
+        for (method, path), role in REQUIRED_ROLES.items()
+        if path.startswith("/shoal/")
+    }
 
 
 async def test_account_responses_match_schemas(tmp_path):

@@ -434,6 +434,9 @@ MEMBER_ROUTES = {
         write(lambda x: Request(stack_path(x, f"files?volume={x.name('folder-src')}"), {})),
         Case(lambda own, x: Request(stack_path(own, f"files?volume={x.name('folder-src')}"), {})),
     ],
+    "GET /shoal/images/{name:*}/pinned": [
+        read(lambda x: f"/shoal/images/shoal-upload/{x.stack}:0123456789ab/pinned", status=404)
+    ],
     "POST /shoal/stacks/{name}/images": [read(lambda x: Request(stack_path(x, "images"), {}), status=400)],
     "POST /shoal/stacks/{name}/images/{tag}/reuse": [
         read(lambda x: stack_path(x, "images/0123456789ab/reuse"), status=404)
@@ -506,7 +509,7 @@ MEMBER_ROUTES = {
 
 CLOSED_ROUTES = """
     GET /metrics /shoal/account/passkeys /shoal/cluster/backup /shoal/cluster/backups
-    GET /shoal/cluster/restore /shoal/images/{name:*}/pinned /shoal/invitations/{secret} /shoal/load
+    GET /shoal/cluster/restore /shoal/invitations/{secret} /shoal/load
     GET /shoal/nodes/{id}/containers/json /shoal/nodes/{id}/drain /shoal/nodes/{id}/evictions
     GET /shoal/nodes/{id}/images/json /shoal/nodes/{id}/load /shoal/nodes/{id}/volume-moves /shoal/reboot
     GET /shoal/sessions /shoal/sign-in /shoal/snapshot /shoal/upgrade /shoal/users
