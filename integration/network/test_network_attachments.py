@@ -1,7 +1,9 @@
 """`docker run --network` on an attachable overlay, through the proxy of a manager and of a worker."""
 
 import json
+import os
 import shutil
+import signal
 import socket
 import tempfile
 from collections.abc import Iterator
@@ -16,9 +18,11 @@ from testkit.commands import CommandFailed
 from testkit.netlab import in_namespace_of
 from testkit.waits import WAIT_TIMEOUT, wait_until
 from worker.data_plane.plan.vip import ENGINE_RESOLVER
+from worker.data_plane.runtime_files import STATE_FILE
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 IMAGE = "shoal-lab"
+SERVER = ("sh", "-c", "while true; do echo it is me | nc -l -p 8000; done")
 
 
 @pytest.fixture(scope="module")
@@ -227,6 +231,68 @@ def test_a_running_container_that_joins_finds_services_by_name_and_keeps_the_nam
         assert addresses(kept, "db") == own
     worker.docker("rm", "-f", "late", "db")
     worker.docker("network", "rm", "side")
+
+
+def test_stopped_container_never_returns_with_reassigned_address(swarm: tuple[Daemon, Daemon]) -> None:
+    """It starts through the engine's own socket, and then resolves by all of its names."""
+    manager, worker = swarm
+    options = ("--name", "old", "--hostname", "host", "--network", "front", "--network-alias", "alias")
+    container = worker.docker("run", "-d", *options, IMAGE, *SERVER)
+    address = joined(manager)["old"]
+    worker.docker("stop", "-t", "0", "old")
+    manager.docker(
+        "run", "-d", "--name", "heir", "--network", "front", "--ip", address, IMAGE, "sleep", "1000"
+    )
+    assert (
+        worker.docker("ps", "-n", "1", "--filter", "network=front", "--format", "{{.Names}} {{.Networks}}")
+        == "old front"
+    )
+    worker.engine("start", "old")
+    assert f"{address}/" not in worker.engine("exec", "old", "ip", "addr")
+    wait_until(lambda: asked(manager, "heir", "old") == "it is me", what="it is back on the network")
+    worker.docker("rename", "old", "new")
+    for name in ("new", "host", "alias", container[:12]):
+        wait_until(lambda: asked(manager, "heir", name) == "it is me", what=name)  # noqa: B023
+    assert joined(manager).keys() == {"heir", "new"}
+    worker.docker("rm", "-f", "new")
+    manager.docker("rm", "-f", "heir")
+
+
+@pytest.mark.soak
+def test_restart_policies_keep_addresses_through_engine_restart(swarm: tuple[Daemon, Daemon]) -> None:
+    manager, worker = swarm
+    policies = {"always": "always", "unless": "unless-stopped", "halted": "unless-stopped", "plain": "no"}
+    for name, policy in policies.items():
+        worker.docker("run", "-d", "--name", name, "--restart", policy, "--network", "front", IMAGE, *SERVER)
+    before = joined(manager)
+    worker.docker("stop", "-t", "0", "always", "halted", "plain")
+    wait_until(lambda: joined(manager).keys() == {"always", "unless"}, what="two addresses are released")
+    manager.docker(
+        "run", "-d", "--name", "heir", "--network", "front", "--ip", before["plain"], IMAGE, "sleep", "1000"
+    )
+
+    # As in a reboot, the processes and the network state are lost.
+    pid = int(worker.engine("inspect", "-f", "{{.State.Pid}}", "unless"))
+    worker.kill()
+    worker.kill_engine()
+    os.kill(pid, signal.SIGKILL)
+    [state_file] = worker.folder.glob(f"run/**/{STATE_FILE}")
+    state_file.unlink()
+    worker.start()
+    for name in ("always", "unless"):
+        wait_until(lambda: asked(manager, "heir", name) == "it is me", what=name)  # noqa: B023
+        assert joined(manager)[name] == before[name]
+
+    worker.kill()
+    worker.engine("start", "plain")
+    assert "eth" not in worker.engine("exec", "plain", "ls", "/sys/class/net")
+    worker.start()
+    wait_until(lambda: asked(manager, "heir", "plain") == "it is me", what="the daemon connects it")
+    wait_until(lambda: asked(worker, "plain", "web").startswith("hello"), what="it reaches services")
+    worker.docker("update", "--restart", "always", "halted")
+    assert len(set(joined(manager).values())) == 5
+    worker.docker("rm", "-f", *policies)
+    manager.docker("rm", "-f", "heir")
 
 
 def addresses(asking: socket.socket, name: str) -> set[str]:
