@@ -4,8 +4,12 @@ All of its volumes are one directory of this machine, so it acts as shared stora
 """
 
 import json
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
+from testkit.api_client import get
 from testkit.commands import run
 from testkit.images import python_archive
 
@@ -22,3 +26,14 @@ def build_plugin(directory: Path, storage: Path) -> Path:
     }
     (root.parent / "config.json").write_text(json.dumps(config))
     return root.parent
+
+
+@contextmanager
+def created_plugin(socket: Path, name: str, source: Path) -> Iterator[None]:
+    """Create a disabled plugin, and afterwards remove its socket directory, which ignores `--exec-root`."""
+    run(("docker", "-H", f"unix://{socket}", "plugin", "create", name, str(source)))
+    plugin_id = get(socket, f"/plugins/{name}/json")["Id"]
+    try:
+        yield
+    finally:
+        shutil.rmtree(Path("/run/docker/plugins", plugin_id), ignore_errors=True)
