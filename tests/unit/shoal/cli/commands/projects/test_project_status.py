@@ -157,6 +157,24 @@ def test_task_on_a_node_that_is_down_is_not_counted(project: Path) -> None:
     assert run(api, project)[1][7:9] == ["  db       0/1  port 5432", "           1 unreachable on vps1"]
 
 
+@pytest.mark.parametrize(
+    ("runs", "running", "expected"),
+    [
+        ({"Next": "2030-01-01T03:00:00Z"}, 0, "scheduled"),
+        ({"Next": "2030-01-01T03:00:00Z"}, 1, "1 running"),
+        ({"Next": "2030-01-01T03:00:00Z", "Paused": True}, 0, "not running"),
+        ({}, 0, "not running"),
+    ],
+)
+def test_idle_job_is_scheduled_only_if_it_will_run_again(
+    project: Path, runs: Json, running: int, expected: str
+) -> None:
+    api = Api()
+    job = service("report", Shoal={"Runs": runs}, ServiceStatus={"RunningTasks": running})
+    api.responses["/services"].append(job)
+    assert f"  report   {expected}" in run(api, project)[1]
+
+
 def test_no_request_is_added_for_json_or_outside_a_project(project: Path) -> None:
     api = Api()
     run(api, project, "--format", "json")
