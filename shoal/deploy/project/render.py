@@ -214,6 +214,24 @@ def _locate_keys(project: Project) -> dict[str, Location]:
     return locations
 
 
+def _list_unrendered(project: Project, values: Mapping[str, str]) -> list[str]:
+    """Return the stored variables that only a build or a profile uses, so that viewers may not know them."""
+    if project.stored is None:
+        return []
+
+    def encode(value: object) -> str:
+        return repr(value)[1:-1].replace("\\", "")  # whether a quote is escaped depends on its neighbors
+
+    # The selected services and profiles must not change the stored file.
+    services = [*project.model.services.values(), *project.disabled.values()]
+    shown = encode([replace(service, build=None) for service in services if not service.profiles])
+    shown += encode(project.model.volumes)
+    other = encode([service.build.args for service in services if service.build])
+    other += encode([(one.command, one.entrypoint, one.environment) for one in services if one.profiles])
+    stored = {name: encode(values[name]) for name in project.stored.used if name in values}
+    return [name for name, value in stored.items() if value in other and value not in shown]
+
+
 def _build_stack_file(project: Project, converted: ConvertedProject, source: DeploymentSource) -> StackFile:
     """Return the Compose text and its variables for storage, with secret values redacted."""
     text = project.source_text()
@@ -226,9 +244,10 @@ def _build_stack_file(project: Project, converted: ConvertedProject, source: Dep
         for name, value in (service.build.args.items() if service.build else ())
         if value and project.environment.get(name) == value
     )
+    withheld = dict.fromkeys(_list_unrendered(project, values))
     file = StackFile(
         text=text,
-        variables={**arguments, **redact_variables(values, converted.requests)},
+        variables={**arguments, **redact_variables(values, converted.requests), **withheld},
         is_project=True,
         stored=project.stored,
     )

@@ -146,6 +146,14 @@ def test_stored_files_serve_a_checkout_that_lacks_them_or_has_others(shop):
     assert shop.run("project env ls --quiet") == "KEY\n"
 
 
+def test_stack_file_withholds_a_stored_value_that_no_service_shows(shop, swarm):
+    shop.edit("\n  debug: {profiles: [debug], command: '$TARGET $COLOR', build: {args: [A=$LICENSE]}}")
+    shop.run("project env set KEY=stored COLOR=blue TARGET=backstage LICENSE=paid")
+    shop.run("project create")
+    shown = swarm.local_snapshot().stacks[shop.name].spec.variables
+    assert shown == {"COLOR": "blue", "TARGET": None, "LICENSE": None}
+
+
 def test_import_guards_against_the_wrong_project_and_never_prints_a_value(shop):
     shop.run("project env set --yes KEY=stored")
     for text in (
