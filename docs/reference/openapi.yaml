@@ -1733,6 +1733,9 @@ paths:
       summary: Remove a team
       tags: [teams]
       responses:
+        '200':
+          description: Removed with warnings about a project's stored variables.
+          content: {application/json: {schema: {$ref: '#/components/schemas/Warnings'}}}
         '204': {$ref: '#/components/responses/Empty'}
         default: {$ref: '#/components/responses/Error'}
   /shoal/teams/{name}/update:

@@ -12,6 +12,7 @@ from manager.store.apply import apply_change_set
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, ChangeSet, Put, RecordRequest, Remove
 from shoal_common.api.commands import (
+    AsUser,
     ChangeTeams,
     ChangeVariables,
     DeployStack,
@@ -93,6 +94,10 @@ def update_access(snapshot: Snapshot, command: UnattributedCommand, admission: A
     changes, warnings = [*admission.changes], [*admission.warnings]
     for name in sorted(names):
         stored = snapshot.environments[name]
+        if _is_member_deployment(command, name) and not get_environment(snapshot, name).values:
+            # Otherwise, a later change of the teams could bring them back into the new team's application.
+            changes.append(Remove(kind=Kind.ENVIRONMENT, id=name, base=stored.version))
+            continue
         if isinstance(command, ChangeTeams):
             updated = _follow_teams(after, stored)
             warnings += _warn_about_owners(snapshot, after, updated)
@@ -101,6 +106,14 @@ def update_access(snapshot: Snapshot, command: UnattributedCommand, admission: A
         if updated != stored:
             changes.append(Put(object=updated, base=stored.version))
     return replace(admission, changes=tuple(changes), warnings=tuple(warnings))
+
+
+def _is_member_deployment(command: UnattributedCommand, stack: str) -> bool:
+    request = command.command if isinstance(command, AsUser) else None
+    if not isinstance(request, DeployStack) or request.deployment is None:
+        return False
+    # A restart keeps the deployed values, and their digests.
+    return request.spec.name == stack and not request.spec.stored_digests
 
 
 def _is_about_variables(item: Change) -> bool:
@@ -140,11 +153,16 @@ def _follow_teams(after: Snapshot, stored: Environment) -> Environment:
 
 def _warn_about_owners(before: Snapshot, after: Snapshot, stored: Environment) -> Iterator[str]:
     name = stored.id
-    if get_environment(after, name).values:
+    had_values, has_values = (bool(get_environment(state, name).values) for state in (before, after))
+    if has_values and not had_values:
+        readers = ", team ".join(("administrators", *sorted(list_owners(after, name))))
+        yield f"project {name} has its former team's stored variables again. They are available to {readers}"
+    elif has_values:
         for team in sorted(list_owners(after, name).keys() - list_owners(before, name).keys()):
             yield f"team {team} now owns project {name}, including its stored variables"
-    elif get_environment(before, name).values:
+    elif had_values:
         yield (
             f"the stored variables of project {name} do not pass to its new team. They are deleted when "
-            "others are stored. Until then, you can undo this change to read them"
+            "that team deploys it, or others are stored. To read them before then, take the project away "
+            "from that team"
         )

@@ -9,16 +9,21 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from manager.access.teams.scope import Scope
+from manager.access.teams.variables import get_environment
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.docker_api.resources.requests import describe_requester
 from node_agent.docker_api.resources.stack_check import DeployRequest, build_deploy_command
+from shoal.deploy.plan import VARIABLES_CHANGED
 from shoal_common.api.commands import DeployCommand, DeployStack
+from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.features import PROJECT_DIRECTORIES, PROJECT_FILES
 from shoal_common.api.ids import Id, IdGenerator
 from shoal_common.api.specs import STACK_LABEL, StackSpec
 from shoal_common.api.stacks.deployments import MAX_DEPLOY_BYTES
+from shoal_common.api.stacks.variables import describe_unread
 from shoal_common.api.values import Value
 
 
@@ -42,8 +47,9 @@ class StackDeployBody(Value, frozen=True, kw_only=True):
 class StackDeployHandlers:
     """Handler for atomic stack deploys."""
 
-    def __init__(self, swarm: Swarm) -> None:
-        self._swarm = swarm
+    def __init__(self, swarm: Swarm, member: Scope | None = None, unfiltered: Swarm | None = None) -> None:
+        """A member's `swarm` has no stored variables, so they are looked up in `unfiltered`."""
+        self._swarm, self._member, self._unfiltered = swarm, member, unfiltered
 
     def routes(self) -> Sequence[Route]:
         return (Route("POST", "/shoal/stacks/{name}/deploy", self.deploy, role="deploy"),)
@@ -56,6 +62,11 @@ class StackDeployHandlers:
             request.params["name"],
             body.author or describe_requester(request, snapshot, self._swarm.node_id),
         )
+        # Admission denies another team's member, who must not learn whether there are any variables.
+        if body.is_project and (self._member is None or self._member.can_modify(name)):
+            state = snapshot if self._unfiltered is None else await self._unfiltered.read()
+            if get_environment(state, name).values:
+                raise InvalidArgument(describe_unread(name), code=VARIABLES_CHANGED)
         directory = body.directory or (
             snapshot.stacks[name].spec.directory if name in snapshot.stacks else ""
         )

@@ -133,8 +133,8 @@ class TeamAdminHandlers:
         return no_content()
 
     async def remove(self, request: ApiRequest) -> ApiResponse:
-        await self._apply_change(RemoveTeam(name=(await self._resolve_team(request)).name))
-        return no_content()
+        warnings = await self._apply_change(RemoveTeam(name=(await self._resolve_team(request)).name))
+        return json_response({"Warnings": warnings}) if warnings else no_content()
 
     async def put_member(self, request: ApiRequest) -> ApiResponse:
         """Add a user or group to a team, or change a member's role."""

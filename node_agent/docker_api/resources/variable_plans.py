@@ -39,7 +39,13 @@ from shoal_common.api.objects import Stack
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ServiceSpec, StackSpec
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
-from shoal_common.api.stacks.variables import LOCAL_VARIABLES, StoredUse, describe_unreviewed, make_file_key
+from shoal_common.api.stacks.variables import (
+    LOCAL_VARIABLES,
+    StoredUse,
+    describe_unread,
+    describe_unreviewed,
+    make_file_key,
+)
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_names
 from stack_specs.plan_note import PlanNote
@@ -117,10 +123,7 @@ def _reject_outdated(manifest: Manifest) -> Rejection:
         "changes were made. Deploy it again"
     )
     if manifest.file.stored is None:
-        message = (
-            f"cannot deploy {manifest.stack}: it has stored variables, which this deployment did not read. "
-            "No changes were made. Deploy it again, with a client that is newer than 1.3"
-        )
+        message = describe_unread(manifest.stack)
     return Rejection(code=VARIABLES_CHANGED, message=message)
 
 

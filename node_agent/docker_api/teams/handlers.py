@@ -131,7 +131,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
             get_traffic=lambda: swarm.traffic,
             get_urls=lambda: swarm.urls,
         ),
-        StackDeployHandlers(swarm),
+        StackDeployHandlers(swarm, swarm.scope, swarm.unfiltered),
         GitOpsResource(swarm),
         StackCheckHandlers(swarm.unfiltered, _skip_network_check, user=swarm.user),
     )

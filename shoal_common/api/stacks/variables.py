@@ -117,6 +117,13 @@ def find_value_error(key: str, value: bytes) -> str:
     return ""
 
 
+def describe_unread(project: str) -> str:
+    return (
+        f"cannot deploy {project}: it has stored variables, which this deployment did not read. No changes "
+        "were made. Deploy it again, with a client that is newer than 1.3"
+    )
+
+
 def describe_unreviewed(unreviewed: Mapping[str, str]) -> str:
     return "; ".join(
         f"team member {user} changed {', '.join(sorted(k for k in unreviewed if unreviewed[k] == user))}"

@@ -211,7 +211,7 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
             )
         raise CliError(message)
     for name in parsed.args:
-        session.client.request("DELETE", f"/shoal/teams/{name}")
+        session.report_warnings(session.client.request("DELETE", f"/shoal/teams/{name}"))
         session.print_line(name)
 
 

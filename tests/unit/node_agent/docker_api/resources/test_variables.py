@@ -1,23 +1,28 @@
 """Stored variables give nobody new rights, and every deployment has the current ones."""
 
+import json
+from unittest.mock import MagicMock
+
 import msgspec
 import pytest
 
 from manager.access.teams.variables import get_environment
 from manager.controlapi.control import dry_run_command
+from node_agent.docker_api.resources.teams import TeamAdminHandlers
 from shoal.deploy.plan import MEMBER_VALUES, VARIABLES_CHANGED
-from shoal_common.api.access.teams import PutTeam, RemoveTeam, Team
+from shoal_common.api.access.teams import PutTeam, RemoveTeam, Team, Teams
 from shoal_common.api.commands import ChangeTeams, ChangeVariables, CreateSecret, SetStackRepository
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Cluster
 from shoal_common.api.specs import SecretSpec
 from shoal_common.api.stacks.gitops import GitOpsState, Repository
 from shoal_common.api.stacks.local_files import LocalFile, LocalFiles
-from shoal_common.api.stacks.variables import StoredUse
+from shoal_common.api.stacks.variables import Environment, StoredUse
 from testkit.snapshots import snapshot_with
-from tests.unit.node_agent.docker_api.resources.plan_rig import plan_rig, project_manifest, with_file
+from tests.unit.node_agent.docker_api.resources.plan_rig import TEAMS, plan_rig, project_manifest, with_file
 
 pytestmark = pytest.mark.slow
+FORMER = Environment(id="shop", values={"OLD": b"1"}, change_id="old", teams=("blog",))
 PATH = "/shoal/stacks/shop/variables"
 PLAIN = "services: {web: {image: web}, db: {image: db}}"
 RESTRICTED = "services: {web: {image: web, cap_add: [SYS_ADMIN]}, db: {image: db}}"
@@ -45,6 +50,20 @@ async def test_deployment_with_earlier_values_or_none_is_rejected(tmp_path):
         for manifest in (earlier, project_manifest(PLAIN)):
             assert (await rig.try_apply(manifest, "ann")).body["code"] == VARIABLES_CHANGED
         assert not rig.snapshot.services
+
+
+async def test_route_of_older_clients_rejects_only_a_project_with_stored_variables(tmp_path):
+    async with plan_rig(tmp_path) as rig:
+
+        async def deploy(user, *, is_project=True):
+            body = {"Text": PLAIN, "Requests": [], "IsProject": is_project}
+            return (await rig.send("POST", "/shoal/stacks/shop/deploy", body, user)).body.get("code")
+
+        assert await deploy("ann") is None
+        denied = await deploy("bob")
+        await store(rig, "ann")
+        assert [await deploy("ann"), await deploy("bob")] == [VARIABLES_CHANGED, denied]
+        assert await deploy("ann", is_project=False) is None
 
 
 async def test_change_waits_until_every_service_is_deployed(tmp_path):
@@ -114,3 +133,36 @@ def test_next_team_starts_without_variables(handover, successor):
         snapshot, _ = dry_run_command(snapshot, command)
         seen.append([*get_environment(snapshot, "shop").values])
     assert seen == [["OLD"], ["OLD"], ["OLD"], [], ["NEW"]]
+
+
+async def test_next_teams_deployment_deletes_the_former_teams_values(tmp_path):
+    async with plan_rig(tmp_path, FORMER) as rig:
+        await rig.apply(project_manifest(PLAIN))
+        assert "shop" in rig.snapshot.environments  # an administrator can still undo the handover
+        await rig.apply(project_manifest(PLAIN), "ann")
+        await rig.swarm.execute(ChangeTeams(request_id="rm", change=RemoveTeam(name="shop")))
+        assert not get_environment(rig.snapshot, "shop").values
+
+
+@pytest.mark.parametrize(
+    ("change", "readers"),
+    [
+        (PutTeam(team=Team(name="blog", stacks=("shop",))), "administrators, team blog, team shop"),
+        (RemoveTeam(name="shop"), "administrators"),
+    ],
+)
+def test_return_of_a_former_teams_values_names_all_readers(change, readers):
+    snapshot = snapshot_with(Cluster(id="c", feature_level=FEATURE_LEVEL, teams=Teams(teams=TEAMS)), FORMER)
+    _, warnings = dry_run_command(snapshot, ChangeTeams(request_id="1", change=change))
+    assert any(text.endswith(f"available to {readers}") for text in warnings), warnings
+
+
+async def test_removing_a_team_warns_that_the_remaining_one_loses_the_values(tmp_path):
+    async with plan_rig(tmp_path) as rig:
+        await store(rig, "ann")
+        share = PutTeam(team=Team(name="blog", stacks=("shop",)))
+        await rig.swarm.execute(ChangeTeams(request_id="share", change=share))
+        handlers = TeamAdminHandlers(rig.swarm, MagicMock(), MagicMock())
+        response = await handlers.remove(MagicMock(params={"name": "shop"}))
+        assert response.status == 200
+        assert "do not pass to its new team" in json.loads(response.body)["Warnings"][0]

@@ -42,7 +42,7 @@ class Swarm(http.server.BaseHTTPRequestHandler):
 
     def do_DELETE(self) -> None:
         self.asked.append(self.path)
-        self._answer({})
+        self._answer({"Warnings": ["a consequence"]})
 
     def _answer(self, found: object) -> None:
         body = json.dumps(found).encode()
@@ -80,6 +80,7 @@ def test_a_team_stays_when_a_member_was_meant(
     assert asked == []
     assert "shoal team remove shop ann" in capsys.readouterr().err
     assert run("team", "rm", "shop", "bank") == 0
+    assert "a consequence" in capsys.readouterr().err
     assert [path.rpartition("/")[2] for path in asked] == ["shop", "bank"]
 
 
