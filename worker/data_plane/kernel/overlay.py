@@ -7,7 +7,8 @@ deleted entry and a daemon that was killed mid-update. Blocking; runs on the wor
 import errno
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from socket import AF_INET6
@@ -33,6 +34,7 @@ from shoal_common.kernel.rtnetlink import (
     set_bridge_port,
     set_link,
     set_vxlan_local,
+    unpin_bridge_mac,
 )
 from worker.data_plane.kernel import tap
 from worker.data_plane.kernel.change_monitor import NeighborWatch
@@ -181,6 +183,18 @@ class TunnelDevices:
             )
         )
         return get_link(self._netlink, tunnel.device)
+
+
+def forget_encrypted_remotes(netlink: Netlink, tunnels: Iterable[Tunnel], addresses: Collection[str]) -> None:
+    """Make the bridges forget that these local addresses were behind an encrypted tunnel.
+
+    `ForwardingEntries` does so for VXLAN when an address is released. That would be too early here: the
+    encryption helper learns of it later, and the bridge relearns the address from the helper's ARP replies.
+    """
+    for tunnel in tunnels if addresses else ():
+        with suppress(OSError):  # The device was detached, which also deleted its entries.
+            if tunnel.encrypted and (link := find_link(netlink, tunnel.device)) is not None:
+                netlink.execute(*(unpin_bridge_mac(link.index, derive_mac(address)) for address in addresses))
 
 
 def _strip_entries(tunnels: Mapping[str, Tunnel]) -> dict[str, Tunnel]:

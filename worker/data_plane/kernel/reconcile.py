@@ -45,6 +45,7 @@ from worker.data_plane.kernel.overlay import (
     disable_bridge_ipv6,
     enable_ipv4_forwarding,
     enable_ipv6_forwarding,
+    forget_encrypted_remotes,
     is_bridge_netfilter_enabled,
 )
 from worker.data_plane.kernel.replica_ports import ReplicaPorts
@@ -157,6 +158,8 @@ class KernelReconciler:
             # The engine adds a bridge port for each container that starts.
             if recheck or has_new_tasks:
                 configure_bridge_ports(self._netlink)
+        added = [ip for key, ips in plan.addresses.items() if ips != self._addresses.get(key) for ip in ips]
+        forget_encrypted_remotes(self._netlink, plan.tunnels.values(), added)
         self._replica_ports.apply(plan.replica_addresses, namespaces, recheck=recheck)
         # Program the sandboxes first, so that published ports never forward to an unprogrammed task.
         sandbox_errors = self._sandboxes.apply(plan.sandboxes, namespaces, recheck=recheck)

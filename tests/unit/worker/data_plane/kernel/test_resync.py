@@ -1,5 +1,6 @@
 """A recheck repairs any damage in a real kernel, and neither reloads nor reads back what is intact."""
 
+import os
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from shoal_common.kernel.netlink import Netlink
 from shoal_common.kernel.netns import enter_new_netns
 from shoal_common.kernel.rtnetlink import list_routing_rules
+from worker.data_plane.kernel import tap
 from worker.data_plane.kernel.change_monitor import ChangeMonitor, NeighborWatch
 from worker.data_plane.kernel.overlay import TunnelDevices
 from worker.data_plane.kernel.reconcile import KernelReconciler
@@ -24,6 +26,7 @@ from worker.data_plane.plan.object_names import (
     TABLE,
     derive_mac,
     routing_mesh_address,
+    tap_name_for,
 )
 from worker.data_plane.plan.routing_rules import PRIORITIES
 from worker.data_plane.plan.tables import Chain, NftSet, Table
@@ -390,3 +393,23 @@ def test_bridge_forgets_that_a_released_address_was_remote(netlink):
     remaining = replace(tunnel, entries={"10.0.1.8": "10.99.0.2"})
     assert not devices.apply({tunnel.device: remaining}, recheck=False)
     assert [run("bridge fdb").count(derive_mac(address)) for address in entries] == [0, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True])
+def test_bridge_forgets_that_a_local_address_was_behind_an_encrypted_tunnel(stack, restarts):
+    run("ip link add br0 up type bridge")
+    device, addresses = tap_name_for("n" * 25), ("10.0.1.7", "10.0.1.8")
+    tunnel = Tunnel(key="n", device=device, vni=1, local="", port=1, mtu=1400, bridge="br0", encrypted=True)
+    plan = KernelPlan(tunnels={device: tunnel}, node_table=RULES)
+    tap.create_persistent(device)
+    stack.callback(os.close, tap.attach(device))  # A port without a carrier has no entries.
+    kernel = stack.enter_context(closing(KernelReconciler(None)))
+    assert kernel.apply(plan, {}, recheck=True).is_complete
+    for address in addresses:
+        run(f"bridge fdb add {derive_mac(address)} dev {device} master dynamic")
+    if restarts:
+        kernel = stack.enter_context(closing(KernelReconciler(None)))
+    plan = replace(plan, addresses={"task": frozenset(addresses[:1])})
+    assert kernel.apply(plan, {"task": (0, 1)}, recheck=restarts).is_complete
+    assert [run("bridge fdb").count(derive_mac(address)) for address in addresses] == [0, 1]
