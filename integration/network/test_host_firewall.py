@@ -364,6 +364,39 @@ def test_tasks_resolve_names_despite_a_default_deny(way: Way, name: str) -> None
 
 
 # -- blocklists ----------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("match", ["@banned", "!= @banned"])
+def test_firewall_is_repaired_although_a_set_cannot_be_listed(
+    way: Way, monkeypatch: pytest.MonkeyPatch, match: str
+) -> None:
+    """With frequent bans, nft never finishes listing a large set."""
+    sets = (
+        "set banned { type ipv4_addr; elements = { 192.0.2.9 }; }; "
+        "set ports { type inet_service; elements = { 81 }; }; "
+        "map verdicts { type inet_service : verdict; elements = { 82 : drop }; }; "
+    )
+    drops = "tcp dport @ports drop; tcp dport vmap @verdicts; tcp dport { 83, 84 } drop"
+    rule = f"iifname eth0 ip saddr {match} drop"
+    chain = f"chain forward {{ type filter hook forward priority 0; {rule}; {drops}; }};"
+    way.host.run("nft", f"table inet filter {{ {sets} {chain} }}")
+    way.host.run("sh", "-ec", format_input_chain(f"policy drop; ip saddr @banned drop; {drops}"))
+    run = subprocess.run
+
+    def time_out(argv, **options):
+        if "banned" in argv or argv[-3:] == ("table", "inet", "filter"):
+            raise subprocess.TimeoutExpired(argv, 0)
+        return run(argv, **options)
+
+    monkeypatch.setattr("worker.data_plane.kernel.host_firewall._ELEMENTS_TIMEOUT", 60)
+    with closing(open_ruleset(way.host.namespace)) as rules:
+        with monkeypatch.context() as patch:
+            patch.setattr(subprocess, "run", time_out)
+            report = HostFirewall(way.host.namespace).apply(HERE, rules)
+        assert way.has_names()
+        generation = rules.read_generation()
+        assert HostFirewall(way.host.namespace).apply(HERE, rules) == report
+        assert rules.read_generation() == generation
+
+
 @pytest.mark.parametrize(
     ("command", "is_ban"),
     [

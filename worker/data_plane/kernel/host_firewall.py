@@ -40,6 +40,10 @@ from worker.data_plane.plan.packet_filter import Firewall, Packet, list_unknown_
 log = logging.getLogger(__name__)
 _PROC_NET = Path("/proc/thread-self/net")
 _COMMAND_TIMEOUT = 30
+_ELEMENTS_TIMEOUT = 2
+"""nft starts over after any commit, so a listing that takes longer than the next ban never finishes."""
+_UNREAD_SIZE = 10_000_000
+"""The assumed length of a listing that timed out. It makes further attempts rare."""
 _MAX_LOGGED_RULES = 10
 _ENGINE_RULE_LOCK = threading.Lock()
 """Keeps the data plane's thread and the checker's from both adding the rule."""
@@ -233,7 +237,7 @@ class HostFirewall:
         for table in nft_rules.find_filter_tables(chains, iptables_chains=iptables.chains, ip=self._ip):
             if not self._nft_tables.get(table):
                 listing = self._list_table_json(table)
-                self._sizes[table] = len(listing)
+                self._sizes[table] = _UNREAD_SIZE if nft_rules.UNREAD.encode() in listing else len(listing)
                 self._nft_tables[table] = nft_rules.parse_ruleset(
                     listing, iptables_chains=iptables.chains, ip=self._ip
                 )
@@ -246,9 +250,24 @@ class HostFirewall:
 
     def _list_table_json(self, table: str) -> bytes:
         """Return an nftables table as JSON, or empty bytes if it does not exist."""
-        return (self._run("nft", "-j", "list", "table", *table.split()) or "").encode()
+        with suppress(subprocess.TimeoutExpired):
+            return self._list_json("table", table, timeout=_ELEMENTS_TIMEOUT)
+        # Unlike a terse listing of one table, this doesn't fetch the elements.
+        if terse := self._run("nft", "--terse", "-j", "list", "ruleset"):
+            return nft_rules.assemble_table(terse.encode(), table, self._list_set_json)
+        return self._list_json("table", table)
 
-    def _run(self, *command: str, stdin: str = "") -> str | None:
+    def _list_set_json(self, kind: str, name: str, is_optional: bool) -> bytes:
+        if not is_optional:
+            return self._list_json(kind, name)
+        with suppress(subprocess.TimeoutExpired):
+            return self._list_json(kind, name, timeout=_ELEMENTS_TIMEOUT)
+        return b""
+
+    def _list_json(self, kind: str, name: str, *, timeout: float = 0) -> bytes:
+        return (self._run("nft", "-j", "list", kind, *name.split(), timeout=timeout) or "").encode()
+
+    def _run(self, *command: str, stdin: str = "", timeout: float = 0) -> str | None:
         """Run a command in the namespace. Return its output, or None if it is missing or fails.
 
         Raises TimeoutExpired, so that a slow command is not mistaken for an empty firewall.
@@ -262,7 +281,7 @@ class HostFirewall:
                 text=True,
                 errors="replace",
                 check=False,
-                timeout=_COMMAND_TIMEOUT,
+                timeout=timeout or _COMMAND_TIMEOUT,
             )
         except OSError:
             return None

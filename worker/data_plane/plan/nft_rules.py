@@ -5,7 +5,7 @@ parameter selects the address family (`ip` or `ip6`); tables for the other famil
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -57,6 +57,8 @@ _IPTABLES_CHAINS = frozenset({"INPUT", "FORWARD", "OUTPUT", "PREROUTING", "POSTR
 _OTHER = "*"
 """The catch-all element of a set or map. It also stands for a value that cannot be interpreted."""
 Values = tuple[str, ...]
+UNREAD = "@unread elements"
+"""Stands for the addresses of a set that could not be listed. `AddressList` treats it as an ipset."""
 
 
 class _NamedSets(Value, frozen=True, kw_only=True):
@@ -128,6 +130,29 @@ def parse_ruleset(
         for (family, name), chains in tables.items()
         if _is_relevant_table(family, name, ip) and any(chain.hook for chain in chains.values())
     ]
+
+
+def assemble_table(terse_json: bytes, table: str, list_set: Callable[[str, str, bool], bytes]) -> bytes:
+    """Return a table's listing, built from a terse ruleset and its sets, or empty bytes if that fails.
+
+    `list_set` takes the kind, the full name, and whether the analysis can do without the elements.
+    """
+    items: list[Mapping[str, Json]] = []
+    objects = _decode_objects(terse_json)
+    for kind in ("chain", "rule", "set", "map"):
+        for value in _filter_by_kind(objects, kind):
+            if " ".join(_get_table_key(value)) != table:
+                continue
+            is_optional = kind == "set" and value.get("type") in ("ipv4_addr", "ipv6_addr")
+            if kind in ("chain", "rule"):
+                items.append({kind: value})
+            elif listed := _decode_objects(list_set(kind, f"{table} {value['name']}", is_optional)):
+                items += listed
+            elif is_optional:
+                items.append({kind: {**value, "elem": [UNREAD]}})
+            else:
+                return b""
+    return msgspec.json.encode({"nftables": items})
 
 
 def build_unknown_table(table: str) -> Firewall:
