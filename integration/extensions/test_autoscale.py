@@ -88,8 +88,8 @@ def test_tasks_come_with_the_load_and_go_with_it(manager: Daemon, load: Path) ->
         troubles = manager.get("/shoal/status")["Troubles"]
         return [one["Cure"]["Command"] for one in troubles if one["Code"] == "max_replicas_reached"]
 
-    wait_until(cures, what="it is told that 3 tasks are not enough")
-    manager.shoal(*shlex.split(cures()[0])[1:], "--detach")
+    commands = wait_until(cures, what="it is told that 3 tasks are not enough")
+    manager.shoal(*shlex.split(commands[0])[1:], "--detach")
     assert manager.get("/services/work")["Shoal"]["Autoscale"]["Max"] > 3  # it may need all of them soon
     (load / "busy").unlink()
     scaled(manager, "work", 1)
