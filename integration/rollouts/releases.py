@@ -61,7 +61,7 @@ class Release(NamedTuple):
         )
 
 
-def _fail_after(seconds: int, action: str, *, cycle: float = 0) -> Release:
+def fail_after(seconds: int, action: str, *, cycle: float = 0) -> Release:
     """A release that doesn't restart counts from its first response, so that a slow start can't hide it."""
     await_visitor = "& until [ -e /tmp/visited ]; do sleep 0.5; done;"
     script = f"{_SERVE} {'&' if cycle else await_visitor} sleep {seconds}; {action}"
@@ -69,9 +69,9 @@ def _fail_after(seconds: int, action: str, *, cycle: float = 0) -> Release:
 
 
 RELEASES = {
-    "crashes_after_20s": _fail_after(20, "exit 1", cycle=26),
-    "keeps_exiting": _fail_after(15, "exit 0", cycle=21),
-    "stops_listening": _fail_after(13, "killall nc ash; exec sleep 9999"),
+    "crashes_after_20s": fail_after(20, "exit 1", cycle=26),
+    "keeps_exiting": fail_after(15, "exit 0", cycle=21),
+    "stops_listening": fail_after(13, "killall nc ash; exec sleep 9999"),
     "hangs": Release(_HANG, hangs=True, fails_late=True),
     "hangs_with_limit": Release(_HANG, hangs=True, has_error_limit=True),
     "listens_late": Release(f"sleep 40; exec {_SERVE}", works=True, seconds=40),

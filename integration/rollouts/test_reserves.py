@@ -1,14 +1,18 @@
-"""A release that fails on probation loses no requests, and a good one's reserve gets none."""
+"""A release that fails on probation loses only the requests in progress, and a good one's reserve gets none."""
 
+import re
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from http.client import HTTPConnection
+from types import SimpleNamespace
 
 import pytest
 
 from integration.rollouts.observer import HEADERS
-from integration.rollouts.releases import RELEASES, Version
+from integration.rollouts.releases import RELEASES, Version, fail_after
 from integration.rollouts.sites import BASE, DEFAULTS, Site, Topology, start_cluster
+from shoal_common.kernel.netns import enter_netns, get_netns_path
 from testkit.api_client import filtered
 from testkit.commands import CommandFailed
 from testkit.engine_choice import skip_without_dockerd
@@ -18,7 +22,17 @@ from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak, pytest.mark.timeout(900)]
 
-CASES = [(release, replicas) for release in ("crashes_after_20s", "stops_listening") for replicas in (1, 3)]
+KILL_SERVER = 'read a _ </proc/uptime; kill -9 -1; wait; read b _ </proc/uptime; echo "failed from $a to $b"'
+UPTIME_RESOLUTION = 0.01
+FAILING = {
+    "crashes": fail_after(20, f"{KILL_SERVER}; exit 1", cycle=26),
+    "closes_port": fail_after(13, f"{KILL_SERVER}; exec sleep 9999"),
+}
+GOOD = RELEASES["good"]
+CASES = [(name, replicas) for name in FAILING for replicas in (1, 3)]
+SHELL = BASE | {"command": ["sleep", "9999"]}
+SWITCH_SECONDS = 2
+"""How long a published port or virtual IP may still lead to a failed task, on a busy machine."""
 
 
 @pytest.fixture(scope="module")
@@ -30,15 +44,15 @@ def lab():
         yield started
 
 
-def deploy(site, number, release, *, port, replicas=1, **others):
+def deploy(site, number, release, *, port, replicas=1):
     file = site.build_file(number)
-    script = Version("app", number, RELEASES[release]).script.replace("$", "$$")
+    script = Version("app", number, release).script.replace("$", "$$")
     file["services"]["web"] |= {
         "command": ["sh", "-c", script],
         "ports": [f"{port}:80"],
         "deploy": {"replicas": replicas},
     }
-    file["services"] |= others
+    file["services"]["shell"] = SHELL
     return site.deploy(file)
 
 
@@ -47,39 +61,66 @@ def find_reserve(site):
     return next((task for task in tasks if task["Shoal"].get("Reserve")), None)
 
 
-def test_failing_release_loses_no_requests(lab):
+def find_virtual_ip(site):
+    network = site.manager.get(f"/networks/{site.name}_default")["Id"]
+    addresses = site.manager.get(f"/services/{site.name}_web")["Endpoint"]["VirtualIPs"]
+    return next(each["Addr"].partition("/")[0] for each in addresses if each["NetworkID"] == network)
+
+
+def read_failure_times(site):
+    """Return when each server began and finished dying, from its own log, on the clock of the samples."""
+    offset = time.monotonic() - time.clock_gettime(time.CLOCK_BOOTTIME)
+    found = re.findall(r"failed from (\S+) to (\S+)", site.run("service", "logs", f"{site.name}_web"))
+    return [(float(start) + offset, float(end) + offset + UPTIME_RESOLUTION) for start, end in found]
+
+
+def list_other_losses(losses, failure_times, *, grace=0):
+    """Return the lost requests that weren't in progress at a failure, or within `grace` seconds of it."""
+    return [
+        lost
+        for lost in losses
+        if not any(lost.at <= end + grace and start <= lost.at + lost.seconds for start, end in failure_times)
+    ]
+
+
+def test_failing_release_loses_only_requests_in_progress(lab):
     cluster, client = lab
     addresses = [daemon.address for daemon in cluster.daemons.values()]
 
     def run_case(number):
-        (release, replicas), port = CASES[number], 8100 + number
+        (name, replicas), port = CASES[number], 8100 + number
         site = Site(f"failing{number}", DEFAULTS, cluster.daemons["m1"])
-        deploy(site, 1, "good", port=port, replicas=replicas)
-        options = {"host_name": site.hostname, "headers": HEADERS, "one_shot_clients": 1, "pause": 0.5}
+        deploy(site, 1, GOOD, port=port, replicas=replicas)
+        namespace = get_netns_path(site.inspect_container("shell")["PID"])
+        shell = SimpleNamespace(inside=lambda: enter_netns(namespace))
+        options = {"host_name": site.hostname, "headers": HEADERS, "one_shot_clients": 1, "pause": 0.2}
         options["timeout"] = 20  # the proxy waits 5 s for a container that has just lost its interface
         # Replicas that crash in turn leave no requests to the reserve, so their release is held.
-        outcomes = ("rollback_completed", *["paused"] * (replicas > 1 and RELEASES[release].cycle > 0))
+        outcomes = ("rollback_completed", *["paused"] * (replicas > 1 and FAILING[name].cycle > 0))
         with (
             Traffic(client, addresses, port=80, keep_alive_clients=1, **options) as routed,
             Traffic(client, addresses, port=port, keep_alive_clients=0, **options) as published,
+            Traffic(shell, [find_virtual_ip(site)], port=80, keep_alive_clients=0, **options) as internal,
         ):
             with suppress(CommandFailed):  # on a slow machine, the release fails before the command ends
-                deploy(site, 2, release, port=port, replicas=replicas)
+                deploy(site, 2, FAILING[name], port=port, replicas=replicas)
             wait_until(
                 lambda: site.manager.get(f"/services/{site.name}_web")["UpdateStatus"]["State"] in outcomes,
                 what=f"{site.name} is undone or held",
                 seconds=150,
                 every=2,
             )
+        times = read_failure_times(site)
         site.run("down")
-        assert any(sample.body.startswith("app-v2") for sample in routed.samples)
-        # Nothing retries a connection that a published port refuses before the failure is known.
-        print(
-            CASES[number],
-            *(f"lost {len(each.failures)} of {len(each.samples)}" for each in (routed, published)),
-        )
-        print(f"slowest: {max(sample.seconds for sample in routed.samples):.1f} s", routed.failures)
-        return routed.failures
+        assert times
+        for path, traffic in (("hostname", routed), ("published port", published), ("virtual IP", internal)):
+            assert any(sample.body.startswith("app-v2") for sample in traffic.samples)
+            print(f"{name}, {replicas}, {path}: lost {len(traffic.failures)} of {len(traffic.samples)}")
+        # Only the proxy can retry a connection that reaches the task before its failure is known.
+        return [
+            *list_other_losses(routed.failures, times),
+            *list_other_losses(published.failures + internal.failures, times, grace=SWITCH_SECONDS),
+        ]
 
     with ThreadPoolExecutor(len(CASES)) as pool:
         assert [*pool.map(run_case, range(len(CASES)))] == [[]] * len(CASES)
@@ -87,17 +128,17 @@ def test_failing_release_loses_no_requests(lab):
 
 def test_reserve_is_reached_only_while_no_new_task_answers(lab):
     cluster, client = lab
-    site, shell = Site("good", DEFAULTS, cluster.daemons["m1"]), BASE | {"command": ["sleep", "9999"]}
+    site = Site("good", DEFAULTS, cluster.daemons["m1"])
 
     def fetch(host):
         return site.run("exec", "good_shell", "sh", "-c", f"wget -qO- http://{host}/ 2>&1 || true")
 
-    deploy(site, 1, "good", port=8200, shell=shell)
+    deploy(site, 1, GOOD, port=8200)
     with closing(HTTPConnection(site.manager.address, 8200, timeout=40)) as browser:
         with client.inside():
             browser.request("GET", "/")
         assert browser.getresponse().read().startswith(b"app-v1")
-        assert "in reserve" in deploy(site, 2, "good", port=8200, shell=shell)
+        assert "in reserve" in deploy(site, 2, GOOD, port=8200)
         with pytest.raises(ConnectionResetError):
             browser.sock.recv(1)
     reserve = find_reserve(site)
