@@ -102,6 +102,7 @@ def test_ci_deploys_both_projects_through_a_rotation_and_a_total_loss(site, arch
     site.on_laptop(find_block("staging.md", "env import").code)
     site.run_job()
     assert site.read_pages() == ["v1 test-1", "v1 live-1"]
+    assert "by ci" in site.on_laptop("shoal status || true")
 
     make_repository(root / "backups", "night")
     (root / "keys").write_text("RESTIC_PASSWORD=night\n")
