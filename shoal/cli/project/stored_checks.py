@@ -38,7 +38,10 @@ def check_stored_values(session: Session, view: StoredView, local: FileReader, p
         if names := view.list_contradictions(project, values):
             keep = f"run `unset {' '.join(names)}`" if values is session.env else "omit the env file"
             override = f"To override it once, deploy with --env {names[0]}=VALUE"
-            raise CliError(f"{describe_contradiction(source, names, name, keep)}\n{override}")
+            problem, _, remedies = describe_contradiction(source, names, name, keep).partition("\n")
+            if not view.is_named:
+                problem += "\nIf you meant another project, select it with -p PROJECT"
+            raise CliError(f"{problem}\n{remedies}\n{override}")
     for path in filter(local.is_file, () if paths else view.replaced_paths):
         with suppress(StackError):
             values = _read_variables([path], local, session.env)

@@ -25,6 +25,7 @@ from shoal.deploy.project.build_tags import Holds
 from shoal.deploy.project.image_uploads import upload_builds
 from shoal.deploy.project.published_images import use_published_images
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions
+from shoal.deploy.project.stored_values import fetch_stored_keys
 from stack_specs.compose.model import Build
 from stack_specs.compose.project import Project
 
@@ -33,8 +34,13 @@ def create_project_watcher(
     session: Session,
     project: Project,
     keep_deployed: Callable[[RenderedStack], RenderedStack] = lambda rendered: rendered,
+    *,
+    reload: Callable[[Session], Project] | None = None,
 ) -> ProjectWatcher:
-    """Create a watcher for the project's `develop.watch` rules. Raises CliError if there are none."""
+    """Create a watcher for the project's `develop.watch` rules. Raises CliError if there are none.
+
+    `reload` loads the project again after its stored variables have changed.
+    """
     dockerignores = {}
     for service in project.model.services.values():
         if service.build is not None and Path(service.build.context).is_dir():
@@ -49,9 +55,18 @@ def create_project_watcher(
         )
 
     def redeploy(name: str, files: Mapping[str, str]) -> None:
+        nonlocal project
         session.assume_yes = False  # --yes approved the first deployment, not what may happen hours later
         if session.wait_limit:  # it applies to each deployment
             session.wait_limit = WaitLimit(session.wait_limit.seconds)
+        if reload is not None and _has_outdated_values(session, project):
+            session.stored_values.pop(project.model.name, None)
+            latest = reload(session)
+            if latest.model.name != project.model.name or project.model.services.keys() - {
+                *latest.model.services
+            }:
+                raise CliError("the project's name or services have changed. Start watching again")
+            project = latest
         with closing(Holds(session)) as holds:
             build_and_deploy(name, files, holds)
 
@@ -84,6 +99,11 @@ def create_project_watcher(
     return ProjectWatcher(session, project.model.name, rules, redeploy)
 
 
+def _has_outdated_values(session: Session, project: Project) -> bool:
+    stored = fetch_stored_keys(session.client, project.model.name)
+    return bool(stored.keys) if project.stored is None else stored.change_id != project.stored.change_id
+
+
 def _resolve_base_image(session: Session, project: Project, name: str) -> str:
     """Return the service's image without the layer of synced files."""
     service = use_published_images(session, project).model.services[name]
@@ -93,11 +113,13 @@ def _resolve_base_image(session: Session, project: Project, name: str) -> str:
 
 
 @contextmanager
-def watch_in_background(session: Session, project: Project) -> Iterator[None]:
+def watch_in_background(
+    session: Session, project: Project, reload: Callable[[Session], Project]
+) -> Iterator[None]:
     """Sync file changes to the containers for the duration of the block."""
     # Use a separate session, because logs are streamed concurrently.
     watch_session = session.clone(out=session.out, err=session.err)
-    watcher, stop = create_project_watcher(watch_session, project), Event()
+    watcher, stop = create_project_watcher(watch_session, project, reload=reload), Event()
 
     def run() -> None:
         try:

@@ -115,6 +115,7 @@ class StoredView:
         }
         self._contents |= {path: stored.values[key] for path, key in self._keys.items()}
 
+        self.is_named = bool(options.name)
         # An explicit name would skip the check that an inferred one belongs to these files.
         self.options = replace(options, name=name)
         with suppress(StackError):

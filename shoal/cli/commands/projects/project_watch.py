@@ -32,7 +32,9 @@ def _watch(session: Session, parsed: ParsedArguments) -> None:
         foreign = fetch_foreign_values(session, flags, project, {key: deployed[key] for key in watched})
         if foreign.variables:
             raise CliError(f"watching could replace the deployed {foreign.describe()}")
-    watcher = create_project_watcher(session, project, foreign.keep_deployed)
+    watcher = create_project_watcher(
+        session, project, foreign.keep_deployed, reload=lambda own: load_project(own, flags, parsed.args)
+    )
     if not flags.is_enabled("no-up"):
         try:
             up.up.handler(session, ParsedArguments(flags.with_value("detach", True), parsed.args))

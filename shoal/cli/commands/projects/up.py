@@ -156,7 +156,9 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, holds: Holds) -
     if is_attached and flags.is_enabled("watch"):
         from shoal.cli.project import watch_session  # noqa: PLC0415 - only needed for --watch
 
-        with watch_session.watch_in_background(session, project):
+        with watch_session.watch_in_background(
+            session, project, lambda own: load_project(own, flags, parsed.args, overrides=overrides)
+        ):
             _show_logs(session, project, parsed, exit_condition, started_at, earlier=earlier)
     elif is_attached:
         _show_logs(session, project, parsed, exit_condition, started_at, earlier=earlier)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from shoal.cli import main
+from shoal.cli.project import watch_session
 from shoal.client.context import ClientContext
 from shoal.console.stacks import StackOperations
 from shoal_common.api.states import Kind
@@ -93,6 +94,8 @@ def test_contradiction_stops_a_deployment_and_an_override_applies_once(shop):
             text in output for text in (f"env set -p {shop.name} KEY", f"env unset -p {shop.name} KEY")
         ), output
         assert "-key" not in output
+        assert output.index("-p PROJECT") < output.index("env set")
+    assert "-p PROJECT" not in shop.run(f"-p {shop.name} --env-file .env up -d", code=1)
     shop.run("up --dry-run --env KEY", KEY="other")
     shop.run("up -d --env KEY=once", KEY="other", UNUSED="2")
     assert (shop.deployed["key"], shop.list_stored("Status")["KEY"]) == ("once", "waiting")
@@ -202,3 +205,20 @@ def test_console_keeps_a_secret_without_a_value_and_prefers_stored_values_to_its
     shop.console.change_variables({"stack": shop.name, "values": {"COLOR": None}})
     assert "refusal" not in shop.console.deploy(payload)
     assert shop.deployed["COLOR"] == "gray"
+
+
+def test_watch_deploys_with_a_value_that_was_rotated_meanwhile(shop, monkeypatch):
+    class Watcher:
+        def __init__(self, *arguments):
+            self.redeploy = arguments[-1]
+
+        def run(self, _):
+            shop.run("project env set KEY=new-key")
+            self.redeploy("web", {})
+
+    monkeypatch.setattr(watch_session, "ProjectWatcher", Watcher)
+    monkeypatch.setattr(watch_session.build, "build_all", lambda *_: {"web": "localhost/web"})
+    shop.edit("develop: {watch: [{path: ., target: /app, action: sync}]}")
+    shop.run("project env import .env")
+    shop.run("project watch")
+    assert shop.deployed["key"] == "new-key"
