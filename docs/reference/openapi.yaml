@@ -3220,7 +3220,7 @@ components:
         Commit: {type: string, description: The commit that was deployed or restored. Empty if unknown.}
         CommitSubject: {type: string}
         IsDirty: {type: [boolean, 'null'], description: Whether the checkout had uncommitted changes.}
-        User: {type: string, description: The local user that the client reported. Not authenticated.}
+        User: {type: string, description: "The team member, or else the local user that the client reported, who is not authenticated."}
         Outcome:
           enum: [live, deploying, outgoing, replaced, rolled back, failed, drift]
           description: At most one revision is live. After a service has rolled itself back, it isn't the current one.

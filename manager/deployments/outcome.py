@@ -20,7 +20,8 @@ from manager.orchestrator.releases.update_deadline import (
     has_running_job,
 )
 from manager.orchestrator.volatile_state import ClockReading
-from manager.queries.services.rollback_decisions import has_followed
+from manager.orchestrator.working_version import PROBATION_PERIOD
+from manager.queries.services.rollback_decisions import has_followed, is_retrying_hold
 from manager.queries.storage.file_deliveries import find_failed_delivery, is_awaiting_files
 from manager.store.snapshot import Snapshot
 from shoal_common.api.features import LATE_FAILURES
@@ -175,6 +176,8 @@ def _get_stable_time(
     period = max(get_stability_period(snapshot, service, revision), progress.min_uptime)
     if progress.name in timers.relapsed or _is_retry(snapshot, revision, service):
         period = max(period, STABILITY_PERIOD_AFTER_FAILURE)
+    if is_retrying_hold(snapshot, service):
+        period = max(period, PROBATION_PERIOD)  # as long as it takes for a hold to end by itself
     return since + period
 
 

@@ -27,7 +27,7 @@ from manager.orchestrator.policies import (
 )
 from manager.queries.availability.readiness_checks import has_trial
 from manager.queries.availability.serving import is_serving
-from manager.queries.services.rollback_decisions import get_hold
+from manager.queries.services.rollback_decisions import get_hold, is_retrying_hold
 from manager.queries.services.sidecars import is_orphaned_sidecar
 from manager.queries.services.stopped import is_stopped
 from manager.queries.stacks.revisions import is_failing_requests
@@ -175,6 +175,7 @@ def is_unproven(snapshot: Snapshot, service: Service) -> bool:
     if (
         has_errors
         or get_hold(service)
+        or is_retrying_hold(snapshot, service)
         or is_failing_requests(snapshot, service)
         or has_trial(service)
         or is_checking_errors(service)

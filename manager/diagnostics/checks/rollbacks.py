@@ -120,7 +120,8 @@ def _explain_stack_hold(snapshot: Snapshot, stack: str) -> str:
 
 def _describe_way_forward(held: Sequence[Service]) -> str:
     commands = [f"`{Suggestion('service update --continue', service.spec.name)}`" for service in held]
-    return f"deploy a fix, or run {' and '.join(commands)}" if held else "deploy a fix"
+    accept = f", or give up the previous version and any reserve with {' and '.join(commands)}"
+    return f"deploy a fix{accept if held else ''}"
 
 
 def _suggest_way_back(snapshot: Snapshot, service: Service) -> Remediation | None:

@@ -673,12 +673,21 @@ def _paused_update_problem(snapshot: Snapshot, service: Service) -> Problem:
     title = f"The {'rollback' if is_rollback else 'update'} of {name} is paused"
     if is_old_version_running:
         title = f"{name} is still running the previous version"
+    context = f"{new_tasks} of {total} tasks are up to date" if tasks else "no task is running"
+    has_failed = get_update_failure(service.update_status).code
+    if has_failed and not is_rollback and (back := suggest_rollback(snapshot, service)):
+        if remediation.code == back.code:
+            context += (
+                f"; to go forward, deploy a fix, or run `{Suggestion('service update --continue', name)}`"
+            )
+        else:
+            context += f"; to go back, run `{back.command}`"
     return _make_problem(
         service,
         "update-paused",
         title,
         reason,
-        context=f"{new_tasks} of {total} tasks are up to date" if tasks else "no task is running",
+        context=context,
         remediation=remediation,
         **details,
     )

@@ -64,7 +64,7 @@ from shoal_common.api.features import DEPLOYMENTS
 from shoal_common.api.ids import id_from_bytes
 from shoal_common.api.objects import DeployedService
 from shoal_common.api.services.progress import ProgressCode, ProgressState
-from shoal_common.api.stacks.deployments import DeploymentState, Revision, revision_id
+from shoal_common.api.stacks.deployments import DeploymentState, Revision, RevisionOutcome, revision_id
 from shoal_common.api.stacks.origins import Origin, clean_origin
 from shoal_common.api.values import Value
 from stack_specs.difference import FieldChange, diff_specs, should_restart_tasks
@@ -326,19 +326,22 @@ def revision_to_json(snapshot: Snapshot, revision: Revision) -> Json:
     deployment, revisions = snapshot.deployments[revision.id], snapshot.revisions_of(revision.stack)
     rollbacks = (other for other in revisions if other.rollback_from == revision.number)
     summary, origin = revision.summary, revision.origin
+    outcome, message = get_outcome(snapshot, revision), deployment.message
+    if outcome is RevisionOutcome.ROLLED_BACK:
+        message = message.replace(". Not rolled back, because", ". Held at first, because")
     return {
         "Stack": revision.stack,
         "Revision": revision.number,
         "State": deployment.state,
         "Code": deployment.code,
-        "Message": deployment.message,
+        "Message": message,
         "Author": revision.author,
         "Source": revision.options.source,
         "Commit": origin.commit,
         "CommitSubject": origin.subject,
         "IsDirty": origin.is_dirty,
-        "User": origin.user,
-        "Outcome": get_outcome(snapshot, revision),
+        "User": origin.user and (revision.team_member or origin.user),
+        "Outcome": outcome,
         "CreatedAt": format_rfc3339(revision.changed_at or revision.created_at),
         "FinishedAt": format_rfc3339(deployment.finished_at) if deployment.finished_at else None,
         "RolledBackTo": revision.options.rollback_to,

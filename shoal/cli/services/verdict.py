@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection
 from contextlib import suppress
 
@@ -13,6 +14,9 @@ from shoal.deploy.wait import describe_ongoing, fetch_deployment, wait_for_deplo
 from shoal_common.api.stacks.deployments import REQUESTS_FAILING, RevisionHealth
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
+
+_DECISION_TIMEOUT = 15.0
+"""Seconds to wait for the leader to act on failures that the status already shows."""
 
 
 def wait_for_verdict(
@@ -33,11 +37,29 @@ def wait_for_verdict(
             if health["State"] == RevisionHealth.DOWN:
                 why = Suggestion("service why", name)
                 message = f"{name} is running, but {health['Message']}. For details, run `{why}`"
+                if revision and _may_be_undone(status):
+                    _wait_for_rollback(session, stack, revision, waiter)
+                    follow = Suggestion("stack status", stack)
+                    message += f". The release may still be rolled back. To check, run `{follow}`"
                 raise ConvergenceError(escape_control_chars(message))
             if health["State"] != RevisionHealth.CHECKING or waiter.is_expired:
                 return
             session.warn_once(f"Requests to {name} were failing. Checking whether they succeed now.")
             waiter.pause()
+
+
+def _may_be_undone(status: Json) -> bool:
+    is_suspected = status["State"] == "successful" and status["Code"] == REQUESTS_FAILING
+    return is_suspected and bool(status["RollbackOnFailure"])
+
+
+def _wait_for_rollback(session: Session, stack: str, revision: int, waiter: Waiter) -> None:
+    """Raise ConvergenceError with the rollback's outcome, unless the leader takes longer to decide."""
+    deadline = time.monotonic() + _DECISION_TIMEOUT
+    while time.monotonic() < deadline and not waiter.is_expired:
+        waiter.pause()
+        if (status := _fetch_status(session, stack, revision)) and status["State"] == "failed":
+            wait_for_deployment(session, stack, revision)
 
 
 def _fetch_status(session: Session, stack: str, revision: int) -> Json:

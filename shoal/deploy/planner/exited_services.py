@@ -105,6 +105,11 @@ def find_failed_updates(services: Mapping[str, Json], *, hooks_only: bool) -> se
     }
 
 
+def is_held(service: Json) -> bool:
+    status = service.get("UpdateStatus") or {}
+    return status.get("State") == "paused" and "; not rolled back, because" in status.get("Message", "")
+
+
 def _get_iteration(item: Json) -> int:
     return int((item.get("JobIteration") or {}).get("Index") or 0)
 

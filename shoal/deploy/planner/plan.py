@@ -39,7 +39,12 @@ from shoal.deploy.planner.anonymous_volumes import share_existing_volumes
 from shoal.deploy.planner.api import PlanError, PlannerApi, is_transient
 from shoal.deploy.planner.backend_gaps import warn_about_gaps
 from shoal.deploy.planner.existing import ExistingStack, fetch_repository, fetch_stack, fetch_stored_file
-from shoal.deploy.planner.exited_services import find_crash_loops, find_exited_services, find_failed_updates
+from shoal.deploy.planner.exited_services import (
+    find_crash_loops,
+    find_exited_services,
+    find_failed_updates,
+    is_held,
+)
 from shoal.deploy.planner.host_groups import describe_host_groups, fetch_host_groups
 from shoal.deploy.planner.host_ports import publish_host_ports
 from shoal.deploy.planner.images import ImageLookups
@@ -325,6 +330,11 @@ def _find_restarts(
         dict.fromkeys(looping, "failing, will be restarted")
         | dict.fromkeys(failed, "update failed, will be retried")
         | dict.fromkeys(exited, "exited, will be restarted")
+        | {
+            key: "is held; unless it has changed, it must now run for a minute without a failure"
+            for key in failed | exited
+            if is_held(services[key])
+        }
     )
 
 

@@ -380,11 +380,15 @@ def _describe_effects(changes: Sequence[FieldChange], *, is_restarted: bool) -> 
     """Name the changes that take effect earlier or later than the rest of the step."""
     effects = set(map(get_effect, changes))
     if Effect.ACCESS in effects:
-        yield (
-            "revokes access at once, and grants it when the old tasks stop"
-            if is_restarted
-            else "access rules apply at once"
-        )
+        access = [change for change in changes if get_effect(change) is Effect.ACCESS]
+        if not is_restarted:
+            yield "access rules apply at once"
+        elif not all(change.path.lower().endswith("auth") for change in access):
+            yield "new access rules apply at once, and removed ones stay until the old tasks stop"
+        elif any(change.after for change in access):
+            yield "requires the new login at once"
+        else:
+            yield "keeps the login until the old tasks stop"
     if Effect.NEXT_TASK in effects and not is_restarted:
         yield "applies from the next task" if len(effects) == 1 else "partly applies from the next task"
 

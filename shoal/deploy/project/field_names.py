@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 
 from stack_specs.difference import FieldChange
+from stack_specs.units import format_go_duration
 
 _COMPOSE_KEYS: Mapping[str, str] = {
     "TaskTemplate.ContainerSpec.Args": "command",
@@ -37,6 +38,12 @@ _COMPOSE_KEYS: Mapping[str, str] = {
 """API paths whose Compose key has a different name. Longer paths must precede their prefixes."""
 _SPEC_PREFIXES = ("TaskTemplate.ContainerSpec.", "TaskTemplate.", "Shoal.Run.", "Shoal.")
 """Spec path prefixes with no Compose counterpart."""
+_DURATION = re.compile(
+    r"(Shoal|UpdateConfig|RollbackConfig|TaskTemplate\.(RestartPolicy|ContainerSpec))"
+    r"(\.(Healthcheck|Readiness|Primary|Run))?"
+    r"\.\w*(Backoff|Deadline|Delay|Interval|Monitor|Period|PromoteAfter|Timeout|Window)"
+)
+"""The paths whose numbers are nanoseconds."""
 _DIGEST = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")
 
 
@@ -55,6 +62,8 @@ def describe_change(change: FieldChange) -> str:
         before, after = tags
     elif before == after:
         before, after = change.before, change.after
+    if _DURATION.fullmatch(change.path):
+        before, after = (format_go_duration(int(v)) if v.isdecimal() else v for v in (before, after))
     return str(FieldChange(path, before, after))
 
 

@@ -103,6 +103,13 @@ def _wait(session: Session, parsed: ParsedArguments, before: Json, *, is_rollbac
 def _resume_update(session: Session, parsed: ParsedArguments, service: Json) -> None:
     """Resume a paused update or rollback. A resumed rollback that completes counts as success."""
     session.client.post(f"/shoal/services/{service['ID']}/continue")
+    from shoal.deploy.planner.exited_services import is_held  # noqa: PLC0415 - lazy import
+
+    if is_held(service):
+        session.warn(
+            "This ends the hold and stops the previous version, including any reserve. Requests will fail "
+            "while no new task is ready."
+        )
     session.print_line(parsed.args[0])
     is_rollback = str((service.get("UpdateStatus") or {}).get("State")).startswith("rollback")
     _wait(session, parsed, service, is_rollback=is_rollback)

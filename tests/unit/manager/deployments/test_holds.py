@@ -12,6 +12,7 @@ from manager.orchestrator.dependencies import COMPLETED, HEALTHY
 from manager.orchestrator.releases import probation
 from manager.queries.availability.reserves import find_reserve, is_answering
 from manager.queries.services.rollback_decisions import get_hold
+from node_agent.docker_api.resources.stack_revisions import revision_to_json
 from shoal_common.api.changes import TaskChange
 from shoal_common.api.commands import ResumeUpdate, RollbackStack
 from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts
@@ -154,6 +155,8 @@ async def test_idle_release_is_held_until_its_reserve_has_answered(rig, case):
     await rig.change_leader()
     assert await visit(rig, 70) == 0
     assert (rig.image("web"), rig.image("worker"), rig.serving("web")) == ("v1", "v1", ["v1"])
+    row = revision_to_json(rig.snapshot, rig.snapshot.current_revision("shop"))
+    assert ("Not rolled back" in row["Message"]) != (row["Outcome"] == "rolled back")
 
 
 DOUBTS = {
@@ -194,6 +197,50 @@ async def test_changes_of_a_held_release_also_hold_its_failed_fix(rig):
     await rig.deploy(web("close-11"), **DEFAULTS)
     assert await visit(rig, 40) == 0
     assert_held(rig, "close-11")
+
+
+@pytest.mark.parametrize("case", ["crash-15", "crash-40", "close-15"])
+@with_rig
+async def test_retry_of_a_held_release_never_succeeds_while_it_keeps_failing(rig, case):
+    await release_by_default(rig, case, service("worker", "v2"))
+    await sleep(100)
+    for seconds in (100, 5, 100):  # the second attempt is interrupted
+        await rig.deploy(parts=[rig.build_restart("web")], **DEFAULTS)
+        for _ in range(seconds):
+            assert await visit(rig, 1) == 0
+            assert rig.states[-1] != "successful"
+    assert_held(rig, case)
+
+
+@pytest.mark.parametrize("case", ["retry", "fix"])
+@with_rig
+async def test_hold_ends_with_a_retry_after_a_minute_and_with_a_fix_at_once(rig, case):
+    await release_by_default(rig, "v2")
+    await sleep(2)
+    await rig.report("web")
+    await sleep(30)
+    assert_held(rig, "v2")
+    if case == "retry":
+        await rig.deploy(parts=[rig.build_restart("web")], **DEFAULTS)
+        await sleep(55)
+        assert rig.states[-1] == "running"
+    else:
+        await rig.deploy(web("v3"), **DEFAULTS)
+    await sleep(15)
+    assert rig.states[-1] == "successful"
+
+
+@pytest.mark.parametrize("case", ["unready", "crash-1"])
+@with_rig
+async def test_paused_release_has_both_ways_out(rig, case):
+    await release_by_default(rig, case, update_config=START_FIRST, update_progress_deadline=20 * SECOND)
+    await sleep(40)
+    advice = " ".join(
+        f"{item.context} {item.remediation.text} {item.remediation.command}" for item in list_problems(rig)
+    )
+    assert mentions(advice.lower(), "deploy a fix", "rollback")
+    # An update that is merely stuck keeps waiting, so there is nothing to resume.
+    assert ("--continue shop_web" in advice) == (case == "crash-1")
 
 
 @with_rig

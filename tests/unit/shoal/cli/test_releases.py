@@ -200,3 +200,15 @@ def test_plan_and_outcome_agree_on_whether_a_failure_would_be_held(shoal, name):
 
     assert up(1, 1) == up(2, 2) == (False, False)
     assert up(3, 4) == (True, True)
+
+
+@pytest.mark.slow
+def test_retry_and_continue_say_what_becomes_of_a_hold(shoal, name):
+    web = {"routes": [f"{name}.example.org=80"]}
+    write_file(name, "web:1", **{"x-shoal": {"web": web}})
+    shoal("up -d")
+    write_file(name, "broken", **{"x-shoal": {"web": {**web, "allow": ["10.0.0.0/8"]}}})
+    assert mentions(shoal("up -d", 2), "is held", "any reserve")
+    assert mentions(shoal("up --dry-run"), "is held", "a minute")
+    assert mentions(shoal(f"service update -d --continue {name}_web"), "ends the hold", "reserve")
+    shoal("down")
