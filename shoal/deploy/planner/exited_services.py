@@ -24,7 +24,7 @@ from shoal_common.api.stacks.project_data import is_stopped_json
 
 _EXITED_STATES = ("complete", "failed", "rejected")
 _HOOK_FAILURES = ("pre_start_failed", "pre_start_timeout")
-_TASK_FAILURES = ("task_failed", "progress_deadline_exceeded")
+_TASK_FAILURES = ("task_failed", "progress_deadline_exceeded", "crash_loop", "task_unhealthy")
 """Like `_HOOK_FAILURES`, values of `UpdateStatus.Code`."""
 
 

@@ -8,8 +8,10 @@ from shoal.cli.services import verdict
 from shoal.cli.session import Session
 from shoal.client.errors import ConvergenceError
 from shoal.deploy import wait
+from shoal.deploy.planner.exited_services import find_failed_updates
 from shoal.deploy.planner.steps import _describe_effects
 from shoal.deploy.project.field_names import describe_change
+from shoal_common.api.services.progress import ProgressCode
 from shoal_common.api.stacks.deployments import REQUESTS_FAILING, RevisionHealth
 from stack_specs.difference import FieldChange
 
@@ -49,3 +51,9 @@ def test_failing_requests_are_reported_with_their_rollback(monkeypatch, tmp_path
     )
     with pytest.raises(ConvergenceError, match=text):
         verdict.wait_for_verdict(session, "shop", 2)
+
+
+@pytest.mark.parametrize("code", [ProgressCode.CRASH_LOOP, ProgressCode.TASK_UNHEALTHY])
+def test_held_release_is_retried_even_while_its_task_runs(code):
+    services = {"web": {"UpdateStatus": {"State": "paused", "Code": code}}}
+    assert find_failed_updates(services, hooks_only=False) == {"web"}
