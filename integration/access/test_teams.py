@@ -846,16 +846,16 @@ def test_member_deploys_source_and_reaches_no_other_image(
 ) -> None:
     """The manager's engine doubles as the member's Docker. `test_team_builds.py` has separate ones."""
     skip_without_dockerd()
-    member = source_checks.Member(world.manager, "wiki", tmp_path, world.manager.engine_socket, archive)
+    member = source_checks.Member(world.manager, "atlas", tmp_path, world.manager.engine_socket, archive)
     source_checks.check_first_deployment(member)
     source_checks.check_archives_reach_no_other_image(member, "shoal-lab:latest")
-    for selection in (("-p", "wiki", "app"), ("wiki_app",), ("wiki_app.1",)):
+    for selection in (("-p", "atlas", "app"), ("atlas_app",), ("atlas_app.1",)):
         logs = member.run("logs", "--grep", "sec.nd", *selection)
         assert ("first" in logs, "second" in logs) == (False, True)
-    world.manager.shoal("team", "update", "wiki", "--limit-images", "1M")
+    world.manager.shoal("team", "update", "atlas", "--limit-images", "1M")
     member.edit("two")
     assert "--limit-images" in member.run("up", "-d", code=1)
-    image = world.manager.get("/services/wiki_app")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+    image = world.manager.get("/services/atlas_app")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
     update = ("service", "update", "--detach", "--no-resolve-image", "--image", image, "bank_web")
     assert "another stack" in world.people["bob"].refused(*update)
-    world.manager.shoal("service", "rm", "wiki_app")
+    world.manager.shoal("service", "rm", "atlas_app")

@@ -1,7 +1,6 @@
 """`/shoal/stacks/{name}/images`. A request names a stack, and can reach only that stack's uploads."""
 
 import logging
-import re
 from collections.abc import Sequence
 
 from manager.access.teams.scope import Scope
@@ -37,7 +36,7 @@ class ImageUploadHandlers:
     async def reuse(self, request: ApiRequest) -> ApiResponse:
         stack, tag = authorize_stack(request, self._member), request.params["tag"]
         name = f"{format_upload_repository(stack)}:{tag}"
-        if not re.fullmatch("[0-9a-f]{12}", tag) or not await self._store.reuse(name):
+        if not await self._store.reuse(name):
             raise NotFound(f"image {name} not found", code="not_found", kind="image", name=name)
         return json_response({"Image": name})
 

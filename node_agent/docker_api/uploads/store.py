@@ -1,6 +1,7 @@
 """Stores uploaded images in this manager's engine, within the size limit and the teams' quotas."""
 
 import asyncio
+import re
 import shutil
 import tempfile
 import zlib
@@ -48,6 +49,9 @@ class UploadStore:
 
     async def reuse(self, name: str) -> bool:
         """Return True if the cluster has the image, and keep it here for the coming deployment."""
+        await self._swarm.read()  # raises unless this node is a manager
+        if not re.fullmatch("[0-9a-f]{12}", name.partition(":")[2]):
+            return False
         if await self._images.find(name) is None:
             await self._copy_here(name)
             if await self._images.find(name) is None:
