@@ -150,6 +150,8 @@ class DataPlane:
         self._problem_reporter = ProblemReporter(on_problems)
         self._result = ReconcileResult()
         """The result of the last reconcile pass."""
+        self._applied_state: NodeNetworkState | None = None
+        """The state of the last pass, if that pass has ended without an error."""
         self._applied_version = 0
         """The endpoint version applied on this node. Managers wait for it before stopping a task."""
         self._lock = asyncio.Lock()
@@ -350,13 +352,18 @@ class DataPlane:
                 await self._reconcile_once(recheck=recheck)
                 self._completed_ticket = last_ticket
 
+    async def _ensure_applied(self) -> None:
+        """Reconcile unless the state is in force, as it is for the tasks that a restarted daemon adopts."""
+        if self._applied_state is not self._state or self._state.bridges != self._bridges.networks:
+            await self._reconcile()
+
     async def _reconcile_once(self, *, recheck: bool) -> None:
         """Apply the current state to the node. Raises OSError."""
         if self._is_cleared:
             return
         if self._state.bridges != self._bridges.networks:
             self._state = msgspec.structs.replace(self._state, bridges=self._bridges.networks)
-        state = self._state
+        state, self._applied_state = self._state, None
         # Persist first, so that the next daemon knows about everything this pass may create.
         if self._state_file.needs_save(state) and not self._state_file.try_patch(state):
             await asyncio.to_thread(self._state_file.try_save, state)
@@ -405,6 +412,7 @@ class DataPlane:
         self._problem_reporter.log_new({*network_errors, *result.task_errors.values(), *result.other_errors})
         if result.complete:
             self._applied_version = state.view.version
+            self._applied_state = None if result.task_errors else state
 
     async def _set_state(self, state: NodeNetworkState) -> None:
         """Replace the state and, if it changed, wait for a reconcile pass."""
@@ -578,7 +586,7 @@ class DataPlane:
             await self._ensure_bridges(name, local_task)
             if not was_known:  # After a restart, the first repair has read it for all adopted tasks.
                 await self._refresh_dns_config()
-            await self._reconcile()
+            await self._ensure_applied()
             # Behind a default deny, a task on a new bridge could not resolve names yet.
             await self._wait_for_firewall(setup_only=True)
             for key in local_task.addresses:
@@ -634,7 +642,7 @@ class DataPlane:
             return
         await self._ensure_bridges(task.name, local_task)
         # Record the namespace to detect PID reuse.
-        pid = container.pid
+        pid, addresses = container.pid, container.addresses
         namespace = read_netns_inode(get_netns_path(pid))
 
         def is_still_running() -> bool:
@@ -652,7 +660,8 @@ class DataPlane:
         self._state = node_state.with_started_task(
             self._state, local_task, pid=pid, namespace=namespace, gateway_address=gateway_address
         )
-        await self._reconcile()
+        # A reconnected container has new interfaces to configure, even if its state is the same.
+        await (self._ensure_applied() if container.addresses == addresses else self._reconcile())
         problem = self._result.task_errors.get(task.id)
         if problem and is_still_running():
             raise SandboxError(

@@ -226,10 +226,15 @@ def _find_backend(view: EndpointView, service_id: Id, task_id: Id) -> Backend | 
 # -- Tasks and their networks --------------------------------------------------------------------------------
 def with_networks(state: NodeNetworkState, networks: Iterable[OverlayNetwork]) -> NodeNetworkState:
     assigned_networks = {**state.assigned_networks, **{network.network_id: network for network in networks}}
+    if assigned_networks == state.assigned_networks:
+        return state
     return msgspec.structs.replace(state, assigned_networks=assigned_networks)
 
 
 def with_task(state: NodeNetworkState, task: LocalTask) -> NodeNetworkState:
+    """Add or replace a task. Returns `state` itself if nothing changes."""
+    if state.tasks.get(task.task_id) == task:
+        return state
     return msgspec.structs.replace(state, tasks={**state.tasks, task.task_id: task})
 
 

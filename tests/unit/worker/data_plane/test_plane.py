@@ -353,3 +353,27 @@ async def test_endpoint_updates_continue_while_a_task_waits_for_the_firewall(tmp
         assert await plane.update(msgspec.structs.replace(UPDATE, version=6)) == 6
         assert not preparing.done()
         is_checked.set()
+
+
+@pytest.mark.parametrize(
+    ("result", "is_connected", "passes"),
+    [
+        (ReconcileResult(complete=True), True, 0),
+        (ReconcileResult(complete=True), False, 1),
+        (ReconcileResult(complete=False), True, 1),
+        (ReconcileResult(complete=True, task_errors={"t1": "busy"}), True, 1),
+    ],
+)
+async def test_adopted_task_needs_a_pass_only_for_a_repair(stage, result, is_connected, passes):
+    task = assigned("t1", NET)
+    container = ContainerState(id="c1", pid=os.getpid(), addresses={BRIDGE: "10.0.1.2"})
+    async with stage.plane() as plane:
+        await plane.update(UPDATE)
+        await plane.prepare(task, [NET])
+        await plane.attach(task, container)
+    stage.datapath.result = result
+    async with stage.plane() as plane:
+        stage.datapath.result, stage.datapath.held = ReconcileResult(complete=True), []
+        await plane.prepare(task, [NET])
+        await plane.attach(task, container if is_connected else ContainerState(id="c1", pid=os.getpid()))
+        assert len(stage.datapath.held) == passes
