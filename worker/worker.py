@@ -119,6 +119,7 @@ class Worker:
             is_disconnected=lambda: self._is_disconnected,
             should_stop_for_shutdown=self._should_stop_for_shutdown,
             ensure_engine_not_stopping=self._engine_watcher.ensure_not_stopping,
+            wait_for_subscription=self._engine_watcher.wait_for_subscription,
             is_engine_down=lambda: self.engine_reachable.value is False,
             has_synced=lambda: self._assignments.synced,
             get_main_task=self._get_main_task,
@@ -205,7 +206,8 @@ class Worker:
         if self._has_adopted:
             self._apply_assignments()
             if not previous.synced:
-                self._wake_all()
+                for runner in self._runners.values():
+                    runner.reconsider()
                 self._verify_files()
                 self._remove_orphans()
         if message.complete:

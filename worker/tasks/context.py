@@ -69,6 +69,8 @@ class RunnerContext(WorkerDependencies, frozen=True, kw_only=True):
     """Returns True if the task must stop because the host is shutting down."""
     ensure_engine_not_stopping: Callable[[], Awaitable[None]]
     """Called before a task is blamed for an error. Raises EngineUnavailable, so that the step is retried."""
+    wait_for_subscription: Callable[[], Awaitable[None]]
+    """Called before an inspection, which the first subscription to the engine's events would outdate."""
     is_engine_down: Callable[[], bool]
     has_synced: Callable[[], bool]
     """Returns True if assignments have been received since the daemon started."""

@@ -18,6 +18,8 @@ from worker.interfaces import SUBSCRIBED_EVENT, Engine, EngineError, EngineEvent
 
 PING_INTERVAL, PING_TIMEOUT = 5.0, 10.0
 """In seconds."""
+SUBSCRIPTION_TIMEOUT = 1.0
+"""Seconds after which a resumed task is inspected although the engine has not listed its containers yet."""
 LAST_EVENTS_TIMEOUT = 5.0
 """Seconds for which events are still read from an engine that refuses connections."""
 _log = logging.getLogger(__name__)
@@ -61,6 +63,12 @@ class EngineWatcher:
         await result.wait_until(lambda is_stopping: is_stopping is not None)
         if result.value:
             raise EngineUnavailable("the engine is shutting down")
+
+    async def wait_for_subscription(self) -> None:
+        """Wait briefly for the first attempt to subscribe, whatever its outcome."""
+        if self.reachable.value is None:
+            timeout = self._clock.timeout(SUBSCRIPTION_TIMEOUT)
+            await self.reachable.wait_change_within(timeout, self.reachable.revision)
 
     async def run(self) -> None:
         """Watch the engine until cancelled."""

@@ -286,6 +286,9 @@ class PortWatcher:
         is_settled = status.ready and not (closed or self._opened_since) and (self._open or not self._exposed)
         if is_settled and now - self._started_at >= LISTEN_TIMEOUT:
             self._next_full_check_at = math.inf if mismatch is None else now + FULL_CHECK_INTERVAL
+        elif is_settled and mismatch is None and not self._has_new_ports:
+            # No mismatch is reported before then, unless a lookup shows a change.
+            self._next_full_check_at = self._started_at + LISTEN_TIMEOUT
         else:
             self._next_full_check_at = 0.0
         return ERROR_PREFIX + _explain_closed(needed, listeners) if is_lost else ""

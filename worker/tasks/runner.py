@@ -128,7 +128,7 @@ class TaskRunner:
         self._last_notified_state = MainState.PENDING
         self._wakeups = wakeups = WatchedValue(0)
         self._inspect_cache: tuple[int, ContainerState | None] | None = None
-        """The last inspect result, with the wakeup revision at which it was fetched."""
+        """The last inspect result, with the number of wakeups at which it was fetched."""
         self._is_starting = False
         """True while a start request is in progress."""
         self._backoff = Backoff(first=0.2, cap=5.0, rng=context.rng)
@@ -228,6 +228,10 @@ class TaskRunner:
     def wake(self) -> None:
         """Trigger a reconcile pass with a fresh inspect."""
         self._wakeups.set(self._wakeups.value + 1)
+
+    def reconsider(self) -> None:
+        """Trigger a reconcile pass for a change that says nothing about the container."""
+        self._wakeups.set(self._wakeups.value)
 
     def on_exit_event(self, exit_code: int | None) -> None:
         """Handle the engine's `die` event."""
@@ -361,12 +365,13 @@ class TaskRunner:
             # Skip the inspect, because the engine may report the exited process as running, or never answer.
             return ContainerState(id=record.container_id, started_at=record.started_at)
 
-        revision = self._wakeups.revision
-        if self._inspect_cache is None or self._inspect_cache[0] != revision:
+        if self._inspect_cache is None or self._inspect_cache[0] != self._wakeups.value:
 
             async def inspect() -> None:
+                await self._context.wait_for_subscription()
+                wakeups = self._wakeups.value
                 container = await self._context.engine.inspect(record.container_id)
-                self._inspect_cache = revision, self._mask_freeze_failure(container)
+                self._inspect_cache = wakeups, self._mask_freeze_failure(container)
                 self._exit_watcher.observe(container)
                 if container is not None:
                     self._stop_signal = container.stop_signal
@@ -468,7 +473,7 @@ class TaskRunner:
         match action:
             case do.AwaitExit():
                 self._inspect_cache = (
-                    self._wakeups.revision,
+                    self._wakeups.value,
                     await self._exit_watcher.poll_exit_status(self.record.container_id),
                 )
             case do.SetFinalState():
@@ -576,7 +581,7 @@ class TaskRunner:
             self._is_just_created = True
             # Prime the cache to save an inspect request.
             created = ContainerState(id=container_id, name=task.name, created_only=True)
-            self._inspect_cache = self._wakeups.revision, created
+            self._inspect_cache = self._wakeups.value, created
 
     async def _prepare_plan(self) -> ContainerPlan:
         """Write the task's files, prepare its networks, and return its container plan."""

@@ -184,6 +184,25 @@ async def test_a_container_is_looked_at_once_after_its_start(stage: Stage) -> No
         assert stage.engine.inspected == [container(stage)]
 
 
+@pytest.mark.parametrize("listing_seconds", [0.1, 3600])
+async def test_restart_inspects_a_container_once(stage: Stage, listing_seconds: float) -> None:
+    async with stage.daemon() as daemon:
+        await daemon.complete(assigned())
+    list_containers = stage.engine.list
+
+    async def list_slowly(labels):
+        await stage.clock.sleep(listing_seconds)
+        return await list_containers(labels)
+
+    stage.engine.list = list_slowly
+    stage.engine.inspected.clear()
+    async with stage.daemon() as daemon:
+        await stage.clock.advance(2)
+        await daemon.complete(assigned())
+        assert set(daemon.sandbox.attached) == {"t1"}
+        assert stage.engine.inspected == [container(stage)]
+
+
 async def test_assignment_inspects_only_the_containers_that_it_changes(stage: Stage) -> None:
     others = (assigned(), replace(assigned(desired=READY), id="t2", slot=2))
     async with stage.daemon() as daemon:
