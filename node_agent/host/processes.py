@@ -19,14 +19,12 @@ def find_pids_in_netns(program: str) -> Sequence[int]:
     """Return the PIDs in this network namespace whose executable name is `program`."""
     netns = os.readlink("/proc/self/ns/net")
     pids = []
-    for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # the process has exited
-            name = (process / "cmdline").read_bytes().partition(b"\0")[0]
-            if (
-                os.path.basename(name) == os.fsencode(program)
-                and os.readlink(process / "ns" / "net") == netns
-            ):
-                pids.append(int(process.name))
+    for pid in filter(str.isdecimal, os.listdir("/proc")):
+        # The process may have exited.
+        with suppress(OSError), open(f"/proc/{pid}/cmdline", "rb", buffering=0) as cmdline:
+            name = cmdline.read().partition(b"\0")[0]
+            if os.path.basename(name) == os.fsencode(program) and os.readlink(f"/proc/{pid}/ns/net") == netns:
+                pids.append(int(pid))
     return pids
 
 

@@ -54,6 +54,9 @@ def new_rng() -> Random:
     return Random(secrets.randbits(64))
 
 
+GC_THRESHOLDS = 10_000, 4, 1_000_000
+
+
 def tune_gc() -> None:
     """Tune the garbage collector to avoid event loop pauses.
 
@@ -64,7 +67,7 @@ def tune_gc() -> None:
     a role change.
     """
     gc.collect()
-    gc.set_threshold(10_000, 4, 1_000_000)
+    gc.set_threshold(*GC_THRESHOLDS)
 
 
 def set_exit_deadline(seconds: float, *, previous: threading.Timer | None = None) -> threading.Timer:

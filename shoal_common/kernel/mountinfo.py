@@ -28,8 +28,9 @@ def parse_mountinfo(table: str | bytes) -> list[MountEntry]:
     for line in os.fsencode(table).splitlines():
         # The hyphen terminates a variable number of optional fields.
         mount_part, _, filesystem_part = line.partition(b" - ")
-        fields = [os.fsdecode(_OCTAL_ESCAPE.sub(_decode_escape, field)) for field in mount_part.split(b" ")]
-        type_, source, options = map(os.fsdecode, filesystem_part.split(b" ", 2))
+        # No path contains NUL, so it can separate the fields while the spaces in them are unescaped.
+        fields = os.fsdecode(_OCTAL_ESCAPE.sub(_decode_escape, mount_part.replace(b" ", b"\0"))).split("\0")
+        type_, source, options = os.fsdecode(filesystem_part).split(" ", 2)
         mounts.append(MountEntry(fields[3], fields[4], tuple(fields[6:]), type_, source, options))
     return mounts
 

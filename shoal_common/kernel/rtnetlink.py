@@ -10,6 +10,7 @@ import struct
 from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from enum import IntEnum
+from weakref import WeakKeyDictionary
 
 from shoal_common.api.values import Value
 from shoal_common.kernel.netlink import (
@@ -240,11 +241,17 @@ def set_bridge_port(index: int, *, hairpin: bool, isolated: bool) -> NetlinkRequ
     )
 
 
+_last_links = WeakKeyDictionary[Netlink, Mapping[bytes, Link]]()
+"""Each socket's last dump. Parsing costs four times as much as dumping, and few links change."""
+
+
 def list_links(netlink: Netlink) -> dict[str, Link]:
     """Return all links, keyed by name."""
     # IFLA_EXT_MASK: skip the statistics, which make up most of the reply.
     dump = netlink.dump(_GETLINK, _IFINFO.pack(0, 0, 0, 0, 0) + pack_u32(29, _SKIP_STATISTICS))
-    return {link.name: link for link in map(_parse_link, dump)}
+    known = _last_links.get(netlink, {})
+    links = _last_links[netlink] = {body: known.get(body) or _parse_link(body) for body in dump}
+    return {link.name: link for link in links.values()}
 
 
 def find_link(netlink: Netlink, name: str) -> Link | None:

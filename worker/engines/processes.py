@@ -48,7 +48,8 @@ def read_proc_stat(pid: int) -> list[bytes]:
     Raises OSError on other failures, such as running out of file descriptors.
     """
     try:
-        line = Path(f"/proc/{pid}/stat").read_bytes()
+        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+            line = file.read()
     except (FileNotFoundError, ProcessLookupError):
         return []
     return line.rpartition(b")")[2].split()  # the command name may contain spaces and parentheses

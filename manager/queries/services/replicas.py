@@ -239,12 +239,14 @@ def adopt_hostnames(snapshot: Snapshot) -> Sequence[Put]:
     changes = []
     projects = (stack.id for stack in snapshot.stacks.values() if stack.spec.is_project)
     for service in (service for name in projects for service in snapshot.services_of_stack(name).values()):
+        slots = {slot_of(task) for task in snapshot.tasks_of(service.id).values() if not task.hostname}
+        if not slots:
+            continue
         template = snapshot.templates.get((service.id, service.template_version))
         if template is None or not get_project_id(snapshot, template):
             continue
         if template.stateful or not _uses_default_hostname(template):
             continue
-        slots = {slot_of(task) for task in snapshot.tasks_of(service.id).values() if not task.hostname}
         hostnames = {
             _slot_key(slot): name
             for slot in sorted(slots)
