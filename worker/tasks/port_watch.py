@@ -134,6 +134,12 @@ class PortWatcher:
         self._internal = InternalPorts(self._recorder, self._context, container)
         self._has_health_check = bool(container.health)
         self._started_at = self._context.clock.monotonic()
+        status, exposed = self._recorder.record.status, self._list_exposed_ports()
+        is_serving = status.ready and status.port_mismatch is None and exposed == set(status.open_ports)
+        if is_serving and not self._has_new_ports:
+            # The previous daemon's last full check holds for as long as lookups agree with it.
+            self._exposed = self._open = self._listening = exposed
+            self._next_full_check_at = self._started_at + LISTEN_TIMEOUT
 
     def request_check(self) -> None:
         """Make a full check due, because the service's ports have changed."""
@@ -286,9 +292,6 @@ class PortWatcher:
         is_settled = status.ready and not (closed or self._opened_since) and (self._open or not self._exposed)
         if is_settled and now - self._started_at >= LISTEN_TIMEOUT:
             self._next_full_check_at = math.inf if mismatch is None else now + FULL_CHECK_INTERVAL
-        elif is_settled and mismatch is None and not self._has_new_ports:
-            # No mismatch is reported before then, unless a lookup shows a change.
-            self._next_full_check_at = self._started_at + LISTEN_TIMEOUT
         else:
             self._next_full_check_at = 0.0
         return ERROR_PREFIX + _explain_closed(needed, listeners) if is_lost else ""

@@ -151,14 +151,12 @@ async def test_closed_port_is_named_also_after_a_daemon_restart(stage: Stage, ki
         assert "withdraw t1" not in daemon.sandbox.calls
 
 
-async def test_sockets_of_an_adopted_task_are_listed_at_once_and_after_the_timeout(stage: Stage) -> None:
+async def test_sockets_of_an_adopted_task_are_listed_only_after_the_timeout(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         await serve(stage, daemon, SITE, {80, 443})
     async with stage.daemon() as daemon:
-        daemon.sandbox.listings = 0
         await daemon.complete(SITE, settle=LISTEN_TIMEOUT - 2)
-        assert daemon.sandbox.listings <= 1
-        daemon.sandbox.listings = 0
+        assert daemon.sandbox.listings == 0
         await stage.clock.advance(60)
         assert daemon.sandbox.listings == 1
 
