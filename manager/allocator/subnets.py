@@ -6,6 +6,7 @@ the node. Such subnets are skipped.
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from ipaddress import IPv4Network, ip_address, ip_network
 
 from manager.store.snapshot import Snapshot
@@ -88,6 +89,7 @@ def list_used_ranges(snapshot: Snapshot) -> list[AddressRange]:
     return ranges if mesh is None else [*ranges, to_address_range(mesh)]
 
 
+@lru_cache(maxsize=256)
 def parse_ipv4_network(text: str) -> IPv4Network | None:
     """Parse an IPv4 network. Return None if the text is invalid or IPv6."""
     try:

@@ -67,14 +67,16 @@ class VethReattacher:
         veths, and scanning namespaces is slow.
         """
 
-    def reattach(self, pids: Collection[int]) -> None:
+    def reattach(self, pids: Collection[int], uplink: str) -> None:
         """Reattach each detached veth whose peer is in the namespace of one of `pids`.
 
-        The container's address determines the bridge.
+        The container's address determines the bridge. The `uplink` is a veth if the host is a container.
         """
         links_by_name = list_links(self._netlink)
         detached = {
-            link.index: link for link in links_by_name.values() if link.kind == "veth" and not link.master
+            link.index: link
+            for link in links_by_name.values()
+            if link.kind == "veth" and not link.master and link.name != uplink
         }
         if not detached or self._last_miss == (detached.keys(), set(pids)):
             return

@@ -271,12 +271,23 @@ def _read_proc_sockets(pid: int) -> list[TcpSocket]:
     return sockets
 
 
+def _may_have_connections(pid: int) -> bool:
+    """Consult the namespace's counter of established TCP connections, which includes IPv6."""
+    try:
+        with open(f"/proc/{pid}/net/snmp", "rb") as file:
+            names, values = (line.split() for line in file if line.startswith(b"Tcp:"))
+        return values[names.index(b"CurrEstab")] != b"0"
+    except (OSError, ValueError):
+        return True
+
+
 def read_connection_count(pid: int, namespace: int, addresses: Iterable[str]) -> int:
     """Count inbound connections in the process's namespace. Return 0 if the process has left `namespace`."""
-    # Check for listeners first, which is much cheaper than listing all connections.
+    # These checks are much cheaper than listing all connections.
     if (
         not pid
         or read_netns_inode(get_netns_path(pid)) != namespace
+        or not _may_have_connections(pid)
         or not list_tcp_sockets(pid, listeners_only=True)
     ):
         return 0

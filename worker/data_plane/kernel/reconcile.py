@@ -203,7 +203,7 @@ class KernelReconciler:
 
         if recheck:
             pids = [pid for pid, _ in self._namespaces.values()]
-            problem = capture_os_error(lambda: self._veth_reattacher.reattach(pids))
+            problem = capture_os_error(lambda: self._veth_reattacher.reattach(pids, self._underlay.uplink))
             if problem:
                 problems.setdefault(GATEWAY_BRIDGE, problem)
         return problems
