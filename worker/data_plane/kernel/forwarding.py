@@ -111,6 +111,8 @@ class ForwardingEntries:
 
     def apply(self, index: int, desired: Mapping[str, str]) -> None:
         """Program a device that was passed to `refresh`. After an OSError, `refresh` reads it back."""
+        if self._devices[index].entries is desired:
+            return
         device = self._devices.pop(index)
         subnet, current = device.ipv6_subnet, device.entries
         changed, removed = diff_maps(current, desired)
@@ -129,7 +131,8 @@ class ForwardingEntries:
         self._netlink.execute(*requests)
         # The bridge has learned that these addresses are behind the tunnel. If a local container gets one and
         # only listens, its frames would be dropped until that entry expires, after five minutes.
-        with suppress(OSError):  # The routing mesh has no bridge.
-            self._netlink.execute(*(unpin_bridge_mac(index, derive_mac(address)) for address in removed))
+        if removed:
+            with suppress(OSError):  # The routing mesh has no bridge.
+                self._netlink.execute(*(unpin_bridge_mac(index, derive_mac(address)) for address in removed))
         device.entries = desired
         self._devices[index] = device

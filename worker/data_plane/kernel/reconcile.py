@@ -224,7 +224,7 @@ class KernelReconciler:
         self, before: Mapping[Port, ServedPort] | None, after: Mapping[Port, ServedPort]
     ) -> None:
         """Delete stale conntrack entries for published ports. `before` is None if the table is new."""
-        queries = build_flow_queries(before, after)
+        queries = () if before is after else build_flow_queries(before, after)
         if not queries:
             return
         local_addresses = {

@@ -261,6 +261,8 @@ class SandboxTables:
             pid, namespace = namespaces[task_id]
             try:
                 managed = self._open(task_id, pid, namespace)
+                if self._applied.get(task_id) is rules and not recheck:
+                    continue
                 if inherited := self._inherited.pop(task_id, None):
                     generation = managed.ruleset.read_generation()
                     if inherited == ((pid, namespace), generation, digest(rules)):

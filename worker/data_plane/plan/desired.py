@@ -333,6 +333,8 @@ def _build_ports(
 ) -> tuple[Table, ShardedMap[PortNumber, PortGroup], ShardedMap[Port, ServedPort]]:
     """Return the node's table, and `KernelPlan.port_groups` and `served_ports`."""
     old, table = previous.node, previous.node_table
+    if old is node and table is not None and services.ports is previous.services.ports:
+        return table, previous.port_groups, previous.served_ports
     changed, removed = diff_maps(previous.services.ports, services.ports)
     numbers: Iterable[PortNumber] = changed
     settings, gateways = node.port_settings, node.topology.gateways

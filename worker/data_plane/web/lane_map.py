@@ -39,6 +39,8 @@ class LaneMap:
     def update(self, services: ServiceState) -> list[str]:
         """Return the commands that make the proxy follow `services`."""
         before, self._services = self._services, services
+        if before.ports is services.ports:
+            return []
         commands = []
         for number, owners in diff_maps(before.ports, services.ports)[0].items():
             for port in chain.from_iterable(owners.values()):

@@ -67,6 +67,8 @@ class RequestMonitor:
 
     async def follow_reserves(self, services: ServiceState) -> None:
         """Read the counters whenever a reserve gains or loses a port, because the proxy knows no tasks."""
+        if self._services.ports is services.ports:
+            return
         changed, removed = diff_maps(self._services.ports, services.ports)
         ports = self._reserve_ports - {
             number for protocol, number in (*changed, *removed) if protocol == "tcp"
