@@ -145,12 +145,13 @@ Many more could occupy all workers of a server that has one for each connection.
 """
 _NO_LANES = encode_lanes(int(IPv4Address(LOOPBACK)), 1)
 _CHOOSE_LANE = f"""  http-request set-var(txn.width) var(txn.port),map_str_int({LANES_MAP},{_NO_LANES}),set-var(txn.lanes),mod({LANE_LIMIT})
-  http-request set-dst var(txn.turn),div(txn.width),xxh32,add(txn.turn),mod(txn.width),mul({LANE_LIMIT}),add(txn.lanes),div({LANE_LIMIT})
+  http-request set-dst var(txn.turn),div(txn.width),div(txn.width),xxh32,add(txn.turn),mod(txn.width),mul({LANE_LIMIT}),add(txn.lanes),div({LANE_LIMIT})
 """
 """Chooses the task of a request that may reuse a connection. For the others, the kernel does.
 
-The lanes take turns, because random choices would need many more connections. Each round starts at another
-lane, so that a repeating sequence of requests doesn't tie a page to one task.
+The lanes take turns, because random choices would need many more connections. The order shifts, so that a
+repeating sequence of requests doesn't tie a page to one task. A shift can pick lanes that are still busy, which
+costs connections, so n lanes shift only after n rounds.
 """
 _LEAVE_LANE = f"""  http-request set-dst ipv4({LOOPBACK}) if {{ dst {LANE_SUBNET} }}
   http-request set-dst dst,regsub(^127.[0-9]+,127.77) if {{ dst {SEAT_RANGE} }}
@@ -301,8 +302,7 @@ frontend web
   http-request set-var(txn.normalized) str({INVALID_PATH}),set-var(txn.path) if {_NON_CANONICAL}
   http-request set-var(txn.path) {_CANONICAL_PATH} if {was_non_canonical}
   http-request set-var(txn.path) str({INVALID_PATH}) if {was_non_canonical} {{ var(txn.path) -m reg '(^|/)[.][.](/|$)' }}
-  http-request set-var(txn.host) req.fhdr(host),field(1,:),field(1,/),lower,rtrim(.)
-  http-request set-var(txn.site) var(txn.host),{site}
+  http-request set-var(txn.site) req.fhdr(host),field(1,:),field(1,/),lower,rtrim(.),set-var(txn.host),{site}
   http-request set-var(txn.site) var(txn.host),regsub(^[^.]*,*),{site} unless {{ var(txn.site) -m found }}
   http-request return status 200 content-type text/plain lf-string "{key_auth}" if {is_token} !{is_plain}
   http-request set-var(txn.port) var(txn.site),field(1,:{RULES_MARKER}{OPTIONS_MARKER}{REDIRECT_MARKER}),add(0)
@@ -312,13 +312,13 @@ frontend web
   http-request set-var(txn.since) date(0,ms)
   http-request del-header '^({_PROXY_HEADERS})$' -m reg unless {trusted}
   http-request set-var(txn.variant) str({_HALF_CLOSE_SUFFIX}) if {_MAY_HALF_CLOSE}
-  http-request del-header Connection unless {{ req.hdr(upgrade) -m found }}
+  http-request del-header Connection
+  http-request set-header Connection close if {{ rand({_AVG_REUSE}) eq 0 }}
   http-request set-header Connection upgrade if {{ req.hdr(upgrade) -m found }}
   http-request set-header X-Forwarded-For %[src]
   http-request set-header X-Forwarded-Host %[req.fhdr(host)] unless {trusted} {{ req.fhdr(x-forwarded-host) -m len 1: }}
 {_render_forwarded_port(trusted)}  http-request set-header X-Forwarded-Proto %[var(txn.scheme)]
   http-request set-header X-Real-IP %[src]
-  http-request set-header Connection close if {{ rand({_AVG_REUSE}) eq 0 }} !{{ req.hdr(upgrade) -m found }}
   http-request set-dst ipv4(127.0.0.1)
   http-request set-dst-port var(txn.port)
   http-request set-log-level notice
@@ -455,8 +455,8 @@ def _render_response_rules() -> str:
     is_generated = f"{{ res.hdr({_GENERATED_HEADER}) -m found }}"
     return f"""{_IF_LUA}  http-response lua.answer if {{ var(txn.edits_response) -m found }}
 .endif
-  http-response set-header Cache-Control no-store if {is_generated}
 {MARK_EVENT_STREAM}{_render_accounting("http-response", "status")}{_render_sampling()}  http-response allow if {{ status lt 400 }}
+  http-response set-header Cache-Control no-store if {is_generated}
   http-response set-var(txn.cause) str(proxy) if {is_generated}
   http-response del-header {_GENERATED_HEADER}
   http-after-response set-var(res.count) sc_inc_gpc0(0) if {is_uncounted} {{ status 401:499 }}
