@@ -138,14 +138,14 @@ async def test_a_client_with_a_cookie_stays_with_its_task_through_every_node_unt
         assert (await asked(world, one.host, "-b", jar)).keys() == {after}
 
 
-async def browse(client: Host, node: Host, *flags: str, times: int = 60) -> set[str]:
-    """Return the tasks that answer on one kept-alive connection. Every request must succeed."""
+async def browse(client: Host, node: Host, *flags: str, times: int = 60, every: int = 1) -> set[str]:
+    """Return the tasks that answer every nth request on one kept-alive connection. All must succeed."""
     options = curl_flags("-H", "Host: app.example.org", *flags)
     urls = f"http://{node.address}/[1-{times}]"
     output = await asyncio.to_thread(client.run, "curl", "-s", "-m", str(WAIT_TIMEOUT), *options, urls)
     tasks = re.findall(r'"task": "([^"]*)"', output)
     assert len(tasks) == times, output[-500:]
-    return set(tasks)
+    return set(tasks[::every])
 
 
 async def test_kept_alive_requests_follow_each_change_of_tasks(cluster: Rig) -> None:
@@ -161,6 +161,8 @@ async def test_kept_alive_requests_follow_each_change_of_tasks(cluster: Rig) -> 
                     await cluster.set_ready(task, ready=ready)
                     for node in (one, two):
                         assert await browse(world, node.host) == everyone - (set() if ready else {task.id})
+            # A page with two assets takes as many requests as there are tasks.
+            assert await browse(world, one.host, times=360, every=3) == everyone
             await one.stop()
             assert await browse(world, one.host) == everyone
             await one.start()

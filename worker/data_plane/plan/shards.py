@@ -107,11 +107,9 @@ def diff_maps(before: Mapping[K, V], after: Mapping[K, V]) -> tuple[dict[K, V], 
         return {}, ()
     pairs: Iterable[tuple[Mapping[K, V], Mapping[K, V]]] = ((before, after),)
     if type(before) is ShardedMap and type(after) is ShardedMap and len(before.shards) == len(after.shards):
-        left, right = before.shards, after.shards
-        if len(left) == 1:
-            pairs = ((left[0], right[0]),)
-        else:
-            pairs = [(left[at], right[at]) for at in compress(range(len(left)), map(is_not, left, right))]
+        pairs = compress(
+            zip(before.shards, after.shards, strict=True), map(is_not, before.shards, after.shards)
+        )
     changed: dict[K, V] = {}
     removed: tuple[K, ...] = ()
     for old, new in pairs:
