@@ -261,7 +261,8 @@ class SandboxTables:
             pid, namespace = namespaces[task_id]
             try:
                 managed = self._open(task_id, pid, namespace)
-                if self._applied.get(task_id) is rules and not recheck:
+                if self._applied.get(task_id, _NO_RULES).table is rules.table and not recheck:
+                    self._applied[task_id] = rules
                     continue
                 if inherited := self._inherited.pop(task_id, None):
                     generation = managed.ruleset.read_generation()

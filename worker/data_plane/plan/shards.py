@@ -2,7 +2,7 @@
 
 The items of a large map are spread over a fixed number of dicts. An update copies only the affected shards,
 and a diff skips the shards that two maps share. A change therefore costs about the same with ten items as
-with ten thousand.
+with ten thousand. A diff against a map's direct parent compares only the keys of that update.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -20,18 +20,23 @@ _MAX_UNSHARDED_SIZE = 48
 class ShardedMap(Mapping[K, V]):
     """An immutable, copy-on-write map. Iteration order is unspecified, and values must not be None."""
 
-    __slots__ = ("shards", "size")
+    __slots__ = ("parent", "shards", "size", "token", "touched")
 
     def __init__(self, items: Mapping[K, V] | None = None) -> None:
         self.shards: tuple[dict[K, V], ...] = _split(dict(items or ()))
         self.size = len(items or ())
+        self.token = object()
+        self.parent: object = None
+        """The token of the map that this one was derived from. A reference would keep all ancestors alive."""
+        self.touched: Collection[K] = ()
+        """The keys that may differ from the parent's."""
 
     def with_changes(self, items: Mapping[K, V], removed: Iterable[K] = ()) -> "ShardedMap[K, V]":
         """Return a copy with the `removed` keys deleted and `items` set, or this map if both are empty."""
         if not items and not removed:
             return self
         original, size = self.shards, self.size
-        shards, count = list(original), len(original)
+        shards, count, touched = list(original), len(original), list(items)
         for key in removed:
             index = hash(key) % count
             if key in shards[index]:
@@ -40,6 +45,7 @@ class ShardedMap(Mapping[K, V]):
                     shards[index] = original[index].copy()
                 del shards[index][key]
                 size -= 1
+                touched.append(key)
         for key, value in items.items():
             index = hash(key) % count
             if shards[index] is original[index]:
@@ -48,6 +54,7 @@ class ShardedMap(Mapping[K, V]):
             shards[index][key] = value
         result: ShardedMap[K, V] = ShardedMap.__new__(ShardedMap)
         result.shards, result.size = _split(shards[0]) if count == 1 else tuple(shards), size
+        result.token, result.parent, result.touched = object(), self.token, touched
         return result
 
     def __getitem__(self, key: K) -> V:
@@ -107,6 +114,8 @@ def diff_maps(before: Mapping[K, V], after: Mapping[K, V]) -> tuple[dict[K, V], 
         return {}, ()
     pairs: Iterable[tuple[Mapping[K, V], Mapping[K, V]]] = ((before, after),)
     if type(before) is ShardedMap and type(after) is ShardedMap and len(before.shards) == len(after.shards):
+        if after.parent is before.token:
+            return _diff_from_parent(before, after)
         pairs = compress(
             zip(before.shards, after.shards, strict=True), map(is_not, before.shards, after.shards)
         )
@@ -120,6 +129,18 @@ def diff_maps(before: Mapping[K, V], after: Mapping[K, V]) -> tuple[dict[K, V], 
         if kept != len(old):
             removed += tuple(filterfalse(new.__contains__, old))
     return changed, removed
+
+
+def _diff_from_parent(parent: ShardedMap[K, V], child: ShardedMap[K, V]) -> tuple[dict[K, V], tuple[K, ...]]:
+    changed, removed, count = {}, [], len(child.shards)
+    for key in child.touched:
+        index = hash(key) % count
+        value = child.shards[index].get(key)
+        if value is None:
+            removed.append(key)
+        elif value is not parent.shards[index].get(key):
+            changed[key] = value
+    return changed, tuple(removed)
 
 
 def diff_keys(before: Collection[K], after: Collection[K]) -> tuple[list[K], Collection[K]]:

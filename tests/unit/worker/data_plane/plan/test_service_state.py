@@ -174,7 +174,8 @@ def test_sharded_map_behaves_like_a_dict(items, changes, removed, padding):
     expected = {key: value for key, value in items.items() if key not in removed} | changes
     assert (dict(before), dict(after), len(after)) == (items, expected, len(expected))
     assert after == ShardedMap(expected) == expected
-    changed, gone = diff_maps(before, after)
-    assert changed == dict(expected.items() - items.items())
-    assert set(gone) == items.keys() - expected.keys()
+    for child_or_grandchild in (after, before.with_changes({}, removed).with_changes(changes)):
+        changed, gone = diff_maps(before, child_or_grandchild)
+        assert changed == dict(expected.items() - items.items())
+        assert sorted(gone) == sorted(items.keys() - expected.keys())
     assert set(diff_keys(before, after)[0]) == expected.keys() - items.keys()
