@@ -66,6 +66,14 @@ def ask_git(
     return _run(root, ("-C", directory, *trust, *arguments), stdin, timeout)
 
 
+def ask_exported_repository(directory: str, *arguments: str, timeout: float) -> Result:
+    """Ask the repository in `GIT_DIR`, as a push hook sets it. Only a label may rely on the answer."""
+    if not (repository := os.environ.get("GIT_DIR")):
+        return NotARepository()
+    tree = (f"--work-tree={path}",) if (path := os.environ.get("GIT_WORK_TREE")) else ()
+    return _run(directory, ("-C", directory, f"--git-dir={repository}", *tree, *arguments), timeout=timeout)
+
+
 def ask_without_repository(root: str, *arguments: str, stdin: bytes) -> Result:
     """Run a command in an extracted commit, with an empty repository."""
     import tempfile  # noqa: PLC0415 - rarely needed

@@ -9,9 +9,7 @@ import getpass
 import os
 import re
 
-from shoal.deploy.git_query import (
-    ask_git,
-)
+from shoal.deploy.git_query import NotARepository, ask_exported_repository, ask_git
 from shoal_common.api.stacks.origins import Origin, clean_origin
 
 _GIT_TIMEOUT = 5.0
@@ -59,4 +57,6 @@ def _may_have_own_filters(directory: str) -> bool:
 
 def _read_git(directory: str, *arguments: str, runs_filters: bool = False) -> str | None:
     result = ask_git(directory, *arguments, timeout=_GIT_TIMEOUT, runs_filters=runs_filters)
+    if isinstance(result, NotARepository):
+        result = ask_exported_repository(directory, *arguments, timeout=_GIT_TIMEOUT)
     return result.decode(errors="replace") if isinstance(result, bytes) else None

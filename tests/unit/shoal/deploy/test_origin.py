@@ -106,3 +106,16 @@ def test_standard_lfs_filter_does_not_hide_the_state(checkout):
     git(checkout, "config", "filter.lfs.clean", "git-lfs clean -- %f")
     git(checkout, "config", "filter.lfs.required", "true")
     assert read_origin(str(checkout)).is_dirty is False
+
+
+def test_hook_of_a_bare_repository_supplies_the_commit_unless_there_is_a_checkout(
+    checkout, tmp_path_factory, monkeypatch
+):
+    head, other = commit(checkout, "Add search"), tmp_path_factory.mktemp("other")
+    (other / "compose.yaml").touch()
+    other_head = commit(other, "Another project")
+    git(checkout, "config", "core.bare", "true")
+    monkeypatch.setenv("GIT_DIR", str((checkout / ".git").rename(other / "app.git")))
+    monkeypatch.setenv("GIT_WORK_TREE", str(checkout))
+    assert read_origin(str(checkout)) == Origin(commit=head, subject="Add search", is_dirty=False, user="ann")
+    assert read_origin(str(other)).commit == other_head
