@@ -77,11 +77,11 @@ def check_container_names(snapshot: Snapshot, scope: Scope, after: Service) -> N
             )
 
 
-def find_generating_stack(snapshot: Snapshot, name: str) -> str:
-    """Return the deployed or assigned stack whose replica could get this name, or ""."""
-    patterns = get_stack_patterns(snapshot.cluster)
+def find_generating_stack(snapshot: Snapshot, name: str, own: str) -> str:
+    """Return the stack whose replica could get this name, or "". Only `own` may be new and unassigned."""
+    named = (own, *get_stack_patterns(snapshot.cluster))
     for stack in _iter_prefixes(name):
-        is_known = stack in patterns or stack in snapshot.stacks or snapshot.services_of_stack(stack)
+        is_known = stack in named or stack in snapshot.stacks or snapshot.services_of_stack(stack)
         if is_known and _GENERATED_SUFFIX.fullmatch(name, len(stack)):
             return stack
     return ""
@@ -177,13 +177,14 @@ def _is_reserved(snapshot: Snapshot, service: Service, name: str, is_own: Callab
         return True
     if _ID_PREFIX.fullmatch(name):
         return any(key.startswith(name) for key in chain(snapshot.services, snapshot.tasks))
-    stack = "" if _is_generated(snapshot, service, name) else find_generating_stack(snapshot, name)
+    own = get_object_stack(snapshot.cluster, service)
+    stack = "" if _is_generated(snapshot, service, name) else find_generating_stack(snapshot, name, own)
     return bool(stack) and not is_own(stack)
 
 
 def _rank(snapshot: Snapshot, service: Service, name: str) -> int:
     """Return the strength of a member's claim. `shop-db-1` is a replica of `shop`, not one of `shop-db`."""
     stack = get_object_stack(snapshot.cluster, service)
-    if _is_generated(snapshot, service, name) or find_generating_stack(snapshot, name) in ("", stack):
+    if _is_generated(snapshot, service, name) or find_generating_stack(snapshot, name, stack) in ("", stack):
         return len(stack) if stack in _iter_prefixes(name) else 0
     return 0

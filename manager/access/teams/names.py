@@ -20,6 +20,7 @@ from manager.access.teams.scope import (
     is_shared_network,
     is_stack_owner,
     match_stack_name,
+    resolve_stack,
 )
 from manager.store.snapshot import Snapshot
 from manager.web import routes as web_routes
@@ -68,6 +69,7 @@ def find_shadowing_names(
     Existing names are exempt, because an administrator may have added them.
     """
     existing = set() if before is None else set(_iter_dns_names(snapshot, before.spec))
+    own = resolve_stack(snapshot.cluster, spec.name, spec.labels)
     for network_id, kind, name in _iter_dns_names(snapshot, spec):
         network, literal = snapshot.networks[network_id], _SAFE_PLACEHOLDER.sub("-", name)
         if (network_id, kind, name) in existing or not _is_shared_with_other_teams(snapshot, scope, network):
@@ -82,7 +84,7 @@ def find_shadowing_names(
                 "dotted_name", f"{subject} contains a dot, so it would shadow that DNS name for other teams"
             )
         elif _is_foreign_name(snapshot, scope, literal.lower()) or (
-            (stack := find_generating_stack(snapshot, literal.lower())) and not scope.can_modify(stack)
+            (stack := find_generating_stack(snapshot, literal.lower(), own)) and not scope.can_modify(stack)
         ):
             yield Violation("foreign_name", f"{subject} belongs to another team")
 

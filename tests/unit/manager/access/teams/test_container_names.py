@@ -127,3 +127,14 @@ def test_container_label_cannot_name_another_stack(label):
 def test_replica_name_of_another_stack_is_no_alias_on_a_shared_network():
     with raises_code(Forbidden, "restricted_option", reason="foreign_name"):
         ask(swarm(), "ann", with_alias("bank-db-1"))
+
+
+def test_first_deployment_can_use_its_own_replica_names():
+    """The name also looks like a replica of `shop`, but the longer stack wins even before it exists."""
+    previews = Team(name="previews", stacks=("shop-*",), members={"pat": TeamRole.DEPLOY})
+    name = "shop-pr-14-node-1"
+    spec = define("shop-pr-14_web", name).spec
+    networks = (NetworkAttachmentConfig(target="w-all", aliases=(name,)),)
+    spec = replace(spec, task_template=replace(spec.task_template, networks=networks))
+    snapshot = ask(swarm(SHOP, previews), "pat", made(spec))
+    assert may_use_name(snapshot, snapshot.services["new"], name)
