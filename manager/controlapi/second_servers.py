@@ -99,10 +99,16 @@ def _list_existing(snapshot: Snapshot, stack: str) -> set[frozenset[str]]:
 
 
 def _build_error(pair: ServerPair, running: str) -> Conflict:
+    verb, remedy = "runs", ""
+    if not pair.is_certain:
+        verb, remedy = (
+            "may run",
+            ". If it is a tool from another file, add that file with -f, or -c for a stack",
+        )
     return Conflict(
-        f"{running} runs a database on {describe_volume(pair.directory.source)}, and a second server would "
+        f"{running} {verb} a database on {describe_volume(pair.directory.source)}, and a second server would "
         "corrupt it. If you renamed the service, remove the old one by adding --remove-orphans, or --prune "
-        "for a stack. If someone else did, update your files",
+        f"for a stack. If someone else did, update your files{remedy}",
         code="volume_in_use",
         volume=pair.directory.source,
         service=min(pair.names - {running}),

@@ -103,3 +103,12 @@ def test_declared_services_come_from_all_documents():
     assert list_declared_services(StackSpec(name="s", text=text)) == {"s_a", "s_b", "s_c"}
     for unknown in ("services: {a: {}, <<: *b}", "services: {a", "[" * 1000):
         assert not list_declared_services(StackSpec(name="s", text=unknown))
+
+
+@with_rig
+async def test_stopped_database_starts_beside_an_unknown_script_if_both_are_declared(rig):
+    script = server("nightly", "/nightly.sh")
+    await start(rig, server("db", replicas=0), script)
+    with pytest.raises(Conflict, match=" -f"):
+        await rig.deploy(server("db"))
+    await rig.deploy(server("db"), script)
