@@ -219,7 +219,7 @@ class NetworkAttachments:
             name = endpoint.network_name
             raise NotFound(
                 f"network {name} not found: it was removed while container {container.name} was stopped. "
-                "Disconnect the container from it, or recreate the container",
+                "Recreate the container. Disconnecting it is enough only if this was not its first network",
                 kind="network",
                 name=name,
             ) from error
