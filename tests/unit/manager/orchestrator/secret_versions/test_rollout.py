@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.deployments.progress import get_service_progress
 from manager.orchestrator.secret_versions.plan import plan_version_gc, plan_version_rollout
 from manager.orchestrator.secret_versions.usage import (
     explain_version_status,
@@ -25,9 +26,10 @@ from shoal_common.api.commands import (
 from shoal_common.api.errors import InvalidArgument, ShoalError
 from shoal_common.api.feature_gates import feature_for_changes
 from shoal_common.api.features import DATA_VERSIONS, FEATURE_LEVEL
-from shoal_common.api.objects import Config, Secret, Task
+from shoal_common.api.objects import Config, Secret, Task, TaskStatus
 from shoal_common.api.secret_references import ConfigReference, FileTarget, SecretReference
 from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.specs import (
     ConfigSpec,
     ContainerSpec,
@@ -359,6 +361,9 @@ def test_a_job_does_not_run_again_for_newer_data(renewing, follows: bool) -> Non
         mode=ServiceMode(replicated_job=ReplicatedJobMode()),
     )
     renewing.ask(CreateService(id="j1", spec=spec))
+    renewing.settle()
+    (task_id,) = renewing.world.now.tasks_of("j1")
+    renewing.world.do(TaskChange(id=task_id, status=TaskStatus(state=TaskState.COMPLETE)))
     before = renewing.world.now.services["j1"].job_status
     renewing.renew(b"two")
     if follows:
@@ -369,6 +374,8 @@ def test_a_job_does_not_run_again_for_newer_data(renewing, follows: bool) -> Non
     assert (job.job_status, job.update_status) == (before, None)
     assert [one.data_version for one in get_file_references(job.spec.task_template)] == [2, 1]
     assert plan_version_rollout(renewing.world.now, ["j1"]).changes == []
+    # A deployment must not wait for a run that never comes.
+    assert get_service_progress(renewing.world.now, "job", "j1", since=0).state is ProgressState.HEALTHY
 
 
 # -- earlier data --------------------------------------------------------------------------------------------
