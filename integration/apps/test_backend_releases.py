@@ -35,6 +35,21 @@ services:
         exec nginx -g 'daemon off;'
     deploy: {placement: {constraints: [node.role==%(role)s]}, update_config: {order: start-first}}
 """
+GUNICORN = """
+  api:
+    image: ${REGISTRY}/python:3.11
+    command: [sh, -c, 'echo "$$CODE" >/tmp/app.py; exec gunicorn --chdir /tmp --bind 0.0.0.0:80 app:app']
+    environment:
+      CODE: |
+        import time
+        time.sleep(3)
+        import %s
+        def app(environ, respond):
+            respond("200 OK", [("Content-Length", "2")])
+            return [b"v%d"]
+    expose: [80]
+    deploy: {placement: {constraints: [node.role==manager]}, update_config: {order: start-first}}
+"""
 CONFIG = "server { listen 80; location /api/ { proxy_pass http://api; } location / { return 200 %s } }\n"
 
 
@@ -42,7 +57,7 @@ CONFIG = "server { listen 80; location /api/ { proxy_pass http://api; } location
 def rig() -> Iterator[Rig]:
     with (
         tempfile.TemporaryDirectory(prefix="apps-") as name,
-        start_rig("back", Path(name), ("nginx",), workers=1) as rig,
+        start_rig("back", Path(name), ("nginx", "python"), workers=1) as rig,
     ):
         yield rig
 
@@ -135,4 +150,21 @@ def test_following_the_advice_of_the_plan_loses_no_request(rig: Rig, project: Pr
             deploy(version, advice)
             wait_for_version(traffic, f"v{version}")
         project.check("rollback")
+        wait_for_version(traffic, "v2")
+
+
+def test_import_error_behind_an_open_port_fails_up_and_the_site_serves(rig: Rig, project: Project) -> None:
+    def deploy(module: str, version: int) -> int:
+        web = SHOP.partition("\n  api:")[0] % {"host": HOST_NAME, "action": "rollback"}
+        project.write(web + GUNICORN % (module, version))
+        done = project.run("up", "-d")
+        print((done.stdout + done.stderr).decode())
+        return done.returncode
+
+    project.write(CONFIG % "one;", "nginx.conf")
+    assert deploy("json", 0) == 0
+    with visit(rig, "/api/", "v0") as traffic:
+        assert deploy("jsno", 1) == 2
+        wait_for_version(traffic, "v0")
+        assert deploy("json", 2) == 0
         wait_for_version(traffic, "v2")

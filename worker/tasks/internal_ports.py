@@ -1,8 +1,8 @@
 """A task's internal ports: those that its image or service exposes, but that no route or published port uses.
 
 An exposed port says little by itself, because a worker often shares the image of an API. So each task reports
-the ones that it has open, and its successor waits for those. The wait ends after `FIRST_PORT_TIMEOUT` without
-an error, since a release may drop a port on purpose.
+the ones that it has open, and its successor must accept a connection on those, as on the port of a route. The
+wait ends after `FIRST_PORT_TIMEOUT` without an error, since a release may drop a port on purpose.
 """
 
 from collections.abc import Set
@@ -27,13 +27,16 @@ class InternalPorts:
         self._image_ports = parse_tcp_ports(container.exposed_ports)
         self._has_health_check = bool(container.health)
 
-    def list_awaited(self, listening: Set[int], elapsed: float) -> tuple[int, ...]:
+    def list_awaited(self, accepting: Set[int], elapsed: float) -> tuple[int, ...]:
         """Return the predecessor's ports that still keep the task from becoming ready for the first time."""
         was_ready = self._recorder.record.status.internal_ports is not None
-        # A daemon restart resets `elapsed`.
-        if was_ready or self._has_health_check or max(elapsed, self._get_age()) >= FIRST_PORT_TIMEOUT:
+        if was_ready or self._has_health_check or self.get_time_left(elapsed) <= 0:
             return ()
-        return tuple(port for port in self._recorder.task.inherited_ports if port not in listening)
+        return tuple(port for port in self._recorder.task.inherited_ports if port not in accepting)
+
+    def get_time_left(self, elapsed: float) -> float:
+        # A daemon restart resets `elapsed`.
+        return FIRST_PORT_TIMEOUT - max(elapsed, self._get_age())
 
     def is_opening(self) -> bool:
         status = self._recorder.record.status

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from msgspec.structs import replace
 
 from shoal_common.aio.clock import align_interval
-from shoal_common.aio.supervise import background
+from shoal_common.aio.supervise import background, wait_first
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.network.port_mismatch import (
     FIRST_PORT_TIMEOUT,
@@ -159,6 +159,7 @@ class PortWatcher:
                 first_seen = now
             elapsed = now - self._started_at
             needed = list_needed_ports(task, recorder.record.status) if self._is_observable else frozenset()
+            accepted &= listeners.ports
             if reason := _explain_closed(needed, listeners):
                 accepted.clear()
             elif routes := needed.intersection(task.route_ports) - accepted:
@@ -170,8 +171,12 @@ class PortWatcher:
                     accepted.add(port)
                 if error is None:
                     continue
-            elif internal and (awaited := internal.list_awaited(listeners.ports, elapsed)):
+            elif internal and (awaited := internal.list_awaited(accepted, elapsed)):
                 recorder.report_unready("", Standby(awaited_ports=awaited))
+                if opened := listeners.ports.intersection(awaited):
+                    accepted.add(port := min(opened))
+                    if await self._accepts_within(internal.get_time_left(elapsed), port, container):
+                        continue
             # A passing health check shows that the task has opened all the ports that it is going to.
             elif container.health or is_ready_by_ports(
                 task.listen_ports,
@@ -207,6 +212,15 @@ class PortWatcher:
 
         async with background(report_delay):
             return await wait_accepted(self._context.sandbox, self._recorder.task, container, port)
+
+    async def _accepts_within(self, seconds: float, port: int, container: ContainerState) -> bool:
+        errors: list[OSError | None] = []
+
+        async def connect() -> None:
+            errors.append(await wait_accepted(self._context.sandbox, self._recorder.task, container, port))
+
+        await wait_first(connect, lambda: self._context.clock.sleep(seconds))
+        return errors == [None]
 
     # -- staying ready ---------------------------------------------------------------------------------------
     async def check(self, is_running: Callable[[], bool]) -> str:

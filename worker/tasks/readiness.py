@@ -177,7 +177,7 @@ def format_connect_error(probe: PortProbe, error: OSError) -> str:
 async def wait_accepted(
     sandbox: Sandbox, task: AssignedTask, container: ContainerState, port: int
 ) -> OSError | None:
-    """Connect to a web server, and wait until its process takes the connection. Return the error, if any.
+    """Connect to a server, and wait until its process takes the connection. Return the error, if any.
 
     The kernel completes connections as soon as a socket listens. Servers such as Gunicorn open it before they
     load the application, which may still fail. No request is sent, so this works with TLS and HTTP/2 as well.

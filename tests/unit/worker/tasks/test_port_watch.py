@@ -397,12 +397,35 @@ async def test_image_ports_are_internal_unless_published(stage: Stage) -> None:
 async def test_successor_is_on_standby_until_it_opens_the_inherited_port(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         stage.ports["t1"] = frozenset({9229})
+        daemon.sandbox.answers[3000] = b""
         await daemon.complete(SUCCESSOR, settle=15)
         status = stage.last("t1")
         assert (status.ready, status.err, status.standby) == (False, "", Standby(awaited_ports=(3000,)))
         del stage.told[:]
         await listen(stage, {3000}, 1.1)
         assert {status.internal_ports for _, status in stage.told if status.ready} == {(3000,)}
+
+
+async def test_successor_waits_a_bounded_time_for_its_process_to_accept(stage: Stage) -> None:
+    async with stage.daemon() as daemon:
+        stage.ports["t1"], daemon.sandbox.unaccepted_ports = frozenset({3000}), {3000}
+        await daemon.complete(SUCCESSOR, settle=FIRST_PORT_TIMEOUT - 2)
+        status = stage.last("t1")
+        assert (status.ready, status.err, status.standby) == (False, "", Standby(awaited_ports=(3000,)))
+        await stage.clock.advance(4)
+        assert (stage.last("t1").ready, stage.last("t1").internal_ports) == (True, (3000,))
+
+
+@pytest.mark.parametrize("stays_open", [True, False])
+async def test_successor_that_resets_the_connection_must_still_listen(stage: Stage, stays_open: bool) -> None:
+    async def reset(*_: object) -> bytes:
+        stage.ports["t1"] = frozenset({3000} if stays_open else ())
+        raise ConnectionResetError
+
+    async with stage.daemon() as daemon:
+        stage.ports["t1"], daemon.sandbox.fetch_response = frozenset({3000}), reset
+        await daemon.complete(SUCCESSOR, settle=1)
+        assert stage.last("t1").ready is stays_open
 
 
 async def test_wait_for_a_dropped_port_is_bounded_across_daemon_restarts(stage: Stage) -> None:
