@@ -188,11 +188,22 @@ def _is_recently_updated(service: Service, at: int) -> bool:
     return not status.completed_at or at - status.completed_at < RECENT_UPDATE_PERIOD
 
 
+def _has_later_release(snapshot: Snapshot, service: Service, since: int) -> bool:
+    """Return True if the stack's latest change came after this time, and was only to other services."""
+    for revision in reversed(snapshot.revisions_of(service.spec.labels.get(STACK_LABEL, ""))):
+        summary = revision.summary
+        if changed := {*summary.created, *summary.updated, *summary.removed, *summary.files}:
+            return revision.created_at > since and service.spec.name not in changed
+    return False
+
+
 def _began_with_update(snapshot: Snapshot, service: Service, history: Reports, at: int) -> bool:
     """Return True if the first requests after the update failed far more often than those before."""
     status = service.update_status
     if status is None or not _is_recently_updated(service, at):
         return False
+    if _has_later_release(snapshot, service, status.started_at):
+        return False  # as with a probation, that release may be what broke the service
     began_at, ended_at = status.started_at / SECOND, (status.completed_at or at) / SECOND
     before, first, later = list[Observation](), list[RequestCounts](), list[RequestCounts]()
     for sample, counts in history:

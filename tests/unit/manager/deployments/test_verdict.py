@@ -170,6 +170,20 @@ async def test_revision_that_breaks_some_paths_is_named_and_is_no_way_back(rig, 
     assert find_rollback_target(rig.snapshot, "shop").number == (2 if case == "broken" else 3)
 
 
+@pytest.mark.parametrize("case", [("v1", "roll_back_stack"), ("v2", "view_requests")])
+@with_rig
+async def test_update_is_not_blamed_after_a_release_of_another_service(rig, case):
+    api, remedy = case
+    async with visited(rig, service("api")) as site:
+        await rig.deploy(web("v2"))
+        await sleep(15)
+        await rig.deploy(service("api", api))
+        await sleep(15)
+        site.paths = ["/", "/probe"]
+        await sleep(30)
+        assert [problem.remediation.code for problem in list_problems(rig)] == [remedy]
+
+
 GOOD = {
     "scanner": ("v2", ["/probe"] * 20, {}),
     "scanner and one broken page": ("500", ["/", "/static", "/static", *["/probe"] * 40], {}),
