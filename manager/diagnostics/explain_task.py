@@ -229,9 +229,12 @@ def _describe_progress(snapshot: Snapshot, task: Task, node: Node | None) -> Ite
     elif task.status.err.startswith(PROCESS_EXITED):
         yield f"waiting for the exit code{_format_node_suffix(node)}: {format_task_error(task.status.err)}"
     elif not task.status.ready:
+        cause = "its readiness check has not passed yet"
+        if task.awaited_ports:
+            cause = f"it has yet to accept a connection on {format_port_list(task.awaited_ports)}"
         yield (
             f"running{_format_node_suffix(node)}, but not ready for traffic: "
-            f"{format_task_error(task.status.err) or 'its readiness check has not passed yet'}"
+            f"{format_task_error(task.status.err) or cause}"
         )
     elif not is_task_node_down(snapshot, task):
         yield f"running{_format_node_suffix(node)}"
