@@ -56,6 +56,23 @@ volumes: {data: {labels: {io.shoal.sticky: "true"}}}
 secrets: {key: {external: true}}
 configs: {settings: {file: settings}}
 """
+FORUM = """
+services:
+  web:
+    image: shoal-lab
+    init: true
+    command: [sh, -c, "${COMMAND}"]
+    secrets: [key]
+    x-shoal: {web: {routes: [forum.example=80], allow: ["${ALLOW}"]}}
+  api:
+    image: shoal-lab
+    init: true
+    command: httpd -f
+    expose: [80]
+    deploy: {update_config: {order: start-first}}
+    x-shoal: {update_no_reserve: true}
+secrets: {key: {file: key}}
+"""
 
 
 def main() -> None:
@@ -72,6 +89,7 @@ def main() -> None:
         add_level_14_objects(first, folder)
         add_level_15_objects(first, folder)
         add_level_16_objects(first, folder)
+        add_level_17_objects(first, folder)
         first.shoal("cluster", "snapshot", "save", str(target / "snapshot"))
         for daemon in cluster.daemons.values():
             daemon.stop()
@@ -328,6 +346,28 @@ def add_level_16_objects(first: Daemon, directory: Path) -> None:
         first.shoal("up", "-p", "ledger", *selection, "--local-files", "--git", f"{checkout.url}#main")
 
 
+def add_level_17_objects(first: Daemon, directory: Path) -> None:
+    """Add an upload quota, stored variables, and a release that is held, with a reserve, for its allowlist."""
+    first.shoal("team", "update", "--limit-images", "2G", "shop")
+    (directory / "forum").mkdir()
+    with chdir(directory / "forum"):
+        Path("compose.yaml").write_text(FORUM)
+        Path("key").write_text("stored key")
+        first.shoal("project", "env", "import", "key")
+        first.shoal("project", "env", "set", "COMMAND=httpd -f", "ALLOW=10.0.0.0/8")
+        first.shoal("up", "--detach")
+        first.shoal(
+            "project", "env", "set", "COMMAND=timeout 30 httpd -f; sleep 100000", "ALLOW=10.97.0.0/16"
+        )
+        first.shoal("up", "--detach")
+        first.shoal("project", "env", "set", "WAITING=Grüße")
+    wait_until(
+        lambda: first.get("/services/forum_web")["UpdateStatus"]["State"] == "paused",
+        what="the release is held",
+        seconds=180,
+    )
+
+
 def unpack(sample: Path, node: str, into: Path) -> Path:
     """The state folder that a node of a sample had."""
     with tarfile.open(sample / f"{node}.tar.xz") as archive:
@@ -357,7 +397,7 @@ def described(snapshot: Snapshot) -> dict[str, list[object]]:
     for kind in KINDS:
         table = {"": snapshot.cluster} if kind == "cluster" else getattr(snapshot, kind)
         found[kind] = msgspec.json.decode(msgspec.json.encode([table[key] for key in sorted(table)]))
-    for kind in ("stacks", "volumes", "certificates", "revisions", "deployments"):
+    for kind in ("stacks", "volumes", "certificates", "revisions", "deployments", "environments"):
         if table := getattr(snapshot, kind):  # the first formats have none
             found[kind] = msgspec.json.decode(msgspec.json.encode([table[key] for key in sorted(table)]))
     if snapshot.secret_history:  # of secrets and configs; the first formats have none
