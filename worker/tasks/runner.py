@@ -58,7 +58,7 @@ from worker.tasks.hostname_address import (
     with_hostname_entry,
 )
 from worker.tasks.hot_reload import reload_task_files
-from worker.tasks.lifecycle import Observations, has_stale_files, next_action
+from worker.tasks.lifecycle import Observations, has_stale_files, next_action, stop_grace_period
 from worker.tasks.port_watch import PortWatcher
 from worker.tasks.readiness import ReadinessProber, ReadinessState
 from worker.tasks.record import StopStage, TaskRecord
@@ -284,6 +284,8 @@ class TaskRunner:
             await self._wakeups.wait_until(lambda _: self.task.is_reserve)
             if is_superseded():
                 await self._wait_drained()
+                # A pause in a streamed response looks idle, and a stopping task would have had this time too.
+                await clock.sleep(stop_grace_period(self.task) / SECOND)
             # A browser's keep-alive connection to a published port would go on showing the old version.
             while is_superseded():
                 await sandbox.close_idle_connections(task_id)

@@ -53,7 +53,8 @@ _DIAG_HEADER = struct.Struct("=BBBxI")
 _DIAG_MESSAGE_SIZE, _DIAG_INFO = 72, 2
 _TCP_INFO = struct.Struct("=24xI16xI4xI88xI")
 """Unacknowledged segments, milliseconds since data was last sent and received, and unsent bytes."""
-_IDLE_MILLISECONDS = 1000
+_IDLE_MILLISECONDS = 100
+"""Short enough that a client that keeps polling is idle between its requests."""
 _SOCKET_ID = struct.Struct("!HH16s16s12x")
 _IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 _TCP_HEADER = struct.Struct("!HHIIBBHHH")

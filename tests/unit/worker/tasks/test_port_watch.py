@@ -462,11 +462,11 @@ async def test_closed_port_counts_at_once_only_with_a_fallback(stage: Stage, has
         assert stage.last("t1").ready is not has_fallback
 
 
-async def test_reserve_keeps_running_and_closes_idle_connections_after_draining(stage: Stage) -> None:
+async def test_reserve_keeps_running_and_closes_idle_connections_after_its_grace_period(stage: Stage) -> None:
     async with stage.daemon() as daemon:
         daemon.sandbox.ports["t1"], daemon.sandbox.connections["t1"] = frozenset({80, 443}), 1
         await daemon.complete(replace(WATCHED, is_reserve=True, drain_timeout=2 * SECOND))
-        await stage.clock.advance(1.5)
+        await stage.clock.advance(1.5 + WATCHED.spec.container.grace / SECOND)
         assert daemon.sandbox.connections
         await stage.clock.advance(2)
         assert (daemon.sandbox.connections, stage.last("t1").ready) == ({}, True)
