@@ -6,13 +6,14 @@ from msgspec.structs import replace
 
 from manager.orchestrator.downgrades import find_downgrades
 from manager.queries.services.secret_versions import get_file_references, with_data_versions
-from manager.queries.stacks.revisions import is_revisioned, unpack_content
+from manager.queries.stacks.revisions import is_blamed, is_revisioned, unpack_content
 from manager.store.snapshot import Snapshot
 from manager.web.access_rules import explain_lost_access
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
-from shoal_common.api.specs import ServiceMode, ServiceSpec
+from shoal_common.api.services.progress import ProgressCode
+from shoal_common.api.specs import STACK_LABEL, ServiceMode, ServiceSpec
 from shoal_common.api.stacks.deployments import (
     REQUEST_CODES,
     Deployment,
@@ -67,6 +68,24 @@ def _check_target(snapshot: Snapshot, deployment: Deployment, target: Revision) 
     if changed <= kept.keys() or kept.keys() - services.keys():
         return RollbackChoice(obstacle="; ".join(kept.values()), is_held=True)
     return RollbackChoice(to=target.number, kept=tuple(kept))
+
+
+def is_repeating_late_failure(snapshot: Snapshot, service: Service) -> bool:
+    """Return True while a deployment brings back a release whose probation the service failed."""
+    name, revisions = service.spec.name, snapshot.revisions_of(service.spec.labels.get(STACK_LABEL, ""))
+    if not revisions or snapshot.deployments[revisions[-1].id].state is not DeploymentState.RUNNING:
+        return False
+    *earlier, current = revisions
+    if current.options.rollback_to or name not in snapshot.deployments[current.id].services:
+        return False
+    for revision in reversed(earlier):
+        deployment = snapshot.deployments[revision.id]
+        is_late = deployment.code in (ProgressCode.CRASH_LOOP, ProgressCode.TASK_UNHEALTHY)
+        if is_late and is_blamed(deployment, name):
+            return service.state_version > revision.version and _is_same_release(revision, current)
+        if deployment.state is DeploymentState.SUCCESSFUL and not revision.options.rollback_to:
+            break
+    return False
 
 
 def _is_same_release(first: Revision, second: Revision) -> bool:

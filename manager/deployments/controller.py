@@ -34,6 +34,7 @@ from shoal_common.api.changes import Change, Put
 from shoal_common.api.errors import ShoalError, StaleSnapshot, Unavailable
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
+from shoal_common.api.services.rollback_decisions import HOLD_CLAUSE
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import Deployment, DeploymentState, describe_kept_databases
 
@@ -249,9 +250,7 @@ class DeploymentController:
             else:
                 return
         elif rollback.obstacle not in status.message:  # a held service may have named it
-            status = replace(
-                status, message=f"{status.message}. Not rolled back, because {rollback.obstacle}"
-            )
+            status = replace(status, message=f"{status.message}{HOLD_CLAUSE} {rollback.obstacle}")
         await self._proposer.propose([Put(object=status, base=status.version), *changes])
 
     async def _clean_up(self, deployment: Deployment) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from manager.deployments.auto_rollback import is_repeating_late_failure
 from manager.deployments.unopened_ports import find_unopened_ports
 from manager.jobs.states import get_active_run, get_effective_mode
 from manager.orchestrator.budget_waits import find_update_wait
@@ -39,9 +40,10 @@ from manager.orchestrator.policies import (
     is_updating,
 )
 from manager.orchestrator.releases.new_checks import prepare_rollback
+from manager.orchestrator.releases.rollback import can_roll_back
 from manager.orchestrator.sidecars import explain_missing_sidecar_tasks, get_sidecar_template
 from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
-from manager.orchestrator.working_version import describe_exit, has_quit, is_routine_exit
+from manager.orchestrator.working_version import PROBATION_PERIOD, describe_exit, has_quit, is_routine_exit
 from manager.queries.availability.disruption import describe_decision
 from manager.queries.availability.readiness_checks import find_trial_failure, get_trial_result, has_trial
 from manager.queries.availability.update_order import is_rolling_back
@@ -59,6 +61,7 @@ from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT, format_po
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.exit_reasons import PROCESS_EXITED, format_task_error
 from shoal_common.api.services.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
+from shoal_common.api.services.rollback_decisions import HOLD_CLAUSE
 from shoal_common.api.services.schedules import RunState
 from shoal_common.api.specs import STACK_LABEL, Mode, replica_count
 from shoal_common.api.states import Availability, TaskState, UpdateState
@@ -424,9 +427,7 @@ def _check_update_status(
         return _fail(progress, failure.code or ProgressCode.ROLLED_BACK, message, failure.task_id)
     if held := get_hold(service):
         reason = held.message if message == status.message else message
-        return _fail(
-            progress, failure.code, f"{reason}. Not rolled back, because {held.error}", failure.task_id
-        )
+        return _fail(progress, failure.code, f"{reason}{HOLD_CLAUSE} {held.error}", failure.task_id)
     if is_paused(service) and failure.code:
         return _fail(progress, failure.code, message, failure.task_id)
     if is_paused(service):
@@ -554,6 +555,10 @@ def _describe_running(
     if not progress.has_reserve and is_access_deferred(snapshot, service):
         message = "waiting for the old tasks to stop, whose access rules still apply"
         return replace(progress, code=str(ProgressCode.AWAITING_OLD_TASKS), message=message)
+    # Any other service is judged only after its deployment, so waiting would delay its rollback.
+    if is_repeating_late_failure(snapshot, service) and can_roll_back(service):
+        progress = replace(progress, min_uptime=PROBATION_PERIOD)
+        healthy_message += ", but must last a minute, because this release failed before"
     return replace(progress, state=ProgressState.HEALTHY, message=healthy_message)
 
 

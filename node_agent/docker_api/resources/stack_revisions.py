@@ -64,6 +64,7 @@ from shoal_common.api.features import DEPLOYMENTS
 from shoal_common.api.ids import id_from_bytes
 from shoal_common.api.objects import DeployedService
 from shoal_common.api.services.progress import ProgressCode, ProgressState
+from shoal_common.api.services.rollback_decisions import HOLD_CLAUSE
 from shoal_common.api.stacks.deployments import DeploymentState, Revision, RevisionOutcome, revision_id
 from shoal_common.api.stacks.origins import Origin, clean_origin
 from shoal_common.api.values import Value
@@ -328,7 +329,7 @@ def revision_to_json(snapshot: Snapshot, revision: Revision) -> Json:
     summary, origin = revision.summary, revision.origin
     outcome, message = get_outcome(snapshot, revision), deployment.message
     if outcome is RevisionOutcome.ROLLED_BACK:
-        message = message.replace(". Not rolled back, because", ". Held at first, because")
+        message = message.replace(HOLD_CLAUSE, ". Held at first, because")
     return {
         "Stack": revision.stack,
         "Revision": revision.number,

@@ -5,6 +5,9 @@ import enum
 from shoal_common.api.ids import Id
 from shoal_common.api.values import Value
 
+HOLD_CLAUSE = ". Not rolled back, because"
+"""Joins a failure's message to the reason for its hold."""
+
 
 class RollbackOutcome(enum.StrEnum):
     KEPT = "kept"

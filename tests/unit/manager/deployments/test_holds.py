@@ -212,6 +212,36 @@ async def test_retry_of_a_held_release_never_succeeds_while_it_keeps_failing(rig
     assert_held(rig, case)
 
 
+@pytest.mark.parametrize("case", [("crash-15", False), ("close-15", False), ("crash-15", True)], ids=str)
+@with_rig
+async def test_retry_of_an_undone_release_never_succeeds_while_it_keeps_failing(rig, case):
+    image, has_flag = case
+    await release_by_default(rig, "v1")
+    for attempt in range(3):
+        await rig.deploy(web(image), rollback_on_failure=has_flag, **DEFAULTS)
+        index = len(rig.states) - 1
+        for _ in range(70):
+            assert await visit(rig, 1) == 0
+            assert not attempt or rig.states[index] != "successful"
+        assert (rig.image("web"), rig.states[index]) == ("v1", "failed")
+
+
+@pytest.mark.parametrize("case", [("v2", "running"), ("v3", "successful")], ids=["retry", "fix"])
+@with_rig
+async def test_only_the_unchanged_retry_of_an_undone_release_takes_a_minute(rig, case):
+    await release(rig, "project", "v2")
+    for _ in range(2):
+        await sleep(25)
+        await rig.report("web")
+    await sleep(20)
+    assert rig.image("web") == "v1"
+    await rig.deploy(web(case[0]))
+    await sleep(50)
+    assert rig.states[-1] == case[1]
+    await sleep(20)
+    assert rig.states[-1] == "successful"
+
+
 @pytest.mark.parametrize("case", ["retry", "fix"])
 @with_rig
 async def test_hold_ends_with_a_retry_after_a_minute_and_with_a_fix_at_once(rig, case):
