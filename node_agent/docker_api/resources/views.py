@@ -9,6 +9,7 @@ from manager.allocator.capacity import get_address_usage
 from manager.diagnostics.explain_service import describe_update_status
 from manager.orchestrator.budget_waits import find_update_wait
 from manager.orchestrator.drift import list_equivalent_versions
+from manager.queries.services.rollback_decisions import get_hold
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.selection import HostCertificate, iter_host_certificates
 from node_agent.docker_api.http.messages import SHOAL_CLIENTS
@@ -187,6 +188,8 @@ def service_to_json(
         result["UpdateStatus"] = _update_status_to_json(
             service.update_status, code, describe_update_status(snapshot, service, at=at)
         )
+        if get_hold(service):
+            result["UpdateStatus"]["Details"]["Held"] = True
     # `JobStatus` and `ServiceStatus` were added in API 1.41.
     if service.job_status is not None and version >= (1, 41):
         result["JobStatus"] = {

@@ -107,7 +107,7 @@ def find_failed_updates(services: Mapping[str, Json], *, hooks_only: bool) -> se
 
 def is_held(service: Json) -> bool:
     status = service.get("UpdateStatus") or {}
-    return status.get("State") == "paused" and "; not rolled back, because" in status.get("Message", "")
+    return bool(status.get("Details", {}).get("Held"))
 
 
 def _get_iteration(item: Json) -> int:
