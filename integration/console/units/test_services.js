@@ -10,6 +10,7 @@ import { createLookup, lackOf, pinned } from "/js/service/images.js";
 import { expiriesOf, hostIn, portOf, waysIn } from "/js/service/path_view.js";
 import { sitesOf } from "/js/service/sites.js";
 import { asideOf, standingOf } from "/js/service/standing.js";
+import { updateOf } from "/js/service/update.js";
 import { byReason } from "/js/service/why_view.js";
 
 export function test_every_word_has_to_be_there_and_one_with_a_minus_must_not() {
@@ -42,6 +43,17 @@ export function test_a_service_stands_as_its_tasks_do() {
   equal(stands(1, "unready"), ["unready", "Running 0/1, 1 not ready"]);
   equal(stands(0), ["off", "Scaled to 0"]);
   equal(stands(2, "serves", "serves", "serves"), ["serves", "Running 3/2"]);
+}
+
+export function test_reserve_is_not_counted_as_stopping() {
+  const tiles = [{ state: "serves" }, { state: "stops", task: { reserve: true } }];
+  equal(standingOf({ Spec: {} }, tiles).text, "Running 1/1, 1 in reserve");
+}
+
+export function test_held_update_has_failed_whatever_its_code() {
+  const status = { State: "paused", Code: "progress_deadline_exceeded", Details: { Held: true } };
+  const { held, failed } = updateOf({ Spec: {}, UpdateStatus: status }, [], new Set(), 0);
+  equal([held, failed], [true, true]);
 }
 
 export function test_clean_exit_is_a_failure_if_status_reports_it() {

@@ -38,6 +38,10 @@ const PLACING = 2000;
 /** Ended tasks that the swarm keeps for each slot by default. More failures cannot be counted. */
 const REMEMBERED = 5;
 
+/** Return the name of a tile's state. A reserve is drawn like a stopping task, but keeps running. */
+export const stateNameOf = ({ state, task }) =>
+  state === "stops" && task?.reserve ? "in reserve" : STATES[state];
+
 export const isTrouble = (tile) => tile.state === "failed";
 export const changes = (tile) =>
   tile.state === "starts" || tile.state === "unready" || tile.state === "stops";
@@ -177,7 +181,7 @@ function saysOf(task, state, failures) {
   return {
     serves: "",
     unready: "not ready",
-    stops: task.reserve ? "in reserve" : "stopping",
+    stops: stateNameOf({ state, task }),
     waits: waitsFor(task.reason),
     unheard: "unknown",
   }[state];

@@ -4,7 +4,7 @@
 import { element } from "../dom.js";
 import { count, plain } from "../words.js";
 import { picture } from "./panel.js";
-import { STATES } from "./tiles.js";
+import { STATES, stateNameOf } from "./tiles.js";
 
 /** The actions for a tile or lane: [key, shown key, text, address]. */
 export function waysOf({ lane, tile }) {
@@ -35,8 +35,8 @@ export function sentenceOf({ lane, tile }, nodeNames) {
   }
   const where = tile.node ? `on ${nodeNames.get(tile.node) ?? tile.node}: ` : "";
   const reason = tile.says.includes(tile.reason ?? "") ? "" : `: ${tile.reason}`;
-  const says = tile.says !== STATES[tile.state] && !reason.includes(tile.says) ? `, ${tile.says}` : "";
-  return `${where}${STATES[tile.state]}${says}${reason}`;
+  const says = tile.says !== stateNameOf(tile) && !reason.includes(tile.says) ? `, ${tile.says}` : "";
+  return `${where}${stateNameOf(tile)}${says}${reason}`;
 }
 
 export function createTold() {

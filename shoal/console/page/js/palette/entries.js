@@ -3,7 +3,7 @@
 // An entry is {kind, name, more, address, press}. `press`: the names of a button on that page. It is only
 // pressed if it asks before it acts.
 
-import { STATES, tilesOf } from "../map/tiles.js";
+import { stateNameOf, tilesOf } from "../map/tiles.js";
 import { waysOf } from "../map/told.js";
 import { nodeName } from "../model.js";
 import { addressOf as nodeAddress, nameOf, roleOf } from "../nodes/standing.js";
@@ -171,7 +171,7 @@ export function entriesOf(now, pages) {
 function taskEntry(now, tile) {
   const name = `${tile.name}${tile.end}`;
   const ways = waysOf({ tile });
-  const more = `${STATES[tile.state]}${tile.node ? ` on ${nodeName(now, tile.node)}` : ""}`;
+  const more = `${stateNameOf(tile)}${tile.node ? ` on ${nodeName(now, tile.node)}` : ""}`;
   return {
     kind: "task",
     name,

@@ -385,6 +385,17 @@ export const goOn = (api, id, main) => ({
   title: "Resume the update",
   act: () => api.post(path`/shoal/services/${id}/continue`),
 });
+export const endHold = (api, id) => ({
+  name: "Resume",
+  ask: () => ({
+    plan: () => ({
+      will: "Stops the previous version, including any reserve. Requests will fail while no new task is ready.",
+      name: "End the hold",
+      danger: true,
+    }),
+    act: goOn(api, id).act,
+  }),
+});
 export const promote = (api, id) => ({
   name: "Promote",
   main: true,

@@ -46,6 +46,7 @@ const VERBS = {
   starts: ["starting", "starting"],
   unready: ["not ready", "not ready"],
   stops: ["stopping", "stopping"],
+  reserve: ["in reserve", "in reserve"],
 };
 
 /** Return "The task", "Both tasks" or "All 3 tasks". */
@@ -62,7 +63,8 @@ export const asideOf = ({ state, many }) => `${many || ""} ${ofMany(many || 1, S
 export function standingOf(service, tiles, tasks = [], status = undefined) {
   const mode = service.Spec.Mode ?? {};
   const present = tiles.filter((tile) => tile.state !== "stops");
-  const of = (state) => tiles.filter((tile) => tile.state === state).length;
+  const groupOf = ({ state, task }) => (state === "stops" && task?.reserve ? "reserve" : state);
+  const of = (state) => tiles.filter((tile) => groupOf(tile) === state).length;
   if (mode.ReplicatedJob || mode.GlobalJob || service.Shoal?.Runs) {
     return jobOf(service, mode, present, tasks, of);
   }

@@ -2,7 +2,13 @@
 
 import { legacyUpdateCode } from "../legacy.js";
 
-const FAILURES = new Set(["task_failed", "pre_start_failed", "error_rate_exceeded"]);
+const FAILURES = new Set([
+  "task_failed",
+  "crash_loop",
+  "task_unhealthy",
+  "pre_start_failed",
+  "error_rate_exceeded",
+]);
 
 /** True if a failed task, a pre-start hook or HTTP errors stopped the update. */
 export const isFailure = (code, message) => FAILURES.has(code ?? legacyUpdateCode(message));
@@ -14,8 +20,8 @@ const EACH = 30;
 export const slotOf = ({ id, task }) => task.slot || task.node || id;
 
 /**
- * Return undefined for a service without an update to show, else {state, back, failed, message, total, done,
- * batches, batch, of, left}.
+ * Return undefined for a service without an update to show, else {state, back, held, failed, message, total,
+ * done, batches, batch, of, left}.
  * `state`: "runs", "paused" or "over". `back`: true for a rollback.
  * `batches`: lists of "done", "failed", "now" and "next", for each task or, above 30 tasks, for each batch.
  * `left`: the remaining milliseconds, if they can be estimated.
@@ -40,10 +46,12 @@ export function updateOf(service, tiles, fresh, now) {
   const atOnce = config.Parallelism ?? 1;
   const size = Math.min(atOnce || total, total) || 1;
   const since = now - Date.parse(status.StartedAt);
+  const held = Boolean(status.Details?.Held);
   return {
     state,
     back,
-    failed: state === "paused" && isFailure(status.Code, status.Message),
+    held,
+    failed: held || (state === "paused" && isFailure(status.Code, status.Message)),
     message: status.Message ?? "",
     total,
     done,

@@ -5,7 +5,7 @@ import { element } from "../dom.js";
 import { picture } from "../map/panel.js";
 import { mayDeploy } from "../rights.js";
 import { count, lasting, plain } from "../words.js";
-import { backTo, goOn, pause, promote } from "./acts.js";
+import { backTo, endHold, goOn, pause, promote } from "./acts.js";
 import { RESTARTED, differences, imageOf, summary } from "./differences.js";
 import { renew } from "./rows.js";
 
@@ -63,7 +63,8 @@ export function createUpdateView({ api, id, model }) {
         runs: aim,
         paused:
           `${update.back ? "Rollback" : updateOf(service)} ` +
-          `${failed ? "failed" : canaries?.Tried ? "awaiting promotion" : "paused"}`,
+          `${failed ? "failed" : canaries?.Tried ? "awaiting promotion" : "paused"}` +
+          (update.held ? ", and is held" : ""),
         over: "Last update rolled back",
       }[update.state];
       renew(title, [head, failed], () => [failed && picture("failed"), element("bdi", {}, plain(head))]);
@@ -91,7 +92,7 @@ export function createUpdateView({ api, id, model }) {
           .map((text) => element("p", { class: "soft" }, plain(text))),
         ...summary(found).map((line) => element("div", {}, plain(line))),
       ]);
-      renew(buttons, [update.state, update.back, failed, canaries, service.PreviousSpec], () =>
+      renew(buttons, [update.state, update.back, update.held, failed, canaries, service.PreviousSpec], () =>
         deeds(choicesOf(service, update, failed, tasks), mayDeploy(service.Spec)),
       );
     },
@@ -102,6 +103,7 @@ export function createUpdateView({ api, id, model }) {
       service.PreviousSpec &&
       !update.back &&
       backTo({ api, id, model, spec: service.PreviousSpec, main: failed, tasks });
+    if (update.held) return [back, endHold(api, id)];
     if (service.Shoal?.Canaries?.Tried) return [promote(api, id), back];
     if (update.state === "runs" && service.Shoal?.Canaries) return [promote(api, id), pause(api, id), back];
     if (update.state === "runs") return [pause(api, id), back];

@@ -1,7 +1,7 @@
 // Content that the cells of several tables share.
 
 import { element } from "../dom.js";
-import { STATES } from "../map/tiles.js";
+import { stateNameOf } from "../map/tiles.js";
 import { plain, shortened, when } from "../words.js";
 import { badge } from "./badge.js";
 
@@ -83,19 +83,22 @@ export const timeColumn = (key, title) => ({
     time && element("span", { class: "soft", title: new Date(time.at).toString() }, time.text),
 });
 
-/** @typedef {{state: keyof typeof STATES, since: string, role: string, details: string[]}} TaskStatus */
+/** @typedef {keyof typeof import("../map/tiles.js").STATES} TaskState */
+/** @typedef {{state: TaskState, name: string, since: string, role: string, details: string[]}} TaskStatus */
 
 /**
  * Return the row data for `TASK_STATUS_COLUMN`.
- * @param {{state: keyof typeof STATES, says?: string, reason?: string, task?: {role?: string}}} tile
+ * @param {{state: TaskState, says?: string, reason?: string, task?: {role?: string}}} tile
  * @param {string} since
  * @returns {TaskStatus}
  */
 export function getTaskStatus({ state, says = "", reason = "", task }, since) {
-  const summary = state === "serves" || says === STATES[state] || reason.includes(says) ? "" : says;
+  const name = stateNameOf({ state, task });
+  const summary = state === "serves" || says === name || reason.includes(says) ? "" : says;
   // No task event follows when a node goes down, so the last known role may be out of date.
   const role = state === "unheard" ? "" : (task?.role ?? "");
-  return { state, since, role, details: [summary, summary.includes(reason) ? "" : reason].filter(Boolean) };
+  const details = [summary, summary.includes(reason) ? "" : reason].filter(Boolean);
+  return { state, name, since, role, details };
 }
 
 /** @type {import("./table.js").Column<{status: TaskStatus}>} */
@@ -104,9 +107,9 @@ export const TASK_STATUS_COLUMN = {
   title: "Status",
   class: "status",
   sortBy: ({ status }) => Object.keys(TASK_TONES).indexOf(status.state),
-  cell: ({ status: { state, since, role, details } }) => [
+  cell: ({ status: { state, name, since, role, details } }) => [
     role in ROLE_TONES && [badge(ROLE_TONES[role], role), " "],
-    badge(TASK_TONES[state], STATES[state]),
+    badge(TASK_TONES[state], name),
     " ",
     element("span", { class: "soft" }, since),
     details.map(note),
