@@ -234,6 +234,10 @@ class Restic:
         return [entry for entry, _ in self._backups.values() if volume in ("", entry.volume)]
 
     async def find(self, store, swarm, volume, backup_id):
+        if backup_id not in self._backups:
+            raise EngineError(
+                f"backup {backup_id} not found", code="not_found", kind="backup", name=backup_id
+            )
         return self._backups[backup_id][0]
 
     async def estimate_restore_size(self, store, entry):
