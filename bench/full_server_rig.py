@@ -19,6 +19,8 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 
 from bench.daemon_costs import use_compiled_modules
+from manager.store.snapshot import MAX_AUDIT_RECORDS, MAX_TRACKED_REQUESTS
+from node_agent.docker_api.resources.event_log import MAX_TASK_EVENTS
 from testkit import api_client
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import run
@@ -88,6 +90,26 @@ class FullServer:
         with ThreadPool(8) as pool:
             pool.map(self.deploy, range(self.projects, projects), chunksize=1)
         self.projects = projects
+
+    def fill_histories(self, share: float = 1) -> None:
+        """Write at least this share of the bounded histories of request IDs, audit records and events.
+
+        A removal records two request IDs. Tasks that fit no node have events, but cost the engine nothing.
+        """
+        for _ in range(round(share * max(MAX_TRACKED_REQUESTS, MAX_AUDIT_RECORDS) / 2)):
+            self._request("POST", "/configs/create", {"Name": "filler", "Data": "eA=="})
+            self._request("DELETE", "/configs/filler")
+        template = {"ContainerSpec": {"Image": IMAGE}, "Placement": {"Constraints": ["node.role==worker"]}}
+        spec = {"Name": "filler", "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": 20}}}
+        for _ in range(round(share * MAX_TASK_EVENTS / (2 * 20))):
+            self._request("POST", "/services/create", spec)
+            wait_until(lambda: len(self.node.tasks("filler", "pending")) == 20, what="the tasks exist")
+            self._request("DELETE", "/services/filler")
+
+    def _request(self, method: str, target: str, body: object = None) -> None:
+        response = api_client.send_request(self.node, method, target, body)
+        if response.status >= 300:
+            raise api_client.RequestFailed(f"{method} {target}: {response.status} {response.message}")
 
     def deploy(self, number: int) -> None:
         """Create a project, or change one variable of its web service."""

@@ -4,6 +4,8 @@
 
 Visitors of an untouched project use its hostname, a published port and a lasting connection, each over IPv4 and
 IPv6. The run has three periods. After each one, the daemon is restarted twice, with SIGKILL and with SIGTERM.
+A bounded history looks like a leak until it is full, so the stored ones are filled first. Cheap writes
+before each operation then keep replacing their contents, and take the Raft log through its compactions.
 
 The run continues after a failure. The exit status is 1 if a request or an operation failed, or if the daemon's
 memory or open files still grew at the end of a period. The daemon's log is kept in build/.
@@ -20,6 +22,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from statistics import median
 
@@ -27,6 +30,7 @@ from bench.engines import add_engine_option, use_engine
 from bench.full_server_rig import DATA_PORTS, IPV6_ADDRESS, WEB_PORTS, FullServer, start_server
 from bench.nodes import say
 from integration.chaos.growth import LIMITS
+from manager.controlapi.revisions import MAX_REVISIONS
 from testkit.cluster_rig import REPOSITORY
 from testkit.traffic import Traffic
 
@@ -34,6 +38,7 @@ PERIODS = 3
 CHANGED_PROJECTS = (1, 2, 3, 4)
 """Few enough that their task histories fill up. Project 0 is the untouched one."""
 REST_SECONDS, DOWNTIME_SECONDS = 10, 5
+MAX_GROWTH_MIB = 1
 LOG = REPOSITORY / "build" / "full_server_soak.log"
 
 
@@ -66,7 +71,7 @@ class Soak:
         self.failures.append(message)
         say("FAILED:", message)
 
-    def _attempt(self, name: str, operation: Callable[[], object]) -> None:
+    def _attempt(self, name: str, operation: Callable[[], object], rest: float = REST_SECONDS) -> None:
         start = time.monotonic()
         try:
             operation()
@@ -74,7 +79,7 @@ class Soak:
         except Exception as error:  # noqa: BLE001 - the rest of the run is still informative
             self._fail(f"{name}: {type(error).__name__}: {error}")
         say(f"{name} took {time.monotonic() - start:.1f} s at load {os.getloadavg()[0]:.0f}")
-        time.sleep(REST_SECONDS)
+        time.sleep(rest)
         self._report_failed_requests()
         if not self._node.is_up:
             self._fail(f"the daemon has exited:\n{self._node.tail()}")
@@ -94,15 +99,24 @@ class Soak:
         self._node.start()
         self._server.deploy(CHANGED_PROJECTS[0])
 
+    def age(self) -> None:
+        """Fill the histories. Then restart, because the memory that this has freed could hide a leak."""
+        self._server.fill_histories()
+        with ThreadPool(len(CHANGED_PROJECTS)) as pool:
+            for _ in range(MAX_REVISIONS):
+                pool.map(self._server.deploy, CHANGED_PROJECTS)
+        self._restart(self._node.stop)
+
     def run_period(self, deadline: float) -> None:
         memory, files = list[float](), list[float]()
         while time.monotonic() < deadline or len(memory) < 3:
+            self._attempt("writes", partial(self._server.fill_histories, 0.05), rest=0)
             self._attempt(*next(self._operations))
             process = Path(f"/proc/{self._node.pid}")
             memory.append(int(re.findall(r"RssAnon:\s*(\d+)", (process / "status").read_text())[0]) / 1024)
             files.append(len(os.listdir(process / "fd")))
             say(f"{memory[-1]:.1f} MiB, {files[-1]} open files")
-        self._check_growth("MiB", memory, LIMITS.resident)
+        self._check_growth("MiB", memory, MAX_GROWTH_MIB)
         self._check_growth("open files", files, LIMITS.files)
         for end in (self._node.kill, self._node.stop):
             self._attempt("restart", partial(self._restart, end))
@@ -146,6 +160,7 @@ def main() -> int:
             stack.callback(shutil.copy, server.node.log, LOG)
             server.fill(options.projects)
             say(options.projects, "projects are running")
+            soak.age()
             for traffic in soak.traffic.values():
                 stack.enter_context(traffic)
             stack.enter_context(server.banning())
