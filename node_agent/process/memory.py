@@ -19,10 +19,11 @@ from shoal_common.aio.clock import Clock
 RELEASE_INTERVAL = 30.0
 FIRST_TRIM_DELAY = 2.0
 """Seconds until startup has freed its buffers, most of which belong to libnftables."""
-MAX_COLLECTED_BLOCKS = 800_000
+MAX_COLLECTED_BLOCKS = 1_000_000
 """Heap size, in Python's allocations, up to which a full collection is too short to cause an election.
 
-A manager reaches it at about 15,000 tasks, where a collection takes about 60 ms.
+A manager needs 800,000 for about 15,000 tasks, where a collection takes about 60 ms. Full histories of
+events, audit records and request IDs take the rest. With them, a server with 50 projects has about 850,000.
 """
 _M_ARENA_MAX = -8
 _LIBC = ctypes.CDLL(None)

@@ -29,7 +29,7 @@ collect_if_cheap()
 assert second() is None
 """
 OLD_CYCLE = """
-import asyncio, gc, weakref
+import asyncio, gc, sys, weakref
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from functools import partial
@@ -48,7 +48,7 @@ async def main():
     store = [object() for _ in range(memory.MAX_COLLECTED_BLOCKS)]
     memory.collect_if_cheap()
     assert discarded() is not None
-    del store
+    del store[900_000 - sys.getallocatedblocks() :]  # as large as a full server's heap
     async with background(partial(memory.release_periodically, clock)):
         while discarded() is not None:
             await clock.advance(memory.RELEASE_INTERVAL)
