@@ -31,6 +31,7 @@ from bench.full_server_rig import DATA_PORTS, IPV6_ADDRESS, WEB_PORTS, FullServe
 from bench.nodes import say
 from integration.chaos.growth import LIMITS
 from manager.controlapi.revisions import MAX_REVISIONS
+from testkit import api_client
 from testkit.cluster_rig import REPOSITORY
 from testkit.traffic import Traffic
 
@@ -39,6 +40,8 @@ CHANGED_PROJECTS = (1, 2, 3, 4)
 """Few enough that their task histories fill up. Project 0 is the untouched one."""
 REST_SECONDS, DOWNTIME_SECONDS = 10, 5
 MAX_GROWTH_MIB = 1
+FILES_PER_TASK = 6
+"""These don't count as growth, because the number of reserve tasks depends on the pace of the run."""
 LOG = REPOSITORY / "build" / "full_server_soak.log"
 
 
@@ -114,8 +117,9 @@ class Soak:
             self._attempt(*next(self._operations))
             process = Path(f"/proc/{self._node.pid}")
             memory.append(int(re.findall(r"RssAnon:\s*(\d+)", (process / "status").read_text())[0]) / 1024)
-            files.append(len(os.listdir(process / "fd")))
-            say(f"{memory[-1]:.1f} MiB, {files[-1]} open files")
+            tasks = len(api_client.get(self._node.engine_socket, "/containers/json"))
+            files.append(len(os.listdir(process / "fd")) - FILES_PER_TASK * tasks)
+            say(f"{memory[-1]:.1f} MiB, {files[-1]} open files besides those of {tasks} tasks")
         self._check_growth("MiB", memory, MAX_GROWTH_MIB)
         self._check_growth("open files", files, LIMITS.files)
         for end in (self._node.kill, self._node.stop):
