@@ -48,7 +48,8 @@ async def main():
     store = [object() for _ in range(memory.MAX_COLLECTED_BLOCKS)]
     memory.collect_if_cheap()
     assert discarded() is not None
-    del store[900_000 - sys.getallocatedblocks() :]  # as large as a full server's heap
+    del store
+    store = [object() for _ in range(900_000 - sys.getallocatedblocks())]  # the heap of a full server
     async with background(partial(memory.release_periodically, clock)):
         while discarded() is not None:
             await clock.advance(memory.RELEASE_INTERVAL)
