@@ -29,7 +29,7 @@ FEW_PROJECTS = 5
 SETTLE_SECONDS = 2
 """How long the daemon's work after an operation still counts toward it."""
 IDLE_SHARE = 0.05
-_INSPECTION = re.compile(rb'msg="(?:Calling|handling) GET .*/containers/[^/ ]+/json')
+_INSPECTION = re.compile(rb'msg="(?:Calling|handling) GET .*/containers/([^/ ]+)/json')
 
 
 class Run:
@@ -74,12 +74,20 @@ class Run:
                 self._record("recovery", recovery, has_blocklist=has_blocklist)
 
     def _measure_up(self, project: int) -> tuple[float, int]:
+        """The reserves of earlier rounds may end meanwhile, so their inspections are counted separately."""
+        reserves = {
+            task["Status"].get("ContainerStatus", {}).get("ContainerID", "").encode()
+            for task in self._node.get("/tasks")
+            if task.get("Shoal", {}).get("Reserve")
+        }
         with (self._node.folder / "data/engine/dockerd.log").open("rb") as log:
             log.seek(0, os.SEEK_END)
             before = self._read_cpu_seconds()
             self._server.deploy(project)
             time.sleep(SETTLE_SECONDS)
-            cpu, inspections = self._read_cpu_seconds() - before, len(_INSPECTION.findall(log.read()))
+            cpu, inspected = self._read_cpu_seconds() - before, _INSPECTION.findall(log.read())
+        inspections = sum(container not in reserves for container in inspected)
+        say(f"{len(inspected) - inspections} inspections of earlier reserves")
         assert inspections, "dockerd's log no longer shows inspections"
         return cpu, inspections
 
