@@ -154,6 +154,11 @@ def test_an_empty_volume_is_not_tied_to_the_node_of_deleted_tasks():
 
 
 @pytest.mark.slow
+def test_status_names_the_services_that_wait_for_a_held_release():
+    assert "1 of 1 seeds passed" in run("--replay=tests/sim/scripts/held-dependency.txt")
+
+
+@pytest.mark.slow
 def test_a_drained_task_serves_until_the_second_update_is_ready():
     output = run("--replay=tests/sim/scripts/drain-between-updates.txt", "--trace")
     ready = re.findall(r"(web\.1\.\w+ v\d+ on h\d: running, desired )running", output)

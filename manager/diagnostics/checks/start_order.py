@@ -49,7 +49,7 @@ def annotate_blocked_services(snapshot: Snapshot, problems: Iterable[Problem], n
             continue
         blocked_note = f"{_describe_waiting(services)} for this dependency"
         context = f"{problem.context}; {blocked_note}" if problem.context else blocked_note
-        yield replace(problem, context=context, is_note=False)
+        yield replace(problem, context=context, blocked_note=blocked_note, is_note=False)
     for dependency, services in blocked.values():
         exists = snapshot.get_by_name(Kind.SERVICE, dependency.name) is not None
         # A missing dependency or a lost node does not resolve without operator action.
