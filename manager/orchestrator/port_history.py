@@ -8,13 +8,14 @@ from collections.abc import Callable, Hashable, Sequence
 
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import list_equivalent_versions
-from manager.queries.availability.update_order import is_rolling_back, is_start_first
+from manager.queries.availability.update_order import get_update_config, is_rolling_back
 from manager.store.cohorts import get_cohort_key
 from manager.store.snapshot import Snapshot
 from manager.web.port_moves import find_task_moves
 from shoal_common.api.features import INTERNAL_PORTS, PORT_HISTORY
 from shoal_common.api.network.port_mismatch import PortHistory, list_declared_ports, list_open_ports
 from shoal_common.api.objects import Service, Task
+from shoal_common.api.specs import START_FIRST
 
 
 def build_port_history(snapshot: Snapshot, service: Service) -> PortHistory | None:
@@ -73,7 +74,9 @@ def _find_internal_ports(
 
     Tasks of the new task's own version know best, so a dropped port delays only the first of them.
     """
-    if not is_start_first(service) or _has_roles(service) or snapshot.feature_level < INTERNAL_PORTS.level:
+    configs = filter(None, (service.spec.update_config, get_update_config(service)))
+    is_start_first = any(config.order == START_FIRST for config in configs)
+    if not is_start_first or _has_roles(service) or snapshot.feature_level < INTERNAL_PORTS.level:
         return ()
     serving = [task for task in tasks if _is_serving(task)]
     known = [task for task in serving if task.status.internal_ports is not None]

@@ -27,7 +27,6 @@ from manager.orchestrator.policies import (
 )
 from manager.queries.availability.readiness_checks import has_trial
 from manager.queries.availability.serving import is_serving
-from manager.queries.availability.update_order import is_start_first
 from manager.queries.services.rollback_decisions import get_hold, is_retrying_hold
 from manager.queries.services.sidecars import is_orphaned_sidecar
 from manager.queries.services.stopped import is_stopped
@@ -65,9 +64,7 @@ def is_routine_exit(snapshot: Snapshot, task: Task) -> bool:
     The slot's earlier versions show whether the service is meant to stay up.
     """
     service = snapshot.services.get(task.service_id)
-    if not _has_finished(task) or service is None or service.job_status is not None:
-        return False
-    if is_server(task, service):
+    if not _has_finished(task) or service is None or service.job_status is not None or takes_traffic(service):
         return False
     earlier = [
         other
@@ -103,7 +100,7 @@ def has_quit(snapshot: Snapshot, task: Task) -> bool:
         return False
     # A process that publishes a port may still be meant to finish, such as a test run with a debugger.
     is_restarted = not allows_clean_exit(get_restart_policy(snapshot.template_of(task).spec, service))
-    return bool(get_allocated_routes(service)) or (is_restarted and is_server(task, service))
+    return bool(get_allocated_routes(service)) or (is_restarted and takes_traffic(service))
 
 
 def has_left_port_unserved(snapshot: Snapshot, task: Task) -> bool:
@@ -125,15 +122,6 @@ def takes_traffic(service: Service) -> bool:
     """Return True if the service has a hostname or a published port."""
     endpoint = service.spec.endpoint_spec
     return bool(get_allocated_routes(service) or (endpoint and endpoint.ports))
-
-
-def is_server(task: Task, service: Service) -> bool:
-    """Return True if the task takes traffic, from outside or as a start-first backend.
-
-    An exposed port alone may be a worker's metrics, or belong to another process in a shared namespace.
-    """
-    # The list is empty if the task closed its ports before it exited.
-    return takes_traffic(service) or (task.status.internal_ports is not None and is_start_first(service))
 
 
 def describe_exit(task: Task) -> str:

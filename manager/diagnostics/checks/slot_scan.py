@@ -14,7 +14,7 @@ from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_updating
 from manager.orchestrator.releases.update_deadline import get_progress_timeout
-from manager.orchestrator.working_version import has_crashed, has_left_port_unserved, has_quit, is_server
+from manager.orchestrator.working_version import has_crashed, has_left_port_unserved, has_quit, takes_traffic
 from manager.queries.storage.volumes import get_pinned_volumes, is_volume_blocked
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
@@ -263,7 +263,7 @@ def _is_crash_looping(snapshot: Snapshot, desired: Task, failed: list[Task], now
     gaps = [later.updated_at - task.updated_at for task, later in pairwise(slow[-CRASH_LOOP_THRESHOLD:])]
     if desired.is_ready and now - desired.state_since > max(1.5 * max(gaps), READINESS_GRACE_PERIOD):
         return False
-    is_noticed = is_server(slow[-1], snapshot.services[desired.service_id]) and gaps[-1] < OUTAGE_WINDOW
+    is_noticed = takes_traffic(snapshot.services[desired.service_id]) and gaps[-1] < OUTAGE_WINDOW
     return len(slow) >= CRASH_LOOP_THRESHOLD or (
         is_noticed and all(has_crashed(snapshot, task) for task in slow)
     )

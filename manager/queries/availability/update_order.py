@@ -31,12 +31,6 @@ def get_update_config(service: Service) -> UpdateConfig:
     return UpdateConfig(parallelism=1) if config is None else config
 
 
-def is_start_first(service: Service) -> bool:
-    """Return True if the service asks for start-first order in its updates, or in its current rollback."""
-    configs = filter(None, (service.spec.update_config, get_update_config(service)))
-    return any(config.order == START_FIRST for config in configs)
-
-
 def should_start_first(snapshot: Snapshot, service: Service, slot: int, node_id: Id = "") -> bool:
     """Return True if an update keeps the slot's old task running until the new one is ready.
 

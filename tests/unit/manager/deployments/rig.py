@@ -89,8 +89,6 @@ class Rig:
         self.held = {"slow"}
         self.outage = ""
         """If set, such as to `crash-2`, every task of an image `v1`, `v2` and so on behaves like that image."""
-        self.internal_ports = None
-        """The exposed ports that every task reports."""
         self.silent = set()
         """Nodes that send no heartbeats."""
         self.cleanups = []
@@ -275,7 +273,6 @@ class Rig:
                         status = replace(status, container=ContainerStatus(container_id=task.id))
                     if status.state.is_terminal:
                         status = replace(status, uptime=self._measure_uptime(task))
-                    status = replace(status, internal_ports=self.internal_ports)
                     changes.append(TaskChange(id=task.id, status=status))
         return changes
 

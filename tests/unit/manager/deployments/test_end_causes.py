@@ -7,9 +7,8 @@ import pytest
 from shoal_common.api.changes import TaskChange
 from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.services import exit_reasons
-from shoal_common.api.specs import SECOND, RestartPolicy, UpdateConfig
+from shoal_common.api.specs import SECOND, RestartPolicy
 from shoal_common.api.states import TaskState, UpdateState
-from tests.remedies import admission
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 
 CAUSES = [code for name, code in vars(exit_reasons).items() if name.startswith("ENDED_")]
@@ -96,25 +95,6 @@ async def test_worker_that_used_to_stay_up_fails_its_release_by_exiting(rig, cas
     await rig.deploy(service("mailer", case), rollback_on_failure=True)
     await sleep(70)
     assert rig.serving("mailer") == ["v1"]
-
-
-@pytest.mark.parametrize(
-    "case",
-    [
-        ("start-first", (8000,), "failed"),
-        ("start-first", (), "failed"),
-        ("start-first", None, "successful"),
-        ("stop-first", (9090,), "successful"),
-    ],
-)
-@with_rig
-async def test_clean_exits_of_a_start_first_backend_are_crashes(rig, case):
-    order, rig.internal_ports, state = case
-    for image, seconds in (("v1", 2), ("exit-30", 75)):
-        await rig.deploy(service("api", image, update_config=UpdateConfig(order=order)))
-        await sleep(seconds)
-    assert rig.states == ["successful", state]
-    assert bool(admission.status(rig.snapshot, at=rig.clock.wall()).problems) == (state == "failed")
 
 
 @with_rig
