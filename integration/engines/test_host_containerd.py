@@ -46,6 +46,9 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
 def service(host: Host) -> Iterator[Containerd]:
     with isolated_containerd(host.command(), namespace="moby") as containerd:
         asyncio.run(load_image(containerd))
+        # The import leaves a temporary index. Collect it now, so that it does not vanish during a test.
+        containerd.ctr("leases", "create", "--id=collect")
+        containerd.ctr("leases", "delete", "--sync", "collect")
         host.run("ln", "-s", str(containerd.socket), str(HOST_CONTAINERD_SOCKET))
         yield containerd
 
