@@ -239,15 +239,20 @@ def test_release_that_hangs_is_rolled_back_or_reported(manager, tmp_path):
         with suppress(RuntimeError):
             return manager.host.run("curl", "-sm3", "-HHost:slow.test", manager.address).strip()
 
+    def wait_for_responses():
+        goal = (tmp_path / "log").read_text().count("good") + 30
+        wait_until(lambda: (tmp_path / "log").read_text().count("good") > goal, what="visitors get responses")
+
     deploy("good", "5%")
     script = f"while sleep 0.5; do curl -sm3 -HHost:slow.test {manager.address} & done"
     with ExitStack() as stack:
         stack.callback(terminate_process, manager.host.start("sh", "-c", script, log=tmp_path / "log"))
-        wait_until(lambda: (tmp_path / "log").read_text().count("good") > 20, what="visitors get responses")
+        wait_for_responses()
         with fails_with("not responding"):
             deploy("hangs", "5%")
         wait_until(lambda: visit() == "good", what="the previous version responds")
 
+        wait_for_responses()  # a release is not blamed for an outage that was reported before it began
         deploy("hangs", "off")
         started_at = time.monotonic()
         (problem,) = wait_until(
@@ -255,6 +260,7 @@ def test_release_that_hangs_is_rolled_back_or_reported(manager, tmp_path):
         )
         print(f"the hang was reported {time.monotonic() - started_at:.0f} s after the deployment ended")
         assert visit() is None
+        assert problem["Cure"]["Code"] == "roll_back_stack"
         with fails_with("slow_web", "gave up"):
             manager.shoal("stack", "status", "slow")
         explanation = manager.shoal("service", "why", "slow_web")
