@@ -82,14 +82,20 @@ def test_a_container_that_had_exited_before_the_stop_starts_again(project: Proje
 
 
 @pytest.mark.soak
-def test_scaling_down_to_a_dead_replica_starts_it_again(project: Project, manager: Daemon) -> None:
-    project("up", "-d", text=f"services: {{web: {QUICK}, scale: 2, network_mode: none}}}}")
+@pytest.mark.parametrize(("volumes", "kept"), [("[/data]", 1), ("[]", 2)])
+def test_scaling_down_to_a_dead_replica_starts_it_again(
+    project: Project, manager: Daemon, volumes: str, kept: int
+) -> None:
+    """The dead replica stays only if it has its own data. Otherwise, the running one does."""
+    project(
+        "up", "-d", text=f"services: {{web: {QUICK}, scale: 2, network_mode: none, volumes: {volumes}}}}}"
+    )
     with pytest.raises(CommandFailed, match="shoal kill docker-web-1"):
         manager.shoal("rm", "--force", "docker-web-1")
     manager.shoal("kill", "docker-web-1")
     manager.wait_running("docker_web", 1)
     assert project("scale", "web=1").endswith("[0]")
-    assert project("exec", "web", "sh", "-c", "hostname; exit 5") == "docker-web-1\n[5]"
+    assert project("exec", "web", "sh", "-c", "hostname; exit 5") == f"docker-web-{kept}\n[5]"
 
 
 @pytest.mark.soak
