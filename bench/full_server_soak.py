@@ -3,12 +3,13 @@
     python -m bench.full_server_soak [--minutes 60] [--projects 50] [--engine 28]
 
 Visitors of an untouched project use its hostname, a published port and a lasting connection, each over IPv4 and
-IPv6. The run has three periods. After each one, the daemon is restarted twice, with SIGKILL and with SIGTERM.
+IPv6. Before and after the measured period, the daemon is restarted twice, with SIGKILL and with SIGTERM.
+Each third of the period must span several compactions of the Raft log, because memory rises and falls with it.
 A bounded history looks like a leak until it is full, so the stored ones are filled first. Cheap writes
 before each operation then keep replacing their contents, and take the Raft log through its compactions.
 
 The run continues after a failure. The exit status is 1 if a request or an operation failed, or if the daemon's
-memory or open files still grew at the end of a period. The daemon's log is kept in build/.
+memory or open files still grew at the end of the period. The daemon's log is kept in build/.
 """
 
 import argparse
@@ -35,7 +36,6 @@ from testkit import api_client
 from testkit.cluster_rig import REPOSITORY
 from testkit.traffic import Traffic
 
-PERIODS = 3
 CHANGED_PROJECTS = (1, 2, 3, 4)
 """Few enough that their task histories fill up. Project 0 is the untouched one."""
 REST_SECONDS, DOWNTIME_SECONDS = 10, 5
@@ -103,12 +103,11 @@ class Soak:
         self._server.deploy(CHANGED_PROJECTS[0])
 
     def age(self) -> None:
-        """Fill the histories. Then restart, because the memory that this has freed could hide a leak."""
+        """Fill the histories. A restart must follow, because the memory that this frees could hide a leak."""
         self._server.fill_histories()
         with ThreadPool(len(CHANGED_PROJECTS)) as pool:
             for _ in range(MAX_REVISIONS):
                 pool.map(self._server.deploy, CHANGED_PROJECTS)
-        self._restart(self._node.stop)
 
     def run_period(self, deadline: float) -> None:
         memory, files = list[float](), list[float]()
@@ -122,6 +121,8 @@ class Soak:
             say(f"{memory[-1]:.1f} MiB, {files[-1]} open files besides those of {tasks} tasks")
         self._check_growth("MiB", memory, MAX_GROWTH_MIB)
         self._check_growth("open files", files, LIMITS.files)
+
+    def restart_twice(self) -> None:
         for end in (self._node.kill, self._node.stop):
             self._attempt("restart", partial(self._restart, end))
 
@@ -168,9 +169,9 @@ def main() -> int:
             for traffic in soak.traffic.values():
                 stack.enter_context(traffic)
             stack.enter_context(server.banning())
-            start = time.monotonic()
-            for period in range(1, PERIODS + 1):
-                soak.run_period(start + 60 * options.minutes * period / PERIODS)
+            soak.restart_twice()
+            soak.run_period(time.monotonic() + 60 * options.minutes)
+            soak.restart_twice()
         soak.summarize()
     return 1 if soak.failures else 0
 
