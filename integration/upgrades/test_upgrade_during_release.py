@@ -71,6 +71,11 @@ def test_task_of_a_trial_serves_until_the_release_is_undone(cluster, site):
             crashes.append("v2")
         return is_undone()
 
+    # During the update's monitor period, a single crash would cause a rollback without a trial.
+    wait_until(
+        lambda: manager.get("/services/shop_web")["UpdateStatus"]["State"] == "completed",
+        what="the update has completed",
+    )
     for _ in range(2):
         site.crash("v2")
     (trial,) = wait_until(lambda: site.list_tasks("v1"), what="the trial runs")
