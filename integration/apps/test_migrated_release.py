@@ -24,7 +24,7 @@ from testkit.waits import wait_until
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(1800)]
 
 ACTIONS = {"plain": "", "control": "pause", "explicit": "rollback"}
-LIFETIME = 30
+LIFETIME, PAUSE = 30, 0.5
 FILES = {
     "Dockerfile": f"FROM {REGISTRY}/django:3\nCOPY . /app\nENV DJANGO_SETTINGS_MODULE=settings PYTHONPATH=/app\n",
     "settings.py": """
@@ -163,17 +163,22 @@ def test_release_stays_unless_a_rollback_was_requested(node: Rig, tmp_path: Path
                     host_name=f"{name}.test",
                     keep_alive_clients=0,
                     one_shot_clients=1,
-                    pause=0.5,
+                    pause=PAUSE,
                 )
             )
             for name in ACTIONS
         }
 
         def measure(name: str, since: float) -> float:
+            """Return the share of the time in which orders succeeded.
+
+            A share of the requests would hide slow failures, because the visitor sends fewer of those.
+            """
             samples = visitors[name].between(since, time.monotonic())
-            placed = sum(sample.body == "placed" for sample in samples)
-            print(f"{name}: {placed} of {len(samples)} orders")
-            return placed / max(len(samples), 1)
+            placed = sum(sample.seconds + PAUSE for sample in samples if sample.body == "placed")
+            total = sum(sample.seconds + PAUSE for sample in samples)
+            print(f"{name}: orders succeeded for {placed:.0f} of {total:.0f} s")
+            return placed / max(total, PAUSE)
 
         run_parallel(lambda name: deploy(name, ADDITIONS), ACTIONS)
         released_at = time.monotonic()
@@ -226,7 +231,7 @@ def test_release_that_migrates_at_startup_is_held(node: Rig, tmp_path: Path) -> 
         host_name="plain.test",
         keep_alive_clients=0,
         one_shot_clients=1,
-        pause=0.5,
+        pause=PAUSE,
     ) as visitor:
         wait_until(
             lambda: manager.problems("rollback_withheld"), what="the release is held", seconds=200, every=2
