@@ -1,11 +1,11 @@
 """Which changes invalidate the result of a part of `make release-check`.
 
-Every file counts, except for other parts' test modules, and for the manual if the part's tests don't read it.
+Every file counts, except for the test code that the part doesn't use, and for the manual if its tests don't read it.
 """
 
 import re
 import subprocess
-from pathlib import PurePath
+from pathlib import Path
 
 LOG = ".release-check"
 _GENERATED = (LOG, "docs/design/testing.md")
@@ -22,6 +22,7 @@ _DIRECTORIES = {
     "test-vm.*": "integration/vm",
 }
 """The directories with each part's tests. Any other part depends on all tests."""
+_TEST_CODE = ("tests", "integration", "bench")
 _READS_MANUAL = r'"docs["/]|\.md"|(testkit|integration)\.(guides|surroundings|transcripts)'
 
 
@@ -30,24 +31,60 @@ def find_changed_inputs(target: str, commit: str) -> list[str] | None:
     try:
         changed = _git("diff", "--name-only", "--no-renames", "-z", commit, "--")
         changed += _git("ls-files", "--others", "--exclude-standard", "-z")
-        paths = [PurePath(name) for name in changed.split("\0") if name and name not in _GENERATED]
+        paths = [Path(name) for name in changed.split("\0") if name and name not in _GENERATED]
         if not paths:
             return []
         directories = _find_directories(target)
         reads_manual = bool(_git("grep", "-lE", _READS_MANUAL, "--", *directories))
-        imports = _git("grep", "-hE", r"^ *(from|import) .*\btest_", "--", "*.py")
+        unused = _find_unused_test_code(directories, paths)
     except subprocess.CalledProcessError:
         return None
-    imported = set(re.findall(r"test_\w+", imports))
 
-    def is_input(path: PurePath) -> bool:
-        if any(map(path.is_relative_to, directories)):
-            return True
+    def is_input(path: Path) -> bool:
         if path.parts[0] in ("docs", "mkdocs.yml") or path.parts[0].endswith(".md"):
             return reads_manual
-        return not path.match("test_*.py") or path.stem in imported
+        return path not in unused
 
     return [str(path) for path in paths if is_input(path)]
+
+
+def _find_unused_test_code(directories: list[str], changed: list[Path]) -> set[Path]:
+    """Return the other parts' modules that nothing in this part names, directly or through other modules."""
+    files = {Path(name) for name in _git("ls-files", "-z", "--", *_TEST_CODE, "testkit").split("\0")} | set(
+        changed
+    )
+    modules = {path for path in files if path.suffix == ".py"}
+    pending = {
+        path
+        for path in modules
+        if any(map(path.is_relative_to, (*directories, "testkit")))
+        or (
+            path.name == "conftest.py" and any(Path(name).is_relative_to(path.parent) for name in directories)
+        )
+    }
+    unused = set(filter(_is_loaded_by_name, modules - pending))
+    while pending:
+        user = pending.pop()
+        named = unused & _find_named_modules(user)
+        unused -= named
+        pending |= named
+    return unused
+
+
+def _find_named_modules(user: Path) -> set[Path]:
+    """Return the paths that the file's imports, `python -m` arguments and script names could refer to."""
+    text = user.read_text() if user.exists() else ""
+    names = re.findall(rf"\b(?:{'|'.join(_TEST_CODE)})(?:[./](?!py\b)\w+)+", text)
+    for package, members in re.findall(r"from ([\w.]+) import (\([^)]*|.*)", text):
+        names += [f"{package}.{member}" for member in re.findall(r"\w+", members)]
+    scripts = {parent / name for name in re.findall(r"\b[\w/]+\.py\b", text) for parent in user.parents}
+    return scripts | {Path(name.replace(".", "/") + ".py") for name in names}
+
+
+def _is_loaded_by_name(path: Path) -> bool:
+    """Outside a package, a module may belong to a sample application, whose whole directory a test copies."""
+    is_importable = path.match("test_*.py") or len(path.parts) == 2 or path.with_name("__init__.py").exists()
+    return path.parts[0] in _TEST_CODE and is_importable and not path.name.startswith("__")
 
 
 def _find_directories(target: str) -> list[str]:

@@ -129,7 +129,12 @@ def test_release_check_repeats_only_parts_whose_files_have_changed(tmp_path, run
         ("integration/guides/test_a.py", 'from tests.sim.test_b import x\nx("README.md")', "sim test-guides"),
         ("README.md", "", "test-guides"),
         ("tests/sim/test_c.py", "", "sim"),
-        ("tests/sim/test_b.py", "", "sim test-guides"),
+        ("tests/sim/test_b.py", "from bench import (\n    rig,\n)", "sim test-guides"),
+        ("bench/unused.py", "", ""),
+        ("bench/rig.py", 'run(HERE / "script.py", "-m", "bench.server")', "sim test-guides"),
+        ("bench/script.py", "", "sim test-guides"),
+        ("bench/server.py", "", "sim test-guides"),
+        ("integration/apps/shop/views.py", "", "sim test-guides"),
     ):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(content)
