@@ -18,6 +18,7 @@ from testkit.waits import wait_until
 from worker.tasks.port_watch import LISTEN_TIMEOUT
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("tidy")]
+SUBNET = "10.77.70.0/24"
 FIRST_ADDRESS = "$(grep -m1 $HOSTNAME /etc/hosts | cut -f1)"
 
 
@@ -64,7 +65,7 @@ def up(manager: Daemon, directory: Path, script: str, **keys: object) -> Complet
         "init": True,
         "command": ["sh", "-c", script.replace("$", "$$")],
     }
-    network = {"ipam": {"config": [{"subnet": "10.77.70.0/24"}]}}
+    network = {"ipam": {"config": [{"subnet": SUBNET}]}}
     project = {
         "name": "releases",
         "services": {"web": {**web, "x-shoal": options, **keys}},
@@ -80,6 +81,10 @@ def up(manager: Daemon, directory: Path, script: str, **keys: object) -> Complet
 def project(manager: Daemon, tmp_path: Path) -> Iterator[Path]:
     yield tmp_path
     manager.shoal("stack", "rm", "releases")
+    # The leader frees the subnet in its next pass, and the next test's forked client can be faster.
+    probe = ("-H", manager.url, "network", "create", "--driver=overlay", f"--subnet={SUBNET}", "probe")
+    wait_until(lambda: shoal(*probe).returncode == 0, what="the project's subnet is free")
+    manager.shoal("network", "rm", "probe")
 
 
 def test_releases_that_fail_to_start_cause_no_failed_request(
