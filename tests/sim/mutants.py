@@ -183,7 +183,7 @@ MUTANTS = {
         _GET_EVIDENCE,
         "evidence = replace(get_outage_evidence(snapshot, node), at=wall_time - outage_duration)",
         "timely-failover",
-        "failover|replicate_volume",
+        r"\d{3}\schange_leader",
     ),
     "move-blocks-failover": Mutant(
         _PLAN_FAILOVER,

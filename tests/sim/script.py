@@ -208,7 +208,11 @@ class Generator:
             except NoCandidate:
                 continue
             delay = round(rng.expovariate(1 / pace), 1)
-        return Script(settings, (*steps, Step(self._draw_final_pause(), "set_load", {"load": 0})))
+        pause = self._draw_final_pause()
+        if pause > 300:  # other steps come too early to show whether a new leader restarts a failover's delay
+            pause //= 2
+            steps += [*self._draw_outage(70), Step(pause, "change_leader", {})]
+        return Script(settings, (*steps, Step(pause, "set_load", {"load": 0})))
 
     def _draw_final_pause(self):
         """The faults end with the script, so a final pause lets the last ones take effect."""
