@@ -8,8 +8,8 @@ import subprocess
 from pathlib import Path
 
 LOG = ".release-check"
-_GENERATED = (LOG, "docs/design/testing.md")
-"""The checks themselves write these files."""
+_BOOKKEEPING = (LOG, "docs/design/testing.md", "testkit/release_inputs.py")
+"""These files record or judge the results, and have no effect on a part's tests."""
 _DIRECTORIES = {
     "chaos": "integration/chaos",
     "sim": "tests/sim",
@@ -31,7 +31,7 @@ def find_changed_inputs(target: str, commit: str) -> list[str] | None:
     try:
         changed = _git("diff", "--name-only", "--no-renames", "-z", commit, "--")
         changed += _git("ls-files", "--others", "--exclude-standard", "-z")
-        paths = [Path(name) for name in changed.split("\0") if name and name not in _GENERATED]
+        paths = [Path(name) for name in changed.split("\0") if name and name not in _BOOKKEEPING]
         if not paths:
             return []
         directories = _find_directories(target)
@@ -82,9 +82,9 @@ def _find_named_modules(user: Path) -> set[Path]:
 
 
 def _is_loaded_by_name(path: Path) -> bool:
-    """Outside a package, a module may belong to a sample application, whose whole directory a test copies."""
-    is_importable = path.match("test_*.py") or len(path.parts) == 2 or path.with_name("__init__.py").exists()
-    return path.parts[0] in _TEST_CODE and is_importable and not path.name.startswith("__")
+    """An area's subdirectories contain sample applications, which tests copy as a whole."""
+    is_sample = path.parts[0] == "integration" and len(path.parts) > 3
+    return path.parts[0] in _TEST_CODE and not is_sample and not path.name.startswith("__")
 
 
 def _find_directories(target: str) -> list[str]:
