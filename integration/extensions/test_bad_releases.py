@@ -303,4 +303,5 @@ def test_tasks_that_wait_for_each_other_converge_with_the_suggested_hostnames(
         *(shoal("-H", manager.url, *line.split()) for line in ("status", "service why peers_es")),
     ):
         assert way_out in (result.stdout + result.stderr).decode()
-    assert deploy(hostnames, 1000, **yaml.safe_load(way_out)).returncode == 0
+    corrected = deploy(hostnames, 1000, **yaml.safe_load(way_out))
+    assert corrected.returncode == 0, (corrected.stdout + corrected.stderr).decode()

@@ -20,11 +20,12 @@ from manager.orchestrator.drift import (
 )
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
 from manager.orchestrator.slots import is_unprepared, reconcile_slot
-from manager.orchestrator.working_version import find_previous_version, is_working
+from manager.orchestrator.working_version import find_previous_version, has_crashed, is_working
 from manager.queries.availability.serving import is_serving
 from manager.queries.availability.update_order import is_rolling_back, should_start_first
 from manager.store.indexes import Slot
 from manager.store.snapshot import Snapshot
+from shoal_common.api.features import PAST_READINESS
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import TaskState, UpdateState
 
@@ -105,15 +106,21 @@ def find_kept_task(old: Sequence[Task], service: Service, snapshot: Snapshot) ->
         # These options belong to the service, so an old template can't restore them.
         if (template.stateful, template.companion_of) != (current.stateful, current.companion_of):
             return False
-        # The release may be the fix for a crash loop that began before it.
-        is_looping = task.quick_failures >= CRASH_LOOP_THRESHOLD and not task.has_recovered
-        return not is_looping or task.created_at > service.update_started_at > 0
+        # The release may be the fix for failures that began before it.
+        return not _is_failing(snapshot, task) or task.created_at > service.update_started_at > 0
 
     def rank(task: Task) -> tuple[bool, bool, int]:
         is_previous = previous is not None and has_equivalent_template(snapshot, task, previous)
         return is_working(snapshot, task), is_previous, -task.template_version
 
     return max(filter(is_candidate, old), key=rank, default=None)
+
+
+def _is_failing(snapshot: Snapshot, task: Task) -> bool:
+    """Return True if the task is part of a crash loop, or crashed without ever being ready."""
+    is_looping = task.quick_failures >= CRASH_LOOP_THRESHOLD and not task.has_recovered
+    was_never_ready = snapshot.feature_level >= PAST_READINESS.level and not task.was_ready
+    return is_looping or (was_never_ready and has_crashed(snapshot, task))
 
 
 def _is_returning(service: Service) -> bool:
