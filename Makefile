@@ -142,15 +142,15 @@ test-apps test-week chaos: ENGINE := $(or $(ENGINE),$(NEWEST_ENGINE))
 test-apps: setup-apps  ## Long suites: Test real applications, and compare with Docker Compose (root) [APP_SEEDS=1-20]
 	@packaging/engines.sh 28 $(ENGINE) compose buildx rclone
 	@$(PY) -m integration.apps.image_builder >/dev/null
-	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PYTEST) integration/apps
+	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PYTEST) integration/apps --ignore integration/apps/test_week.py
 
 test-compose: setup-test  ## Long suites: Compare every project command and flag with Docker Compose (root) [CELLS=creation]
 	@packaging/engines.sh 28 compose buildx
 	$(PY) -m pytest -q integration/compose -m "soak or not soak" -k "$(CELLS)"
 
-test-week: setup-test  ## Long suites: Play a team's week on a project, which is a part of test-apps (root) [APP_SEEDS=1-30]
+test-week: setup-test  ## Long suites: Play a team's week on a project (root) [APP_SEEDS=1-30]
 	@packaging/engines.sh 28 $(ENGINE)
-	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PY) -m pytest -q integration/apps/test_week.py
+	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PYTEST) integration/apps/test_week.py
 
 test-guides: setup-test setup-apps setup-postgres  ## Long suites: Follow the guides in sequence on one cluster (root)
 	@packaging/engines.sh rclone sops
@@ -204,7 +204,7 @@ STEPS ?= root:demo root:test user:demo user:test
 test-used-machine: setup-smoke  ## Long suites: Run the demo and the tests on a machine with its own Docker and settings (root) [STEPS=user:test-fast]
 	packaging/used_machine.sh $(STEPS)
 
-RELEASE_CHECKS ?= test-used-machine test-lowest test-newest-engine test-apps test-guides test-rollouts test-backup-faults chaos sim \
+RELEASE_CHECKS ?= test-used-machine test-lowest test-newest-engine test-apps test-week test-guides test-rollouts test-backup-faults chaos sim \
 	$(addprefix soak-,unit $(CHECK_AREAS)) $(addprefix test-vm-,$(VM_TESTS))
 
 release-check: setup-test  ## Release: Run the long suites that have no valid result (root, takes hours) [RELEASE_CHECKS="chaos sim"]

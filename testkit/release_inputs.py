@@ -19,6 +19,7 @@ _DIRECTORIES = {
     "test-backup-faults": "integration/backup_faults",
     "test-newest-engine": "integration",
     "test-used-machine": "tests integration/smoke",
+    "test-week": "integration/apps/test_week.py integration/week",
     "test-vm.*": "integration/vm",
 }
 """The directories with each part's tests. Any other part depends on all tests."""

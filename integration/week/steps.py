@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple, get_args
 from integration.week.application import SERVICES, Application, with_dependencies
 
 SEEDS = range(1, 31)
-"""The seeds of `make test-apps`."""
+"""The seeds of `make test-week`."""
 SHORT_SEED = 0
 """The seed of `make soak`. It has only the essential episodes."""
 DEVELOPERS = ("ann", "bob", "carol")
