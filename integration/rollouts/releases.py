@@ -17,7 +17,7 @@ TASK_SEPARATOR = " from "
 SLOW_SECONDS = 12
 """The duration of a request for /slow, which exceeds the default drain timeout."""
 _RESPOND = (
-    f'body="$(cat /tmp/index.html){TASK_SEPARATOR}$(cat /tmp/task)"; '
+    f'read -r page </tmp/index.html; read -r task </tmp/task; body="$page{TASK_SEPARATOR}$task"; '
     'while [ -z "$last" ] && read -r _ path _; do status=200; '
     "while read -r line && [ ${#line} -gt 1 ]; do case $line in ?onnection:?close*) last=1;; esac; done; "
     f"case $path in /ready) [ -e /tmp/ready ] || status=404;; /slow) sleep {SLOW_SECONDS};; esac; "

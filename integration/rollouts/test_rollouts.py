@@ -21,7 +21,7 @@ from testkit.netlab import engine_skip_reason
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(2400)]
 
-CONCURRENCY = int(os.environ.get("ROLLOUTS_AT_ONCE", "28"))
+CONCURRENCY = int(os.environ.get("ROLLOUTS_AT_ONCE", "20"))
 SAMPLE = (
     ("compose_up", "stops_listening"),
     ("compose_up", "never_listens"),
