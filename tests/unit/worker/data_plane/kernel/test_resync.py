@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from shoal_common.kernel.netlink import Netlink
 from shoal_common.kernel.netns import enter_new_netns
 from shoal_common.kernel.rtnetlink import list_routing_rules
+from testkit.waits import wait_until
 from worker.data_plane.kernel import tap
 from worker.data_plane.kernel.change_monitor import ChangeMonitor, NeighborWatch
 from worker.data_plane.kernel.overlay import TunnelDevices
@@ -381,6 +382,12 @@ def test_device_that_is_deleted_right_after_its_creation_is_retried(stack):
     assert devices.apply(build_mesh(2), recheck=True) == {}
 
 
+def learn_address(address: str, port: str) -> None:
+    """The kernel tells the bridge about a port's carrier in the background, and refuses entries until then."""
+    wait_until(lambda: "state forwarding" in run(f"bridge link show dev {port}"), what=f"{port} forwards")
+    run(f"bridge fdb add {derive_mac(address)} dev {port} master dynamic")
+
+
 def test_bridge_forgets_that_a_released_address_was_remote(netlink):
     """Otherwise, a local container that gets the address is unreachable until it sends a frame."""
     run("ip link add br0 up type bridge")
@@ -389,7 +396,7 @@ def test_bridge_forgets_that_a_released_address_was_remote(netlink):
     devices = TunnelDevices(netlink)
     assert not devices.apply({tunnel.device: replace(tunnel, entries=entries)}, recheck=False)
     for address in entries:
-        run(f"bridge fdb add {derive_mac(address)} dev {tunnel.device} master dynamic")
+        learn_address(address, tunnel.device)
     remaining = replace(tunnel, entries={"10.0.1.8": "10.99.0.2"})
     assert not devices.apply({tunnel.device: remaining}, recheck=False)
     assert [run("bridge fdb").count(derive_mac(address)) for address in entries] == [0, 2]
@@ -407,7 +414,7 @@ def test_bridge_forgets_that_a_local_address_was_behind_an_encrypted_tunnel(stac
     kernel = stack.enter_context(closing(KernelReconciler(None)))
     assert kernel.apply(plan, {}, recheck=True).is_complete
     for address in addresses:
-        run(f"bridge fdb add {derive_mac(address)} dev {device} master dynamic")
+        learn_address(address, device)
     if restarts:
         kernel = stack.enter_context(closing(KernelReconciler(None)))
     plan = replace(plan, addresses={"task": frozenset(addresses[:1])})
