@@ -42,7 +42,9 @@ class Backends:
             client.settimeout(WAIT_TIMEOUT)
             client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")  # leaves no TIME_WAIT
             client.connect((address, port))
-            ((key, _),) = self._listeners.select(WAIT_TIMEOUT)
+            events = self._listeners.select(WAIT_TIMEOUT)
+            assert events, f"no task received the connection from {client.getsockname()} to {address}:{port}"
+            ((key, _),) = events
             listener, task_id = key.data
             accepted, _ = listener.accept()
         accepted.close()
