@@ -22,6 +22,7 @@ from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
 from testkit.engine_choice import skip_without_dockerd
 from testkit.waits import wait_until
+from worker.engines.docker.client import MAX_IDLE_CONNECTIONS
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 IMAGE = "shoal-lab"
@@ -385,7 +386,6 @@ networks:
 def traces(daemon: Daemon) -> dict[str, object]:
     """What a stack makes on a host, counted."""
     assert daemon.process is not None
-    descriptors = Path(f"/proc/{daemon.pid}/fd")
     threads = Path(f"/proc/{daemon.pid}/task")
     conntrack = daemon.host.run("conntrack", "-L").splitlines()
     return {
@@ -398,12 +398,23 @@ def traces(daemon: Daemon) -> dict[str, object]:
         "zones": sum("zone" in line and re.search(r"dport=809[012]", line) is not None for line in conntrack),
         "rules": daemon.host.run("ip", "rule"),
         "networks": daemon.engine("network", "ls", "--format", "{{.Name}}"),
-        "descriptors": len(list(descriptors.iterdir())),
+        "descriptors": count_unpooled_descriptors(daemon),
         "threads": len(list(threads.iterdir())),
         "files": sorted(
             str(path) for path in (daemon.folder / "run" / "network").rglob("*") if path.is_file()
         ),
     }
+
+
+def count_unpooled_descriptors(daemon: Daemon) -> int:
+    """The pool of engine connections grows with the busiest moment, so only those beyond its limit count."""
+    sockets = map(str.split, daemon.host.run("ss", "-xH").splitlines())
+    to_engine = {f"socket:[{fields[7]}]" for fields in sockets if fields[4].endswith("/docker.sock")}
+    targets = []
+    for descriptor in Path(f"/proc/{daemon.pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            targets.append(os.readlink(descriptor))
+    return len(targets) - min(len(to_engine.intersection(targets)), MAX_IDLE_CONNECTIONS)
 
 
 def namespaces_of(daemon: Daemon) -> set[int]:
