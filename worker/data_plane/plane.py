@@ -443,6 +443,8 @@ class DataPlane:
             )
         ):
             await self._refresh_ssh_listeners()
+        if self._is_cleared:  # The session is still open, and its deltas refer to the discarded view.
+            return self._applied_version
         previous = self._state.view
         if update.data_keys is not None:
             self._data_keys = update.data_keys

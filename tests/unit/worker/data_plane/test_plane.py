@@ -12,7 +12,14 @@ from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.assignment import AssignedAttachment, AssignedTask
 from shoal_common.api.ids import Id
-from shoal_common.api.network.endpoint import DataKey, EndpointUpdate, OverlayNetwork, Peer
+from shoal_common.api.network.endpoint import (
+    BackendChanges,
+    DataKey,
+    EndpointUpdate,
+    OverlayNetwork,
+    Peer,
+    ServiceEndpoint,
+)
 from shoal_common.api.specs import ContainerSpec, DNSConfig, PortConfig, TaskSpec
 from shoal_common.api.states import TaskState
 from testkit.memory_networks import MemoryNetworks
@@ -247,6 +254,15 @@ async def test_what_managers_say_to_a_node_that_has_left_makes_nothing_there(
     await plane.repair()
     assert len(stage.datapath.held) == rounds
     assert not (stage.folder / "network.state").exists()
+
+
+async def test_leaving_node_ignores_the_rescheduling_of_its_tasks(plane):
+    service = ServiceEndpoint(service_id="s1", name="web")
+    await plane.update(msgspec.structs.replace(UPDATE, services=(service,)))
+    await plane.clear()
+    changes = BackendChanges(service_id="s1", version=6, removed=("t1",))
+    await plane.update(EndpointUpdate(version=6, backend_changes=(changes,)))
+    assert plane.state == NodeNetworkState()
 
 
 async def test_stale_endpoint_is_removed_after_a_task_ends_and_the_disk_has_space(stage, plane):
