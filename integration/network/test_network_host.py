@@ -398,7 +398,7 @@ def traces(daemon: Daemon) -> dict[str, object]:
         "zones": sum("zone" in line and re.search(r"dport=809[012]", line) is not None for line in conntrack),
         "rules": daemon.host.run("ip", "rule"),
         "networks": daemon.engine("network", "ls", "--format", "{{.Name}}"),
-        "descriptors": count_unpooled_descriptors(daemon),
+        "descriptors": len(list_unpooled_descriptors(daemon)),
         "threads": len(list(threads.iterdir())),
         "files": sorted(
             str(path) for path in (daemon.folder / "run" / "network").rglob("*") if path.is_file()
@@ -406,15 +406,16 @@ def traces(daemon: Daemon) -> dict[str, object]:
     }
 
 
-def count_unpooled_descriptors(daemon: Daemon) -> int:
-    """The pool of engine connections grows with the busiest moment, so only those beyond its limit count."""
+def list_unpooled_descriptors(daemon: Daemon) -> list[str]:
+    """Tasks and networks each have a pool of engine connections, which grows with the busiest moment."""
     sockets = map(str.split, daemon.host.run("ss", "-xH").splitlines())
     to_engine = {f"socket:[{fields[7]}]" for fields in sockets if fields[4].endswith("/docker.sock")}
     targets = []
     for descriptor in Path(f"/proc/{daemon.pid}/fd").iterdir():
         with suppress(FileNotFoundError):
             targets.append(os.readlink(descriptor))
-    return len(targets) - min(len(to_engine.intersection(targets)), MAX_IDLE_CONNECTIONS)
+    pooled = [target for target in targets if target in to_engine][: 2 * MAX_IDLE_CONNECTIONS]
+    return sorted("engine" if target in to_engine else target for target in targets if target not in pooled)
 
 
 def namespaces_of(daemon: Daemon) -> set[int]:
@@ -461,7 +462,7 @@ def test_a_stack_that_comes_and_goes_leaves_a_host_as_it_was(
             wait_until(
                 lambda name=name, daemon=daemon: not changed(settled[name], daemon), what="it is as it was"
             )  # type: ignore[misc]
-        assert changed(settled[name], daemon) == {}, name
+        assert changed(settled[name], daemon) == {}, f"{name} holds {list_unpooled_descriptors(daemon)}"
 
 
 def settle(daemon: Daemon) -> dict[str, object]:
