@@ -1,6 +1,7 @@
 """A site stays up if its manager is upgraded from 1.3.0 during a probation or a rollback trial."""
 
 import tempfile
+import time
 from pathlib import Path
 
 import pytest
@@ -76,8 +77,10 @@ def test_task_of_a_trial_serves_until_the_release_is_undone(cluster, site):
         lambda: manager.get("/services/shop_web")["UpdateStatus"]["State"] == "completed",
         what="the update has completed",
     )
-    for _ in range(2):
-        site.crash("v2")
+    site.crash("v2")
+    wait_until(lambda: site.list_tasks("v2"), what="the replica has restarted")
+    time.sleep(21)  # Release 1.3.0 starts a trial only after crashes that span 20 seconds.
+    site.crash("v2")
     (trial,) = wait_until(lambda: site.list_tasks("v1"), what="the trial runs")
     site.wait_for("v1")
     crashes = []
