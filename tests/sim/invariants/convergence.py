@@ -133,13 +133,13 @@ def _explain_pending_update(snapshot, service):
         return "has too many tasks"
     wanted = service.spec.task_template.container
     for task in tasks:
+        node = snapshot.nodes.get(task.node_id)
+        if node and node.spec.availability is Availability.PAUSE and not task.slot:
+            continue  # As in Swarm, a global service's update skips a paused node.
         container = snapshot.template_of(task).spec.container
         if container.image != wanted.image or not task.has_current_files:
             return "has an outdated task"
-        if (
-            snapshot.nodes.get(task.node_id)
-            and snapshot.nodes[task.node_id].spec.availability is Availability.DRAIN
-        ):
+        if node and node.spec.availability is Availability.DRAIN:
             return "has a task on a drained node"
     return ""
 
