@@ -66,7 +66,7 @@ class Problem(Struct, frozen=True, kw_only=True, gc=False):
     context: str = ""
     """Mitigations already in effect, or the next automatic step."""
     blocked_note: str = ""
-    """The part of `context` that names waiting services, which have no problem of their own."""
+    """Names the waiting services, which have no problem of their own. The status appends it to `context`."""
     remediation: Remediation | None = None
     is_note: bool = False
     """True for informational entries, which are displayed but not counted as problems."""

@@ -115,6 +115,11 @@ def test_a_canary_that_the_budget_protects_is_not_replaced_endlessly():
 
 
 @pytest.mark.slow
+def test_status_names_the_services_that_wait_for_a_restored_database():
+    assert "1 of 1 seeds passed" in run("--replay=tests/sim/scripts/restored-dependency-fails.txt")
+
+
+@pytest.mark.slow
 def test_a_completed_update_is_not_completed_again():
     assert run("--replay=tests/sim/scripts/completed-update-loop.txt", "--trace").count(" entry ") < 1000
 

@@ -90,8 +90,7 @@ def _explain_hold(snapshot: Snapshot, service: Service, held: RollbackDecision, 
         title=f"The release of {name} failed, and is held",
         reason=(task and format_task_error(describe_exit(task))) or held.message,
         context=f"not rolled back, because {held.error}; to go forward, {_describe_way_forward([service])}"
-        + ("" if back else f"; to go back, {_REDEPLOY}")
-        + (blocked and f"; {blocked}"),
+        + ("" if back else f"; to go back, {_REDEPLOY}"),
         blocked_note=blocked,
         remediation=back or suggest_why(name),
         details={**(symptoms[0].details if symptoms else {}), "service": name, "outcome": held.outcome.value},
@@ -189,8 +188,7 @@ def _explain_stack_rollback(snapshot: Snapshot, problem: Problem, problems: _Pro
             type_key=_WITHHELD,
             reason=snapshot.deployments[current.id].message,
             context="the release is held; to go forward, deploy a fix"
-            + ("" if back else f"; to go back, {_REDEPLOY}")
-            + (problem.blocked_note and f"; {problem.blocked_note}"),
+            + ("" if back else f"; to go back, {_REDEPLOY}"),
             remediation=back or problem.remediation,
         )
     if current is None or (failed := find_rollback_cause(snapshot, current)) is None:

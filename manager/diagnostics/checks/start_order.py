@@ -33,6 +33,11 @@ from shoal_common.api.states import Kind, TaskState
 from shoal_common.text.suggestion import Suggestion
 
 
+def append_blocked_note(problem: Problem) -> Problem:
+    """Name the waiting services in the context. Call this last, because other steps replace the context."""
+    return replace(problem, context="; ".join(filter(None, (problem.context, problem.blocked_note))))
+
+
 def annotate_blocked_services(snapshot: Snapshot, problems: Iterable[Problem], now: int) -> Iterator[Problem]:
     """Yield `problems` annotated with the services they block, then a problem for each other stuck
     dependency.
@@ -48,8 +53,7 @@ def annotate_blocked_services(snapshot: Snapshot, problems: Iterable[Problem], n
             yield problem
             continue
         blocked_note = f"{_describe_waiting(services)} for this dependency"
-        context = f"{problem.context}; {blocked_note}" if problem.context else blocked_note
-        yield replace(problem, context=context, blocked_note=blocked_note, is_note=False)
+        yield replace(problem, blocked_note=blocked_note, is_note=False)
     for dependency, services in blocked.values():
         exists = snapshot.get_by_name(Kind.SERVICE, dependency.name) is not None
         # A missing dependency or a lost node does not resolve without operator action.

@@ -38,7 +38,7 @@ from manager.diagnostics.checks.second_servers import check_second_servers
 from manager.diagnostics.checks.secrets import check_secrets
 from manager.diagnostics.checks.services import check_networks, check_services
 from manager.diagnostics.checks.slot_scan import SlotScan, scan_slots
-from manager.diagnostics.checks.start_order import annotate_blocked_services
+from manager.diagnostics.checks.start_order import annotate_blocked_services, append_blocked_note
 from manager.diagnostics.checks.subnets import check_subnets
 from manager.diagnostics.checks.task_ports import check_task_ports
 from manager.diagnostics.checks.user_certificates import check_user_certificates
@@ -142,6 +142,7 @@ def build_cluster_status(
     ]
     findings = merge_findings(snapshot, findings, at)
     findings = add_reserves(snapshot, [*name_restores(snapshot, findings, at)])
+    findings = [append_blocked_note(problem) for problem in findings]
     return ClusterStatus(
         problems=tuple(problem for problem in findings if not problem.is_note),
         notes=tuple(problem for problem in findings if problem.is_note),
