@@ -99,6 +99,8 @@ class Run:
         if planned.kind is RoundKind.OUTAGE:
             self._enable_failover()
         before, start, first_event = containers(daemons), time.monotonic(), len(world.witness.events)
+        # A task that is replaced twice has left the history by the end of the round.
+        fenced = self._list_fenced_tasks() if planned.kind is RoundKind.BLIPS else set()
         managers = [world.cluster.daemons[name] for name in self._user.managers]
         pause = 0.05 if planned.kind is RoundKind.BLIPS else 1
         with sentinels.watching(world) if planned.kind is RoundKind.BLIPS else nullcontext():
@@ -110,7 +112,9 @@ class Run:
         self.healing_times.append(time.monotonic() - ended)
 
         if planned.kind is RoundKind.BLIPS:
-            self._check_blips_round(planned, start, before ^ containers(daemons))
+            self._check_blips_round(
+                planned, start, before ^ containers(daemons), fenced | self._list_fenced_tasks()
+            )
         if planned.kind is RoundKind.CALM:
             self._check_calm_round(start, first_event)
         self._check_kernels()
@@ -159,17 +163,21 @@ class Run:
                 self._history.counts[f"accepted {name}"] += result.is_accepted
 
     # -- invariants ------------------------------------------------------------------------------------------
-    def _check_blips_round(self, planned: Round, start: float, changed: Set[TaskContainer]) -> None:
+    def _list_fenced_tasks(self) -> set[str]:
+        services = self._user.list_services().values()
+        fenced = {one["ID"] for one in services if one.get("Shoal", {}).get("OnDisconnect") == "stop"}
+        return {task["ID"] for task in self._user.get("/tasks") if task["ServiceID"] in fenced}
+
+    def _check_blips_round(
+        self, planned: Round, start: float, changed: Set[TaskContainer], fenced: Set[str]
+    ) -> None:
         """Only `--on-disconnect stop` may act, and only if a node can have been without a leader for long."""
         times = [start, *(at for at in self._world.observed_at if at > start), time.monotonic()]
         gaps = [later - earlier for earlier, later in pairwise(times)]
         gaps += (fault.end - fault.start + _RECONNECT_SECONDS for fault in planned.faults)
         if (silence := max(gaps)) >= _DISCONNECT_SECONDS:
             self._history.record(f"a node had no leader for {silence:.0f} s, so fenced tasks may restart")
-            services = self._user.list_services().values()
-            fenced = {one["ID"] for one in services if one.get("Shoal", {}).get("OnDisconnect") == "stop"}
-            tasks = {task["ID"] for task in self._user.get("/tasks") if task["ServiceID"] in fenced}
-            changed = {container for container in changed if container.task not in tasks}
+            changed = {container for container in changed if container.task not in fenced}
         if changed:
             self._history.report(Invariant.NO_NEEDLESS_RESTART, f"these containers changed: {changed}")
 
