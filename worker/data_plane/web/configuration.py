@@ -27,7 +27,7 @@ from shoal_common.api.ingress.web import (
 from shoal_common.api.values import Value
 from worker.data_plane.plan.lanes import LANE_LIMIT, LANE_SUBNET
 from worker.data_plane.plan.published_ports import LOOPBACK, PROXY_PORTS, SEAT_RANGE
-from worker.data_plane.web.lane_map import LANES_MAP, encode_lanes
+from worker.data_plane.web.lane_map import LANES_MAP, RESERVE_FLAG, encode_lanes
 from worker.data_plane.web.metrics import (
     BUCKET_FACTOR,
     BUCKETS_MAP,
@@ -144,7 +144,7 @@ _SPARE_CONNECTIONS = 32
 Many more could occupy all workers of a server that has one for each connection.
 """
 _NO_LANES = encode_lanes(int(IPv4Address(LOOPBACK)), 1)
-_CHOOSE_LANE = f"""  http-request set-var(txn.width) var(txn.port),map_str_int({LANES_MAP},{_NO_LANES}),set-var(txn.lanes),mod({LANE_LIMIT})
+_CHOOSE_LANE = f"""  http-request set-var(txn.width) var(txn.port),map_str_int({LANES_MAP},{_NO_LANES}),mod({RESERVE_FLAG}),set-var(txn.lanes),mod({LANE_LIMIT})
   http-request set-dst var(txn.turn),div(txn.width),div(txn.width),xxh32,add(txn.turn),mod(txn.width),mul({LANE_LIMIT}),add(txn.lanes),div({LANE_LIMIT})
 """
 """Chooses the task of a request that may reuse a connection. For the others, the kernel does.
@@ -157,6 +157,12 @@ _LEAVE_LANE = f"""  http-request set-dst ipv4({LOOPBACK}) if {{ dst {LANE_SUBNET
   http-request set-dst dst,regsub(^127.[0-9]+,127.77) if {{ dst {SEAT_RANGE} }}
 """
 """A retry may go to any task, unless the request belongs to a sticky session. It needs no generation."""
+RESERVE_FAILURES_MAP = "reserve-failures"
+"""HAProxy records here when a reserve last failed a read, and a write, on each port."""
+_IS_ON_RESERVE = f"{{ var(txn.port),map_str_int({LANES_MAP},0) -m int ge {RESERVE_FLAG} }}"
+_RESERVE_FAILURE_MS = 600_000
+_WAIT_STEPS, _WAIT_STEP_MS = 16, 250
+"""Together, they outlast the retries of a request that finds no task."""
 _REQUEST_LIMITS = """  tune.bufsize 40960
   tune.http.maxhdr 1030
   tune.h2.initial-window-size 1048576"""
@@ -258,7 +264,7 @@ def render_haproxy_config(settings: ProxySettings) -> str:
     is_unrestricted = (
         f"{{ var(txn.site),field(1,{OPTIONS_MARKER}),concat(/,txn.scheme),ltrim(0123456789) "
         f"-m str :{SECURE_FLAG}/https :{PLAIN_FLAG}/http :{PLAIN_FLAG}/https /http /https }} "
-        f"!{{ var(txn.port) -m int {CONSOLE_PORT} }} !{_HAS_AUTH_COOKIE}"
+        f"!{{ var(txn.port) -m int {CONSOLE_PORT} }} !{_HAS_AUTH_COOKIE} !{_IS_ON_RESERVE}"
     )
     return f"""global
   default-path config{owner}
@@ -323,7 +329,8 @@ frontend web
   http-request set-dst-port var(txn.port)
   http-request set-log-level notice
   http-request allow if {is_unrestricted}
-{_render_access_rules(settings)}{_render_response_rules()}{_render_routing()}{"".join(_render_tables())}\
+{_render_access_rules(settings)}{_render_wait_for_new_task()}\
+{_render_response_rules()}{_render_routing()}{"".join(_render_tables())}\
 {"".join(_render_backends(settings))}{_render_loopback(settings)}{_render_auth_proxy(settings)}"""
 
 
@@ -424,6 +431,23 @@ def _render_rate_limit() -> str:
 """
 
 
+def _render_wait_for_new_task() -> str:
+    """Render the rules that keep a failing reserve from taking requests that a restarting task could answer.
+
+    Without a reserve, such a request would wait in HAProxy's retries. The configuration has no loops, so the
+    step is repeated. HAProxy can abort a step if the client closes its side, which skips the others.
+    """
+    failed_at = f"var(txn.reserve),map_str_int({RESERVE_FAILURES_MAP},0)"
+    step = f"  http-request lua.sleep {_WAIT_STEP_MS} if {_IS_ON_RESERVE} !{{ var(txn.sleeping) -m bool }}\n"
+    return f"""  http-request allow unless {_IS_ON_RESERVE}
+  http-request set-var(txn.reserve) str(write),concat(/,txn.port)
+  http-request set-var(txn.reserve) str(read),concat(/,txn.port) if {{ method {_SAFE_METHODS} }}
+  http-request allow if {{ {failed_at},add({_RESERVE_FAILURE_MS}),sub(txn.since) -m int lt 0 }}
+{_IF_LUA}{step * _WAIT_STEPS}.endif
+  http-request unset-var(txn.reserve) unless {_IS_ON_RESERVE}
+"""
+
+
 def _render_accounting(ruleset: str, status: str, condition: str = "") -> str:
     """Render the rules that count a response, and keep it out of the log if it is fast and successful."""
     only_if = f" if {condition}" if condition else ""
@@ -453,9 +477,11 @@ def _render_response_rules() -> str:
     """
     is_uncounted = "!{ sc_tracked(2) }"
     is_generated = f"{{ res.hdr({_GENERATED_HEADER}) -m found }}"
+    has_reserve_failed = "{ status ge 500 } { var(txn.reserve) -m found }"
     return f"""{_IF_LUA}  http-response lua.answer if {{ var(txn.edits_response) -m found }}
 .endif
 {MARK_EVENT_STREAM}{_render_accounting("http-response", "status")}{_render_sampling()}  http-response allow if {{ status lt 400 }}
+  http-response set-map({RESERVE_FAILURES_MAP}) %[var(txn.reserve)] %[var(txn.since)] if {has_reserve_failed}
   http-response set-header Cache-Control no-store if {is_generated}
   http-response set-var(txn.cause) str(proxy) if {is_generated}
   http-response del-header {_GENERATED_HEADER}

@@ -33,6 +33,7 @@ from worker.data_plane.web.configuration import (
     GRACEFUL_CLOSE_OPTION,
     LUA_FILE,
     PEER_CA_FILE,
+    RESERVE_FAILURES_MAP,
     ProxySettings,
     render_haproxy_config,
 )
@@ -335,7 +336,7 @@ class WebProxy:
             (self._directory / CHROOT_DIR).mkdir(exist_ok=True)
             (self._directory / CHROOT_DIR).chmod(0o711)  # HAProxy connects to the console socket here
             # HAProxy fails to start if a file referenced by its configuration is missing.
-            for name in (*MAP_NAMES, LANES_MAP, CRT_LIST_FILE):
+            for name in (*MAP_NAMES, LANES_MAP, RESERVE_FAILURES_MAP, CRT_LIST_FILE):
                 (self._directory / name).touch(mode=0o600)
             self._write_atomic(LUA_FILE, RULES_SCRIPT)
             self._write_atomic(BUCKETS_MAP, render_buckets_map().encode())

@@ -12,6 +12,8 @@ from worker.data_plane.plan.service_state import NO_SERVICES, ServiceState
 from worker.data_plane.plan.shards import diff_maps
 
 LANES_MAP = "lanes"
+RESERVE_FLAG = LANE_LIMIT << 32
+"""Added to a port's entry while the port leads to its service's reserve."""
 
 
 def encode_lanes(first_address: int, count: int) -> int:
@@ -23,7 +25,9 @@ def parse_lane_map(listing: str) -> dict[int, int]:
     """Return each port's generation from the response to `show map`."""
     rows = (line.split() for line in listing.splitlines() if line.startswith("0x"))
     first = get_lane_address(0, 0)
-    return {int(port): (int(value) // LANE_LIMIT - first) // LANE_LIMIT for _, port, value in rows}
+    return {
+        int(port): (int(value) % RESERVE_FLAG // LANE_LIMIT - first) // LANE_LIMIT for _, port, value in rows
+    }
 
 
 class LaneMap:
@@ -53,13 +57,14 @@ class LaneMap:
         generation = self._generations[port.port] = (self._generations.get(port.port, -1) + 1) % GENERATIONS
         count = port.lane_count
         value = encode_lanes(get_lane_address(generation, 1 if count else 0), count or 1)
-        return f"{verb} map {LANES_MAP} {port.port} {value}"
+        return f"{verb} map {LANES_MAP} {port.port} {value + RESERVE_FLAG * port.is_on_reserve}"
 
 
 def _is_same_routing(old: PublishedPort, new: PublishedPort) -> bool:
-    """Compare everything that decides where a new connection leads."""
+    """Compare everything that decides where a new request leads."""
     return (
         old.tasks == new.tasks
         and (old.web, old.lane_count, old.sticky_slots) == (new.web, new.lane_count, new.sticky_slots)
         and (old.target, old.old_targets) == (new.target, new.old_targets)
+        and old.is_on_reserve == new.is_on_reserve
     )

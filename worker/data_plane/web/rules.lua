@@ -518,6 +518,12 @@ core.register_action("reply", { "http-req" }, function(txn)
   txn:done(txn:get_priv())
 end)
 
+core.register_action("sleep", { "http-req" }, function(txn, milliseconds)
+  txn:set_var("txn.sleeping", true)
+  core.msleep(tonumber(milliseconds))
+  txn:set_var("txn.sleeping", false)
+end, 1)
+
 core.register_action("answer", { "http-res" }, function(txn)
   local rules = rules_of(txn)
   local origin = allowed_origin(txn, rules)

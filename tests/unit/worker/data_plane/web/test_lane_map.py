@@ -11,7 +11,7 @@ from worker.data_plane.plan.port_elements import PortSettings, build_port_group
 from worker.data_plane.plan.published_ports import LOOPBACK, PublishedPort
 from worker.data_plane.plan.service_entries import ServiceEntries
 from worker.data_plane.plan.service_state import NO_SERVICES, with_service_entries
-from worker.data_plane.web.lane_map import LaneMap, parse_lane_map
+from worker.data_plane.web.lane_map import RESERVE_FLAG, LaneMap, parse_lane_map
 
 LOCAL, NODE = "10.0.1.5", "10.96.0.2"
 TASKS = {"5/a": LOCAL, "6/b": NODE, "7/c": NODE}
@@ -87,3 +87,14 @@ def test_small_ingress_subnet_has_lanes_without_source_addresses():
 def test_connection_through_a_lane_to_a_former_primary_is_reset():
     flow = Flow(protocol=TCP, destination="127.128.0.1", port=9000, reply_source=LOCAL)
     assert find_demoted_port_flows([flow], PORT.key, {PORT.key: ServedPort()}, frozenset({NODE})) == [flow]
+
+
+def test_reserve_is_flagged_while_it_answers_and_the_next_daemon_keeps_its_generation():
+    def get_value(lanes, port):
+        (command,) = lanes.update(with_service_entries(NO_SERVICES, {"s": ServiceEntries(published=(port,))}))
+        return int(command.split()[-1])
+
+    lanes = LaneMap({})
+    values = [get_value(lanes, replace(PORT, is_on_reserve=flag)) for flag in (False, True, False)]
+    assert [value >= RESERVE_FLAG for value in values] == [False, True, False]
+    assert parse_lane_map(f"0x55d0 9000 {values[1]}\n\n") == {9000: 1}
