@@ -19,6 +19,7 @@ from manager.diagnostics.checks.deployments import (
 from manager.diagnostics.checks.rollbacks import explain_rollbacks
 from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation
 from manager.orchestrator.peer_discovery import explain_discovery_deadlock
+from manager.orchestrator.policies import is_paused
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.stacks.revisions import find_project
 from manager.store.snapshot import Snapshot
@@ -40,7 +41,7 @@ _SYMPTOMS = (
     "http-errors",
 )
 """The types of problems that describe one broken service. An earlier one explains the later ones."""
-_ROLLED_BACK = "update-failed"
+_ROLLED_BACK, _REJECTED_COMMIT = "update-failed", "repository"
 _CONSEQUENCES = (*_SYMPTOMS, _ROLLED_BACK, "slow", "waiting", "unmet", "no-node", "waits-for")
 """The types of service problems that explain a failed revision."""
 _LEFTOVERS = (_ROLLED_BACK, "http-hangs", "http-errors")
@@ -121,21 +122,37 @@ def _drop_symptoms(snapshot: Snapshot, findings: Sequence[Problem]) -> list[Prob
         if _get_type(problem) in _SYMPTOMS:
             rank = _SYMPTOMS.index(_get_type(problem))
             ranks |= {id_: min(rank, ranks.get(id_, rank)) for id_ in problem.ids}
-        elif _get_type(problem) == "repository":
+        elif _get_type(problem) == _REJECTED_COMMIT:
             rejected_commits.update(problem.ids)
-    return [item for item in findings if not _is_explained(snapshot.services, item, ranks, rejected_commits)]
+    failing_rollbacks = {
+        service.spec.labels.get(STACK_LABEL, "")
+        for service in map(snapshot.services.get, ranks)
+        if service is not None and is_rolling_back(service) and not is_paused(service)
+    }
+    return [
+        item
+        for item in findings
+        if not _is_explained(snapshot.services, item, ranks, rejected_commits, failing_rollbacks)
+    ]
 
 
 def _is_explained(
-    services: Mapping[Id, Service], problem: Problem, ranks: Mapping[Id, int], rejected_commits: set[str]
+    services: Mapping[Id, Service],
+    problem: Problem,
+    ranks: Mapping[Id, int],
+    rejected_commits: set[str],
+    failing_rollbacks: set[str],
 ) -> bool:
+    """Both sets hold the names of stacks."""
     if (type_ := _get_type(problem)) in _SYMPTOMS and problem.ids:
         rank = len(_SYMPTOMS) if problem.is_note else _SYMPTOMS.index(type_)
         return all(ranks.get(id_, rank) < rank for id_ in problem.ids)
-    if type_ != _ROLLED_BACK:
+    if type_ not in (_ROLLED_BACK, _REJECTED_COMMIT):
         return False
-    service = services[problem.ids[0]]
     # The failure that caused a rollback is still reported until its tasks have been replaced.
+    if type_ == _REJECTED_COMMIT:
+        return not failing_rollbacks.isdisjoint(problem.ids)
+    service = services[problem.ids[0]]
     is_failing = is_rolling_back(service) and service.id in ranks
     return is_failing or service.spec.labels.get(STACK_LABEL) in rejected_commits
 

@@ -1,6 +1,7 @@
 """HTTP errors fail updates and deployments, and appear in the status, on the leader's real controllers."""
 
 from asyncio import sleep
+from itertools import groupby
 
 import pytest
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from shoal_common.api.specs import SECOND, NetworkSpec, UpdateConfig
 from testkit.assertions import raises_code
 from tests.remedies import admission
 from tests.unit.manager.deployments.rig import service, with_rig
+from tests.unit.manager.deployments.test_follow_ups import deploy_commit
 
 CANARY = {"update_canary": "1", "update_promote_after": 30 * SECOND}
 
@@ -120,6 +122,23 @@ async def test_release_that_hangs_is_rolled_back(rig, case):
         await sleep(150)
         assert (set(rig.serving("app")), list_findings(rig)) == ({"v1"}, [])
     assert (rig.deployment.state, rig.deployment.code) == ("failed", "error_rate_exceeded")
+
+
+@pytest.mark.parametrize("case", [("hangs", "requests_hanging"), ("bad", "high_error_rate")])
+@with_rig
+async def test_failed_commit_is_one_problem_throughout_its_rollback(rig, case):
+    image, symptom = case
+    await start(rig, app(replicas=1))
+    await deploy_commit(rig, "c1", app(replicas=1))
+    async with visitors(rig, per_second=6):
+        await sleep(60)
+        await deploy_commit(rig, "c2", app(image, replicas=1))
+        seen = []
+        for _ in range(30):
+            await sleep(1)
+            problems = admission.status(rig.snapshot, at=rig.clock.wall(), traffic=rig.traffic).problems
+            seen.append([problem.code for problem in problems])
+    assert [codes for codes, _ in groupby(seen)] == [[], [symptom], ["stack_sync_failed"]]
 
 
 @pytest.mark.parametrize("case", [0, 1])
