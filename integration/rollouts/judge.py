@@ -203,8 +203,8 @@ class Judge:
         if entry.undoes_release:
             self._judge_automatic_rollback(broke_at)
             if entry.has_safeguards and not (release.hangs or release.cycle):
-                during = observer.get_responses(broke_at + 3 * get_propagation_time())
-                self.require(NO_RESPONSE not in during, "requests failed despite the reserve")
+                lost = observer.list_losses(broke_at + 3 * get_propagation_time(), entry.new.response)
+                self.require(not lost, f"requests failed despite the reserve: {lost}")
         else:
             self._judge_lasting_failure(broke_at)
 

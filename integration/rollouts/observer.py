@@ -15,6 +15,8 @@ HEADERS = ("User-Agent: observer", "Accept: */*")
 STEADY_SECONDS = 4
 """Longer than the life of a release that crashes after three seconds."""
 _MIN_SAMPLES = 16
+_CRASH_SECONDS = 1
+"""A crashed task loses its traffic within this time, and the requests that it has taken until then."""
 _MAX_ABSENCE = 8
 """The proxies alternate between replicas, so one that misses this many requests in a row is out of service."""
 
@@ -83,6 +85,20 @@ class Observer:
     def get_responses(self, start: float, end: float = inf) -> set[str]:
         samples = *self._list_samples(start, end), *map(_strip_task, self._list_browser_samples(start, end))
         return {sample.body or NO_RESPONSE for sample in samples}
+
+    def list_losses(self, start: float, crashing: str) -> list[Sample]:
+        """Return the failures since `start`, except those close to a response of the version `crashing`."""
+        samples = [*self._list_samples(start), *map(_strip_task, self._list_browser_samples(start))]
+        alive = [
+            sample.at + sample.seconds
+            for sample in self._list_samples(start - _CRASH_SECONDS)
+            if sample.body == crashing
+        ]
+        return [
+            sample
+            for sample in samples
+            if not sample.body and not any(abs(sample.at - at) <= _CRASH_SECONDS for at in alive)
+        ]
 
     def watch(self, start: float) -> set[str]:
         """Return the responses since `start`, once there is a failure or enough of them to be called steady."""
