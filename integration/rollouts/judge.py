@@ -181,7 +181,9 @@ class Judge:
         if entry.has_safeguards and not (release.serves_briefly or release.hangs):
             during = self._observer.get_responses(start + get_propagation_time())
             self.require(during == {entry.old.response}, f"visitors saw {during} despite the web defaults")
-        if entry.undoes_release:
+        if entry.undoes_release and release.serves_briefly and not entry.reverts:
+            self._judge_automatic_rollback(end)  # the release is held until its reserve has answered
+        elif entry.undoes_release:
             self.require(seen == {entry.old.response}, f"visitors see {seen} after the automatic rollback")
         revision = self._check_console_during_outage().get("revision")
         if entry.changes_spec:
