@@ -3,6 +3,7 @@
 import asyncio
 import json
 import socket
+import time
 
 import pytest
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from testkit.waits import WAIT_TIMEOUT
 from worker.data_plane.plan.published_ports import PublishedPort
 from worker.data_plane.plan.service_entries import ServiceEntries
 from worker.data_plane.plan.service_state import NO_SERVICES, with_service_entries
+from worker.data_plane.web.configuration import RESERVE_FAILURES_MAP
 
 pytestmark, proxy = test_web_proxy.pytestmark, test_web_proxy.proxy
 
@@ -83,6 +85,17 @@ async def test_request_waits_for_a_new_task_after_the_reserve_has_failed(host, p
     await route(proxy, is_on_reserve=False)
     response = json.loads(await order)
     assert (response["is_new"], response["orders"]) == (True, 2)
+
+
+@pytest.mark.parametrize(("minutes", "reaches_new_task"), [(9, True), (11, False)])
+async def test_failure_of_the_reserve_is_forgotten_after_ten_minutes(host, proxy, minutes, reaches_new_task):
+    assert status(host, "http://shop/order") == "500"
+    failed_at = int((time.time() - minutes * 60) * 1000)
+    assert not (await proxy._send_command(f"set map {RESERVE_FAILURES_MAP} read/{APP} {failed_at}")).strip()
+    page = start(host, "http://shop/")
+    await asyncio.wait([page], timeout=0.5 if reaches_new_task else WAIT_SECONDS - 0.5)
+    await route(proxy, is_on_reserve=False)
+    assert json.loads(await page)["is_new"] == reaches_new_task
 
 
 async def test_waiting_upload_arrives_whole_over_http2(host, proxy, tmp_path):
