@@ -11,6 +11,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import pytest
+from _pytest import runner
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
@@ -34,6 +35,10 @@ settings.register_profile(
 settings.register_profile("seeded", settings.get_profile("random"), derandomize=True)
 settings.register_profile("quick", settings.get_profile("seeded"), max_examples=30)
 settings.load_profile("quick")
+# pytest would delete PYTEST_CURRENT_TEST between tests, which raises KeyError in a fixture's thread that is
+# copying the environment. It has no setting for that.
+_set_test = runner._update_current_test_var  # noqa: SLF001
+runner._update_current_test_var = lambda item, when: _set_test(item, when or "teardown")  # noqa: SLF001
 
 
 def pytest_sessionstart() -> None:
