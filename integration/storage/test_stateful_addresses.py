@@ -1,12 +1,14 @@
 """The replicas of a stateful service keep their addresses and names on a real cluster, on both engines."""
 
 import shutil
+import subprocess
 import tempfile
 from pathlib import Path
 
 import pytest
 
 from testkit.cluster_rig import Cluster
+from testkit.commands import CommandFailed
 from testkit.engine_choice import VARIABLE
 from testkit.netlab import IMAGE
 from testkit.waits import wait_until
@@ -30,6 +32,14 @@ def swarm(request, archive, monkeypatch):
     shutil.rmtree(folder, ignore_errors=True)
 
 
+def find_containers(node):
+    """Return the node's containers by task ID. A wait retries if one is removed while they are inspected."""
+    try:
+        return {task: container for task, container, _ in node.task_containers()}
+    except subprocess.CalledProcessError as error:
+        raise CommandFailed(error.cmd, error.returncode, error.stderr) from error
+
+
 def test_replicas_keep_their_addresses_through_updates_moves_restarts_and_a_rebuild(swarm):
     m1, w1, w2 = swarm.daemons.values()
     create = ("service", "create", "-d", "--no-resolve-image", "--network", "back")
@@ -47,7 +57,7 @@ def test_replicas_keep_their_addresses_through_updates_moves_restarts_and_a_rebu
 
     def find_client(node):
         running = {task["ID"] for task in m1.tasks("client")}
-        return next((container for task, container, _ in node.task_containers() if task in running), "")
+        return next((container for task, container in find_containers(node).items() if task in running), "")
 
     clients = {node: find_client(node) for node in (m1, w1, w2)}
 
@@ -112,7 +122,7 @@ def test_replicas_keep_their_addresses_through_updates_moves_restarts_and_a_rebu
     w2.start()
     assert_reachable()
     m1.shoal("service", "scale", "-d", "db=0")
-    wait_until(lambda: len(list(w2.task_containers())) == 1, what="the replicas have stopped")
+    wait_until(lambda: len(find_containers(w2)) == 1, what="the replicas have stopped")
     m1.shoal("service", "scale", "-d", "db=2")
     wait_replaced()
 
@@ -127,6 +137,6 @@ def test_replicas_keep_their_addresses_through_updates_moves_restarts_and_a_rebu
     wait_replaced((m1, w1))
     assert len(list(w2.task_containers())) == 3
     swarm.lab.heal()
-    wait_until(lambda: not seen & {task for task, _, _ in w2.task_containers()}, what="the old tasks stop")
+    wait_until(lambda: not seen & find_containers(w2).keys(), what="the old tasks stop")
     clients[w2] = wait_until(lambda: find_client(w2), what="w2 has a client")
     assert_reachable()
