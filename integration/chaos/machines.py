@@ -36,6 +36,7 @@ class _IsolatedHost(Host):
 
 class Machine:
     def __init__(self, lab: Lab, daemon: Daemon, disk: Path, host_path: Path) -> None:
+        daemon.forks = False  # a forked daemon would not enter the machine's mount namespace
         self.daemon = daemon
         self.name = daemon.name
         self.disk = disk
@@ -58,6 +59,8 @@ class Machine:
 
     def power_on(self) -> None:
         """Create the namespaces. The daemon is started separately."""
+        runtime = self.daemon.folder / "run"
+        assert not runtime.exists(), f"{runtime} survived the power loss, so the daemon can't detect a reboot"
         address = self.daemon.address
         host = self._lab.hosts.get(self.name) or self._lab.host(self.name, f"{address}/24")
         # A real network card keeps its address, so the neighbors' ARP entries stay valid.
