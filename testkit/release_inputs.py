@@ -54,7 +54,7 @@ def _find_unused_test_code(directories: list[str], changed: list[Path]) -> set[P
     files = {Path(name) for name in _git("ls-files", "-z", "--", *_TEST_CODE, "testkit").split("\0")} | set(
         changed
     )
-    modules = {path for path in files if path.suffix == ".py"}
+    modules = {path for path in files if path.suffix == ".py" and str(path) not in _BOOKKEEPING}
     pending = {
         path
         for path in modules

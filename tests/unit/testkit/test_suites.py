@@ -131,6 +131,7 @@ def test_release_check_repeats_only_parts_whose_files_have_changed(tmp_path, run
         ("tests/sim/test_c.py", "", "sim"),
         ("tests/sim/test_b.py", "from bench import (\n    rig,\n)", "sim test-guides"),
         ("tests/sim/helper.py", "", "sim"),
+        ("testkit/release_inputs.py", 'TABLE = {"other": "bench/unused.py"}', ""),
         ("bench/unused.py", "", ""),
         ("bench/rig.py", 'run(HERE / "script.py", "-m", "bench.server")', "sim test-guides"),
         ("bench/script.py", "", "sim test-guides"),
