@@ -341,6 +341,9 @@ class Player:
             # A revision that records drift gets its number only when it is left.
             revision = (state.undo if is_default else None) or state.revisions.get(target, state.revision)
             results += model.roll_back(state, revision, missing)
+        # As with `stack rm`, the containers of a removed service stop in the background.
+        if removed := before.keys() - {name for state in results for name in state.specs}:
+            wait_until(lambda: removed.isdisjoint(self._observe()), what="the removed services stop")
         self._check(results, shown, running=before.keys() & results[0].specs.keys())
         self._has_built = False
         for name in before.keys() & self._seen.keys():
