@@ -10,7 +10,7 @@ from random import Random
 
 from integration.chaos import etcd, workloads
 from integration.chaos.exit_codes import release_web
-from integration.chaos.user import Result
+from integration.chaos.user import NoManager, Result
 from integration.chaos.world import World
 from testkit.waits import scale_for_load
 
@@ -131,7 +131,12 @@ class Operations:
         return self._run("service", "rebalance", "--detach")
 
     def change_role(self) -> Result | None:
-        managers = self._world.user.managers
+        """Keep three or four managers. A demoted node stays in Raft for a while, so count desired roles."""
+        try:
+            nodes = self._world.user.list_nodes(timeout=2)
+        except NoManager:
+            return None
+        managers = sorted(name for name, node in nodes.items() if node["Spec"]["Role"] == "manager")
         workers = [name for name in self._world.cluster.machines if name not in managers]
         if len(managers) > 3:
             return self._run("node", "demote", self._rng.choice(managers))
