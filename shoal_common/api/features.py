@@ -12,7 +12,7 @@ Features marked "implicit" are never requested by users, and degrade as describe
 
 from typing import NamedTuple
 
-FEATURE_LEVEL = 17
+FEATURE_LEVEL = 18
 """Feature level of this build."""
 MIN_FEATURE_LEVEL = 1
 
@@ -402,6 +402,8 @@ URL_CHECKS = Feature(16, "checking that a URL reaches the cluster")
 """Implicit: the proxy of an older node would pass the check to the application, so none is sent."""
 KEPT_CHECKS = Feature(16, "keeping the readiness check of a running task")
 """Service.kept_checks. Implicit: below this level, a changed check applies to all tasks at once."""
+
+# -- Level 17 ------------------------------------------------------------------------------------------------
 ENV_FILES = Feature(17, "recording a project's env files")
 """StackSpec.env_files. Implicit: below this level, it is not set."""
 STORED_VARIABLES = Feature(17, "storing a project's variables")
