@@ -285,16 +285,17 @@ def resolve_volume_name(mount: Mount, template: Template, service_id: Id, slot: 
 def _get_sticky_paths(snapshot: Snapshot, template: Template, service_id: Id) -> Sequence[str]:
     """Return the host paths that pin the service's tasks.
 
-    Changing the option does not replace tasks, so the current value also applies to existing tasks. A path
-    that was removed together with its mount still pins the old template, from which a paused update or a
-    canary phase creates tasks.
+    Changing the option does not replace tasks, so the current value also applies to existing tasks that mount
+    the path. A path that was removed together with its mount still pins the old template, from which a paused
+    update or a canary phase creates tasks.
     """
     service = snapshot.services.get(service_id)
     if service is None:
         return template.sticky_paths
     current = service.extensions.sticky_paths
-    if not template.sticky_paths or template.sticky_paths == current:
+    if template.sticky_paths == current:
         return current
+    used = (path for path in current if path in template.sticky_paths or _mounts_path(template, path))
     mounts = service.spec.task_template.container.mounts
     unmounted = (
         path
@@ -304,7 +305,16 @@ def _get_sticky_paths(snapshot: Snapshot, template: Template, service_id: Id) ->
         and not any(is_subpath(mount.source, path) for mount in mounts)
         and any(is_subpath(mount.source, path) for mount in template.spec.container.mounts)
     )
-    return (*current, *unmounted)
+    return (*used, *unmounted)
+
+
+def _mounts_path(template: Template, path: str) -> bool:
+    """Return True if the template mounts the host path or a part of it, or can write to it from a parent."""
+    return any(
+        is_subpath(mount.source, path) or (is_subpath(path, mount.source) and not mount.read_only)
+        for mount in template.spec.container.mounts
+        if mount.type == "bind"
+    )
 
 
 def _local_mounts(template: Template) -> Iterator[Mount]:

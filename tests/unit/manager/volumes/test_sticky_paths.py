@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.dispatcher.assign import allow_mountpoint_creation
-from manager.queries.storage.volumes import get_pinned_volumes
+from manager.queries.storage.volumes import VolumeUsers, get_pinned_volumes
 from manager.volumes.listing import list_volumes
 from manager.volumes.monitor import plan_missing_updates
 from manager.volumes.moves import plan
@@ -26,6 +26,7 @@ from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import web
 from tests.unit.manager.volumes.moves.test_plan import Moving
+from tests.unit.manager.volumes.volume_world import VolumeWorld
 
 GOLDEN = GoldenTable("sticky_volume_messages")
 DATA = "/srv/data"
@@ -238,3 +239,23 @@ def test_old_task_stays_pinned_to_a_path_that_was_removed_together_with_its_moun
     [task] = world.running()
     world.update(app() if keeps_mount else web(name="app"), extensions=Extensions())
     assert get_pinned_volumes(world.now, task) == (() if keeps_mount else (DATA,))
+
+
+def scaled(spec: ServiceSpec, replicas: int) -> ServiceSpec:
+    return replace(spec, mode=web(replicas=replicas).mode)
+
+
+@pytest.mark.parametrize(
+    "before",
+    [web(name="app"), app("/srv/other"), app("/srv/database"), app("/", read_only=True)],
+    ids=["no mount", "another path", "similar name", "read-only parent"],
+)
+def test_tasks_that_never_mounted_a_path_do_not_show_where_its_data_is(before):
+    world = VolumeWorld()
+    world.create(scaled(before, 3))
+    world.settle()
+    assert len({task.node_id for task in world.running()}) == 3
+    world.update(scaled(app(), 3), extensions=STAYS)
+    assert not VolumeUsers(world.now).find_data_nodes(DATA)
+    world.wait(60)
+    assert [task.node_id for task in world.running()] == [world.home(DATA)] * 3
