@@ -100,12 +100,14 @@ class Session(ClientContext):
         session.announce_project_context = self.announce_project_context
         session.piped_files, session.reader, session.advice = self.piped_files, self.reader, self.advice
         session.assume_yes, session.wait_limit = self.assume_yes, self.wait_limit
+        session.stored_values = self.stored_values
         return session
 
     def with_client(self, client: Client, context: str) -> Session:
         """Return a session for `context`, with the same streams, that sends its requests through `client`."""
         session = self.clone(out=self.out, err=self.err, stdin=self._stdin)
         session._client, session._context = client, context  # noqa: SLF001 - same class
+        session.stored_values = {}  # another cluster has its own
         return session
 
     def _create_client(self) -> Client:
