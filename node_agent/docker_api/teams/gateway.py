@@ -2,15 +2,20 @@
 
 Administrators get the full API. Other users get the endpoints listed in `routes`, whose handlers operate on a
 filtered view of the cluster (see `swarm`).
+
+Credentials are checked only against linearizable reads, because a manager that is cut off can't learn of a
+revocation.
 """
 
 import logging
 import shlex
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from manager.access.teams.hints import MemberReader
 from manager.access.teams.scope import Scope, get_user_scope
+from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.audit_context import AUDIT_ACTOR, TEAM_USER, format_actor
 from node_agent.docker_api.http.exchange import Exchange
 from node_agent.docker_api.http.messages import ApiRequest, EnginePassthrough
@@ -24,7 +29,7 @@ from node_agent.docker_api.teams.sessions import SessionManager
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.supervise import wait_first
-from shoal_common.api.errors import Forbidden, NotFound, Unauthorized
+from shoal_common.api.errors import Forbidden, NoLeader, NotFound, Unauthorized, Unavailable
 from shoal_common.api.objects import Cluster
 from shoal_common.http.connection import PeerDisconnected
 from shoal_common.text.escape import escape_control_chars
@@ -37,6 +42,8 @@ ACCESS_RECHECK_INTERVAL = 1.0
 
 Bounds how long a log stream or terminal stays open after the user loses access.
 """
+ACCESS_RECHECK_TIMEOUT = 10.0
+"""Seconds for which such a check waits for an election or a slow leader, before it ends the response."""
 MAX_CACHED_SERVERS = 200
 """Maximum number of users whose handlers are cached between requests."""
 
@@ -83,10 +90,11 @@ class TeamGateway:
         """LRU cache keyed by user, most recently used last."""
 
     async def forward(self, exchange: Exchange, request: ApiRequest, _: EnginePassthrough) -> None:
-        """Authenticate and dispatch a request. Raises Unauthorized or Forbidden."""
-        snapshot = self._swarm.local_snapshot()
-        if snapshot is None:
+        """Authenticate and dispatch a request. Raises Unauthorized, Forbidden or Unavailable."""
+        try:
             snapshot = await self._swarm.read()  # on workers, raises Docker's error
+        except NoLeader as error:
+            raise self._explain_refusal(error, request) from error
         user = self._authenticate(snapshot.cluster, request)
         scope = get_user_scope(snapshot.cluster, user)
         if scope is None:
@@ -108,10 +116,9 @@ class TeamGateway:
 
         # Streams such as logs can stay open for days, so abort when the user's permissions change.
         async def watch_access() -> None:
-            while self._is_still_authorized(scope, request):
+            await self._clock.sleep(ACCESS_RECHECK_INTERVAL)
+            while self._is_still_authorized(await self._read_across_election(), scope, request):
                 await self._clock.sleep(ACCESS_RECHECK_INTERVAL)
-            if self._swarm.local_snapshot() is None:
-                raise PeerDisconnected
             raise Forbidden(
                 "your permissions have changed, or your credential is no longer valid. Check them with "
                 f"`{Suggestion('whoami')}`, then run the command again",
@@ -139,11 +146,34 @@ class TeamGateway:
             self._sessions.record_activity(identity.token)
         return identity.user
 
-    def _is_still_authorized(self, scope: Scope, request: ApiRequest) -> bool:
+    def _explain_refusal(self, error: NoLeader, request: ApiRequest) -> NoLeader:
+        """The cause names managers and their addresses, so only someone who had access gets it."""
+        cause, snapshot = self._swarm.no_leader_reason, self._swarm.local_snapshot()
+        try:
+            self._authenticate(None if snapshot is None else snapshot.cluster, request)
+        except Unauthorized:
+            cause = ""
+        hint = (
+            "this manager can't verify credentials without a leader, so use another manager, or this one's "
+            "socket as root and without a token"
+        )
+        return NoLeader("; ".join(filter(None, (cause, hint))), **error.details)
+
+    async def _read_across_election(self) -> Snapshot:
+        """Read the state for a response in progress. Raises PeerDisconnected if this manager is cut off."""
+        with suppress(TimeoutError):
+            async with self._clock.timeout(ACCESS_RECHECK_TIMEOUT):
+                while True:
+                    try:
+                        return await self._swarm.read()
+                    except Unavailable as error:
+                        if not error.details.get("electing"):
+                            break
+                    await self._clock.sleep(ACCESS_RECHECK_INTERVAL)
+        raise PeerDisconnected
+
+    def _is_still_authorized(self, snapshot: Snapshot, scope: Scope, request: ApiRequest) -> bool:
         """True if the user's permissions are unchanged since the request started."""
-        snapshot = self._swarm.local_snapshot()
-        if snapshot is None:
-            return False
         try:
             current_scope = get_user_scope(snapshot.cluster, self._authenticate(snapshot.cluster, request))
         except Unauthorized:

@@ -484,7 +484,7 @@ class AccessRig(NamedTuple):
 
 
 @asynccontextmanager
-async def access_rig(directory):
+async def access_rig(directory, clock=None):
     nodes, events = Nodes([], TENANTS), EventLog()
     local_server = ApiServer([], Nodes(nodes.requests, ()), reserved_paths=frozenset())
     node_server = ApiServer([], nodes, reserved_paths=frozenset())
@@ -504,7 +504,7 @@ async def access_rig(directory):
         MagicMock(hostname="localhost", hosts=(), data=directory),
         swarm,
         engine,
-        SystemClock(),
+        clock or SystemClock(),
         lifecycle=MagicMock(),
         product=ProductInfo(version="1"),
         dependencies=MagicMock(
