@@ -62,6 +62,7 @@ from shoal_common.api.errors import Conflict
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.images.images import ImageOffer
 from shoal_common.api.objects import Cluster
+from shoal_common.api.operations.membership import LocalState
 from shoal_common.api.states import Kind
 from testkit.certificates import Authority
 from tests.remedies.commands import commands_in, parse
@@ -89,6 +90,7 @@ class _DryRunSwarm:
     """The API's view of a cluster that is fixed at one snapshot."""
 
     node_id = no_leader_reason = ""
+    state = LocalState.ACTIVE
     is_manager = True
     generate_id = generate_secret = generate_unlock_key = staticmethod(system.generate_id)
 

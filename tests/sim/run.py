@@ -125,7 +125,7 @@ def main():
                 say(
                     f"{failures} failures in {time.monotonic() - started_at:.0f} s. To resume: --first {seed + 1}"
                 )
-    if len(seeds) > 1:
+    if len(seeds) > 1 or options.trace:
         say("".join(f"{count:12,} {event}\n" for event, count in sorted(totals.items())), end="")
     say(
         f"{options.kind}: {len(seeds) - failures} of {len(seeds)} seeds passed in {time.monotonic() - started_at:.0f} s"

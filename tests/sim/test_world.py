@@ -164,6 +164,23 @@ def test_status_names_the_services_that_wait_for_a_held_release():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("script", "evidence"),
+    [
+        ("stateful-database-without-mount", "leaves out shop_db"),
+        ("stateful-database-is-held", "shop_db has started app:3"),
+        ("restart-during-scheduled-run", "1 dependent restarts"),
+        ("removed-before-its-restart", "PendingRestart(service='shop_api'"),
+        ("members-rollback-needs-a-network", "shoal network create"),
+        ("failed-prune", "advisory backup_prune_failed"),
+    ],
+)
+def test_checkers_accept_documented_behavior(script, evidence):
+    """The evidence shows that the script still reaches the situation that it describes."""
+    assert evidence in run(f"--replay=tests/sim/scripts/{script}.txt", "--trace")
+
+
+@pytest.mark.slow
 def test_a_drained_task_serves_until_the_second_update_is_ready():
     output = run("--replay=tests/sim/scripts/drain-between-updates.txt", "--trace")
     ready = re.findall(r"(web\.1\.\w+ v\d+ on h\d: running, desired )running", output)

@@ -99,7 +99,8 @@ class DeploymentChecker:
             if name not in new or old[name].template_version != new[name].template_version
         }
         if added:
-            self._required_restarts -= changed
+            # A service that the deploy replaces or creates needs no restart.
+            self._required_restarts &= old.keys() - changed
             for name in new.keys() & old.keys():
                 for dependency in changed.intersection(STACK_DEPENDENCIES[name], new):
                     # A sidecar is replaced with its main task. A scheduled job changes at its next run.
@@ -129,7 +130,8 @@ class DeploymentChecker:
             )
         revision, services = before.current_revision(STACK), get_services(before)
         for dependency in STACK_DEPENDENCIES[name]:
-            if (service := services.get(dependency)) is None:
+            # A scheduled job changes at its next run, for which no restart waits.
+            if (service := services.get(dependency)) is None or service.runs is not None:
                 continue
             is_watched = dependency in before.deployments[revision.id].services
             is_updating = service.state_version <= revision.version and _has_outdated_task(before, service)
@@ -233,14 +235,17 @@ class DeploymentChecker:
 
 
 def _list_upgraded(snapshot, target):
-    """An automatic rollback may keep a service that has started another image than `target` on its data."""
+    """An automatic rollback may keep a service that has started another image than `target` on its data.
+
+    A stateful service needs no mount to have data, because it keeps the volumes that its image declares.
+    """
     return [
         name
         for name, service in get_services(snapshot).items()
         for task in snapshot.tasks_of(service.id).values()
         if name in target and task.state >= TaskState.READY
-        if (container := snapshot.template_of(task).spec.container).mounts
-        if container.short_image != target[name]["image"]
+        if (template := snapshot.template_of(task)).stateful or template.spec.container.mounts
+        if template.spec.container.short_image != target[name]["image"]
     ]
 
 

@@ -16,6 +16,7 @@ ADVISORY_PROBLEMS = {
         "deployment_failed",
     ),
     *("job_failed", "job_missed", "job_always_replaced", "backup_failed", "restore_failed"),
+    *("backup_prune_failed", "backup_retention_failed"),
     *("volume_failed_over", "volume_stale_copy", "reboot_halted"),
     # A risk that follows from the user's settings.
     *("two_managers", "volume_failover_not_ready", "volume_drain_blocked", "backup_repository_missing"),
@@ -64,6 +65,7 @@ class StatusChecker:
             for problem in problems:
                 if not _is_advisory(world, problem):
                     return f"all services work, but status reports {problem.code}: {problem.title}: {problem.reason}"
+                world.counts[f"advisory {problem.code}"] += 1
         return ""
 
     def _is_reported(self, service, problems):
