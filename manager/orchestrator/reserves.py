@@ -142,14 +142,17 @@ def _reconcile(reserve: Task, service: Service, context: ReconcileContext, *, is
     is_on_probation = is_way_back and (is_updating(service) or is_on_probation)
     if not _may_stay(snapshot, service, reserve) or is_task_unschedulable(reserve):
         context.set_desired_state(reserve, TaskState.SHUTDOWN)
+    elif reserve.state.is_terminal and is_on_probation and not is_failing:
+        # An old version that starts beside a working release can restore its schema, and so delete data.
+        context.requeue_at(now + _RECHECK_INTERVAL, service.id)
     elif reserve.state.is_terminal or context.get_eviction_reason(reserve, service) is not None:
         due_at = since + min(2**reserve.restarts - 1, PROBATION_PERIOD)
-        is_restarted = reserve.state.is_terminal and (is_failing or is_on_probation)
+        is_restarted = reserve.state.is_terminal and is_failing
         if is_restarted and now < due_at:
             context.requeue_at(due_at, service.id)
             return
         context.set_desired_state(reserve, TaskState.SHUTDOWN)
-        if is_restarted or is_failing:
+        if is_failing:
             _restart(reserve, service, context)
     elif context.is_up_to_date(reserve, service) and service.canaries is None:
         context.changes.append(Expect(kind=Kind.TASK, id=reserve.id, base=reserve.version))

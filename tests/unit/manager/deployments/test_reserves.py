@@ -148,6 +148,18 @@ async def test_reserve_ends_early(rig, case):
     assert list_running(rig) == ([] if case == "zero" else ["v2"])
 
 
+@with_rig
+async def test_reserve_that_exits_beside_a_good_release_is_not_restarted(rig):
+    await release(rig)
+    await rig.proposer.propose(
+        [TaskChange(id=get_reserve(rig).id, status=TaskStatus(state=TaskState.FAILED))]
+    )
+    for _ in range(90):
+        await sleep(1)
+        assert list_running(rig) == ["v2"]
+    assert rig.states[-1] == "successful"
+
+
 @pytest.mark.parametrize("case", [GIB, 2 * GIB])
 @with_rig
 async def test_reserve_gives_way_only_to_a_task_that_then_fits(rig, case):
