@@ -366,7 +366,7 @@ class Engine(Protocol):
 
 # -- images --------------------------------------------------------------------------------------------------
 class LocalImage(Value, frozen=True, kw_only=True):
-    """An image that is fully present in the engine."""
+    """An image in the engine."""
 
     id: str
     layers: tuple[str, ...] = ()
@@ -377,6 +377,11 @@ class LocalImage(Value, frozen=True, kw_only=True):
     architecture: str = ""
     upload_name: str = ""
     """The name that a manager assigned, if a team member uploaded the image."""
+    is_complete: bool = True
+    """False if the engine can run the image but not export it, because it lacks the archive of a layer.
+
+    The containerd image store doesn't fetch a layer that it has already unpacked from another compression.
+    """
 
     @property
     def built_at(self) -> datetime:
@@ -396,8 +401,11 @@ class ImageStore(Protocol):
     All methods raise EngineError, or EngineUnavailable if the engine is unreachable.
     """
 
-    async def find(self, reference: str) -> LocalImage | None:
-        """Look up an image by ID, name or name@digest (a registry digest or the image ID)."""
+    async def find(self, reference: str, *, allow_incomplete: bool = False) -> LocalImage | None:
+        """Look up an image by ID, name or name@digest (a registry digest or the image ID).
+
+        An incomplete image counts as missing, unless the caller only needs to run or name it.
+        """
 
     async def count_shared_layers(self, layers: Sequence[str]) -> int:
         """Return the length of the longest prefix of `layers` that is present locally."""

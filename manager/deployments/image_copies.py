@@ -14,7 +14,7 @@ from manager.deployments.images import (
 )
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.streams.image_broker import ImageBroker
+from manager.streams.image_broker import ImageBroker, select_sources
 from manager.streams.image_sources import (
     MIN_COPIES,
     get_task_images,
@@ -116,7 +116,7 @@ class ImageCopier:
                 )
 
     async def _replicate(self, image: str, shared: SharedImage, last: _Check | None) -> _Check:
-        holders = {location.node_id for location in await self._images.locate_copies(image)}
+        holders = {location.node_id for location in select_sources(await self._images.locate_copies(image))}
         snapshot = self._store.snapshot
         nodes = frozenset(list_copy_nodes(snapshot, shared.users))
         if last is not None or not is_being_fetched(snapshot, image, shared.stack):

@@ -8,7 +8,7 @@ request.
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence, Set
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, suppress
 from typing import NamedTuple
 from weakref import WeakValueDictionary
@@ -70,6 +70,11 @@ class ImageLocation(NamedTuple):
     node_id: Id
     node_name: str
     image: ImageOffer
+
+
+def select_sources(locations: Iterable[ImageLocation]) -> list[ImageLocation]:
+    """Return the copies that can be sent and backed up. An incomplete one only runs where it is."""
+    return [location for location in locations if location.image.is_complete]
 
 
 class ImageBroker:
@@ -162,6 +167,8 @@ class ImageBroker:
         """
         node_request = NodeImageRequest(reference=request.reference, action="give")
         deadline, has_searched = self._clock.monotonic() + SOURCE_WAIT_TIMEOUT, False
+        refused = set[Id]()
+        found: Sequence[ImageLocation] = ()
         while True:
             # Read the revision first, so as not to miss a source that frees up during the attempts.
             revision, reason = self._changes.revision, ""
@@ -176,7 +183,8 @@ class ImageBroker:
                     return node_id, await self._open_source(node_id, node_request, receiver_id, stack)
                 except ShoalError as error:
                     if _is_image_missing(error):
-                        # The node no longer has the image.
+                        # The node no longer has the image, or runs an incomplete copy.
+                        refused.add(node_id)
                         self._known_sources.get(request.reference, set()).discard(node_id)
                         continue
                     # The node may be busy with transfers through other managers.
@@ -187,14 +195,14 @@ class ImageBroker:
                     raise Unavailable(reason, code="image_source_unavailable", image=request.reference)
                 await self._changes.wait_change_within(self._clock.timeout(BUSY_RETRY_INTERVAL), revision)
             elif has_searched:
-                other = "other " if request.avoid else ""
-                raise NotFound(
-                    f"no {other}node has image {request.reference}", kind="image", name=request.reference
-                )
+                message = f"no {'other ' if request.avoid else ''}node has image {request.reference}"
+                if names := [location.node_name for location in found if not location.image.is_complete]:
+                    message += f" with all its layers; the copy on {names[0]} is incomplete"
+                raise NotFound(message, kind="image", name=request.reference)
             else:
                 # No known source: query all nodes, once.
                 has_searched = True
-                await self._discover_sources(request, receiver_id)
+                found = await self._discover_sources(request, receiver_id, refused)
 
     def _is_busy(self, node_id: Id) -> bool:
         if self._active_transfers[node_id] >= MAX_CONCURRENT_IMAGE_SENDS:
@@ -218,15 +226,18 @@ class ImageBroker:
         responsive = [node_id for node_id in ranked if not snapshot.nodes[node_id].is_silent]
         return ranked if allow_silent and not responsive else responsive
 
-    async def _discover_sources(self, request: ImageRequest, receiver_id: Id) -> None:
+    async def _discover_sources(
+        self, request: ImageRequest, receiver_id: Id, refused: Set[Id]
+    ) -> Sequence[ImageLocation]:
         """Query the nodes for the image. Concurrent receivers of the same image share one search."""
         lock = self._discovery_locks.setdefault(request.reference, asyncio.Lock())
         async with lock:
             # Another receiver may have found a source while we waited for the lock.
-            if not self._rank_sources(request, receiver_id):
-                await self.locate_image(
-                    request.reference, exclude={receiver_id, *request.avoid}, min_results=1
-                )
+            if set(self._rank_sources(request, receiver_id)) - refused:
+                return ()
+            return await self.locate_image(
+                request.reference, exclude={receiver_id, *request.avoid}, min_results=1
+            )
 
     async def _open_source(
         self, node_id: Id, node_request: NodeImageRequest, receiver_id: Id, stack: AsyncExitStack
@@ -281,7 +292,7 @@ class ImageBroker:
         exclude: Collection[Id] = (),
         min_results: int = 0,
     ) -> Sequence[ImageLocation]:
-        """Return the nodes that have an image, stopping early once `min_results` (if set) are found."""
+        """Return the nodes that have an image, stopping early once `min_results` (if set) are sources."""
         nodes = [
             node_id for node_id in list_image_sharing_nodes(self._store.snapshot) if node_id not in exclude
         ]
@@ -297,18 +308,18 @@ class ImageBroker:
         for batch in batches:
             responses = await asyncio.gather(*(self._query_node(reference, node_id) for node_id in batch))
             images += [image for image in responses if image is not None]
-            if min_results and len(images) >= min_results:
+            if min_results and len(select_sources(images)) >= min_results:
                 break
-        for image in images:
+        for image in select_sources(images):
             self._record_source(reference, image.node_id)
         return images
 
     async def locate_copies(self, reference: str) -> Sequence[ImageLocation]:
-        """Return at least MIN_COPIES nodes that have an image, or all of them if there are fewer."""
+        """Return the nodes that have an image: all of them, or enough to include MIN_COPIES sources."""
         likely = [self._local_node_id, *self._known_sources.get(reference, ())]
         found = [*await self.locate_image(reference, node_ids=likely, min_results=MIN_COPIES)]
-        if len(found) < MIN_COPIES:
-            found += await self.locate_image(reference, exclude=likely, min_results=MIN_COPIES - len(found))
+        if (missing := MIN_COPIES - len(select_sources(found))) > 0:
+            found += await self.locate_image(reference, exclude=likely, min_results=missing)
         return found
 
     async def _query_node(self, reference: str, node_id: Id) -> ImageLocation | None:

@@ -48,7 +48,7 @@ class EngineImages:
 
     async def _inspect(self, reference: str) -> Mapping[str, Any] | None:
         """An image that lacks some of its content still takes up space."""
-        return await inspect_image(self._client, reference, allow_incomplete=True)
+        return await inspect_image(self._client, reference)
 
     async def list_build_cache(self) -> list[CacheRecord]:
         # Engines before API 1.42 ignore the type, and also measure the volumes.

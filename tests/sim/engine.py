@@ -226,7 +226,7 @@ class Sandbox(MemorySandbox):
 class ImageStore(MemoryImageStore):
     """Has every image that exists, so that `--image-from nodes` finds a source."""
 
-    async def find(self, reference):
+    async def find(self, reference, *, allow_incomplete=False):
         with suppress(KeyError):
             if IMAGES[get_image_kind(reference)] is not None and reference not in self.names:
                 digest = f"sha256:{hashlib.sha256(reference.encode()).hexdigest()}"
@@ -234,7 +234,7 @@ class ImageStore(MemoryImageStore):
                     id=digest, layers=(digest,), os="linux", architecture="amd64"
                 )
                 self.names[reference] = digest
-        return await super().find(reference)
+        return await super().find(reference, allow_incomplete=allow_incomplete)
 
 
 class Watchdog:

@@ -30,6 +30,7 @@ from shoal_common.api.storage.volume_backups import (
 )
 from shoal_common.api.storage.volume_transfer import Proceed, VolumeRequest
 from shoal_common.api.storage.volumes import EMPTY_BACKUP, VolumeBackup
+from shoal_common.formats.image_archives import check_archive
 from worker.images import ImageFetcher, track_archive
 from worker.interfaces import EngineError, ImageStore
 from worker.volumes.backup.handler import require_store, stream_progress
@@ -128,16 +129,16 @@ class ClusterBackupHandler:
 
         async def attempt() -> VolumeBackup:
             async with aclosing(self._images.save(image, skip_layers=0)) as archive:
-                return await self._save(
-                    call, track_archive(archive, lambda done: call.on_progress(done, 0, ""))
-                )
+                chunks = track_archive(archive, lambda done: call.on_progress(done, 0, ""))
+                return await self._save(call, check_archive(chunks))
 
         return await self._restic.retry_on_lock(call.store, attempt, call.on_progress)
 
     async def _load_image(self, call: _Call) -> None:
         reference = call.request.image
         # Several references can name one image.
-        if image_digest(reference) and (image := await self._fetcher.find(reference)) is not None:
+        image = await self._fetcher.find(reference) if image_digest(reference) else None
+        if image is not None and image.is_complete:
             await self._fetcher.tag_restored(image, reference)
             return
         entry = await self._restic.find(call.store, "", "", call.request.backup)

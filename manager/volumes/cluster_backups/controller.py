@@ -20,7 +20,7 @@ from manager.store.manifest import build_manifest
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.streams.image_broker import ImageBroker
+from manager.streams.image_broker import ImageBroker, select_sources
 from manager.volumes.backups.nodes import BackupClient, RepositoryBackup, fetch_backups, find_repository_node
 from manager.volumes.backups.plan import get_inherited_limits
 from manager.volumes.cluster_backups import plan, restore_plan
@@ -217,7 +217,7 @@ class ClusterBackupController:
         return tuple(ids)
 
     async def _save_image(self, reference: str, saved: Sequence[RepositoryBackup]) -> str:
-        locations = await self._images.locate_image(reference, min_results=1)
+        locations = select_sources(await self._images.locate_image(reference, min_results=1))
         # If the nodes disagree about a tag, prefer the latest build.
         location = max(
             locations, key=lambda found: (found.image.created, found.node_id == self._node_id), default=None

@@ -30,6 +30,8 @@ DIRECTORY_IMAGE_SUBPATH = "files"
 RESTORED_IMAGE_PREFIX = "localhost/shoal-restored:"
 """Followed by the original digest of a restored or received image, if this engine gave it another ID."""
 SENDER_BUSY_MESSAGE = "too many concurrent image transfers"
+IMAGE_INCOMPLETE = "image_incomplete"
+"""Error code for an image, or its archive, that lacks layers."""
 
 
 # -- protocol messages ---------------------------------------------------------------------------------------
@@ -44,6 +46,8 @@ class ImageOffer(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True
     size: int = 0
     os: str = ""
     architecture: str = ""
+    is_complete: bool = True
+    """False if the node can run the image, but cannot send it. Nodes before feature level 18 don't tell."""
 
 
 class ImageOfferResponse(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

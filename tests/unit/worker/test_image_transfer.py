@@ -23,6 +23,7 @@ from shoal_common.api.images.images import (
     FROM_NODES_AUTO,
     FROM_REGISTRY_OR_NODES,
     MAX_CONCURRENT_IMAGE_SENDS,
+    RESTORED_IMAGE_PREFIX,
     ImageProgress,
     ImageRequest,
 )
@@ -45,6 +46,7 @@ GOLDEN = GoldenTable("image_distribution")
 
 WEB = LocalImage(id="sha256:web", layers=("a", "b", "c"), created="2026-02-01T00:00:00Z", size=3_000)
 BASE = LocalImage(id="sha256:base", layers=("a", "b"), created="2026-01-01T00:00:00Z", size=2_000)
+INCOMPLETE = replace(WEB, is_complete=False)
 NAME = "web:latest"
 REFERENCE = f"{NAME}@{WEB.id}"
 SPEC = TaskSpec(container_spec=ContainerSpec(image=REFERENCE))
@@ -205,6 +207,40 @@ async def test_an_engine_that_wants_all_layers_gets_them() -> None:
     swarm["n2"].store.wants_all = True
     assert await run(swarm, "n2") == [WEB.id]
     assert [size > 300_000 for size in swarm["n2"].store.taken] == [False, True]
+
+
+async def test_incomplete_copy_runs_but_is_no_source() -> None:
+    swarm = Swarm(n1=(INCOMPLETE,), n2=())
+    assert await run(swarm, "n1") == [WEB.id]
+    with GOLDEN.raises(NoSuchImage, "source is incomplete"):
+        await run(swarm, "n2")
+    assert swarm["n2"].store.taken == []
+
+
+async def test_source_is_found_although_a_task_runs_on_an_incomplete_copy() -> None:
+    swarm = Swarm(n1=(INCOMPLETE,), n2=(), n3=(WEB,))
+    running = replace(swarm.store.snapshot.tasks["tn1"], status=TaskStatus(state=TaskState.RUNNING))
+    await MemoryProposer(swarm.store, swarm.clock).propose([Put(object=running, base=running.version)])
+    assert await run(swarm, "n2") == [WEB.id]
+    assert await swarm["n2"].store.find(WEB.id) == WEB
+
+
+async def test_complete_copy_with_another_id_replaces_an_incomplete_one() -> None:
+    """Each type of image store gives the same image another ID."""
+    other = replace(WEB, id="sha256:other")
+    swarm = Swarm(n1=(other,), n2=(INCOMPLETE,))
+    swarm["n1"].store.names[f"{RESTORED_IMAGE_PREFIX}web"] = other.id
+    swarm["n2"].store.names[NAME] = WEB.id
+    async with swarm.at_work():  # type: ignore[attr-defined]
+        push = asyncio.ensure_future(_push(swarm, REFERENCE, "n2"))
+        await swarm.done(push)  # type: ignore[arg-type]
+        for reference in (REFERENCE, NAME):
+            offer = await swarm.images.inspect_image(reference, "n2")
+            assert (offer.id, offer.is_complete) == (other.id, True)
+
+
+async def _push(swarm: Swarm, reference: str, name: str) -> list[ImageProgress]:
+    return [progress async for progress in swarm.images.distribute_image(reference, name)]
 
 
 async def test_no_node_that_has_it_is_a_reason() -> None:

@@ -29,18 +29,21 @@ class ContainerdImageStore:
         self._transfers = transfers
         self._generate_name = generate_name
 
-    async def find(self, reference: str) -> LocalImage | None:
-        """Return a local image, or None if it is missing or incomplete."""
+    async def find(self, reference: str, *, allow_incomplete: bool = False) -> LocalImage | None:
         record = await self._find(reference)
         if record is None:
             return None
         _, content = record
+        is_complete = await self._images.has_all_layers(content)
+        if not is_complete and not allow_incomplete:
+            return None
         return LocalImage(
             id=content.id,
             layers=content.diff_ids,
             created=content.created,
             size=content.size,
             upload_name=(content.config.get("Labels") or {}).get(UPLOAD_NAME_LABEL, ""),
+            is_complete=is_complete,
         )
 
     async def _find(self, reference: str) -> tuple[Image, ImageContent] | None:

@@ -149,6 +149,15 @@ class ImageService:
         info = (await self._containerd.call(CONTENT_INFO, DigestRequest(digest=digest))).info
         return 0 if info is None else info.size
 
+    async def has_all_layers(self, content: ImageContent) -> bool:
+        """Return True if the content store has the layers. An unpacked image runs without them."""
+        try:
+            for layer in content.layers:
+                await self.get_blob_size(layer.digest)
+        except ObjectNotFound:
+            return False
+        return True
+
     async def tag(self, image: Image, name: str) -> None:
         """Point a name at the image, moving it from another image if necessary."""
         record = Image(name=normalize_reference(name), target=image.target)

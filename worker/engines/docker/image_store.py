@@ -6,7 +6,6 @@ blobs, so the caller must verify that the image is complete after loading.
 """
 
 import asyncio
-import io
 import json
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -17,12 +16,13 @@ from urllib.parse import urlencode
 from shoal_common.aio.supervise import cancel_and_wait
 from shoal_common.api.images.images import image_digest
 from shoal_common.api.images.uploads import UPLOAD_NAME_LABEL
+from shoal_common.formats.image_archives import ArchiveIndex
+from shoal_common.formats.tar_filter import TarFilter
 from shoal_common.http.connection import AsyncConnection, PeerDisconnected
 from shoal_common.http.protocol import encode_chunk, encode_head
 from worker.engines.docker.client import EngineClient, quote_path_segment
-from worker.engines.docker.images import inspect_image, parse_progress_error
+from worker.engines.docker.images import has_all_layers, inspect_image, parse_progress_error
 from worker.engines.docker.responses import StreamingResponse
-from worker.engines.docker.tar_filter import TarFilter
 from worker.interfaces import EngineError, LocalImage
 
 T = TypeVar("T")
@@ -35,8 +35,6 @@ With the containerd image store, this is the digest of the compressed blob.
 _CONTAINERD_SNAPSHOTTER = "io.containerd.snapshotter.v1"
 """Appears in `DriverStatus` if dockerd uses the containerd image store."""
 _IMAGE_ID = re.compile(r"sha256:[0-9a-f]{64}")
-_MANIFEST = "manifest.json"
-"""Archive entry that lists the image's config and layers."""
 
 
 class DockerImageStore:
@@ -49,19 +47,17 @@ class DockerImageStore:
         self._entries: dict[str, tuple[str, ...]] = {}
         """Cache of layer entry names by image ID, for archive formats that list them only at the end."""
 
-    async def find(self, reference: str) -> LocalImage | None:
+    async def find(self, reference: str, *, allow_incomplete: bool = False) -> LocalImage | None:
         """Look up an image by digest, falling back to its name."""
-        digest = image_digest(reference)
-        if digest:
-            image = await self._inspect(digest)
-            if image is not None or digest == reference:
-                return image
-        return await self._inspect(reference)
+        for name in dict.fromkeys((image_digest(reference) or reference, reference)):
+            if (image := await self._inspect(name)) is not None:
+                return image if image.is_complete or allow_incomplete else None
+        return None
 
     async def _inspect(self, reference: str) -> LocalImage | None:
-        """Return the local image, or None if it is missing or incomplete."""
+        """Return the local image, or None if it is missing or the engine doesn't describe it."""
         details = await inspect_image(self._client, reference)
-        if details is None or not (layers := details["RootFS"].get("Layers")):  # incomplete content
+        if details is None or not (layers := details["RootFS"].get("Layers")):
             return None
         return LocalImage(
             id=details["Id"],
@@ -71,6 +67,7 @@ class DockerImageStore:
             os=details.get("Os") or "",
             architecture=details.get("Architecture") or "",
             upload_name=((details.get("Config") or {}).get("Labels") or {}).get(UPLOAD_NAME_LABEL, ""),
+            is_complete=has_all_layers(details),
         )
 
     async def count_shared_layers(self, layers: Sequence[str]) -> int:
@@ -81,7 +78,7 @@ class DockerImageStore:
         images = (await self._client.request_checked("GET", "/images/json", query={"all": "1"})).json()
         ids = {str(image["Id"]) for image in images}
         for image_id in ids - self._layers.keys():
-            image = await self._inspect(image_id)
+            image = await self.find(image_id)
             if image is not None:
                 self._layers[image_id] = image.layers
         for image_id in self._layers.keys() - ids:
@@ -115,16 +112,11 @@ class DockerImageStore:
 
     async def _read_entry_names(self, image: LocalImage) -> tuple[str, ...]:
         """Read the entry names from the manifest, which requires exporting the whole archive."""
-        import tarfile  # noqa: PLC0415 - an idle worker saves its memory
-
-        tar_filter, manifest_tar = TarFilter(lambda name: name == _MANIFEST), bytearray()
+        index = ArchiveIndex()
         async with self._client.stream("GET", f"/images/{image.id}/get") as response:
             while data := await response.read_chunk():
-                manifest_tar += tar_filter.feed(data)
-        with tarfile.open(fileobj=io.BytesIO(manifest_tar)) as archive:
-            manifest = archive.extractfile(_MANIFEST)
-            [entry] = json.load(manifest) if manifest is not None else [{}]
-        return tuple(entry.get("Layers") or ())
+                index.feed(data)
+        return index.read_manifest().layers
 
     async def _uses_containerd_store(self) -> bool:
         info = (await self._client.request_checked("GET", "/info")).json()

@@ -23,10 +23,10 @@ class DockerImages:
 
     async def check_presence(self, image: str) -> ImagePresence:
         """Check whether the image is present, and whether its registry could have a newer one."""
-        details = await inspect_image(self._client, image, allow_incomplete=True)
+        details = await inspect_image(self._client, image)
         if details is None:
             return ImagePresence.ABSENT
-        if not _is_complete(details):
+        if not _has_details(details):
             can_run = await _probe_config(self._client, image) is not None
             return ImagePresence.PRESENT if can_run else ImagePresence.ABSENT
         arch = (await self._client.get_versions()).arch
@@ -72,32 +72,44 @@ class DockerImages:
 
 
 # -- image inspection ----------------------------------------------------------------------------------------
-async def inspect_image(
-    client: EngineClient, image: str, *, allow_incomplete: bool = False
-) -> dict[str, Any] | None:
+async def inspect_image(client: EngineClient, image: str) -> dict[str, Any] | None:
     """Return the image's inspect response, or None if the image is not present."""
     try:
         description: dict[str, Any] = (
-            await client.request_checked("GET", f"/images/{quote(image)}/json")
+            await client.request_checked("GET", f"/images/{quote(image)}/json", query={"manifests": "1"})
         ).json()
     except EngineApiError as error:
         if error.status in (400, 404):  # 400: invalid reference, which the pull will report
             return None
         raise
-    return description if allow_incomplete or _is_complete(description) else None
+    return description
 
 
-def _is_complete(description: Mapping[str, Any]) -> bool:
-    """The containerd image store still lists an image that lacks some of its content, but without details."""
+def has_all_layers(description: Mapping[str, Any]) -> bool:
+    """Return True if the engine can export the platform that it describes. Other platforms may be absent.
+
+    Only the containerd image store lists manifests, and only it can lack a layer of an image.
+    """
+    images = [entry for entry in description.get("Manifests") or () if entry.get("Kind") == "image"]
+    own = [
+        entry
+        for entry in images
+        if entry["ImageData"]["Platform"]["architecture"] == description["Architecture"]
+    ]
+    return not images or any(entry["Available"] for entry in own or images)
+
+
+def _has_details(description: Mapping[str, Any]) -> bool:
+    """Before Docker 29.1.2, the containerd image store lists an incomplete image without details."""
     return bool((description.get("RootFS") or {}).get("Type"))
 
 
 async def fetch_image_config(client: EngineClient, image: str) -> Mapping[str, Any] | None:
     """Return the image's defaults for containers, or None if the engine cannot run it."""
-    description = await inspect_image(client, image, allow_incomplete=True)
+    description = await inspect_image(client, image)
     if description is None:
         return None
-    if _is_complete(description):
+    if _has_details(description):
         return description.get("Config") or {}
     return await _probe_config(client, image)
 

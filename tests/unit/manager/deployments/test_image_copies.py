@@ -15,7 +15,7 @@ from shoal_common.api.specs import ContainerSpec, NodeSpec, Placement, TaskSpec
 from shoal_common.api.states import Availability, NodeState
 from testkit.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
-from tests.unit.worker.test_image_transfer import BASE, REFERENCE, WEB, Swarm
+from tests.unit.worker.test_image_transfer import BASE, INCOMPLETE, REFERENCE, WEB, Swarm
 from worker.interfaces import EngineError
 
 
@@ -81,6 +81,13 @@ async def test_pruned_copy_is_replaced_on_a_node_that_has_space():
         rig[spare].store.load = fail
         await rig.clock.advance(VERIFY_INTERVAL)
         assert await rig.settle() == {"n1", "n2", "n3"} - {spare}
+
+
+async def test_incomplete_copy_is_no_spare_and_gets_its_layers():
+    rig = Rig(n1=(WEB,), n2=(INCOMPLETE,))
+    await rig.share()
+    async with rig.lead():
+        assert await rig.settle() == {"n1", "n2"}
 
 
 async def test_status_notes_a_single_copy_until_there_are_two():

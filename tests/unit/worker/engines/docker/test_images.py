@@ -4,7 +4,7 @@ progress.
 
 import pytest
 
-from worker.engines.docker.images import is_pinned_reference, parse_progress_error
+from worker.engines.docker.images import has_all_layers, is_pinned_reference, parse_progress_error
 
 
 @pytest.mark.parametrize(
@@ -44,3 +44,26 @@ def test_a_digest_is_asked_for_again_if_it_is_here_for_another_platform(
         is_pinned_reference(image, {"Id": f"sha256:{KEY}", "Architecture": architecture}, arch="amd64")
         is settled
     )
+
+
+def describe_manifest(architecture: str, is_available: bool) -> dict[str, object]:
+    platform = {"architecture": architecture, "os": "linux"}
+    return {"Kind": "image", "Available": is_available, "ImageData": {"Platform": platform}}
+
+
+@pytest.mark.parametrize(
+    ("manifests", "is_complete"),
+    [
+        (None, True),
+        ([describe_manifest("amd64", True)], True),
+        ([describe_manifest("amd64", False)], False),
+        ([describe_manifest("arm64", False), describe_manifest("amd64", True)], True),
+        ([describe_manifest("arm64", True), describe_manifest("amd64", False)], False),
+        ([describe_manifest("amd64", True), {"Kind": "attestation", "Available": False}], True),
+        ([describe_manifest("amd64", False), {"Kind": "attestation", "Available": True}], False),
+        ([describe_manifest("x86_64", True)], True),
+        ([describe_manifest("x86_64", False)], False),
+    ],
+)
+def test_only_the_described_platform_must_have_its_layers(manifests, is_complete):
+    assert has_all_layers({"Architecture": "amd64", "Manifests": manifests}) is is_complete

@@ -6,7 +6,7 @@ import tarfile
 from hypothesis import given
 from hypothesis import strategies as st
 
-from worker.engines.docker.tar_filter import TAR_BLOCK_SIZE, TarFilter
+from shoal_common.formats.tar_filter import TAR_BLOCK_SIZE, TarFilter
 
 LONG = "long/" + "x" * 120
 

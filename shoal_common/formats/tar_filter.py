@@ -12,6 +12,7 @@ _EXTENSION_TYPES = b"xLK"
 """Type flags of entries that describe the next entry: PAX records and GNU long names."""
 _PAX_SIZE = re.compile(rb"\d+ size=(\d+)\n")
 """PAX record for a file size that does not fit in the standard header."""
+_PAX_PATH = re.compile(rb"\d+ path=([^\n]*)\n")
 
 
 class TarFilter:
@@ -63,7 +64,8 @@ class TarFilter:
             self._sink = self._extension
             self._extension += header
             return
-        name = header[:100].split(b"\0", 1)[0].decode("utf-8", "replace")
+        pax_path = _PAX_PATH.search(self._extension)
+        name = (pax_path[1] if pax_path else header[:100].split(b"\0", 1)[0]).decode("utf-8", "replace")
         # Zero blocks mark the end of the archive.
         self._sink = output if not name or self._should_include(name) else None
         if self._sink is not None:
