@@ -275,12 +275,6 @@ class StockDebian:
         self._process.wait(within)
         return time.monotonic() - start
 
-    def processor_seconds(self) -> float:
-        """Return the CPU time that the VM has used since its last boot."""
-        assert self._process is not None
-        fields = Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
     def console(self) -> str:
         """Return the serial console output since the last boot."""
         return self._console.read_text(errors="replace")

@@ -9,14 +9,14 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from integration.vm.stock_speeds import (
+from integration.vm.stock_networks import (
     ENCRYPTED,
     PLAIN,
     WIREGUARD,
     ask,
+    check_traffic,
     join_second_node,
     remove_second_node,
-    speeds,
 )
 from integration.vm.stock_steps import (
     RUNNING,
@@ -186,18 +186,14 @@ def move(debian: StockDebian, *, into: str) -> None:
 def into_tunnel_and_out(debian: StockDebian, tasks: str) -> None:
     with step("a second node, and traffic to it on a plain network and on an encrypted one"):
         join_second_node(debian)
-        found = dict(speeds(debian, PLAIN, ENCRYPTED))
+        check_traffic(debian, PLAIN, ENCRYPTED)
     with step("into a tunnel by the kernel's WireGuard, traffic through it, and out of it: the same"):
         move(debian, into="wireguard")
-        found.update(speeds(debian, WIREGUARD))
+        check_traffic(debian, WIREGUARD)
         move(debian, into="")
         remove_second_node(debian)
         wait_served(debian)
         claim("the same tasks run", held=debian.run(RUNNING) == tasks)
-    for way, speed in found.items():
-        print(
-            f"    {way}: {speed:.0f} Mbit in a second of processor time, {speed / found[PLAIN]:.2f} of plain"
-        )
 
 
 def read_specs(debian: StockDebian) -> dict[str, Any]:

@@ -1,15 +1,12 @@
-"""How fast two nodes on a stock Debian exchange data: on a plain overlay network, on an encrypted one, and
-through the kernel's WireGuard.
+"""Two nodes on a stock Debian exchange data on a plain overlay network, on an encrypted one, and through the
+kernel's WireGuard.
 
-The second node is in a network namespace of the virtual machine, with an engine of its own. Seconds say little
-there, as the processor is emulated, and others use the real one. So a speed is what arrives for each second of
-processor time that the machine takes.
+The second node is in a network namespace of the virtual machine, with an engine of its own.
 
 Requests go to the API by curl: each start of `shoal` takes an emulated processor seconds.
 """
 
 import json
-from collections.abc import Mapping
 from typing import Any
 
 from testkit.commands import CommandFailed
@@ -18,8 +15,7 @@ from testkit.waits import wait_until
 from worker.data_plane.plan.object_names import WIREGUARD_DEVICE, tap_name_for, vxlan_name_for
 
 PLAIN, ENCRYPTED, WIREGUARD = "plain", "encrypted", "WireGuard"
-MEGABYTES = {PLAIN: 100, ENCRYPTED: 10, WIREGUARD: 50}
-"""What is fetched by each way: some ten seconds of an emulated processor."""
+MEGABYTES = 10
 SOCKET = "/run/shoal/shoal.sock"
 _FAR = "/run/far"
 _START = f"""
@@ -43,9 +39,9 @@ while [ -e {_FAR}/shoald.pid ]; do sleep 0.2; done
 kill $(cat {_FAR}/engine/dockerd.pid)
 ip netns del far
 """
-_SERVE = "mkdir /www; for size in 10 50 100; do truncate -s ${size}M /www/$size; done; exec httpd -f -h /www"
+_SERVE = f"mkdir /www; truncate -s {MEGABYTES}M /www/zeros; exec httpd -f -h /www"
 _FETCH = (
-    "nsenter --target {process} --net curl --silent --show-error --output /dev/null http://{address}/{size}"
+    "nsenter --target {process} --net curl --silent --show-error --output /dev/null http://{address}/zeros"
 )
 
 
@@ -84,18 +80,14 @@ def remove_second_node(debian: StockDebian) -> None:
     ask(debian, "DELETE", "/nodes/far?force=1")
 
 
-def speeds(debian: StockDebian, *ways: str) -> Mapping[str, float]:
-    """Return how many Mbit a task gets from the second node for each second of processor time, by each way.
-
-    Raises AssertionError if the data came by another one.
-    """
+def check_traffic(debian: StockDebian, *ways: str) -> None:
+    """Fetch a file from a task on the second node by each way, and check that it came through that way's device."""
     networks = {}
     for way in ways:
         options = {"encrypted": ""} if way == ENCRYPTED else {}
-        wanted = {"Name": f"speed-{way}", "Driver": "overlay", "Options": options}
+        wanted = {"Name": f"traffic-{way}", "Driver": "overlay", "Options": options}
         networks[way] = ask(debian, "POST", "/networks/create", wanted)["Id"]
     here, there = _tasks(debian, list(networks.values()))
-    found = {}
     for way, network in networks.items():
         device = {
             PLAIN: vxlan_name_for(network),
@@ -107,25 +99,20 @@ def speeds(debian: StockDebian, *ways: str) -> Mapping[str, float]:
             for one in there["NetworksAttachments"]
             if one["Network"]["ID"] == network
         ]
-        fetch = _FETCH.format(
-            process=here["Status"]["ContainerStatus"]["PID"], address=address, size=MEGABYTES[way]
-        )
-        before, begun = _received(debian, device), debian.processor_seconds()
-        debian.run(fetch)
-        found[way] = MEGABYTES[way] * 8.388608 / (debian.processor_seconds() - begun)
+        before = _received(debian, device)
+        debian.run(_FETCH.format(process=here["Status"]["ContainerStatus"]["PID"], address=address))
         came = _received(debian, device) - before
-        assert came > MEGABYTES[way] << 20, f"only {came} bytes came through {device}"
-    ask(debian, "DELETE", "/services/speed")
+        assert came > MEGABYTES << 20, f"only {came} bytes came through {device}"
+    ask(debian, "DELETE", "/services/traffic")
     for network in networks.values():
         ask(debian, "DELETE", f"/networks/{network}")
-    return found
 
 
 def _tasks(debian: StockDebian, networks: list[str]) -> list[dict[str, Any]]:
     """Start a task on each node that serves zeros on these networks. That of the second node comes last."""
     container = {"Image": "localhost/stock", "Command": ["sh", "-c", _SERVE]}
     service = {
-        "Name": "speed",
+        "Name": "traffic",
         "Labels": {"io.shoal.image-from": "nodes"},
         "TaskTemplate": {
             "ContainerSpec": container,
@@ -137,14 +124,14 @@ def _tasks(debian: StockDebian, networks: list[str]) -> list[dict[str, Any]]:
     second = ask(debian, "GET", "/nodes/far")["ID"]
 
     def both() -> list[dict[str, Any]]:
-        found = ask(debian, "GET", '/tasks?filters={"service":["speed"],"desired-state":["running"]}')
+        found = ask(debian, "GET", '/tasks?filters={"service":["traffic"],"desired-state":["running"]}')
         running = [task for task in found if task["Status"]["State"] == "running"]
         return running if len(running) == 2 else []
 
     try:
         running = wait_until(both, what="both nodes serve", seconds=300, every=1)
     except TimeoutError:
-        print(ask(debian, "GET", '/tasks?filters={"service":["speed"]}'))
+        print(ask(debian, "GET", '/tasks?filters={"service":["traffic"]}'))
         print(debian.run("grep -v '^ ' /var/log/far.log | tail -n 100"))
         raise
     return sorted(running, key=lambda task: bool(task["NodeID"] == second))
