@@ -2,9 +2,12 @@
 SHELL := /bin/sh
 PY := .venv/bin/python
 ALONE := $(PY) -m testkit.leftovers
-SEEDS ?= 2000
-FIRST ?= 0
-DURATION ?= 10m
+# A long suite draws one seed, unless you set SEED. NIGHTLY=1 adds the repetitions. See testkit/sampling.py.
+SEED ?= $(eval SEED := $(strip $(shell od -An -N3 -tu4 /dev/urandom)))$(SEED)
+SEEDED = echo "Seed $(SEED). To repeat this run, add SEED=$(SEED)."; export SHOAL_TEST_SEED=$(SEED);
+NIGHTLY ?=
+SEEDS ?= $(if $(NIGHTLY),10000,1000)
+DURATION ?= $(if $(NIGHTLY),30m,5m)
 SIDE_BY_SIDE ?= 5
 ENGINE ?=
 SHARD :=
@@ -18,7 +21,7 @@ ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH"
 OPTIONAL = packaging/engines.sh $(1) || $(if $(CI),packaging/engines.sh $(1),echo "$(2)")
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-newest-python test-pythons test-integration test-newest-engine test-apps test-compose test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak test-upgrade release-check release-status demo console-demo console-picture console-pages bench test-swarm-clients test-ansible deb dist clean
+.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-newest-python test-pythons test-integration test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak release-check nightly demo console-demo console-picture console-pages bench test-ansible deb dist clean
 
 # A target's comment is "## GROUP: description".
 HELP_GROUPS := Everyday|Parts of make check|Long suites|Release|Tools
@@ -28,6 +31,7 @@ help:  ## Tools: List the targets
 			rows[group] = rows[group] sprintf("  %-24s%s\n", $$1, substr($$2, at + 2)) } \
 		END { count = split("$(HELP_GROUPS)", groups, "|"); for (i = 1; i <= count; i++) print groups[i] ":\n" rows[groups[i]] }' Makefile
 	@echo 'Run the targets marked (root) as root. Variables in brackets are optional: make sim SEEDS=200'
+	@echo 'A long suite prints its seed, which SEED=n reuses. NIGHTLY=1 adds its repetitions.'
 
 setup:  ## Everyday: Create the Python environment in .venv
 	@packaging/setup.sh
@@ -58,6 +62,7 @@ docs: setup  ## Parts of make check: Build the manual in build/docs, and check i
 TEST_PARTS := test-fast+test-smoke
 REST_PARTS := test-integration+test-slow+check-static test-unprivileged
 PYTEST = $(PY) -m pytest -q -p testkit.pytest_failures $(if $(REPORT),-rN --junitxml=$(REPORT))
+LONG_PYTEST = $(PYTEST) $(if $(NIGHTLY)$(CELLS),--nightly) $(if $(CELLS),-k "$(CELLS)")
 NO_SKIPS := $(if $(CI),--require-tools)
 QUICK := not soak and not slow
 # For parts that use the time that the integration tests spend waiting. See pytest_configure in conftest.py.
@@ -125,52 +130,40 @@ other-engines: setup-test  # that the tests want beside the installed one
 test-integration: setup-test $(if $(ENGINE),,other-engines)  ## Parts of make check: Run the integration tests (root) [AREA=network] [ENGINE=20|26|28|28-containerd|containerd|containerd-1.7]
 ifeq ($(ENGINE),)
 	SHOAL_TEST_TMPFS=1 $(INTEGRATION) $(NO_SKIPS)
-else ifneq ($(AREA),)
-	@packaging/engines.sh $(ENGINE)
-	$(ON_ENGINE) $(INTEGRATION)
 else
 	@packaging/engines.sh $(ENGINE)
-	$(ON_ENGINE) $(INTEGRATION) --junitxml=build/engine.xml; \
-	failed=$$?; $(PY) -m testkit.engine_report docs/design/testing.md $(ENGINE) build/engine.xml; exit $$failed
+	$(ON_ENGINE) $(INTEGRATION)
 endif
 
-test-newest-engine:  ## Long suites: Run the integration tests on the newest packaged Docker, with the containerd image store (root)
-	@$(MAKE) --no-print-directory test-integration ENGINE=$(NEWEST_ENGINE)
+test-engine-%:
+	@$(MAKE) --no-print-directory test-integration ENGINE=$*
 
 test-apps test-week chaos: ENGINE := $(or $(ENGINE),$(NEWEST_ENGINE))
 
-test-apps: setup-apps  ## Long suites: Test real applications, and compare with Docker Compose (root) [APP_SEEDS=1-20]
+test-apps: setup-apps  ## Long suites: Test real applications, and compare with Docker Compose (root) [CELLS=oracle]
 	@packaging/engines.sh 28 $(ENGINE) compose buildx rclone
 	@$(PY) -m integration.apps.image_builder >/dev/null
-	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PYTEST) integration/apps --ignore integration/apps/test_week.py
+	@$(SEEDED) $(ON_ENGINE) $(LONG_PYTEST) integration/apps --ignore integration/apps/test_week.py
 
-test-compose: setup-test  ## Long suites: Compare every project command and flag with Docker Compose (root) [CELLS=creation]
-	@packaging/engines.sh 28 compose buildx
-	$(PY) -m pytest -q integration/compose -m "soak or not soak" -k "$(CELLS)"
-
-test-week: setup-test  ## Long suites: Play a team's week on a project (root) [APP_SEEDS=1-30]
+test-week: setup-test  ## Long suites: Play a team's week on a project (root)
 	@packaging/engines.sh 28 $(ENGINE)
-	$(ON_ENGINE) APP_SEEDS=$(APP_SEEDS) $(PYTEST) integration/apps/test_week.py
+	@$(SEEDED) $(ON_ENGINE) $(LONG_PYTEST) integration/apps/test_week.py
 
 test-guides: setup-test setup-apps setup-postgres  ## Long suites: Follow the guides in sequence on one cluster (root)
 	@packaging/engines.sh rclone sops
-	$(PY) -m pytest -vx integration/guides
-
-.PHONY: test-surroundings
-test-surroundings: setup-test setup-apps  ## Long suites: Follow the README behind firewalls, NAT and proxies, which is a part of soak (root) [CELLS=nat]
-	$(PY) -m pytest -v integration/surroundings -k "$(CELLS)"
+	$(PYTEST) -vvx integration/guides
 
 test-rollouts: setup-test  ## Long suites: Check every kind of rollout against an outside observer (root) [CELLS="git and good"]
 	@$(call OPTIONAL,28,The installed Docker will be used.)
-	ROLLOUTS=all SHOAL_TEST_TMPFS=1 $(PYTEST) -vv integration/rollouts -k "$(CELLS)"
+	@$(SEEDED) ROLLOUTS=all SHOAL_TEST_TMPFS=1 $(LONG_PYTEST) -vv integration/rollouts
 
-RESTIC ?= installed newest
+RESTIC ?= $(if $(NIGHTLY),installed newest,installed)
 FAULTS_AT_ONCE ?= 4
 
 test-backup-faults: setup-test  ## Long suites: Cross backups and restores with faults of an S3 repository (root) [CELLS="verify and pack"] [RESTIC=installed|newest]
 	@packaging/engines.sh 28 rclone $(if $(filter newest,$(RESTIC)),restic)
-	failed=0; for restic in $(RESTIC); do \
-		BACKUP_RESTIC=$$restic SHOAL_TEST_TMPFS=1 $(PYTEST) -vv -n $(FAULTS_AT_ONCE) --dist loadgroup integration/backup_faults -k "$(CELLS)" || failed=1; \
+	@$(SEEDED) failed=0; for restic in $(RESTIC); do \
+		BACKUP_RESTIC=$$restic SHOAL_TEST_TMPFS=1 $(LONG_PYTEST) -vv -n $(FAULTS_AT_ONCE) --dist loadgroup integration/backup_faults || failed=1; \
 	done; exit $$failed
 
 test-security-profiles: setup-demo  ## Release: Compare Shoal's containerd security profiles with the newest Docker and containerd (root)
@@ -186,17 +179,14 @@ test-vm: setup-vm  ## Long suites: Test on stock Debian VMs with systemd (root) 
 test-vm-%:
 	@$(MAKE) --no-print-directory test-vm VM_TESTS=$*
 
-sim: setup  ## Long suites: Simulate clusters, Raft and disaster recovery deterministically [SEEDS=n] [FIRST=n]
-	$(PY) -m tests.sim.run --first $(FIRST) --seeds $(SEEDS)
-	$(PY) -m tests.sim.run raft --first $(FIRST) --seeds $$(($(SEEDS) / 10 + 1))
-	$(PY) -m tests.sim.run recovery --first $(FIRST) --seeds $$(($(SEEDS) / 10 + 1))
+sim: setup  ## Long suites: Simulate clusters, Raft and disaster recovery deterministically [SEEDS=n]
+	@$(SEEDED) $(PY) -m tests.sim.run --first $(SEED) --seeds $(SEEDS)
+	$(PY) -m tests.sim.run raft --first $(SEED) --seeds $$((($(SEEDS) + 9) / 10))
+	$(PY) -m tests.sim.run recovery --first $(SEED) --seeds $$((($(SEEDS) + 9) / 10))
 
-chaos: setup-apps  ## Long suites: Run random operations and faults (root) [SEED=n] [DURATION=10m] [RESTARTS=no, to find leaks]
+chaos: setup-apps  ## Long suites: Run random operations and faults (root) [DURATION=5m] [RESTARTS=no, to find leaks]
 	@[ -z "$(ENGINE)" ] || packaging/engines.sh $(ENGINE)
-	$(ON_ENGINE) $(ALONE) integration.chaos --duration $(DURATION) $(if $(SEED),--seed $(SEED)) $(if $(filter no,$(RESTARTS)),--no-restarts)
-
-test-upgrade: setup-test  ## Long suites: Test upgrades from older versions, and rolling restarts under load (root)
-	$(PY) -m pytest -q integration/upgrades/test_cluster_upgrade*.py
+	@$(SEEDED) $(ON_ENGINE) $(ALONE) integration.chaos --duration $(DURATION) --seed $(SEED) $(if $(filter no,$(RESTARTS)),--no-restarts)
 
 STEPS ?= root:demo root:test user:demo user:test
 
@@ -204,27 +194,33 @@ STEPS ?= root:demo root:test user:demo user:test
 test-used-machine: setup-smoke  ## Long suites: Run the demo and the tests on a machine with its own Docker and settings (root) [STEPS=user:test-fast]
 	packaging/used_machine.sh $(STEPS)
 
-RELEASE_CHECKS ?= test-used-machine test-lowest test-newest-engine test-apps test-week test-guides test-rollouts test-backup-faults chaos sim \
-	$(addprefix soak-,unit $(CHECK_AREAS)) $(addprefix test-vm-,$(VM_TESTS))
+# Stages that mostly wait run side by side. The others measure time, or need both cores.
+RELEASE_STAGES = soak+test-apps+test-guides test-week+test-backup-faults+chaos \
+	test-rollouts sim test-used-machine test-lowest $(addprefix test-vm-,$(VM_TESTS))
+NIGHTLY_STAGES = soak test-apps test-week test-backup-faults chaos test-rollouts sim \
+	$(addprefix test-engine-,20 26 28-containerd containerd)
+RUN_STAGES = $(SEEDED) SEED=$(SEED) NIGHTLY=$(NIGHTLY) $(PY) -m testkit.suites --need-engine $(or $(STAGES),$(1)) \
+	|| { echo "After a fix, run make check, and each failed stage with SEED=$(SEED)$(if $(NIGHTLY), NIGHTLY=1)."; exit 1; }
 
-release-check: setup-test  ## Release: Run the long suites that have no valid result (root, takes hours) [RELEASE_CHECKS="chaos sim"]
-	@$(PY) -m testkit.release_check $(RELEASE_CHECKS)
+release-check: tools-for-soak  ## Release: Run each long scenario once (root) [SEED=n]
+	@packaging/engines.sh 28-containerd compose buildx rclone sops  # before the stages that share them
+	@$(call RUN_STAGES,$(RELEASE_STAGES))
 
-release-status: setup  ## Release: Show which parts of release-check are valid for this source
-	@$(PY) -m testkit.release_check --status $(RELEASE_CHECKS)
+nightly: NIGHTLY := 1
+nightly: setup-test  ## Long suites: Run the long suites with further seeds, engines and table cells (root) [STAGES="chaos sim"]
+	@$(call RUN_STAGES,$(NIGHTLY_STAGES))
 
 .PHONY: tools-for-soak
-tools-for-soak: setup-test setup-apps setup-postgres
-	@$(call OPTIONAL,26 28-containerd buildx compose,Some tests of builds will be skipped.)
+tools-for-soak: other-engines setup-apps setup-postgres
+	@$(call OPTIONAL,$(if $(NIGHTLY),26) 28-containerd buildx,Some tests of builds will be skipped.)
 	@$(call OPTIONAL,traefik,The test of Traefik will be skipped.)
 
-SOAK = $(PYTEST) -n 3 --dist loadgroup --no-loadscope-reorder -m "soak or hypothesis" --hypothesis-profile=seeded
+SOAK = $(if $(NIGHTLY),-m "soak or hypothesis" --hypothesis-profile=random --hypothesis-seed=$(SEED),-m soak --hypothesis-profile=seeded)
 
-soak: tools-for-soak  ## Long suites: Run the long scenarios and extended property tests, or a part: soak-unit, soak-AREA (root)
-	$(SOAK) tests integration
-
-soak-%: tools-for-soak  # pytest exits with 5 if an area has no such tests
-	$(SOAK) $(if $(filter unit,$*),tests,integration/$*) || [ $$? = 5 ]
+# test-rollouts runs all of integration/rollouts.
+soak: tools-for-soak  ## Long suites: Run the scenarios that CI leaves out, or all tests of an area (root) [AREA=upgrades] [CELLS=nat]
+	@$(SEEDED) $(LONG_PYTEST) -n $(SIDE_BY_SIDE) --dist loadgroup --no-loadscope-reorder \
+		$(or $(AREA_PATHS),$(SOAK) tests integration --ignore integration/rollouts)
 
 demo: setup-demo  ## Everyday: Start a local five-node cluster, then kill a worker and the leader [ENGINE=containerd]
 	@[ -z "$(ENGINE)" ] || packaging/engines.sh $(ENGINE)
@@ -241,10 +237,6 @@ console-picture: setup-browser  ## Tools: Regenerate the screenshot in README.md
 console-pages: setup-test  ## Tools: Save console screenshots in build/pages, and report low contrast and clipped text (root)
 	$(ALONE) integration.console.pictures build/pages
 
-test-swarm-clients: setup-test  ## Long suites: Compare the API with Docker's swarm mode, and run Traefik and Prometheus (root)
-	@packaging/engines.sh 28 traefik
-	$(PY) -m pytest -q integration/third_party -m "soak or not soak"
-
 test-ansible: setup-demo  ## Long suites: Check that an Ansible playbook is idempotent, using a temporary Ansible installation (root)
 	$(ALONE) integration.third_party
 
@@ -255,17 +247,6 @@ bench-volumes: setup-postgres
 
 bench-%: setup-test setup-bench  # ENGINE=28: on another Docker, and beside it, where Docker is compared with
 	$(ALONE) bench.$* $(if $(ENGINE),--engine $(ENGINE))
-
-# Former names of targets
-clients: test-ansible ;
-safety-lists: test-security-profiles ;
-test-newest: test-newest-python ;
-bench-crowd: bench-leader_load ;
-bench-places: bench-multi_site ;
-bench-reach: bench-remote_exec ;
-bench-everyday: bench-docker_commands ;
-bench-plane: bench-port_publishing ;
-bench-kept_logs: bench-log_retention ;
 
 deb: setup  ## Release: Build packages for Debian 12, 13 and Ubuntu 24.04 in dist/ [RELEASE=debian13] [ARCH=arm64]
 	$(PY) packaging/deb/build.py $(if $(ARCH),--arch $(ARCH)) $(RELEASE)

@@ -27,8 +27,7 @@ configure_grpc_environment()
 # again: a second for a daemon.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
-# The same examples in each run, and more of them in `make soak`.
-# `pytest --hypothesis-profile=random tests` looks at others.
+# The same examples in each run, and more of them in `make soak`. `make nightly` draws others.
 settings.register_profile(
     "random", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
 )
@@ -47,12 +46,29 @@ def pytest_sessionstart() -> None:
         os.environ.pop(name, None)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--nightly", action="store_true", help="also run the cases that are marked as nightly")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
+    """Leave out the `nightly` cases, or else treat them as `soak` tests. See testkit/sampling.py."""
+    nightly = [item for item in items if item.get_closest_marker("nightly")]
+    for item in nightly:
+        item.add_marker(pytest.mark.soak)
+    if nightly and not config.option.nightly:
+        items[:] = [item for item in items if not item.get_closest_marker("nightly")]
+        config.hook.pytest_deselected(items=nightly)
+    return (yield)
+
+
 def pytest_configure(config: pytest.Config) -> None:
-    """Lower the CPU priority of workers that were started with `nice`.
+    """Register the marker, and lower the CPU priority of workers that were started with `nice`.
 
     With autogroups, a nice value applies only within a session, and each test daemon has its own session.
     At an autogroup nice value of 5, the fast tests would finish minutes after the integration tests.
     """
+    config.addinivalue_line("markers", "nightly: a repetition, which runs only with --nightly")
     if hasattr(config, "workerinput") and os.nice(0) > 0:
         with suppress(OSError):  # not every kernel does so
             os.setsid()

@@ -1,4 +1,4 @@
-"""The summary that ends `make test` and `make check`: what passed, what failed and what wasn't tested."""
+"""The summary that ends `make check` and the longer suites: what passed, what failed and what wasn't tested."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,8 @@
-"""Runs the parts of `make test` and `make check`, continues after a failure, and ends with one summary.
+"""Runs the parts of `make check` or a longer suite, continues after a failure, and ends with one summary.
 
     python -m testkit.suites test-fast lint+docs    targets that are joined by + run side by side
 
+With --need-engine, it refuses to start where the tests of containers would be skipped.
 A target that runs pytest writes its JUnit report to the path in the make variable REPORT.
 """
 
@@ -18,6 +19,8 @@ from pathlib import Path
 from testkit.netlab import engine_skip_reason, run_parallel
 from testkit.privileges import find_missing_credential
 from testkit.suite_summary import Part, iter_summary, read_outcomes
+
+_NEED_ENGINE = "--need-engine"
 
 
 def run_part(target: str, *, is_alone: bool = True) -> Part:
@@ -46,11 +49,14 @@ def _call_with_prefix(command: Sequence[str], prefix: str) -> int:
 
 def main(stages: Sequence[str]) -> int:
     reason = engine_skip_reason()
+    if reason and _NEED_ENGINE in stages:
+        print(f"FAILED: this suite {reason}.")
+        return 1
     if reason and os.environ.get("CI") and not find_missing_credential():
         print(f"FAILED: CI has the privileges for containers, but would skip their tests ({reason}).")
         return 1
     parts: list[Part] = []
-    for stage in stages:
+    for stage in (stage for stage in stages if stage != _NEED_ENGINE):
         targets = stage.split("+")
         parts += run_parallel(partial(run_part, is_alone=len(targets) == 1), targets)
     print("\n== Summary", *iter_summary(parts, reason), sep="\n")

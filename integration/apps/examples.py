@@ -11,12 +11,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from integration.apps.image_builder import read_tagged_name
 from integration.apps.rig import SHOAL, Project
 from integration.apps.writer import Writer
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.forked_cli import shoal
 from testkit.registry import REGISTRY
+from testkit.sampling import nightly_except
 from testkit.waits import wait_until
 
 REPLICAS = (1, 2, 3)
@@ -66,6 +69,14 @@ REDIS = Example(
     list_keys=f"{REDIS_CLI} smembers writes",
     print_primary="bash /usr/local/bin/redis-ha find-primary",
 )
+
+EXAMPLES = (ETCD, POSTGRES, REDIS)
+
+
+def before_release(*examples: Example) -> pytest.MarkDecorator:
+    """Run a test on each example as the fixture `deployed`: on these before a release, and on the others nightly."""
+    parameters = nightly_except(EXAMPLES, examples)
+    return pytest.mark.parametrize("deployed", parameters, indirect=True, ids=lambda example: example.name)
 
 
 class Database:

@@ -109,14 +109,15 @@ def test_typo_in_the_mounted_configuration_fails_up_and_the_site_serves(rig: Rig
         wait_for_version(traffic, "three")
 
 
-def test_ten_releases_of_a_slow_api_lose_no_request(rig: Rig, project: Project) -> None:
+@pytest.mark.parametrize("count", [3, pytest.param(10, marks=pytest.mark.nightly)])
+def test_releases_of_a_slow_api_lose_no_request(rig: Rig, project: Project, count: int) -> None:
     up(project)
     with visit(rig, "/api/", "v0") as traffic:
-        for version in range(1, 11):
+        for version in range(1, count + 1):
             up(project, version)
             wait_for_version(traffic, f"v{version}")
         project.check("restart", "api")
-        wait_for_version(traffic, "v10")
+        wait_for_version(traffic, f"v{count}")
 
 
 def test_rollback_restarts_an_api_that_was_killed_during_a_paused_release(rig: Rig, project: Project) -> None:

@@ -1,10 +1,8 @@
 """The same commands have the same visible effects under Shoal as under Docker Compose.
 
-make test-apps APP_SEEDS=1-20        more sequences
-make test-apps APP_SEEDS=7,12        the sequences that failed
+make test-apps CELLS=oracle    runs ten sequences instead of one
 """
 
-import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -16,14 +14,10 @@ from integration.apps.observer import Observations, Observer, record_events
 from integration.apps.rig import COMPOSE, Project, Rig
 from integration.apps.sequences import Step, generate_steps, name_project
 from testkit.netlab import run_parallel
+from testkit.sampling import draw_seeds
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(1200)]
-
-
-def parse_seeds(text: str) -> list[int]:
-    ranges = (part.split("-") for part in text.split(","))
-    return [seed for ends in ranges for seed in range(int(ends[0]), int(ends[-1]) + 1)]
 
 
 @pytest.fixture(scope="session")
@@ -66,7 +60,7 @@ def compare_last_step(steps: Sequence[Step], compose: Observer, shoal: Observer)
     ]
 
 
-@pytest.mark.parametrize("seed", parse_seeds(os.environ.get("APP_SEEDS") or "1-3"))
+@pytest.mark.parametrize("seed", draw_seeds(10))
 def test_a_sequence_of_commands_has_the_same_effects_as_under_compose(
     rig: Rig, project: Project, reference: Project, reference_engine: str, seed: int
 ) -> None:
@@ -76,7 +70,7 @@ def test_a_sequence_of_commands_has_the_same_effects_as_under_compose(
     shoal = Observer(project, name_project(seed), shoal_events)
     with record_events([reference_engine], compose_events), record_events(nodes, shoal_events):
         # pytest shows this output if the test fails, for whatever reason.
-        print(f"Repeat with: make test-apps APP_SEEDS={seed}")
+        print(f"Repeat with: make test-apps SEED={seed} CELLS={seed}")
         steps = list(generate_steps(seed))
         for number, step in enumerate(steps, 1):
             print(f"{number:2}. {step}")

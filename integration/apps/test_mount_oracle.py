@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from integration.apps.rig import COMPOSE
-from integration.apps.test_compose_oracle import parse_seeds
 from testkit.commands import run
 from testkit.remote_checkout import Checkout, RemoteCluster, start_remote_cluster
+from testkit.sampling import draw_seeds
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(1200)]
 DIRECTORIES = ("./a", "./a/b", "./a/b/c", "./a-b", "./照片", "./音乐", "./with space", "../out", "../out/in")
@@ -91,10 +91,10 @@ def edit_in_containers(checkout: Checkout, mounts: Mapping[str, Sequence[str]], 
         checkout.shell(service, "; ".join(script))
 
 
-@pytest.mark.parametrize("seed", parse_seeds(os.environ.get("APP_SEEDS") or "1-3"))
+@pytest.mark.parametrize("seed", draw_seeds(10))
 def test_containers_see_the_same_files(remote: RemoteCluster, compose: Sequence[str], seed: int) -> None:
     mounts, name = generate_mounts(random.Random(seed)), f"files{seed}"
-    print(f"Repeat with: make test-apps APP_SEEDS={seed}\n{mounts}")
+    print(f"Repeat with: make test-apps SEED={seed} CELLS={seed}\n{mounts}")
     reference = Checkout(remote.home / f"reference{seed}" / name, compose)
     checkouts = [remote.checkout(f"ann{seed}/{name}"), remote.checkout(f"bob{seed}/src/{name}")]
     for checkout in (reference, *checkouts):

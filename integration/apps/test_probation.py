@@ -177,9 +177,10 @@ def lose_database_node(site: Site) -> None:
     boot_node(cluster, cluster.daemons["w1"])
 
 
-def test_twenty_good_releases_are_not_rolled_back(site: Site) -> None:
-    incidents = {7: restart_database, 14: let_database_exit, 20: lose_database_node}
-    for number in range(1, 21):
+@pytest.mark.parametrize("count", [3, pytest.param(20, marks=pytest.mark.nightly)])
+def test_good_releases_are_not_rolled_back(site: Site, count: int) -> None:
+    incidents = {count // 3: restart_database, count * 2 // 3: let_database_exit, count: lose_database_node}
+    for number in range(1, count + 1):
         version = site.release()
         if incident := incidents.get(number):
             before = site.list_web_tasks()
@@ -194,5 +195,5 @@ def test_twenty_good_releases_are_not_rolled_back(site: Site) -> None:
     start = time.monotonic()
     time.sleep(PROBATION_PERIOD + 5)
     assert site.observer.get_responses(start) == {version}
-    assert "failed" not in site.run("stack", "history", "--format", "{{.State}}", "guestbook").split()[:20]
+    assert "failed" not in site.run("stack", "history", "--format", "{{.State}}", "guestbook").split()[:count]
     site.run("stack", "status", "guestbook")

@@ -12,7 +12,16 @@ from pathlib import Path
 
 import pytest
 
-from integration.apps.examples import ETCD, POSTGRES, REDIS, REDIS_CLI, REPLICAS, Database
+from integration.apps.examples import (
+    ETCD,
+    EXAMPLES,
+    POSTGRES,
+    REDIS,
+    REDIS_CLI,
+    REPLICAS,
+    Database,
+    before_release,
+)
 from integration.apps.rig import SHOAL, start_rig
 from testkit.assertions import fails_with, mentions
 from testkit.commands import run
@@ -22,7 +31,6 @@ from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(900)]
-EXAMPLES = (ETCD, POSTGRES, REDIS)
 TEAM_API = ("--team-host", "tcp://0.0.0.0:2390")
 PSQL = "PGPASSWORD=$(cat /run/secrets/db-password) timeout 60 psql -h db-primary -c"
 WRITE = {
@@ -111,7 +119,7 @@ def client_variables(rig, tmp_path_factory):
     }
 
 
-@pytest.fixture(scope="module", params=EXAMPLES, ids=lambda example: example.name)
+@pytest.fixture(scope="module")
 def deployed(request, rig, client_variables, tmp_path_factory):
     database = GuidedDatabase(request.param, rig.cluster, tmp_path_factory.mktemp("example"))
     database.connect(rig.outside, client_variables)
@@ -136,6 +144,7 @@ def database(deployed):
     print(deployed.describe())  # shown if the test failed
 
 
+@before_release(ETCD)
 def test_deleted_data_is_restored_and_the_restore_is_undone(database):
     database.follow("highly-available-database.md", "shoal volume backup")
     database.write("w-last")
@@ -151,6 +160,7 @@ def test_deleted_data_is_restored_and_the_restore_is_undone(database):
     database.check_restored("w-newer")
 
 
+@before_release(REDIS)
 def test_restore_survives_the_client_and_the_leader(database):
     database.manager.shoal("volume", "backup", f"{database.name}_data.3")
     database.replace_data("w-newer")
@@ -169,6 +179,7 @@ def test_restore_survives_the_client_and_the_leader(database):
     database.check_restored("w-newer")
 
 
+@before_release(POSTGRES, REDIS)
 def test_backup_with_old_passwords_is_restored_together_with_the_coordinator(database):
     """As in the restore of a cluster, etcd or the Sentinels come back too, from a later moment."""
     if database.example is ETCD:
@@ -193,6 +204,7 @@ def test_backup_with_old_passwords_is_restored_together_with_the_coordinator(dat
     database.check_restored("w-saved")
 
 
+@before_release(POSTGRES)
 def test_dump_is_loaded_into_the_primary(database):
     if database.example is not POSTGRES:
         pytest.skip("the manual has no dump commands for this example")
@@ -218,6 +230,7 @@ def test_dump_is_loaded_into_the_primary(database):
     database.manager.shoal("service", "update", "--backup-cmd", "", database.service)
 
 
+@before_release(POSTGRES)
 def test_empty_replicas_wait_for_the_only_one_with_data_and_are_scaled_down(database):
     if database.example is not POSTGRES:
         pytest.skip("test_stateful.py covers the other examples")

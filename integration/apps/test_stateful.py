@@ -18,7 +18,16 @@ from pathlib import Path
 
 import pytest
 
-from integration.apps.examples import ETCD, POSTGRES, REDIS, REDIS_CLI, REPLICAS, Database
+from integration.apps.examples import (
+    ETCD,
+    EXAMPLES,
+    POSTGRES,
+    REDIS,
+    REDIS_CLI,
+    REPLICAS,
+    Database,
+    before_release,
+)
 from integration.apps.image_builder import read_tagged_name
 from integration.apps.rig import Rig, boot_node, kill_node, start_rig
 from integration.apps.writer import WRITER_IMAGE
@@ -30,7 +39,6 @@ from testkit.registry import REGISTRY, log_in
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(1200)]
-EXAMPLES = (ETCD, POSTGRES, REDIS)
 SPARE = "w1"
 
 Record = Callable[[str, str, str], None]
@@ -45,7 +53,7 @@ def rig() -> Iterator[Rig]:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-@pytest.fixture(scope="module", params=EXAMPLES, ids=lambda example: example.name)
+@pytest.fixture(scope="module")
 def deployed(
     request: pytest.FixtureRequest, rig: Rig, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Database]:
@@ -174,6 +182,7 @@ def test_the_etcd_example_runs_as_a_stack_from_a_registry(rig: Rig, tmp_path: Pa
     rig.manager.shoal("stack", "rm", database.name)
 
 
+@before_release(ETCD, POSTGRES)
 def test_rolling_update(database: Database, record: Record) -> None:
     before = {service: set(list_task_ids(database, service).values()) for service in database.services}
     with measure(database, record, "Rolling update") as result:
@@ -186,6 +195,7 @@ def test_rolling_update(database: Database, record: Record) -> None:
         assert result.switchovers == 1
 
 
+@before_release(ETCD)
 def test_all_nodes_are_drained_at_once_and_take_turns(database: Database, record: Record) -> None:
     """An administrator drains all three nodes, and reactivates each one once it is empty."""
     draining = [database.get_node(replica) for replica in REPLICAS]
@@ -213,6 +223,7 @@ def test_all_nodes_are_drained_at_once_and_take_turns(database: Database, record
         assert result.pause < 2
 
 
+@before_release(REDIS)
 def test_an_update_and_a_drain_wait_while_a_node_is_down(database: Database, record: Record) -> None:
     lost, drained = (replica for replica in REPLICAS if replica != database.find_primary())
     lost_node, drained_node = database.get_node(lost), database.get_node(drained)
@@ -243,6 +254,7 @@ def test_an_update_and_a_drain_wait_while_a_node_is_down(database: Database, rec
     assert set(before.values()).isdisjoint(list_task_ids(database).values())
 
 
+@before_release(POSTGRES)
 def test_the_node_of_the_primary_is_killed(database: Database, record: Record) -> None:
     primary = database.find_primary()
     node, killed_task, killed_at = database.get_node(primary), list_task_ids(database)[primary], time.time()
@@ -267,6 +279,7 @@ def test_the_node_of_the_primary_is_killed(database: Database, record: Record) -
         assert delay < 2
 
 
+@before_release(ETCD)
 def test_etcd_is_scaled_down_as_in_the_guide(database: Database) -> None:
     if database.example is not ETCD:
         pytest.skip("only etcd counts stopped members")
@@ -283,6 +296,7 @@ def test_etcd_is_scaled_down_as_in_the_guide(database: Database) -> None:
     database.check_no_write_lost()
 
 
+@before_release(REDIS)
 def test_remedy_for_a_missing_volume_recovers_the_replica_from_its_peers(database: Database) -> None:
     manager, node, volume = database.manager, database.get_node(2), f"{database.name}_data.2"
     set_availability(database, SPARE, "pause")
@@ -298,6 +312,7 @@ def test_remedy_for_a_missing_volume_recovers_the_replica_from_its_peers(databas
     database.check_no_write_lost()
 
 
+@before_release(POSTGRES)
 def test_rebuild_replaces_a_replica_whose_node_never_returns(database: Database, record: Record) -> None:
     """Loses replica 1, which is the one that would create a new cluster. It is last: it uses up the spare node."""
     node = database.get_node(1)

@@ -27,6 +27,7 @@ from integration.storage.test_volume_full_disk import disk_of
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Daemon
 from testkit.restic_repository import run_restic, write_lock
+from testkit.sampling import sample_table
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(1500)]
@@ -35,6 +36,10 @@ RESTORE_COMMANDS = {
     "volume_restore": ("volume", "restore", "--force", "media"),
     "service_restore": ("service", "restore", "--yes", "shop"),
 }
+# A fault shows most in an operation that it makes fail.
+SAMPLE = sample_table(
+    (name, operation) for name, fault in FAULTS.items() for operation in fault.fails or ("backup",)
+)
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +54,15 @@ def site():
 @pytest.mark.parametrize(
     ("name", "operation"),
     [
-        pytest.param(name, operation, id=f"{operation}-{name}", marks=pytest.mark.xdist_group(fault.group))
+        pytest.param(
+            name,
+            operation,
+            id=f"{operation}-{name}",
+            marks=[
+                pytest.mark.xdist_group(fault.group),
+                *([] if (name, operation) in SAMPLE else [pytest.mark.nightly]),
+            ],
+        )
         for name, fault in FAULTS.items()
         for operation in OPERATIONS
     ],

@@ -18,6 +18,7 @@ from testkit.images import busybox_archive, saved_image
 from testkit.netlab import run_parallel
 from testkit.registry import push, serve_registry
 from testkit.remote_checkout import start_remote_cluster
+from testkit.sampling import draw_seeds
 from testkit.waits import wait_until
 
 pytestmark = [
@@ -103,9 +104,14 @@ def test_scenario_has_the_same_effects(open_sides: OpenSides, name: str) -> None
     compare_steps(SCENARIOS[name], open_sides(name))
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (1, 2, 3))])
+def test_a_few_random_commands_have_the_same_effects(open_sides: OpenSides) -> None:
+    compare_steps(generate_steps(0, 4), open_sides("short"))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", draw_seeds(3))
 def test_random_commands_have_the_same_effects(open_sides: OpenSides, seed: int) -> None:
-    compare_steps(generate_steps(seed, 12 if seed else 4), open_sides(f"seed{seed}"))
+    compare_steps(generate_steps(seed, 12), open_sides(f"seed{seed}"))
 
 
 @pytest.mark.soak

@@ -17,6 +17,7 @@ from integration.disasters.disaster_rig import Night
 from integration.disasters.recovery_operator import Operator
 from testkit.cluster_rig import Cluster
 from testkit.images import busybox_archive
+from testkit.sampling import draw_seeds
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
 
@@ -44,7 +45,7 @@ def survive(seed: int, archive: Path, tell: Callable[[str], object]) -> None:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", draw_seeds(4))
 def test_a_tired_operator_has_a_real_swarm_back(seed: int, archive: Path) -> None:
     survive(seed, archive, print)
 

@@ -31,6 +31,7 @@ from testkit.git_server import Repository, serve_repository
 from testkit.images import busybox_archive, saved_image, shared_libraries
 from testkit.netlab import Host, terminate_process
 from testkit.registry import PASSWORD, REGISTRY, log_in, push, serve_registry
+from testkit.sampling import nightly_except
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -55,7 +56,9 @@ def _soak(*values, **options):
     return pytest.param(*values, marks=pytest.mark.soak, **options)
 
 
-@pytest.fixture(scope="module", params=[_soak("installed"), _soak("26"), "28", _soak("28-containerd")])
+@pytest.fixture(
+    scope="module", params=[*nightly_except(("installed", "26"), ()), "28", _soak("28-containerd")]
+)
 def site(request) -> Iterator[Site]:
     skip_without_dockerd()
     programs = ENGINES / request.param / "bin"

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from testkit.netlab import Host, Lab
+from testkit.sampling import SEED
 from worker.data_plane.kernel.host_firewall import HostFirewall
 from worker.data_plane.kernel.nft import open_ruleset
 from worker.data_plane.plan import iptables_rules, nft_rules
@@ -131,7 +132,7 @@ def lab() -> Iterator[Lab]:
 
 @pytest.mark.parametrize("generate", [generate_nft, generate_iptables])
 @pytest.mark.parametrize(
-    "seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(8, 150))]
+    "seed", [*range(8), *(pytest.param(SEED + n, marks=pytest.mark.nightly) for n in range(8, 150))]
 )
 def test_random_ruleset_is_analyzed_as_the_kernel_applies_it(lab: Lab, generate, seed: int) -> None:
     host = lab.hosts["one"]

@@ -17,6 +17,7 @@ from integration.network.test_network_load_balancing import WEB, pytestmark
 from testkit.plane_rig import Machines, network, rig
 from testkit.plane_tasks import Task
 from testkit.plane_traffic import PORT, EnterNamespace
+from testkit.sampling import SEED
 from testkit.spread import assert_even_spread
 from testkit.waits import WAIT_TIMEOUT
 
@@ -61,7 +62,12 @@ class Backends:
 
 
 @pytest.mark.parametrize(
-    ("replicas", "seed"), [(20, 0), *(pytest.param(70, seed, marks=pytest.mark.soak) for seed in range(3))]
+    ("replicas", "seed"),
+    [
+        (20, 0),
+        pytest.param(70, SEED, marks=pytest.mark.soak),
+        *(pytest.param(70, SEED + n, marks=pytest.mark.nightly) for n in (1, 2)),
+    ],
 )
 async def test_connections_reach_the_ready_tasks_evenly_while_a_service_scales(
     there: Machines, tmp_path: Path, replicas: int, seed: int

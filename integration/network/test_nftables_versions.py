@@ -23,6 +23,7 @@ from shoal_common.api.network.addresses import derive_ipv6
 from shoal_common.kernel.netns import enter_new_netns
 from testkit.plane_histories import NODE_ID, generate_history
 from testkit.plane_oracle import list_kernel_elements, list_planned_elements
+from testkit.sampling import SEED
 from worker.data_plane.kernel.elements import NFNL_SUBSYS_NFTABLES
 from worker.data_plane.kernel.nft import open_ruleset
 from worker.data_plane.kernel.probes import build_sample_node_table, build_sample_sandbox_table
@@ -213,7 +214,9 @@ def commit(nft: str, before: Table | None, after: Table) -> bool:
     return not isinstance(delta, str)
 
 
-@pytest.mark.parametrize("seed", [3, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 10))])
+@pytest.mark.parametrize(
+    "seed", [3, *(pytest.param(SEED + n, marks=pytest.mark.nightly) for n in range(4, 10))]
+)
 @pytest.mark.parametrize("owner", ["node", "task"])
 def test_kernel_has_the_planned_elements_after_random_changes(nft: str, owner: str, seed: int) -> None:
     tracker, plan, loaded, netlink_commits = ServiceTracker(), EMPTY_KERNEL_PLAN, None, 0

@@ -1,8 +1,9 @@
 """Exit codes, `stack status`, `status` and the console agree with an outside observer.
 
-Runs a sample of the table, or all of it with ROLLOUTS=all. The selected cells run concurrently on one
-cluster, because they mostly wait, and each test collects the result of its cell. A row that affects a whole
-node has its own cluster, on which its cells run in turn, so that each exit code belongs to one release.
+CI runs two cells. With ROLLOUTS=all, a sample covers each row and column, and --nightly adds the rest. The
+selected cells run concurrently on one cluster, because they mostly wait, and each test collects the result of
+its cell. A row that affects a whole node has its own cluster, on which its cells run in turn, so that each exit
+code belongs to one release.
 """
 
 import os
@@ -18,33 +19,27 @@ from integration.rollouts.table import ENTRY_POINTS
 from integration.rollouts.task_changes import CHECKS
 from testkit.console_rig import CHROMIUM
 from testkit.netlab import engine_skip_reason
+from testkit.sampling import sample_table
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(2400)]
 
 CONCURRENCY = int(os.environ.get("ROLLOUTS_AT_ONCE", "20"))
-SAMPLE = (
-    ("compose_up", "stops_listening"),
-    ("compose_up", "never_listens"),
-    pytest.param("service_update", "never_ready", marks=pytest.mark.soak),
-    pytest.param("stack_deploy", "failing_migration", marks=pytest.mark.soak),
-)
-TABLE = [
-    pytest.param(entry, release, marks=[pytest.mark.skip(reason)] if reason else [])
+IN_CI = (("compose_up", "stops_listening"), ("compose_up", "never_listens"))
+CELLS = [
+    (entry, release)
     for release in RELEASES
     for entry, kind in ENTRY_POINTS.items()
-    for reason in [kind.impossible.get(release)]
+    if release not in kind.impossible
 ]
+SAMPLE = sample_table(CELLS, per_row=2, per_column=3)
+TABLE = [pytest.param(*cell, marks=() if cell in SAMPLE else pytest.mark.nightly) for cell in CELLS]
 
 
 @pytest.fixture(scope="module")
 def results(request):
     if reason := engine_skip_reason() or ("" if CHROMIUM else "needs chromium-headless-shell"):
         pytest.skip(reason)
-    selected = [
-        item.callspec.params
-        for item in request.session.items
-        if item.path == request.path and not item.get_closest_marker("skip")
-    ]
+    selected = [item.callspec.params for item in request.session.items if item.path == request.path]
     with ExitStack() as cleanup:
         clusters, futures = {}, {}
         for number, params in enumerate(selected):
@@ -63,7 +58,7 @@ def results(request):
         yield futures
 
 
-@pytest.mark.parametrize(("entry", "release"), TABLE if os.environ.get("ROLLOUTS") == "all" else SAMPLE)
+@pytest.mark.parametrize(("entry", "release"), TABLE if os.environ.get("ROLLOUTS") == "all" else IN_CI)
 def test_reports_agree_with_observer(results, entry, release):
     disagreements, timeline = results[entry, release].result()
     if disagreements:

@@ -18,6 +18,7 @@ from testkit.api_client import send_request
 from testkit.assertions import fails_with
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon, start_all
 from testkit.commands import CommandFailed
+from testkit.sampling import nightly_except
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
@@ -92,7 +93,7 @@ VERSIONS = (
 
 @pytest.fixture(
     scope="module",
-    params=VERSIONS,
+    params=nightly_except(VERSIONS, VERSIONS[-1:]),
     ids=lambda one: one.commit,
 )
 def old(request: pytest.FixtureRequest) -> Old:

@@ -18,6 +18,7 @@ from integration.upgrades.test_cluster_upgrade_from import RELEASES, extract_com
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.commands import run
+from testkit.sampling import nightly_except
 from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import wait_until
 
@@ -51,7 +52,7 @@ def wait_for_requests(daemon: Daemon) -> None:
     wait_until(lambda: len(client_output(daemon)) > count + 30, what=f"more requests on {daemon.name}")
 
 
-@pytest.fixture(params=OLD_COMMITS)
+@pytest.fixture(params=nightly_except(OLD_COMMITS, OLD_COMMITS[-1:]))
 def cluster(request, archive):
     """Three managers and a worker that run the old version."""
     directory = Path(tempfile.mkdtemp(prefix="shoal-upgrade-traffic-"))

@@ -15,8 +15,8 @@ from typing import Literal, NamedTuple, get_args
 
 from integration.week.application import SERVICES, Application, with_dependencies
 
-SEEDS = range(1, 31)
-"""The seeds of `make test-week`."""
+CYCLE = 10
+"""This many consecutive seeds play each optional episode and each fault."""
 SHORT_SEED = 0
 """The seed of `make soak`. It has only the essential episodes."""
 DEVELOPERS = ("ann", "bob", "carol")

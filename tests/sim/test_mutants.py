@@ -30,7 +30,7 @@ def find_first_seed(name):
     return None
 
 
-@pytest.mark.soak
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", MUTANTS)
 def test_mutant_is_detected(name):
     path = Path(__file__).with_name("scripts") / f"{name}.txt"

@@ -60,7 +60,7 @@ def test_invariants_hold():
     assert all(event in output for event in ("containers started", "volume writes", "4 of 4 seeds passed"))
 
 
-@pytest.mark.soak
+@pytest.mark.nightly
 @pytest.mark.timeout(1800)  # 300 simulations, on CPUs shared with the other soak tests
 def test_every_generated_command_is_accepted_and_every_rare_event_occurs():
     expected = {f"accepted {command.__name__}" for kind in STEP_TYPES.values() for command in kind.commands}

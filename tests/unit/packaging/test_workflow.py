@@ -1,4 +1,4 @@
-"""The jobs of the GitHub workflow together run all of `make check`."""
+"""The GitHub workflows run all of `make check` and `make nightly`, and a release check uses one seed."""
 
 import os
 import re
@@ -30,3 +30,30 @@ def test_jobs_cover_every_part_and_every_area_once() -> None:
     areas = {path.relative_to(ROOT).parts[1] for path in ROOT.glob("integration/**/test_*.py")}
     shards = "".join(plan(*job) for job in jobs if "test-integration" in job)
     assert sorted(re.findall(r"integration/(\w+)", shards)) == sorted(areas - set(yaml.safe_load(ignored)))
+
+
+def list_stages(target: str) -> list[str]:
+    return re.findall(r"[\w-]+", re.findall(r"--need-engine ([^|]*)", plan(target))[0])
+
+
+def test_nightly_jobs_cover_every_stage() -> None:
+    workflow = yaml.safe_load((ROOT / ".github/workflows/nightly.yml").read_text())
+    assert workflow["jobs"]["make"]["strategy"]["matrix"]["stage"] == list_stages("nightly")
+
+
+def test_release_check_draws_one_seed_unless_it_is_given() -> None:
+    def find_seeds(*arguments: str) -> set[str]:
+        return set(re.findall(r"(?:SEED=|--seed |--first )(\d+)", plan(*arguments)))
+
+    drawn = [find_seeds("release-check") for _ in range(3)]
+    assert [len(seeds) for seeds in drawn] == [1, 1, 1]
+    assert len(set().union(*drawn)) > 1
+    assert find_seeds("release-check", *list_stages("release-check"), "SEED=7") == {"7"}
+
+
+def test_contributing_describes_every_stage() -> None:
+    table = "".join(re.findall(r"^\|.*", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE))
+    stages = {*list_stages("release-check"), *list_stages("nightly")}
+    assert {re.sub("^(test-vm|test-engine)-.*", r"\1-NAME", name) for name in stages} <= {
+        *re.findall(r"`make ([\w-]+)`", table)
+    }

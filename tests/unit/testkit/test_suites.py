@@ -11,7 +11,7 @@ from testkit.suite_summary import Outcomes, Part, iter_summary
 
 ROOT = Path(__file__).parents[3]
 MAKEFILE = f"""\
-good other sim test-guides:
+good other:
 \t@echo $@ >> ran
 breakable:
 \t@echo $@ >> ran; test ! -e broken
@@ -100,49 +100,5 @@ def test_probe_names_the_missing_privilege(wrapper, missing):
 
 
 @pytest.mark.slow
-@pytest.mark.engine
-def test_release_check_repeats_only_parts_whose_files_have_changed(tmp_path, run):
-    def git(*arguments):
-        command = ("git", "-c", "user.name=test", "-c", "user.email=test@example.org", *arguments)
-        return subprocess.check_output(command, cwd=tmp_path, env={"PATH": os.environ["PATH"]}, text=True)
-
-    def check():
-        code, _, ran = run("release_check", "breakable", "good")
-        return code, ran
-
-    (tmp_path / ".gitignore").write_text("*\n")
-    git("init", "-q")
-    git("add", "-f", "Makefile")
-    git("commit", "-m", "first")
-    first = git("rev-parse", "HEAD")[:12]
-    (tmp_path / "broken").touch()
-    assert check() == (1, ["breakable", "good"])
-    (tmp_path / "broken").unlink()
-    assert check() == (0, ["breakable"])
-
-    git("commit", "--allow-empty", "-m", "second")
-    _, output, ran = run("release_check", "--status", "breakable", "good")
-    assert (output.count(f"last passed on {first}"), ran) == (2, [])
-    assert check() == (0, [])
-
-    for name, content, repeated in (
-        ("integration/guides/test_a.py", 'from tests.sim.test_b import x\nx("README.md")', "sim test-guides"),
-        ("README.md", "", "test-guides"),
-        ("tests/sim/test_c.py", "", "sim"),
-        ("tests/sim/test_b.py", "from bench import (\n    rig,\n)", "sim test-guides"),
-        ("tests/sim/helper.py", "", "sim"),
-        ("testkit/release_inputs.py", 'TABLE = {"other": "bench/unused.py"}', ""),
-        ("bench/unused.py", "", ""),
-        ("bench/rig.py", 'run(HERE / "script.py", "-m", "bench.server")', "sim test-guides"),
-        ("bench/script.py", "", "sim test-guides"),
-        ("bench/server.py", "", "sim test-guides"),
-        ("integration/apps/shop/views.py", "", "sim test-guides"),
-    ):
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(content)
-        git("add", "-f", name, ".release-check")
-        git("commit", "-m", name)
-        assert run("release_check", "sim", "test-guides")[2] == repeated.split()
-
-    (tmp_path / "Makefile").write_text(MAKEFILE + "# edited\n")
-    assert check() == check() == (0, ["breakable", "good"])
+def test_release_check_does_not_pass_by_skipping_containers(tmp_path, run):
+    assert run("suites", "--need-engine", PATH=str(tmp_path))[0] == 1

@@ -1,6 +1,6 @@
 """The team's week covers the command table of the CLI."""
 
-from integration.week.steps import EXCUSED, SEEDS, SHORT_SEED, generate_week, list_commands
+from integration.week.steps import CYCLE, EXCUSED, SHORT_SEED, generate_week, list_commands
 from testkit.command_tree import describe_shoal
 
 
@@ -15,7 +15,7 @@ def test_each_project_and_stack_command_is_played_or_excused():
         command.path.removeprefix("shoal ") for command in describe_shoal().walk() if not command.subcommands
     )
     table = {path for path in paths if path.split()[0] in ("up", "down", "project", "stack")}
-    played = list_played(*SEEDS)
+    played = list_played(*range(3 * CYCLE))
     assert table - played == EXCUSED.keys(), "add an episode or an excuse to integration/week/steps.py"
     assert played - table == {"volume backup", "volume move", "volume restore"}
 
