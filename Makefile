@@ -21,7 +21,7 @@ ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH"
 OPTIONAL = packaging/engines.sh $(1) || $(if $(CI),packaging/engines.sh $(1),echo "$(2)")
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-newest-python test-pythons test-integration test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak release-check nightly demo console-demo console-picture console-pages bench test-ansible deb dist clean
+.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-newest-python test-pythons test-integration test-haproxy test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak release-check nightly demo console-demo console-picture console-pages bench test-ansible deb dist clean
 
 # A target's comment is "## GROUP: description".
 HELP_GROUPS := Everyday|Parts of make check|Long suites|Release|Tools
@@ -157,6 +157,10 @@ test-rollouts: setup-test  ## Long suites: Check every kind of rollout against a
 	@$(call OPTIONAL,28,The installed Docker will be used.)
 	@$(SEEDED) ROLLOUTS=all SHOAL_TEST_TMPFS=1 $(LONG_PYTEST) -vv integration/rollouts
 
+test-haproxy: setup-test  ## Long suites: Run the tests of HTTP ingress with HAProxy 3.2 or later (root)
+	@packaging/engines.sh haproxy-new
+	PATH="$(CURDIR)/.engines/haproxy-new/bin:$$PATH" $(LONG_PYTEST) integration/ingress --ignore-glob '*/test_dns_*'
+
 RESTIC ?= $(if $(NIGHTLY),installed newest,installed)
 FAULTS_AT_ONCE ?= 4
 
@@ -195,7 +199,7 @@ test-used-machine: setup-smoke  ## Long suites: Run the demo and the tests on a 
 	packaging/used_machine.sh $(STEPS)
 
 # Stages that mostly wait run side by side. The others measure time, or need both cores.
-RELEASE_STAGES = soak+test-apps+test-guides test-week+test-backup-faults+chaos \
+RELEASE_STAGES = soak+test-apps+test-guides test-week+test-backup-faults+test-haproxy+chaos \
 	test-rollouts sim test-used-machine test-lowest $(addprefix test-vm-,$(VM_TESTS))
 NIGHTLY_STAGES = soak test-apps test-week test-backup-faults chaos test-rollouts sim \
 	$(addprefix test-engine-,20 26 28-containerd containerd)
@@ -203,7 +207,7 @@ RUN_STAGES = $(SEEDED) SEED=$(SEED) NIGHTLY=$(NIGHTLY) $(PY) -m testkit.suites -
 	|| { echo "After a fix, run make check, and each failed stage with SEED=$(SEED)$(if $(NIGHTLY), NIGHTLY=1)."; exit 1; }
 
 release-check: tools-for-soak  ## Release: Run each long scenario once (root) [SEED=n]
-	@packaging/engines.sh 28-containerd compose buildx rclone sops  # before the stages that share them
+	@packaging/engines.sh 28-containerd compose buildx rclone sops haproxy-new  # before the stages that share them
 	@$(call RUN_STAGES,$(RELEASE_STAGES))
 
 nightly: NIGHTLY := 1

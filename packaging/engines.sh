@@ -8,6 +8,7 @@
 #     containerd, containerd-1.7, podman   other engines
 #     nft-old, nft-new                     the oldest supported and the newest nftables
 #     haproxy-3                            HAProxy of Debian 13
+#     haproxy-new                          HAProxy 3.2 or later, from Debian unstable
 #     buildx-debian                        for Compose, which rejects conda-forge's buildx because it reports no version
 # From conda-forge:
 #     cli-29, buildx, compose              the Docker CLI and its plugins
@@ -156,8 +157,9 @@ for engine in "$@"; do
                 packages="$packages $package/$suite"
             done
             ;;
-        haproxy-3)
+        haproxy-3 | haproxy-new)
             name="HAProxy 3" programs= suite=trixie packages=
+            [ $engine = haproxy-3 ] || suite=sid
             for package in haproxy libc6 libcrypt1 libgcc-s1 libjemalloc2 liblua5.4-0 libopentracing-c-wrapper0t64 libopentracing1 libpcre2-8-0 libssl3t64 libstdc++6 libzstd1 zlib1g; do
                 packages="$packages $package/$suite"
             done
@@ -208,7 +210,7 @@ for engine in "$@"; do
             [ -d ".engines/$engine" ] || identity_provider
             continue
             ;;
-        *) name=$engine; fail "unknown name. Use 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, restic, sops, cli-29, buildx, buildx-debian, compose, haproxy-3, traefik, nomad or oidc-provider" ;;
+        *) name=$engine; fail "unknown name. Use 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, restic, sops, cli-29, buildx, buildx-debian, compose, haproxy-3, haproxy-new, traefik, nomad or oidc-provider" ;;
     esac
     [ "$engine" != newest ] && [ -d ".engines/$engine" ] || unpack
 done

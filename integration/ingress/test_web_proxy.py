@@ -44,7 +44,13 @@ from worker.data_plane.plan.published_ports import PublishedPort
 from worker.data_plane.plan.service_entries import ServiceEntries
 from worker.data_plane.plan.service_state import NO_SERVICES, ServiceState, with_service_entries
 from worker.data_plane.web.controller import IngressController
-from worker.data_plane.web.driver import PROXY_SOCKET, ProxyUnavailable, WebProxy, lookup_proxy_owner
+from worker.data_plane.web.driver import (
+    PROXY_SOCKET,
+    ProxyUnavailable,
+    WebProxy,
+    lookup_proxy_owner,
+    probe_version,
+)
 from worker.data_plane.web.plan import build_console_ca_bundle
 
 REASON = lab_skip_reason() or ("" if shutil.which("haproxy") else "needs haproxy")
@@ -939,8 +945,16 @@ class Calls(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(answer)
 
 
+NO_HTTP2_RETRY = pytest.mark.xfail(
+    not REASON and probe_version("haproxy") >= (3, 2),
+    reason="HAProxy 3.2 doesn't retry a refused HTTP/2 connection",
+    raises=AssertionError,
+)
+
+
+@pytest.mark.parametrize("needs_retry", [False, pytest.param(True, marks=NO_HTTP2_RETRY)])
 async def test_grpc_reaches_tasks_that_are_asked_by_http2(
-    host: Host, proxy: WebProxy, tmp_path: Path
+    host: Host, proxy: WebProxy, tmp_path: Path, needs_retry: bool
 ) -> None:
     route = WebRoute(host="chat.example.org", port=80, protocol="h2c")
     await proxy.configure(
@@ -961,9 +975,11 @@ async def test_grpc_reaches_tasks_that_are_asked_by_http2(
         "--data-binary",
         f"@{tmp_path}/message",
     )
-    for call, status_code in (("echo", 0), ("fail", 5)):
-        said = await asyncio.to_thread(curl, host, f"https://chat.example.org/test/{call}", *flags)
-        assert f"grpc-status: {status_code}" in said
-        # Nothing listens on the lanes, so the next call needs a retry.
-        await proxy.update_lanes(with_lanes(CHAT))
-    server.stop(None).wait()
+    if needs_retry:
+        await proxy.update_lanes(with_lanes(CHAT))  # nothing listens on the lanes
+    try:
+        for call, status_code in (("echo", 0), ("fail", 5)):
+            said = await asyncio.to_thread(curl, host, f"https://chat.example.org/test/{call}", *flags)
+            assert f"grpc-status: {status_code}" in said
+    finally:
+        server.stop(None).wait()
