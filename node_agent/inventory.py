@@ -17,6 +17,7 @@ from node_agent.config import Config
 from node_agent.host.addresses import read_ipv6_addresses, read_routed_networks
 from node_agent.host.disks import stat_disks
 from node_agent.host.reboot import find_reboot_obstacle
+from node_agent.state.quarantine import read_summaries
 from node_agent.upgrade.installation import UPGRADE_DIR, detect_host_updates, inspect_installation
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.watched_value import WatchedValue
@@ -189,6 +190,7 @@ class Inventory:
             reboot_unsupported=self._reboot_unsupported,
             reboot_failure=self._reboot_failure,
             installation=detect_host_updates(self._installation, Path(sys.prefix)),
+            quarantined_logs=read_summaries(self._config.data),
         )
 
     def _check_disks(self) -> Iterator[str]:

@@ -32,7 +32,7 @@ NOT_RUN = (
     # These are not scripts.
     (
         "repair-managers.md",
-        ["force-new-cluster", "shoald quarantine"],
+        ["force-new-cluster", "shoald quarantine", "shoald rejoin ADDRESS"],
         "A synopsis with optional arguments; see recovery/test_cluster_recovery.py and clients/test_remediations.py",
     ),
     (

@@ -1,12 +1,9 @@
 """The former managers of a swarm with a WireGuard mesh return to the swarm that is restored from a snapshot."""
 
 import shutil
-import time
 
 import pytest
 
-from manager.recovery.split_brain import MIN_OUTAGE_DURATION
-from shoal_common.api.specs import SECOND
 from testkit.cluster_rig import Daemon
 from testkit.multi_site_rig import MultiSiteRig
 from testkit.netlab import run_parallel
@@ -48,8 +45,6 @@ def test_former_managers_with_quorum_join_the_restored_swarm(hosts, tmp_path, ca
     first.shoal("cluster", "snapshot", "save", snapshot)
     first.shoal("config", "create", "late", "-", stdin=b"x")
     run_parallel(Daemon.stop, (first, *others))
-    # A shorter outage counts as an election, so the former managers would keep their swarm.
-    time.sleep(MIN_OUTAGE_DURATION / SECOND)
 
     if case == "new-host":
         restored = spare

@@ -22,11 +22,9 @@ import pyrage
 import pytest
 
 from integration.access.expired_certs import age, authority_of
-from manager.recovery.split_brain import MIN_OUTAGE_DURATION
 from node_agent.membership.rejoin_hints import UNKNOWN_AFTER_RECOVERY
 from node_agent.state.key_files import KeyFiles
 from node_agent.state.quarantine import list_quarantined_logs
-from shoal_common.api.specs import SECOND
 from testkit.api_client import send_request
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon, start_all
@@ -241,35 +239,63 @@ def fill(disk: Path) -> None:
             filler.write(b"x" * 4096)
 
 
-def test_a_majority_does_not_yield_to_a_manager_that_was_only_cut_off(cluster: Cluster) -> None:
-    """It was forced all the same, and has changes of its own.
+def list_configs(daemon: Daemon) -> set[str]:
+    return {config["Spec"]["Name"] for config in daemon.get("/configs")}
 
-    One history is left, the other is kept aside.
-    """
+
+def test_paused_managers_follow_the_manager_that_was_recovered_without_them(cluster: Cluster) -> None:
+    """The paused leader still believes that it leads when it resumes."""
+    leader = cluster.leader()
+    follower, survivor = (daemon for daemon in three(cluster) if daemon is not leader)
+    existing = list_configs(survivor)
+    logs = list_quarantined_logs(survivor.folder / "data")
+    leader.pause()
+    follower.pause()
+    try:
+        survivor.docker("swarm", "init", "--force-new-cluster")
+        survivor.docker("config", "create", "recovered", "-", stdin=b"x")
+    finally:
+        leader.resume()
+        follower.resume()
+    wait_managers(survivor, survivor.name)
+    assert not survivor.problems("quarantined_changes")
+    promote(survivor, leader.name, follower.name)
+    assert list_configs(leader) == {*existing, "recovered"}
+    assert list_quarantined_logs(survivor.folder / "data") == logs
+
+
+def test_a_majority_with_its_own_changes_stays_until_the_user_ends_the_split(cluster: Cluster) -> None:
     m1, m2, m3 = three(cluster)
-    existing = {one["Spec"]["Name"] for one in m1.get("/configs")}
+    existing = list_configs(m1)
     cluster.lab.unplug("m1")
-    wait_until(lambda: m2.docker("node", "ls"), what="the others go on")
+    wait_until(lambda: m2.docker("node", "ls"), what="the others have a leader")
     m2.docker("config", "create", "theirs", "-", stdin=b"x")
     m1.docker("swarm", "init", "--force-new-cluster")
     m1.docker("config", "create", "ours", "-", stdin=b"x")
     cluster.lab.plug("m1")
-    wait_until(lambda: list_quarantined_logs(m1.folder / "data"), what="m1 sets its log aside")
+
+    def find_command(daemon: Daemon) -> list[str]:
+        return re.findall(r"split-brain.*? run `shoald (rejoin [\d.]+)`", str(daemon.get("/shoal/status")))
+
+    [command] = wait_until(lambda: find_command(m1), what="the recovered side reports the split")
+    assert set(wait_until(lambda: find_command(m2), what="the majority reports the split")) == {command}
+    assert (list_configs(m1), list_configs(m2)) == ({*existing, "ours"}, {*existing, "theirs"})
+
+    m1.stop()
+    m1.offline(*command.split())
+    m1.start()
+    [problem] = wait_until(lambda: m2.problems("quarantined_changes"), what="status reports m1's log")
+    log = list_quarantined_logs(m1.folder / "data")[-1]
+    assert mentions(str(problem), log.name, "m1")
     wait_managers(m2, *MANAGERS)
     wait_until(
         lambda: re.search("config ours.*config theirs", m1.offline("recover")),
         what="it has read the swarm's state, and says what it has alone",
     )
     for daemon in (m1, m2, m3):
-        assert {one["Spec"]["Name"] for one in daemon.get("/configs")} == {*existing, "theirs"}
-
-
-def while_everybody_is_off() -> None:
-    """Wait for longer than an election takes.
-
-    Managers that were off for less time had a leader all along, and do not yield.
-    """
-    time.sleep(MIN_OUTAGE_DURATION / SECOND)
+        assert list_configs(daemon) == {*existing, "theirs"}
+    m1.offline("quarantine", "rm", "--yes", log.name)
+    wait_until(lambda: not m2.problems("quarantined_changes"), what="the problem ends")
 
 
 @pytest.mark.soak
@@ -279,7 +305,6 @@ def test_a_daemon_that_does_not_run_is_forced_from_its_folder(cluster: Cluster) 
         m2.offline("force-new-cluster")
     for daemon in (m1, m2, m3):
         daemon.kill()
-    while_everybody_is_off()
     assert "only manager" in m2.offline("force-new-cluster")
     m2.start()
     wait_until(lambda: m2.docker("node", "ls"), what="it leads")
@@ -305,7 +330,6 @@ def test_a_task_with_a_volume_is_not_started_beside_the_one_that_replaced_it(clu
     wait_until(lambda: on(worker, "files"), what="w1 has the task")
     for daemon in (m2, m3, worker):
         daemon.kill()
-    while_everybody_is_off()
     m1.offline("force-new-cluster")
     m1.start()
     wait_until(

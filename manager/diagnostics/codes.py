@@ -66,6 +66,7 @@ PROBLEM_CODES: Mapping[str, str] = {
     "upgrade-halted": "upgrade_halted",
     "two-managers": "two_managers",
     "managers-unreached": "manager_unreachable",
+    "quarantined-changes": "quarantined_changes",
     "leader-loop": "controller_failing",
     "path-mtu": "path_mtu_too_low",
     "subnet-conflict": "subnet_conflict",

@@ -77,7 +77,11 @@ class NodeAuthorizer:
         """Like `authorize`, but deny fenced managers, which may only request a certificate and rejoin."""
         if caller.role is Role.MANAGER and self._is_caller_fenced(caller):
             raise Fenced(caller.node_id)
-        return self.authorize(caller)
+        role = self.authorize(caller)
+        # A manager that was promoted after the recovered state was written is a worker in that state.
+        if role is Role.WORKER and self._store.snapshot.recoveries:
+            raise Fenced(caller.node_id)
+        return role
 
     def authorize_peer(self, caller: Caller) -> Role | None:
         """Authorize the sender of a Raft stream."""
@@ -97,7 +101,7 @@ class NodeAuthorizer:
         # learn the configuration.
         if not is_member or leader in (None, sender):
             return None
-        return self.authorize(caller)
+        return self.authorize_rejecting_fenced(caller)
 
     def _is_caller_fenced(self, caller: Caller) -> bool:
         """Return True if a forced recovery excluded the calling manager."""

@@ -16,7 +16,7 @@ from manager.raft.core.configuration import MemberId
 from manager.raft.driver import Raft
 from manager.raft.errors import MembershipChangeRejected
 from manager.recovery.recovery import is_fenced, plan_unfence
-from manager.recovery.split_brain import find_unshared_recoveries, should_claimant_continue
+from manager.recovery.split_brain import should_claimant_continue
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
@@ -42,7 +42,7 @@ from shoal_common.api.errors import (
     ShoalError,
     Unavailable,
 )
-from shoal_common.api.features import RECOVERIES, format_level_mismatch
+from shoal_common.api.features import format_level_mismatch
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, NodeStatus, RaftMember
 from shoal_common.api.states import NODE_LEFT_MESSAGE, NodeState, Role
@@ -102,11 +102,8 @@ class MembershipController:
         store: Store,
         proposer: Proposer,
         clock: Clock,
-        request_rejoin: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """See ManagerDependencies for `request_rejoin`."""
         self.stall_detector = StallDetector("membership controller")
-        self._request_rejoin = request_rejoin
         self._node_id = node_id
         self._raft = raft
         self._store = store
@@ -167,28 +164,14 @@ class MembershipController:
             raise NodeRemoved(node_id, recovery=self._store.snapshot.recovered_at)
         return self._build_member_response()
 
-    async def settle(self, caller: Caller, request: SplitBrainClaim) -> SplitBrainVerdict:
-        """Resolve a split brain: decide whether a manager excluded by a forced recovery must step down.
-
-        If the caller has quorum and its cluster takes precedence, this manager steps down and joins that
-        cluster.
-        """
+    # The contract requires the unused `caller` parameter.
+    async def settle(self, caller: Caller, request: SplitBrainClaim) -> SplitBrainVerdict:  # noqa: ARG002
+        """Tell a manager that a forced recovery excluded whether it must step down."""
         snapshot = self._store.snapshot
-        if snapshot.cluster is None or snapshot.feature_level < RECOVERIES.level:
-            return SplitBrainVerdict()
-        should_continue = should_claimant_continue(request, snapshot, now=self._clock.wall())
-        is_known, is_sole_manager = caller.node_id in snapshot.nodes, len(self._raft.status().members) == 1
-        # Only a sole manager can step down, and never in favor of a node that an operator removed. Otherwise
-        # both clusters keep running and report the split.
-        if (
-            should_continue
-            and request.has_quorum
-            and find_unshared_recoveries(snapshot.cluster, request.recoveries)
-            and is_known
-            and is_sole_manager
-        ):
-            self._request_rejoin(request.addr)
-        return SplitBrainVerdict(should_continue=should_continue)
+        # Below feature level 4, recoveries aren't recorded.
+        return SplitBrainVerdict(
+            should_continue=bool(snapshot.recoveries) and should_claimant_continue(request, snapshot)
+        )
 
     def _build_member_response(self) -> MemberResponse:
         cluster = self._store.snapshot.cluster

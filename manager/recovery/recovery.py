@@ -17,6 +17,7 @@ from manager.raft.core.entries import Command, StoredState
 from manager.raft.interfaces import Storage
 from manager.raft.proposer import StoreMachine
 from manager.raft.recovery import build_recovery_batch, next_index
+from manager.recovery.split_brain import find_last_change
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from shoal_common.api.changes import Change, ChangeSet, Put, encode_entry
@@ -210,6 +211,7 @@ def build_manager_report(stored: StoredState, snapshot: Snapshot, local_id: Id =
         recoveries=snapshot.recoveries,
         managers=get_peer_managers(snapshot, ""),
         name=get_node_name(snapshot, local_id),
+        last_change=find_last_change(snapshot),
     )
 
 

@@ -1,238 +1,114 @@
-"""Split-brain resolution after a forced quorum recovery.
+"""Decides what happens to a manager that returns after a forced recovery or a restore. No I/O.
 
-`--force-new-cluster` restarts the cluster from one manager. When the other managers reappear, one side must
-step down. If they were offline, the recovered cluster wins. If they were only partitioned, they may have kept
-committing writes, so they win unless the operator passed `--overrule`.
+The recovered manager never steps down by itself. A returning manager quarantines its log and follows it, with
+one exception: its side has a leader and has made changes of its own, and the user neither restored nor passed
+`--overrule`. Both sides then keep running and report the split, and the user ends it.
 
-Raft terms cannot distinguish these cases: both sides increment the same term, and returning managers elect a
-leader within a second. Instead, each new leader records the preceding leaderless period in `Cluster.outages`.
-A recovery during such a period means that the other managers had no leader. Each manager also persists when
-it last saw a leader, so that a full shutdown counts as an outage.
+No clock takes part. Paused hosts and corrected clocks make it impossible to tell when a side had a leader,
+but the two states show what it changed. Statuses don't count, because two managers that return before their
+link does elect a leader and reschedule tasks at once. A side without a leader can't stay, because a single
+former manager would otherwise run its old tasks forever.
 """
 
 from collections.abc import Sequence
-from typing import Protocol
+from itertools import chain
 
-from msgspec.structs import replace
-
-from manager.raft.driver import Raft
+from manager.store.kinds import TABLES
 from manager.store.snapshot import Snapshot
-from manager.store.store import Store
-from shoal_common.aio.clock import Clock, align_interval
-from shoal_common.api.changes import Put
 from shoal_common.api.contracts import SplitBrainClaim
-from shoal_common.api.features import RECOVERIES
-from shoal_common.api.ids import Id
-from shoal_common.api.objects import Cluster
-from shoal_common.api.operations.recoveries import Outage, Recovery
-from shoal_common.api.specs import SECOND
+from shoal_common.api.operations.recoveries import LastChange, QuarantinedLog, Recovery
+from shoal_common.api.states import Kind
 
-MIN_OUTAGE_DURATION = 3_000_000_000
-"""Nanoseconds. A shorter leaderless period is treated as a normal election."""
-_MAX_OUTAGES = 100
-_PERSIST_INTERVAL = 5.0
+_KINDS_WITH_STATUS = (Kind.TASK, Kind.NODE, Kind.SERVICE)
 
 
-class LeaderContactStore(Protocol):
-    """Persistent record of when this manager last saw a leader, in wall-clock nanoseconds."""
-
-    def read(self) -> int:
-        """Return the stored timestamp, or 0 if there is none."""
-        ...
-
-    async def write(self, at: int) -> None: ...
-
-
-class NullLeaderContactStore:
-    """A no-op `LeaderContactStore` for tests and simulations."""
-
-    def read(self) -> int:
-        return 0
-
-    async def write(self, at: int) -> None: ...
-
-
-# -- conflict resolution -------------------------------------------------------------------------------------
-def find_unshared_recoveries(cluster: Cluster, peer_recoveries: Sequence[Recovery]) -> Sequence[Recovery]:
-    """Return the forced recoveries in this cluster's history that the peer's history lacks."""
-    return [recovery for recovery in cluster.recoveries if recovery not in peer_recoveries]
-
-
-def should_claimant_continue(claim: SplitBrainClaim, snapshot: Snapshot, *, now: int) -> bool:
-    """Resolve a split brain: return True if the manager that sent `claim` keeps its own cluster, or False if
-    it must step down.
-
-    `now` is the local wall-clock time in nanoseconds.
-    """
+def find_last_change(snapshot: Snapshot) -> LastChange:
+    """Return the last change of anything but tasks, and the statuses of nodes, services and the cluster."""
     cluster = snapshot.cluster
     if cluster is None:
-        return True
-    local_recoveries = find_unshared_recoveries(cluster, claim.recoveries)
-    if not local_recoveries:
-        return True
-    if not claim.has_quorum and _has_lost_quorum(snapshot, claim):
-        return False  # the claimant's cluster can never elect a leader again
-
-    claimant_recoveries = [recovery for recovery in claim.recoveries if recovery not in cluster.recoveries]
-    if claimant_recoveries:
-        # Both sides were force-recovered: `--overrule` wins, then the earlier recovery. Both sides reach the
-        # same verdict.
-        return min(map(_recovery_precedence, claimant_recoveries)) < min(
-            map(_recovery_precedence, local_recoveries)
-        )
-    if any(recovery.overrules for recovery in local_recoveries):
-        return False
-
-    # Only this cluster was force-recovered. It wins if the claimant's side had no leader at the time.
-    for outage in claim.outages:
-        if outage not in cluster.outages and _is_during_outage(
-            outage, local_recoveries[0].at, claim, now=now
-        ):
-            return False
-    return True
+        return LastChange()
+    versions = chain(
+        (cluster.spec_version,),
+        (service.spec_version for service in snapshot.services.values()),
+        # A recovery itself demotes the managers that it fences.
+        (node.spec_version for node in snapshot.nodes.values() if node.id not in cluster.fenced),
+        (
+            item.version
+            for kind, table in TABLES.items()
+            if kind not in _KINDS_WITH_STATUS
+            for item in getattr(snapshot, table).values()
+        ),
+    )
+    # A removed object leaves only the audit record of its request.
+    request = snapshot.audit_log.get(snapshot.audit_log_end - 1)
+    if request is None:
+        return LastChange(index=max(versions))
+    return LastChange(
+        index=max(*versions, request.version), request_index=request.version, request_at=request.at
+    )
 
 
-def _has_lost_quorum(snapshot: Snapshot, claim: SplitBrainClaim) -> bool:
-    """Return True if at least half of the claimant's voters have rejoined this cluster."""
-    # A node votes in only one cluster.
-    remaining = [voter for voter in claim.voters if not _has_rejoined(snapshot, voter)]
-    return 2 * len(remaining) <= len(claim.voters)
+def summarize_state(snapshot: Snapshot) -> QuarantinedLog:
+    return QuarantinedLog(
+        cluster_id=snapshot.cluster_id, recoveries=snapshot.recoveries, last_change=find_last_change(snapshot)
+    )
 
 
-def _has_rejoined(snapshot: Snapshot, node_id: Id) -> bool:
-    node = snapshot.nodes.get(node_id)
-    return node is not None and node.is_responsive and not node.status.restart_window
+def find_unshared_recoveries(recoveries: Sequence[Recovery], others: Sequence[Recovery]) -> list[Recovery]:
+    """Return the recoveries of one history that the other history lacks."""
+    return [recovery for recovery in recoveries if recovery not in others]
 
 
-def _recovery_precedence(recovery: Recovery) -> tuple[bool, int, str]:
-    return not recovery.overrules, recovery.at, recovery.node_id
+def has_changed_since_fork(
+    recoveries: Sequence[Recovery], last_change: LastChange, others: Sequence[Recovery]
+) -> bool:
+    """Return True if a log has changed after the recovery that separated it from the history `others`."""
+    forks = (*find_unshared_recoveries(others, recoveries), *find_unshared_recoveries(recoveries, others))
+    return any(last_change.index > fork.index for fork in forks)
 
 
-def _is_during_outage(outage: Outage, at: int, claim: SplitBrainClaim, *, now: int) -> bool:
-    """Return True if the timestamp `at` could fall within the outage.
+def has_own_changes(recoveries: tuple[Recovery, ...], last_change: LastChange, snapshot: Snapshot) -> bool:
+    """Return True if another log, which a recovery has separated from this state, has changes of its own."""
+    return has_changed_since_fork(recoveries, last_change, snapshot.recoveries) or (
+        recoveries != snapshot.recoveries and _lacks_request(snapshot, last_change)
+    )
 
-    Allows for clock skew between hosts, and for a clock that was corrected during the outage.
+
+def _lacks_request(snapshot: Snapshot, last_change: LastChange) -> bool:
+    """Return True if this state's audit log reaches back to the other log's last request, and lacks it.
+
+    A recovered log can end with entries that were never committed, in whose place the other side has its own.
     """
-    if outage.until < outage.since:
+    records = [(record.version, record.at) for record in snapshot.audit_log.values()]
+    request = (last_change.request_index, last_change.request_at)
+    is_complete = len(records) == snapshot.audit_log_end
+    return (
+        bool(last_change.request_index) and (is_complete or min(records) < request) and request not in records
+    )
+
+
+def should_claimant_continue(claim: SplitBrainClaim, snapshot: Snapshot) -> bool:
+    """Return True if the returning manager that sent `claim` keeps its log instead of quarantining it."""
+    recoveries = find_unshared_recoveries(snapshot.recoveries, claim.recoveries)
+    if not claim.has_quorum or any(recovery.overrules for recovery in recoveries):
+        return False
+    if not recoveries:  # this state is the older one
         return True
-    clock_skew = claim.now - now
-    return min(outage.since, outage.since - clock_skew) <= at <= outage.until - clock_skew
+    # An older manager doesn't say what it has changed.
+    return claim.last_change is None or has_own_changes(claim.recoveries, claim.last_change, snapshot)
 
 
-# -- outage tracking -----------------------------------------------------------------------------------------
-class OutageTracker:
-    """Tracks leaderless periods on every manager. `plan` is a reconciler that runs on the leader."""
+def should_recommend_claimant(claim: SplitBrainClaim, snapshot: Snapshot) -> bool:
+    """Return True if the report of a split should advise keeping the claimant's side.
 
-    def __init__(self, raft: Raft, store: Store, clock: Clock, contact_store: LeaderContactStore) -> None:
-        self._raft = raft
-        self._store = store
-        self._clock = clock
-        self._contact_store = contact_store
-        self._last_contact = contact_store.read()
-        self._last_contact_monotonic: float | None = None
-        """`_last_contact` on the monotonic clock, which is immune to clock adjustments.
+    If both sides were recovered, each one asks this about the other, so their answers must agree.
+    """
+    ours = find_unshared_recoveries(snapshot.recoveries, claim.recoveries)
+    theirs = find_unshared_recoveries(claim.recoveries, snapshot.recoveries)
+    if ours and theirs:
+        return max(map(_rank, theirs)) > max(map(_rank, ours))
+    return should_claimant_continue(claim, snapshot)
 
-        None until a leader is seen after the daemon starts.
-        """
-        self._has_leader = False
-        self._observed_outages: list[Outage] = []
-        """Outages that this manager has observed since the daemon started."""
-        self._ended_outage: Outage | None = None
-        """The outage ended by this manager's own election, which must therefore have been cluster-wide."""
 
-    async def run(self) -> None:
-        while True:
-            revision = self._raft.leadership.revision
-            if self.observe_leader():
-                await self._contact_store.write(self._last_contact)
-            await self._raft.leadership.wait_change_within(
-                self._clock.timeout(align_interval(self._clock.monotonic(), _PERSIST_INTERVAL)), revision
-            )
-
-    def observe_leader(self) -> bool:
-        """Update the outage state, and return True if there is a leader."""
-        leadership, now = self._raft.leadership.value, self._clock.wall()
-        # Leadership information is unreliable while Raft storage is failing.
-        if leadership.leader is None or self._raft.status().storage_problem:
-            if self._has_leader:
-                self._last_contact, self._last_contact_monotonic, self._has_leader = (
-                    now,
-                    self._clock.monotonic(),
-                    False,
-                )
-            return False
-        if not self._has_leader:
-            outage = self._get_current_outage(now)
-            self._ended_outage = None
-            if outage is not None:
-                self._observed_outages = [*self._observed_outages, outage][-_MAX_OUTAGES:]
-                if leadership.is_me:
-                    # A follower may merely have been partitioned from the leader.
-                    self._ended_outage = outage
-        self._last_contact, self._last_contact_monotonic, self._has_leader = (
-            now,
-            self._clock.monotonic(),
-            True,
-        )
-        return True
-
-    def _get_current_outage(self, now: int) -> Outage | None:
-        """Return the leaderless period that ends at `now`, or None if it is as short as an election."""
-        since = self._last_contact
-        if self._last_contact_monotonic is not None:
-            # Use the monotonic clock, because the wall clock may have been adjusted.
-            since = now - int((self._clock.monotonic() - self._last_contact_monotonic) * SECOND)
-        if 0 <= now - since < MIN_OUTAGE_DURATION:
-            return None
-        return Outage(since=since, until=now)
-
-    def build_claim(self, addr: str) -> SplitBrainClaim | None:
-        """Return this manager's claim against a cluster that was force-recovered without it.
-
-        Returns None if the manager's own cluster has another leader or may be about to elect one.
-        """
-        cluster, now = self._store.snapshot.cluster, self._clock.wall()
-        if cluster is None:
-            return SplitBrainClaim(
-                addr=addr, has_quorum=False, outages=(Outage(since=0, until=now),), now=now
-            )
-        leadership = self._raft.leadership.value
-        is_leading = leadership.is_established and self._has_leader and self._is_outage_recorded(cluster)
-        outages = list(cluster.outages)
-        # A leader reports the outages in the log, plus the one ended by its own election.
-        if is_leading:
-            if self._ended_outage is not None and self._ended_outage not in outages:
-                outages.append(self._ended_outage)
-        else:
-            outage = self._get_current_outage(now)
-            if leadership.leader is not None or self._has_leader or outage is None:
-                return None  # only the leader claims, and one may be elected soon
-            outages += [*self._observed_outages, outage]
-        return SplitBrainClaim(
-            addr=addr,
-            has_quorum=is_leading,
-            voters=tuple(map(str, self._raft.configuration.value.voters)),
-            recoveries=cluster.recoveries,
-            outages=tuple(outages),
-            now=now,
-        )
-
-    def _is_outage_recorded(self, cluster: Cluster) -> bool:
-        return (
-            self._ended_outage is None
-            or not self._ended_outage.since
-            or self._ended_outage in cluster.outages
-        )
-
-    def plan(self, snapshot: Snapshot) -> Sequence[Put]:
-        """Return the change that records the outage ended by this manager's election.
-
-        Requires the `RECOVERIES` feature level.
-        """
-        cluster = snapshot.cluster
-        if self._ended_outage is None or cluster is None or snapshot.feature_level < RECOVERIES.level:
-            return ()
-        if self._is_outage_recorded(cluster):
-            return ()
-        outages = (*cluster.outages, self._ended_outage)[-_MAX_OUTAGES:]
-        return (Put(object=replace(cluster, outages=outages), base=cluster.version),)
+def _rank(recovery: Recovery) -> tuple[bool, int, str]:
+    return recovery.overrules, recovery.index, recovery.node_id

@@ -374,7 +374,10 @@ class NodeLifecycle:
 
     def _quarantine_log(self, *, still_member: bool = False) -> None:
         """Quarantine the Raft log, which may hold entries that the cluster lacks."""
-        path = self.state.quarantine_raft_log(now=self._clock.wall(), still_member=still_member)
+        state, summary = self.state, None
+        if has_log(state.raft_dir):
+            summary = self._get_role().summarize_log(state.swarm_dir, state.keys)
+        path = state.quarantine_raft_log(now=self._clock.wall(), still_member=still_member, summary=summary)
         if path is not None:
             log.warning(
                 "quarantined this node's Raft log in %s. List, restore or delete it with `shoald quarantine`",

@@ -261,8 +261,6 @@ def _build_manager(
             load_history_file=AsyncFile(deps.state.loads_file),
             capacity_history_file=AsyncFile(deps.state.levels_file),
             open_registries=deps.open_registries,
-            last_leader_contact=deps.state.last_leader_contact,
-            request_rejoin=rejoiner.step_down,
             open_console=partial(open_console, deps.runtime),
             probe_host=probe_host,
             resolve_hostname=HttpPreflight(deps.clock).resolve,

@@ -176,7 +176,7 @@ def make_fencing_check(
         if (
             report.claim is not None
             and report.claim.has_quorum
-            and find_unshared_recoveries(cluster, report.claim.recoveries)
+            and find_unshared_recoveries(cluster.recoveries, report.claim.recoveries)
         ):
             step_down(address)
 

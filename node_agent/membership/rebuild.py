@@ -3,14 +3,11 @@
 Otherwise, one corrupt file would destroy a single-manager cluster. All functions block.
 """
 
-from contextlib import closing
 from pathlib import Path
 
-from manager.raft.open_storage import open_storage
-from manager.recovery.recovery import replay_log
 from manager.store.snapshot import Snapshot
 from node_agent.host.addresses import is_local_address, split_port
-from node_agent.membership.recover import issue_identity
+from node_agent.membership.recover import issue_identity, replay_stored_log
 from node_agent.state.damage import CorruptFileError, read_state_file
 from node_agent.state.directory import NodeMetadata, read_identity, read_metadata, restore_wireguard_settings
 from node_agent.state.key_files import KeyFiles
@@ -37,11 +34,7 @@ def rebuild_identity(swarm_dir: Path, keys: KeyFiles, *, now: int) -> tuple[Node
         metadata = None
     try:
         ids = metadata or read_state_file(swarm_dir / "node.crt", parse_certificate)
-        key = keys.read_log_key()
-        with closing(
-            open_storage(swarm_dir / "raft", key=key, cluster=ids.cluster_id, read_only=True)
-        ) as storage:
-            snapshot = replay_log(storage)
+        snapshot = replay_stored_log(swarm_dir, keys, ids.cluster_id)
     except ShoalError:
         return None
     local_node = snapshot.nodes.get(ids.node_id)

@@ -8,6 +8,8 @@ start, as with any address change.
 """
 
 from collections.abc import Callable, Mapping
+from contextlib import closing
+from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -23,15 +25,19 @@ from manager.recovery.recovery import (
     replay_log,
     require_cluster,
 )
+from manager.recovery.split_brain import summarize_state
+from manager.store.snapshot import Snapshot
 from node_agent.host.addresses import resolve_address, split_port
 from node_agent.process import system
-from node_agent.state.directory import NodeMetadata, StateDirectory
+from node_agent.state.directory import NodeMetadata, StateDirectory, read_metadata
+from node_agent.state.key_files import KeyFiles
 from shoal_common.api.contracts import ManagerReport
-from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.errors import FailedPrecondition, ShoalError
 from shoal_common.api.ids import Id
 from shoal_common.api.network.addresses import join_host_port
 from shoal_common.api.objects import Cluster
 from shoal_common.api.operations.membership import InitRequest
+from shoal_common.api.operations.recoveries import QuarantinedLog
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Role
 from shoal_common.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
@@ -187,6 +193,23 @@ def _check_manager_certificate(identity: Identity, cluster: Cluster, *, now: int
             f"configured to renew it. {NEW_CA_HINT}",
             code="certificate_expired",
         )
+
+
+# -- stored logs ---------------------------------------------------------------------------------------------
+def replay_stored_log(swarm_dir: Path, keys: KeyFiles, cluster_id: Id) -> Snapshot:
+    """Return the state at the end of the log, including uncommitted entries. Raises ShoalError."""
+    key = keys.read_log_key()
+    with closing(open_storage(swarm_dir / "raft", key=key, cluster=cluster_id, read_only=True)) as storage:
+        return replay_log(storage)
+
+
+def summarize_log(swarm_dir: Path, keys: KeyFiles) -> QuarantinedLog | None:
+    """Summarize a log for its quarantine. Return None if it can't be read."""
+    try:
+        node = read_metadata(swarm_dir)
+        return None if node is None else summarize_state(replay_stored_log(swarm_dir, keys, node.cluster_id))
+    except (ShoalError, OSError):
+        return None
 
 
 # -- certificates --------------------------------------------------------------------------------------------

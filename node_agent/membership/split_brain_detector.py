@@ -3,8 +3,8 @@
 When a cluster is restored at a new address, its excluded managers cannot find it. If their hosts restart,
 they resume the original cluster and every service runs twice. The recovered leader therefore probes their
 last known addresses and sends them its own. It authenticates with their node IDs, because they do not know
-any newer nodes. `manager.recovery.split_brain` decides which side should step down, as it does when the two
-meet directly.
+any newer nodes. `manager.recovery.split_brain` decides which side the report recommends. The report is the
+same if the two sides meet directly and both continue.
 
 If the recovered cluster has a new CA, neither side trusts the other, but the server certificate still reveals
 the cluster ID.
@@ -19,7 +19,7 @@ from typing import Protocol
 
 from manager.queries.availability.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from manager.recovery.recovery import is_fenced
-from manager.recovery.split_brain import should_claimant_continue
+from manager.recovery.split_brain import should_recommend_claimant
 from manager.store.snapshot import Snapshot
 from shoal_common.aio.clock import Clock, align_interval
 from shoal_common.api.contracts import ManagerReport, ManagerReportRequest, RivalCluster
@@ -189,11 +189,11 @@ class SplitBrainDetector:
         self._previous_rivals = {rival.addr: rival.should_step_down for rival, _ in rivals}
 
     async def _probe_manager(
-        self, snapshot: Snapshot, node_id: Id, address: str
+        self, snapshot: Snapshot, node_id: Id, address: str, *, is_redirect: bool = False
     ) -> tuple[RivalCluster, bool] | None:
         """Return the rival cluster at `address` and whether that manager leads it, or None.
 
-        A follower is only sent this cluster's address.
+        A manager without a leader is only sent this cluster's address.
         """
         fenced = is_fenced(snapshot, node_id)
         request = ManagerReportRequest()
@@ -207,10 +207,13 @@ class SplitBrainDetector:
         if not response.leader:
             return RivalCluster(addr=address, should_step_down=True), False
         if not _is_leader_report(response):
-            return None
-        rival_wins = response.claim is not None and should_claimant_continue(
-            response.claim, snapshot, now=self._clock.wall()
-        )
+            # Its leader may have become a manager after the split, and is then no probe target.
+            if is_redirect or response.leader not in response.managers:
+                return None
+            return await self._probe_manager(
+                snapshot, node_id, response.managers[response.leader], is_redirect=True
+            )
+        rival_wins = response.claim is not None and should_recommend_claimant(response.claim, snapshot)
         return RivalCluster(addr=address, should_step_down=not rival_wins), True
 
 

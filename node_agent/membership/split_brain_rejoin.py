@@ -1,8 +1,8 @@
 """Rejoins a manager that was fenced by a forced recovery or a snapshot restore.
 
-The manager steps down, quarantines its log and restarts in the role that the recovered cluster assigns. If
-its own cluster never lost quorum, the recovered cluster steps down instead (see
-`manager.recovery.split_brain`). An explicit `shoald rejoin ADDRESS` overrides that decision.
+The manager steps down, quarantines its log and restarts in the role that the recovered cluster assigns,
+unless `manager.recovery.split_brain` lets it continue. `shoald rejoin ADDRESS` makes a manager of either side
+step down.
 """
 
 import logging
@@ -16,12 +16,13 @@ from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import ManagerAddr
 from shoal_common.api.contracts import MemberRequest, Membership, SplitBrainClaim, SplitBrainVerdict
 from shoal_common.api.errors import Forbidden, NodeRemoved, NotSupported, ShoalError
-from shoal_common.api.features import RECOVERIES
 from shoal_common.rpc.pool import ConnectionPool
 
 log = logging.getLogger(__name__)
 
 _RETRY_INTERVAL = 1.0
+_ELECTION_ATTEMPTS = 5
+"""Consecutive attempts without a leader that can still be an election. A paused daemon makes none."""
 
 RejoinCallback = Callable[[ManagerAddr, bool], Awaitable[None]]
 """Rejoins the given manager's cluster with an empty log.
@@ -60,17 +61,15 @@ class SplitBrainRejoiner:
         self._fenced_by = WatchedValue("")
         """Address of a manager that has fenced this one, or ""."""
         self._quorum_addr = ""
-        """Address of the cluster that kept quorum while this manager was force-recovered."""
+        """Address of the cluster that the user told this recovered manager to rejoin."""
+        self._leaderless_attempts = 0
 
     def on_fenced(self, address: str) -> None:
         """Record that the manager at `address` has fenced this one."""
         self._fenced_by.set(address)
 
     def step_down(self, address: str) -> None:
-        """Record that the cluster at `address` kept quorum during our forced recovery.
-
-        See `ManagerDependencies`.
-        """
+        """Record that the user gave up this manager's forced recovery for the cluster at `address`."""
         self._quorum_addr = address
         self._fenced_by.set(address)
 
@@ -91,13 +90,7 @@ class SplitBrainRejoiner:
 
     async def _resolve(self, peer: ManagerAddr) -> None:
         if self._quorum_addr:
-            log.warning(
-                (
-                    "the swarm at %s still had quorum when this manager forced a new cluster: stepping "
-                    "down to rejoin it"
-                ),
-                peer.addr,
-            )
+            log.warning("abandoning this manager's forced recovery to rejoin the swarm at %s", peer.addr)
             await self._rejoin(peer, True)
         elif await self._confirm_membership(peer):
             self._fenced_by.set("")
@@ -120,20 +113,17 @@ class SplitBrainRejoiner:
         return True
 
     async def _should_continue(self, address: str) -> bool:
-        """Return True if this manager should keep running, because the other cluster must step down or the
-        outcome is still undecided.
-        """
+        """Return True if this manager keeps its log, or if its side can't be judged yet."""
         manager = self._manager()
-        # Step down if the operator chose the other cluster, or if the feature level does not support
-        # arbitration.
-        if (
-            address in self.seeds
-            or manager is None
-            or manager.local_snapshot().feature_level < RECOVERIES.level
-        ):
+        # Step down if the user chose the other cluster, or if this manager can't open its log.
+        if address in self.seeds or manager is None:
             return False
-        claim = manager.outages.build_claim(self._addr)
-        return claim is None or (await self._submit_claim(address, claim)).should_continue
+        claim = manager.build_claim()
+        is_leaderless = claim is not None and not claim.has_quorum
+        self._leaderless_attempts = self._leaderless_attempts + 1 if is_leaderless else 0
+        if claim is None or 0 < self._leaderless_attempts <= _ELECTION_ATTEMPTS:
+            return True
+        return (await self._submit_claim(address, claim)).should_continue
 
     async def _submit_claim(self, address: str, claim: SplitBrainClaim) -> SplitBrainVerdict:
         try:

@@ -46,6 +46,7 @@ from shoal_common.api.assignment import (
 from shoal_common.api.contracts import Ack, Membership, WireGuardAssignment
 from shoal_common.api.errors import DuplicateNode, Fenced, NodeRemoved, ShoalError, Unavailable
 from shoal_common.api.network.wireguard import WireGuardPlan
+from shoal_common.api.operations.recoveries import QuarantinedLog
 from shoal_common.api.reports import MANAGER_FAILURE_PREFIX
 from shoal_common.api.states import Role
 from shoal_common.rpc.identity import Identity, parse_certificate
@@ -87,7 +88,7 @@ class ExitReason(enum.Enum):
     ROLE_CHANGED = "role changed"
     REMOVED = "removed from the swarm"
     FENCED = "fenced by a forced recovery"
-    STEPPED_DOWN = "forced a new cluster while the other managers had quorum"
+    STEPPED_DOWN = "told to abandon its forced recovery"
     LEFT = "left"
 
 
@@ -108,6 +109,8 @@ class MemberRole(Protocol):
     ) -> AbstractAsyncContextManager[Manager]: ...
 
     def quarantine_rolled_back_log(self, deps: NodeDependencies) -> AbstractContextManager[None]: ...
+
+    def summarize_log(self, swarm_dir: Path, keys: KeyFiles) -> QuarantinedLog | None: ...
 
     def rebuild_identity(
         self, swarm_dir: Path, keys: KeyFiles, *, now: int

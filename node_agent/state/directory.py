@@ -34,13 +34,14 @@ from msgspec.structs import replace
 
 from node_agent.host.addresses import is_local_address, split_port
 from node_agent.state.damage import CorruptFileError, read_state_file
-from node_agent.state.durable import TimestampFile, write_file
+from node_agent.state.durable import write_file
 from node_agent.state.key_files import LOG_KEY, NODE_KEY, KeyFiles, SwarmLocked
 from node_agent.state.quarantine import IDENTITY_FILES, new_quarantine_path, quarantine_log
 from shoal_common.api.assignment import ManagerAddr
 from shoal_common.api.errors import Conflict, Internal
 from shoal_common.api.ids import Id
 from shoal_common.api.network.wireguard import WireGuardSettings
+from shoal_common.api.operations.recoveries import QuarantinedLog
 from shoal_common.api.states import Role
 from shoal_common.api.values import Value
 from shoal_common.rpc.identity import Identity, find_matching_key, parse_certificate
@@ -330,11 +331,6 @@ class StateDirectory:
         if not self._log_marker.exists():
             write_file(self._log_marker, b"")
 
-    @property
-    def last_leader_contact(self) -> TimestampFile:
-        """Time at which this manager last saw a leader. See `manager.recovery.split_brain`."""
-        return TimestampFile(self.swarm_dir / "led")
-
     def reset_log(self) -> None:
         """Remove the Raft directory and its marker. Only safe once no member relies on the log."""
         shutil.rmtree(self.raft_dir, ignore_errors=True)
@@ -348,14 +344,16 @@ class StateDirectory:
         self.events_file.unlink(missing_ok=True)
         self.keys.remove_lock()
 
-    def quarantine_raft_log(self, *, now: int, still_member: bool = False) -> Path | None:
+    def quarantine_raft_log(
+        self, *, now: int, still_member: bool = False, summary: QuarantinedLog | None = None
+    ) -> Path | None:
         """Quarantine the Raft log, which may be the only copy of acknowledged writes.
 
         Returns the new location, or None if there was no log. `now` is the wall-clock time in nanoseconds.
         `still_member` means that the cluster still relies on this log, so it must be reported to the leader
         as lost.
         """
-        path = quarantine_log(self.swarm_dir, now=now) if self.raft_dir.exists() else None
+        path = quarantine_log(self.swarm_dir, summary, now=now) if self.raft_dir.exists() else None
         if not still_member:
             self.reset_log()
         self.events_file.unlink(missing_ok=True)

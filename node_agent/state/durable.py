@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-from contextlib import suppress
 from pathlib import Path
 
 from shoal_common.system.fsync import fsync_paths
@@ -48,28 +47,3 @@ def _write_atomically(path: Path, content: bytes, *, mode: int, owner: tuple[int
         os.close(fd)
     temp_path.rename(path)
     fsync_paths(path.parent)
-
-
-class TimestampFile:
-    """A frequently updated timestamp, stored as the mtime of an empty file.
-
-    It is not synced, so it may be about 30 seconds stale after a power failure.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-
-    def read(self) -> int:
-        """Return the wall-clock time in nanoseconds, or 0 if it was never written."""
-        try:
-            return self._path.stat().st_mtime_ns
-        except FileNotFoundError:
-            return 0
-
-    async def write(self, at: int) -> None:
-        with suppress(OSError):  # the disk may be full
-            await asyncio.to_thread(self._touch, at)
-
-    def _touch(self, at: int) -> None:
-        self._path.touch(mode=0o600)
-        os.utime(self._path, ns=(at, at))

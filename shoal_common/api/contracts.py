@@ -26,7 +26,7 @@ from shoal_common.api.images.image_gc import RetentionRequest, RetentionResponse
 from shoal_common.api.ingress.traffic import TrafficSample
 from shoal_common.api.network.endpoint import NetworkAttachment, OverlayNetwork, Peer
 from shoal_common.api.network.wireguard import WireGuardStatus
-from shoal_common.api.operations.recoveries import Outage
+from shoal_common.api.operations.recoveries import LastChange, Outage
 from shoal_common.api.operations.recoveries import Recovery as RecoveryRecord
 from shoal_common.api.outcome import Outcome
 from shoal_common.api.states import Kind, Role
@@ -238,17 +238,19 @@ class RaftPeer(Protocol):
 
 
 # -- Membership and recovery ---------------------------------------------------------------------------------
-class SplitBrainClaim(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """State of a manager excluded by a forced recovery, used to decide which side steps down."""
+class SplitBrainClaim(Struct, frozen=True, kw_only=True, gc=False):
+    """State of a manager excluded by a forced recovery, used to decide whether it steps down."""
 
     addr: str
     has_quorum: bool = field(name="leads")
-    voters: tuple[Id, ...] = ()
-    """Voters in the claimant's Raft configuration."""
     recoveries: tuple[RecoveryRecord, ...] = ()
-    outages: tuple[Outage, ...] = ()
-    now: int
-    """The claimant's wall-clock time, in nanoseconds."""
+    last_change: LastChange | None = None
+    """None from a manager below feature level 18."""
+    outages: tuple[Outage, ...] = (Outage(since=1, until=0),)
+    now: int = 0
+    """Only a recovered manager below feature level 18 reads this field and `outages`. It takes their defaults
+    for an outage that includes its recovery, and therefore doesn't step down.
+    """
 
 
 class SplitBrainVerdict(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -264,7 +266,7 @@ class Membership(Protocol):
     @allow(MANAGERS)
     async def join(self, caller: Caller, request: MemberRequest) -> MemberResponse: ...
 
-    @allow(MANAGERS)
+    @allow(NODES)  # the recovered state may know the caller only as a worker
     async def settle(self, caller: Caller, request: SplitBrainClaim) -> SplitBrainVerdict:
         """Decide whether a manager excluded by a forced recovery must step down. See
         `manager.recovery.split_brain`.
@@ -319,6 +321,8 @@ class ManagerReport(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
     """Name of the reporting manager, whose address may have changed."""
     problem: str = ""
     """Error that prevents writes to the Raft log, if any."""
+    last_change: LastChange = LastChange()
+    """Only in the report of a stored log."""
     claim: SplitBrainClaim | None = None
     rival: RivalCluster | None = field(default=None, name="twin")
 

@@ -820,7 +820,7 @@ class Cluster(Value, frozen=True, kw_only=True, tag="cluster", tag_field="t"):
     recoveries: tuple[Recovery, ...] = ()
     """Oldest first."""
     outages: tuple[Outage, ...] = ()
-    """Oldest first."""
+    """Only managers below feature level 18 write and read these."""
     notifications: NotificationState | None = field(default=None, name="Notices")
     """Cluster-wide notification state; None if there are no receivers."""
     team_notifications: Mapping[str, NotificationState] = field(default={}, name="TeamNotices")

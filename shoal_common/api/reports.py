@@ -10,6 +10,7 @@ from msgspec import field
 from shoal_common.api.ids import Id
 from shoal_common.api.network.port_mismatch import PortMismatch
 from shoal_common.api.network.wireguard import WireGuardStatus
+from shoal_common.api.operations.recoveries import QuarantinedLog
 from shoal_common.api.operations.upgrades import Installation
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.roles import PRIMARY, REPLICA
@@ -118,6 +119,8 @@ class NodeDescription(Value, frozen=True, kw_only=True):
     """Why the daemon cannot reboot its host."""
     reboot_failure: RebootFailure | None = None
     installation: Installation = Installation()
+    quarantined_logs: tuple[QuarantinedLog, ...] = ()
+    """Shoal extension. Not feature gated, like `in_routing_mesh`."""
 
 
 class ContainerStatus(Value, frozen=True, kw_only=True):

@@ -94,7 +94,6 @@ class Host:
         self.disk = None
         self.quarantined = {}
         """The node ID and disk of each Raft log that the cluster continued without, by name."""
-        self.last_leader_contact = LeaderContactFile()
         self.has_lost_log = False
         self.is_expired = False
         self.is_removed = False
@@ -165,16 +164,6 @@ class Host:
         self.id, self.join_role, self.role = self.world.generate_id(), role, Role.WORKER
         self.incarnation += 1
         self.inherited_volumes = self.volumes.list_names()
-
-
-class LeaderContactFile:
-    at = 0
-
-    def read(self):
-        return self.at
-
-    async def write(self, at):
-        self.at = at
 
 
 class RoleSigner:
@@ -459,8 +448,6 @@ class Daemon(Process):
                 generate_key=lambda: host.rng.randbytes(32),
                 signer=RoleSigner(),
                 probe_host=self._probe_host,
-                last_leader_contact=host.last_leader_contact,
-                request_rejoin=self._rejoiner.step_down,
             )
         )
 

@@ -307,7 +307,7 @@ class Operator:
         bootstrap_from_snapshot(
             host.disk, then, list(frames.encode(then)), node_id=host.id, target=place, at=host.clock.wall()
         )
-        self._goes_on(host, then)
+        self._goes_on(host, then, overrules=True)
 
     # -- what `recover` looks at -----------------------------------------------------------------------------
     async def _look(self, host: Host) -> RecoveryInventory:

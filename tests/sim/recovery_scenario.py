@@ -3,7 +3,6 @@
 This runs in the same world as the scripts. A forced recovery forks the log, so other invariants apply:
 - An acknowledged write that is on a surviving disk is kept, or the operator is told that it is missing.
 - A recovery starts no second task beside one that still writes to its volume.
-- A majority never yields to a manager that was forced without it.
 - The cluster works again in the end.
 """
 
@@ -33,7 +32,7 @@ from tests.sim.world import Settings, World, create_world
 
 DISASTERS = (
     *("destroy", "power_off", "kill_daemon", "partition", "change_address", "swap_addresses", "fill_disk"),
-    *("jump_clock", "save_snapshot", "expire_certificate"),
+    *("jump_clock", "save_snapshot", "expire_certificate", "pause_daemon"),
 )
 
 
@@ -55,8 +54,6 @@ class RecoveryWorld(World):
         self.invited = {}
         """The address at which each new node joins."""
         self._written = []
-        self._written_by_majority = set()
-        """Configs of a majority that was running when a manager was forced without it."""
         self._forced = set()
         self._recovered_at = float("-inf")
         self._awaited = set()
@@ -98,7 +95,6 @@ class RecoveryWorld(World):
         self._old_writers = set(self.running)
         self._forced.add(host)
         if others and not overrules and others[0] not in self._forced:
-            self._written_by_majority = _list_configs(others[0].manager.local_snapshot())
             self.counts["forced beside a majority"] += 1
 
     # -- the scenario ----------------------------------------------------------------------------------------
@@ -126,16 +122,9 @@ class RecoveryWorld(World):
         operator = Operator(self, Random(self.rng.getrandbits(64)))
         await operator.recover()
 
-        kept = _list_configs(self.leaders()[0].manager.local_snapshot())
+        kept = list_configs(self.leaders()[0].manager.local_snapshot())
         if lost := (surviving | self._list_surviving_writes()) - kept - operator.named:
             raise Violation("recovery", f"lost without notice: {sorted(lost)}")
-        # A clock jump can hide that there was a leader. The majority may then yield, if its log is named.
-        if (
-            lost := self._written_by_majority
-            - kept
-            - (operator.named if self.counts["disaster: jump_clock"] else set())
-        ):
-            raise Violation("recovery", f"a majority that had {sorted(lost)} yielded to a forced manager")
 
     async def _write(self):
         name = f"c{self.loop.now:.3f}"
@@ -156,6 +145,10 @@ class RecoveryWorld(World):
                 host.is_expired |= disaster == "expire_certificate"
             case "kill_daemon":
                 host.kill_daemon()
+            case "pause_daemon" if host.daemon is not None:
+                host.daemon.pause()
+                self.network.start_keepalive()
+                self.undo_after(self.rng.choice((2.0, 30.0, 90.0)), host.daemon.resume)
             case "partition":
                 self.cut.add(host)
                 links = [(host.id, other.id) for other in self.hosts if other not in self.cut]
@@ -171,7 +164,7 @@ class RecoveryWorld(World):
             case "fill_disk":
                 host.is_disk_full = host.disk is not None
             case "jump_clock":
-                host.clock.offset += self.rng.uniform(-30, 30)
+                host.clock.offset += self.rng.choice((30, 3600)) * self.rng.uniform(-1, 1)
             case "save_snapshot" if host.manager is not None:
                 self.saved.setdefault(host, []).append((self.loop.now, host.manager.local_snapshot()))
 
@@ -198,7 +191,9 @@ class RecoveryWorld(World):
 
     def leaders(self):
         return [
-            host for host in self.present() if host.manager and host.manager.leadership.value.is_established
+            host
+            for host in self.present()
+            if host.manager and host.daemon.is_running and host.manager.leadership.value.is_established
         ]
 
     def leader_of(self, host):
@@ -238,10 +233,10 @@ class RecoveryWorld(World):
             for _, disk in [("", host.disk), *host.quarantined.values()]
             if disk
         ]
-        return {name for disk in disks for name in _list_configs(replay_log(disk))} & set(self._written)
+        return {name for disk in disks for name in list_configs(replay_log(disk))} & set(self._written)
 
 
-def _list_configs(snapshot):
+def list_configs(snapshot):
     return {config.spec.name for config in snapshot.configs.values()}
 
 

@@ -4,7 +4,7 @@ python -m tests.sim.run --seeds 2000                 seeds 0 to 1999 of the clus
 python -m tests.sim.run --first 7 --trace            every event of seed 7
 python -m tests.sim.run --replay FILE --trace        every event of a saved script
 python -m tests.sim.run raft                         the Raft core alone, with finer faults
-python -m tests.sim.run recovery                     disasters, and an operator who follows `shoald recover`
+python -m tests.sim.run recovery                     recoveries, with and without an operator
 """
 
 import argparse
@@ -21,6 +21,7 @@ from pathlib import Path
 from tests.sim import raft_world
 from tests.sim.mutants import MUTANTS, inject
 from tests.sim.recovery_scenario import simulate_recovery
+from tests.sim.return_scenario import simulate_return
 from tests.sim.script import BLIPS, SERVING, THEMES, Script, generate_script
 from tests.sim.shrink import shrink
 from tests.sim.simulation import simulate
@@ -55,7 +56,7 @@ def run_once(options, seed, output=None):
         checks = raft_world.simulate(seed, length=RAFT_TICKS).checks
         return {"terms": len(checks.leaders), "writes": len(checks.acknowledged), "reads": checks.reads}
     if options.kind == "recovery":
-        return simulate_recovery(seed, output).counts
+        return simulate_recovery(seed, output).counts + simulate_return(seed, output).counts
     world = simulate(load_script(options, seed), output)
     if output is not None:
         output(f"digest {world.final_digest}")

@@ -28,6 +28,7 @@ from manager.diagnostics.checks.leader_loops import check_leader_controllers
 from manager.diagnostics.checks.maintenance import check_maintenance
 from manager.diagnostics.checks.managers import check_manager_reachability
 from manager.diagnostics.checks.nodes import check_manager_count, check_nodes, check_port_conflicts
+from manager.diagnostics.checks.quarantine import check_quarantined_logs
 from manager.diagnostics.checks.receivers import check_receivers
 from manager.diagnostics.checks.replica_identity import check_replica_identity
 from manager.diagnostics.checks.requests import check_requests
@@ -106,6 +107,7 @@ def build_cluster_status(
         *check_nodes(snapshot),
         *check_leader_controllers(snapshot),
         *check_manager_reachability(snapshot),
+        *check_quarantined_logs(snapshot),
         *annotated,
         *check_requests(snapshot, traffic or TrafficHistory(), at),
         *check_single_copies(snapshot, single_copies or {}),

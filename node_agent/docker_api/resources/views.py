@@ -369,6 +369,7 @@ def node_to_json(
         description.pop(field_name, None)
     for field_name in ("BootID", "RebootRequired", "RebootUnsupported", "RebootFailure", "Installation"):
         description.pop(field_name, None)
+    description.pop("QuarantinedLogs", None)
     description.setdefault("Hostname", "")
     for section in ("Platform", "Resources", "Engine"):
         description.setdefault(section, {})

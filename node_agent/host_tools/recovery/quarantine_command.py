@@ -20,10 +20,11 @@ from node_agent.host_tools.recovery.offline import (
     print_rejoin_instructions,
 )
 from node_agent.host_tools.recovery.restore import has_ca_changed
-from node_agent.membership.recover import force_recovery, parse_address_overrides
+from node_agent.membership.recover import force_recovery, parse_address_overrides, summarize_log
 from node_agent.state.directory import NodeMetadata, StateDirectory
-from node_agent.state.quarantine import find_quarantined_log, list_quarantined_logs
+from node_agent.state.quarantine import find_quarantined_log, list_quarantined_logs, write_summary
 from shoal_common.api.operations.membership import InitRequest
+from shoal_common.system.raft_storage import has_log
 
 ROW_FORMAT = "{:<22}{:<10}{:<10}{:<22}{}"
 
@@ -116,6 +117,7 @@ def _restore_log(
 
     On error, both directories are moved back.
     """
+    summary = summarize_log(state.swarm_dir, state.keys) if has_log(state.raft_dir) else None
     previous_dir = state.restore_from_quarantine(directory, now=time.time_ns())
     try:
         if state.keys.is_locked:
@@ -132,6 +134,8 @@ def _restore_log(
         if previous_dir is not None:
             previous_dir.rename(state.swarm_dir)
         raise
+    if previous_dir is not None:
+        write_summary(previous_dir, summary)
     return node, previous_dir
 
 

@@ -147,7 +147,7 @@ def restore_cluster(
     `now` is wall-clock time in nanoseconds. `identities` are private key files for an encrypted snapshot.
     `manager_identity` is the identity of a lost manager for this host to assume. It is needed with an
     external CA, because no certificate can be issued locally. `new_ca` switches the swarm to a new built-in
-    CA. For `overrules`, see `Recovery`.
+    CA. `overrules` skips the check for active managers.
 
     The node identity is written last, so an interrupted restore can be retried.
     """
@@ -221,9 +221,7 @@ def restore_cluster(
         state.raft_dir, key=state.keys.ensure_log_key(system.generate_key()), cluster=node.cluster_id
     )
     try:
-        bootstrap_from_snapshot(
-            storage, snapshot, frames, node_id=node_id, target=target, at=now, root=root, overrules=overrules
-        )
+        bootstrap_from_snapshot(storage, snapshot, frames, node_id=node_id, target=target, at=now, root=root)
     finally:
         storage.close()
     _save_node_identity(state, node, identity)
@@ -329,7 +327,6 @@ def bootstrap_from_snapshot(
     target: RestoreTarget,
     at: int,
     root: CAKeyPair | None = None,
-    overrules: bool = False,
 ) -> None:
     """Install the snapshot in empty storage, and append the entry that makes `node_id` the only manager."""
     configuration = Configuration(members=(Member(id=MemberId(node_id), address=target.advertise),))
@@ -346,7 +343,7 @@ def bootstrap_from_snapshot(
         data_path_addr=target.data_path,
         at=at,
         root=root,
-        overrules=overrules,
+        overrules=True,
         is_stale=True,
     )
     addition = build_recovery_batch(

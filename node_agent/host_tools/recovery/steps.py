@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from shlex import quote
 
 from manager.recovery.log_comparison import format_unique_objects, includes_log
+from manager.recovery.split_brain import has_changed_since_fork
 from node_agent.host_tools.recovery.advice_model import (
     START_COMMAND,
     STOP_COMMAND,
@@ -149,6 +150,8 @@ def missing_changes_steps(
         if log.report is None or includes_log(current_report, log.report):
             continue
         only_in_log = format_unique_objects(log.report, current_report)
+        if has_changed_since_fork(log.report.recoveries, log.report.last_change, current_report.recoveries):
+            only_in_log = only_in_log or "updates or removals"
         if only_in_log:
             yield _quarantined_changes_step(
                 inventory, log, only_in_log, format_unique_objects(current_report, log.report)

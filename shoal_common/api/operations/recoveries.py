@@ -1,4 +1,4 @@
-"""Records of quorum loss and forced recovery."""
+"""Records of forced recoveries, and of the logs that they leave behind."""
 
 from collections.abc import Mapping
 
@@ -21,7 +21,7 @@ class Recovery(Value, frozen=True, kw_only=True):
     """Last Raft index in the recovering manager's state."""
     node_id: Id
     overrules: bool = False
-    """True if `--overrule` was passed: in a split-brain, the other side's managers always step down."""
+    """True if the user restored or passed `--overrule`. Returning managers then always step down."""
     excluded_managers: Mapping[Id, str] = msgspec.field(default={}, name="Without")
     """Maps the other managers to their addresses (host:port).
 
@@ -29,11 +29,26 @@ class Recovery(Value, frozen=True, kw_only=True):
     """
 
 
-class Outage(Value, frozen=True, kw_only=True):
-    """A period without a leader because quorum was lost.
+class LastChange(Value, frozen=True, kw_only=True):
+    """The last change in a Raft log, apart from tasks and statuses. See `manager.recovery.split_brain`."""
 
-    Recorded by the next leader. Timestamps are Unix time in ns.
-    """
+    index: int = 0
+    request_index: int = 0
+    request_at: int = 0
+    """Together with `request_index`, this timestamp identifies the last audit record. It orders nothing."""
+
+
+class QuarantinedLog(Value, frozen=True, kw_only=True):
+    """What the managers need in order to tell whether a quarantined log has changes that they lack."""
+
+    name: str = ""
+    cluster_id: Id
+    recoveries: tuple[Recovery, ...] = ()
+    last_change: LastChange
+
+
+class Outage(Value, frozen=True, kw_only=True):
+    """A period without a leader, in Unix nanoseconds. Only managers below feature level 18 use these."""
 
     since: int
     until: int

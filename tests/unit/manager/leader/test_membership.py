@@ -10,7 +10,7 @@ from shoal_common.api.contracts import Ack, Caller, MemberRequest, SplitBrainCla
 from shoal_common.api.errors import NodeRemoved
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Cluster, Node, RaftMember
-from shoal_common.api.operations.recoveries import Recovery
+from shoal_common.api.operations.recoveries import LastChange, Recovery
 from shoal_common.api.specs import NodeSpec
 from shoal_common.api.states import Role
 from testkit.memory_proposer import MemoryProposer
@@ -55,13 +55,7 @@ def test_a_demoted_leader_goes_after_all_others() -> None:
 
 # -- a swarm that was forced to a new cluster ----------------------------------------------------------------
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_only_a_manager_that_is_still_a_node_is_followed(is_removed: bool) -> None:
-    """It had a majority while this one was forced to go on alone.
-
-    A node that an operator removed cannot take the swarm over.
-    """
-    followed: list[str] = []
-
+def test_a_former_manager_gets_a_verdict_even_if_its_node_was_removed(is_removed: bool) -> None:
     async def main() -> None:
         async with cluster("a") as group:
             leader = await group.leader()
@@ -79,9 +73,8 @@ def test_only_a_manager_that_is_still_a_node_is_followed(is_removed: bool) -> No
                 store=store,
                 proposer=proposer,
                 clock=ManualClock(),
-                request_rejoin=followed.append,
             )
-            claim = SplitBrainClaim(addr="b:1", has_quorum=True, voters=("a", "b", "c"), now=2)
+            claim = SplitBrainClaim(addr="b:1", has_quorum=True, last_change=LastChange(index=2))
             assert (await keeper.settle(CALLER, claim)).should_continue
             if is_removed:
                 for refused in (
@@ -92,7 +85,6 @@ def test_only_a_manager_that_is_still_a_node_is_followed(is_removed: bool) -> No
                         await refused
 
     run(main())
-    assert followed == ([] if is_removed else ["b:1"])
 
 
 CALLER = Caller(node_id="b", role=Role.MANAGER)

@@ -28,6 +28,7 @@ from shoal_common.api.errors import FailedPrecondition
 from shoal_common.api.features import EXCLUDED_MANAGERS
 from shoal_common.api.ids import Id, id_from_bytes
 from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember, Secret, Volume
+from shoal_common.api.operations.recoveries import LastChange
 from shoal_common.api.specs import NodeSpec, SecretSpec
 from shoal_common.api.states import Availability, Kind, NodeState, Role
 from shoal_common.api.storage.volumes import StaleCopy, VolumeMove
@@ -252,7 +253,10 @@ def test_a_log_on_the_disk_says_what_it_has_and_who_else_there_was() -> None:
     disk = storage()
     snapshot = replay_log(disk)
     assert build_manager_report(disk.load(), snapshot) == ManagerReport(
-        last_entry=(1, snapshot.version), objects=(PASSWORD,), managers=get_peer_managers(snapshot, "")
+        last_entry=(1, snapshot.version),
+        objects=(PASSWORD,),
+        managers=get_peer_managers(snapshot, ""),
+        last_change=LastChange(index=snapshot.version),
     )
     assert get_peer_managers(snapshot, ME) == {LOST: "10.0.0.2:2377", DEMOTED: "10.0.0.3:2377"}
 

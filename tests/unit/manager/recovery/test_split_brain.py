@@ -1,140 +1,114 @@
-"""A majority never yields to a manager that was forced without it.
+"""A returning manager keeps its log only if its side has a leader and changes of its own."""
 
-One that was off does, and both sides come to the same answer.
-"""
-
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from manager.recovery.split_brain import OutageTracker, should_claimant_continue
-from manager.store.snapshot import Snapshot
-from manager.store.store import Store
-from shoal_common.aio.clock import ManualClock
+from manager.recovery.split_brain import (
+    find_last_change,
+    has_own_changes,
+    should_claimant_continue,
+    should_recommend_claimant,
+)
+from manager.store.apply import apply_change_set
+from manager.store.kinds import TABLES
+from manager.store.snapshot import MAX_AUDIT_RECORDS
+from shoal_common.api.changes import AuditEntry, ChangeSet, Put, Remove
 from shoal_common.api.contracts import SplitBrainClaim
-from shoal_common.api.features import RECOVERIES
-from shoal_common.api.objects import Cluster, Node, NodeStatus
-from shoal_common.api.operations.recoveries import Outage, Recovery
-from shoal_common.api.specs import SECOND
-from shoal_common.api.states import NodeState
-from testkit.memory_proposer import MemoryProposer
+from shoal_common.api.objects import Cluster, Config, Node, NodeStatus, Service, UpdateStatus, Volume
+from shoal_common.api.operations.recoveries import Recovery
+from shoal_common.api.specs import ConfigSpec, NodeSpec, ServiceSpec
+from shoal_common.api.states import Kind, NodeState
 from testkit.snapshots import snapshot_with
-from tests.sim.raft_cluster import cluster
-from tests.sim.virtual_time import run
 
-HOUR = 3600 * SECOND
-NOW = 100 * HOUR
-FORCED = Recovery(at=90 * HOUR, index=48, node_id="m1")
-EARLIER = Recovery(at=80 * HOUR, index=40, node_id="m3")
-LATER = Recovery(at=95 * HOUR, index=52, node_id="m1", overrules=True)
-LONG_AGO = Outage(since=10 * HOUR, until=11 * HOUR)
-OFF = Outage(since=89 * HOUR, until=95 * HOUR)
-"""The recovery was in this time."""
+SHARED = snapshot_with(
+    Cluster(id="c", feature_level=18),
+    Node(id="m2"),
+    Service(id="web", spec=ServiceSpec(name="web")),
+    Config(id="old", spec=ConfigSpec(name="old")),
+)
+REQUEST = AuditEntry(actor="root", action="request")
 
 
-def recovered(*recoveries: Recovery, back: str = "", outages: tuple[Outage, ...] = ()) -> Snapshot:
-    """The swarm of a manager that was forced to go on alone. `back`: nodes that follow it."""
-    nodes = [Node(id=name, status=NodeStatus(state=NodeState.READY)) for name in back.split()]
-    objects = (
-        Cluster(id="c", feature_level=RECOVERIES.level, recoveries=recoveries, outages=outages),
-        *nodes,
-    )
-    return snapshot_with(*objects)
+def commit(snapshot, *changes, at=1):
+    after, rejection = apply_change_set(snapshot, snapshot.version + 1, ChangeSet(at=at, changes=changes))
+    assert rejection is None
+    return after
 
 
-def claim(
-    *outages: Outage, leads: bool = True, recoveries: tuple[Recovery, ...] = (), ahead: int = 0
-) -> SplitBrainClaim:
+def edit(item, **fields):
+    return Put(object=replace(item, **fields), base=item.version)
+
+
+def recover(snapshot, node_id="m1", *, at=1, overrules=False):
+    recovery = Recovery(at=at, index=snapshot.version, node_id=node_id, overrules=overrules)
+    return commit(snapshot, edit(snapshot.cluster, recoveries=(*snapshot.recoveries, recovery)))
+
+
+def claim(snapshot, *, has_quorum=True):
     return SplitBrainClaim(
         addr="m2:2377",
-        has_quorum=leads,
-        voters=("m1", "m2", "m3"),
-        recoveries=recoveries,
-        outages=outages,
-        now=NOW + ahead,
+        has_quorum=has_quorum,
+        recoveries=snapshot.recoveries,
+        last_change=find_last_change(snapshot),
     )
+
+
+CHANGED = commit(SHARED, Put(object=Config(id="new", spec=ConfigSpec(name="new"))))
 
 
 @pytest.mark.parametrize(
-    ("made", "here", "does"),
+    ("changes", "continues"),
     [
-        (claim(), recovered(FORCED, back="m1"), True),
-        (claim(LONG_AGO), recovered(FORCED, back="m1"), True),
-        (claim(OFF), recovered(FORCED, back="m1"), False),
-        (claim(OFF), recovered(FORCED, back="m1", outages=(OFF,)), True),  # it was before the two parted
-        (claim(), recovered(replace(FORCED, overrules=True), back="m1"), False),
-        (claim(leads=False), recovered(FORCED, back="m1"), True),  # the others may come back yet
-        (
-            claim(leads=False),
-            recovered(FORCED, back="m1 m3"),
-            False,
-        ),  # they did, and follow the one that was forced
-        (claim(), recovered(back="m1"), True),
-        (claim(recoveries=(EARLIER,)), recovered(FORCED), True),
-        (claim(recoveries=(FORCED,)), recovered(EARLIER), False),
-        (
-            claim(recoveries=(FORCED, LATER)),
-            recovered(EARLIER),
-            True,
-        ),  # someone went back to that log, and overruled the others
-        (claim(recoveries=(EARLIER,)), recovered(FORCED, LATER), False),
+        ((), False),
+        ((edit(SHARED.nodes["m2"], status=NodeStatus(state=NodeState.DOWN)),), False),
+        ((edit(SHARED.services["web"], update_status=UpdateStatus()),), False),
+        ((edit(SHARED.cluster, unlock_key="rotated"),), False),
+        ((edit(SHARED.nodes["m2"], spec=NodeSpec(labels={"a": "b"})),), True),
+        ((Put(object=Node(id="joined")),), True),
+        ((edit(SHARED.services["web"], spec=ServiceSpec(name="web", labels={"a": "b"})),), True),
+        ((Put(object=Volume(id="data", has_data=True)),), True),
+        ((Remove(kind=Kind.CONFIG, id="old"), REQUEST), True),
     ],
 )
-def test_who_yields(made: SplitBrainClaim, here: Snapshot, does: bool) -> None:
-    assert should_claimant_continue(made, here, now=NOW) is does
+def test_statuses_are_no_changes(changes, continues):
+    assert should_claimant_continue(claim(commit(SHARED, *changes)), recover(SHARED)) is continues
 
 
-@pytest.mark.parametrize("ahead", [-2 * HOUR, 2 * HOUR])
-def test_clocks_that_are_apart_do_not_hide_that_a_manager_was_off(ahead: int) -> None:
-    shifted = Outage(since=OFF.since + ahead, until=OFF.until + ahead)
-    assert not should_claimant_continue(claim(shifted, ahead=ahead), recovered(FORCED), now=NOW)
-    unset = Outage(since=OFF.since, until=5 * HOUR)
-    assert not should_claimant_continue(claim(unset), recovered(FORCED), now=NOW), "it began without a clock"
+@pytest.mark.parametrize("kind", [kind for kind in TABLES if kind is not Kind.TASK])
+def test_every_kind_of_object_counts(kind):
+    item = msgspec.defstruct("Item", [("id", str), ("version", int), ("spec_version", int)])("x", 99, 99)
+    assert find_last_change(replace(SHARED, **{TABLES[kind]: {"x": item}})).index == 99
 
 
-class Kept:
-    """When there was a leader, as the disk has it."""
-
-    def __init__(self, at: int) -> None:
-        self.at = at
-
-    def read(self) -> int:
-        return self.at
-
-    async def write(self, at: int) -> None:
-        self.at = at
+@pytest.mark.parametrize("at", [0, 10**30])
+def test_a_side_needs_a_leader_and_no_overruling_whatever_the_time(at):
+    assert should_claimant_continue(claim(CHANGED), recover(SHARED, at=at))
+    assert not should_claimant_continue(claim(CHANGED, has_quorum=False), recover(SHARED, at=at))
+    assert not should_claimant_continue(claim(CHANGED), recover(SHARED, at=at, overrules=True))
 
 
-def test_a_leader_writes_down_for_how_long_there_was_none() -> None:
-    async def main() -> None:
-        async with cluster("a") as group:
-            leader, clock = await group.leader(), ManualClock(wall=NOW)
-            store = Store(recovered())
-            keeper = OutageTracker(leader.raft, store, clock, Kept(NOW - HOUR))
-            assert keeper.build_claim("a:1") is None, "it has to be in the log first"
-            assert keeper.observe_leader()
-            assert keeper.build_claim("a:1") is None
-            await MemoryProposer(store, clock).propose(keeper.plan(store.snapshot))
-            assert not keeper.plan(store.snapshot)
-            made = keeper.build_claim("a:1")
-            assert made is not None
-            assert made.has_quorum
-            assert made.outages == (Outage(since=NOW - HOUR, until=NOW),)
-
-    run(main())
+def test_a_request_in_place_of_an_uncommitted_one_is_a_change():
+    recovered = recover(commit(commit(SHARED, REQUEST, at=5), REQUEST, at=6))
+    assert should_claimant_continue(claim(commit(SHARED, REQUEST, at=7)), recovered)
+    assert not should_claimant_continue(claim(commit(SHARED, REQUEST, at=5)), recovered)
 
 
-@pytest.mark.parametrize("by", [-HOUR, HOUR])
-def test_a_clock_that_is_set_makes_no_time_without_a_leader(by: int) -> None:
-    """A majority would yield to a manager that was forced in that time."""
+def test_a_shared_request_that_the_audit_log_has_dropped_is_no_change():
+    shared = commit(SHARED, REQUEST)
+    busy = commit(recover(shared), *[REQUEST] * (MAX_AUDIT_RECORDS + 1))
+    assert not has_own_changes((), find_last_change(shared), busy)
 
-    async def main() -> None:
-        async with cluster("a") as group:
-            leader, clock = await group.leader(), ManualClock(wall=NOW)
-            keeper = OutageTracker(leader.raft, Store(recovered()), clock, Kept(NOW))
-            assert keeper.observe_leader()
-            leader.raft.leadership.set(replace(leader.raft.leadership.value, leader=None))
-            assert not keeper.observe_leader()
-            clock.set_wall(NOW + by)
-            assert keeper.build_claim("a:1") is None, "there may soon be a leader"
 
-    run(main())
+@pytest.mark.parametrize("overrules", [False, True])
+@pytest.mark.parametrize("base", [SHARED, CHANGED])
+def test_two_recovered_sides_recommend_the_same_one(base, overrules):
+    one, other = recover(SHARED, "m1", overrules=overrules), recover(base, "m2")
+    assert should_recommend_claimant(claim(one), other) is overrules
+    assert should_recommend_claimant(claim(other), one) is not overrules
+
+
+def test_an_older_leader_that_may_have_changes_keeps_its_log():
+    older = msgspec.convert({"addr": "m2:2377", "leads": True, "voters": ["m2"], "now": 5}, SplitBrainClaim)
+    assert should_claimant_continue(older, recover(SHARED))
+    assert not should_claimant_continue(older, recover(SHARED, overrules=True))

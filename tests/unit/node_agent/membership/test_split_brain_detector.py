@@ -22,7 +22,7 @@ from shoal_common.api.contracts import Ack, ManagerReport, ManagerReportRequest,
 from shoal_common.api.errors import ShoalError, Unavailable
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
-from shoal_common.api.operations.recoveries import Outage, Recovery
+from shoal_common.api.operations.recoveries import LastChange, Recovery
 from shoal_common.api.states import NodeState
 from testkit.assertions import GoldenTable, mentions
 from testkit.snapshots import apply_changes, snapshot_with
@@ -112,18 +112,18 @@ class Told:
         return format_split_brain_warning(self.heard[-1], OWN) if self.heard[-1] is not None else ""
 
 
-def leading(*outages: Outage) -> ManagerReport:
+def leading(last_change: int = 2) -> ManagerReport:
     return ManagerReport(
         leader="m1",
         name="m1",
         claim=SplitBrainClaim(
-            addr="10.0.0.1:2377", has_quorum=True, voters=("m1",), outages=outages, now=NOW
+            addr="10.0.0.1:2377", has_quorum=True, last_change=LastChange(index=last_change)
         ),
     )
 
 
-async def test_who_was_off_when_the_swarm_was_recovered_is_to_follow_it() -> None:
-    side = Told(leading(Outage(since=NOW - 100, until=NOW - 10)))
+async def test_a_side_without_changes_is_told_to_rejoin() -> None:
+    side = Told(leading(last_change=1))
     said = await side.after_two_rounds()
     GOLDEN.check("the other side must rejoin", said)
     assert said.endswith("`shoald rejoin 10.0.0.9`")
@@ -132,10 +132,16 @@ async def test_who_was_off_when_the_swarm_was_recovered_is_to_follow_it() -> Non
     GOLDEN.check("this side must rejoin", await there.after_two_rounds())
 
 
-async def test_who_had_a_majority_all_the_time_is_to_be_followed() -> None:
+async def test_the_recovered_side_is_told_to_rejoin_a_side_with_changes() -> None:
     side = Told(leading())
     GOLDEN.check("this side must rejoin after an outage", await side.after_two_rounds())
     assert side.asked[-1] == ManagerReportRequest(OWN, should_step_down=True)
+
+
+async def test_a_leader_that_was_promoted_after_the_split_is_found_through_its_follower() -> None:
+    follower = ManagerReport(leader="w1", name="m1", managers={"w1": "10.0.0.4:2377"})
+    said = await Told(follower, leading(), follower, leading()).after_two_rounds()
+    assert said.endswith("`shoald rejoin 10.0.0.4`")
 
 
 async def test_a_swarm_with_another_ca_is_followed_with_a_token() -> None:

@@ -364,12 +364,3 @@ def test_what_an_earlier_version_set_aside_is_kept_like_the_rest(tmp_path: Path)
     assert {path.name for path in place.iterdir()} == WHOLE - {"lock"}
     assert not former.exists()
     folder.close()
-
-
-async def test_when_there_was_a_leader_is_known_after_a_restart(tmp_path: Path) -> None:
-    folder = StateDirectory(tmp_path)
-    folder.swarm_dir.mkdir()
-    assert folder.last_leader_contact.read() == 0
-    await folder.last_leader_contact.write(NOW)
-    assert folder.last_leader_contact.read() == NOW
-    folder.close()
