@@ -19,6 +19,7 @@ from typing import IO, Annotated, Any, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from node_agent.docker_api.uploads.layer_size import iter_disk_sizes
 from shoal_common.api.errors import InvalidArgument, TooLarge
 from shoal_common.api.images.images import DIRECTORY_IMAGE_LABEL
 from shoal_common.api.images.uploads import (
@@ -79,6 +80,8 @@ class _Layer(NamedTuple):
     digest: str
     size: int
     """Uncompressed."""
+    disk_size: int
+    """Unpacked, and at least `size`."""
     entry: _Entry
 
 
@@ -93,8 +96,8 @@ class VerifiedImage(NamedTuple):
 def check_size(size: int, limit: int) -> None:
     if size > limit:
         raise TooLarge(
-            f"the image exceeds the upload limit of {limit / 10**9:g} GB. Make it smaller, or push it to a "
-            "registry",
+            f"the image exceeds the upload limit of {limit / 10**9:g} GB when it is unpacked. Make it "
+            "smaller, or push it to a registry",
             limit=limit,
         )
 
@@ -118,7 +121,7 @@ def read_image(file: IO[bytes], stack: str, now: float, limit: int = MAX_UPLOAD_
         found, size = {}, 0
         for name in entries.keys() & manifest.layers:
             layer = _hash_layer(file, entries[name], size, limit)
-            found[layer.digest], size = layer, size + layer.size
+            found[layer.digest], size = layer, size + layer.disk_size
     except _PARSE_ERRORS as error:
         raise invalid_archive(f"expected the output of `docker save` for one image: {error}") from error
     digests = config.rootfs.diff_ids
@@ -126,7 +129,7 @@ def read_image(file: IO[bytes], stack: str, now: float, limit: int = MAX_UPLOAD_
         raise invalid_archive("a layer of the image is missing or damaged. Build it again with --no-cache")
     layers = tuple(found[digest] for digest in digests)
     sizes = {
-        hashlib.sha256(chain.encode()).hexdigest()[:24]: layer.size
+        hashlib.sha256(chain.encode()).hexdigest()[:24]: layer.disk_size
         for chain, layer in zip(accumulate(digests), layers, strict=True)
     }
     check_size(sum(sizes.values()), limit)
@@ -193,14 +196,24 @@ def _read_json(file: IO[bytes], entries: Mapping[str, _Entry], name: str, into: 
 
 
 def _hash_layer(file: IO[bytes], entry: _Entry, used: int, limit: int) -> _Layer:
-    digest, size = hashlib.sha256(), 0
-    for chunk in _iter_layer(file, entry):
+    digest, size, disk_size = hashlib.sha256(), 0, 0
+
+    def read(count: int) -> bytes:
+        nonlocal size
+        chunk = reader.read(count)
         if not size:
-            _check_is_tar(chunk[: tarfile.BLOCKSIZE])
+            _check_is_tar(chunk)
         size += len(chunk)
         check_size(used + size, limit)
         digest.update(chunk)
-    return _Layer(f"sha256:{digest.hexdigest()}", size, entry)
+        return chunk
+
+    with _open_layer(file, entry) as reader:
+        for disk_size in accumulate(iter_disk_sizes(read)):
+            check_size(used + disk_size, limit)
+        while read(CHUNK_SIZE):
+            pass
+    return _Layer(f"sha256:{digest.hexdigest()}", size, max(size, disk_size), entry)
 
 
 def _check_is_tar(block: bytes) -> None:
@@ -214,10 +227,14 @@ def _check_is_tar(block: bytes) -> None:
         tarfile.TarInfo.frombuf(block, "utf-8", "replace")
 
 
-def _iter_layer(file: IO[bytes], entry: _Entry) -> Iterator[bytes]:
+def _open_layer(file: IO[bytes], entry: _Entry) -> "gzip.GzipFile | _EntryReader":
     raw = _EntryReader(file, entry)
     is_compressed = _EntryReader(file, entry).read(len(GZIP_MAGIC)) == GZIP_MAGIC
-    with gzip.GzipFile(fileobj=raw, mode="rb") if is_compressed else raw as reader:
+    return gzip.GzipFile(fileobj=raw, mode="rb") if is_compressed else raw
+
+
+def _iter_layer(file: IO[bytes], entry: _Entry) -> Iterator[bytes]:
+    with _open_layer(file, entry) as reader:
         while chunk := reader.read(CHUNK_SIZE):
             yield chunk
 

@@ -3,6 +3,7 @@
 import gzip
 import io
 import json
+import subprocess
 import tarfile
 import tempfile
 from unittest.mock import AsyncMock, MagicMock
@@ -106,6 +107,66 @@ def test_size_limit_applies_after_decompression():
     ):
         with pytest.raises(TooLarge):
             convert(archive, limit=100_000)
+
+
+def measure(layer):
+    return sum(convert(pack_image([layer]), limit=100 * MIB)[0].sizes.values())
+
+
+@pytest.mark.parametrize(
+    "options", ["--format=gnu", *(f"--format=posix --sparse-version={n}" for n in ("0.0", "0.1", "1.0"))]
+)
+def test_sparse_file_counts_with_its_holes(options, tmp_path):
+    for name in ("lastlog", "x" * 200):
+        with (tmp_path / name).open("wb") as file:
+            for offset in range(0, 10 * MIB, MIB // 4):  # more holes than one header can list
+                file.seek(offset)
+                file.write(b"x")
+            file.truncate(10 * MIB)
+    layer = subprocess.check_output(["tar", "--sparse", *options.split(), "-cf", "-", "."], cwd=tmp_path)
+    assert len(layer) < MIB
+    assert 20 * MIB < measure(layer) < 21 * MIB
+    assert (
+        layer
+        in convert(pack_image([gzip.compress(layer)], claims=[digest(layer)]), limit=30 * MIB)[1].values()
+    )
+    with pytest.raises(TooLarge):
+        convert(pack_image([layer]), limit=15 * MIB)
+
+
+def header(name, length=0, kind=tarfile.REGTYPE, **records):
+    entry = tarfile.TarInfo(name)
+    entry.size, entry.type, entry.pax_headers = length, kind, records
+    return entry.tobuf(tarfile.PAX_FORMAT)
+
+
+def test_entries_count_with_the_blocks_that_they_take():
+    assert measure(pack({f"a/b/{n}": b"x" for n in range(500)})) == (2 + 500) * 4096
+    assert measure(pack({f"{n}/{'a/' * 99}file": b"" for n in range(5)})) == 5 * 101 * 4096
+    links = b"".join(header(f"link{n}", kind=tarfile.LNKTYPE) for n in range(400))
+    assert measure(header("busybox", MIB) + bytes(MIB) + links) == MIB + 401 * 512
+
+
+SPARSE = header("hole", **{"GNU.sparse.size": str(50 * MIB)})
+SKIPPED = len(SPARSE)
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        header("link", SKIPPED, tarfile.SYMTYPE),
+        header("directory/", SKIPPED, tarfile.AREGTYPE),
+        header("a", SKIPPED, tarfile.AREGTYPE, path="directory/"),
+        header("a", SKIPPED, size="0"),
+    ],
+    ids=range(4),
+)
+def test_size_that_an_engine_ignores_hides_no_entry(before):
+    assert measure(before + SPARSE) >= 50 * MIB
+
+
+def test_archive_inside_a_file_counts_as_data():
+    assert measure(pack({"testdata/sparse.tar": SPARSE})) < MIB
 
 
 def test_similar_stacks_have_different_valid_repositories():
