@@ -154,17 +154,20 @@ def get_port_key(port: PortConfig) -> PortKey:
     return port.protocol or "tcp", port.published_port
 
 
-def is_handed_over(snapshot: Snapshot, service: Service, port: PortConfig) -> bool:
-    """Return True if only other services request a port that is allocated to this one."""
-    key = get_port_key(port)
-    if service.endpoint is None or key not in map(get_port_key, service.endpoint.spec.ports):
-        return False  # a dynamic port stays with its service
-    requesters = {
-        owner_id
-        for owner_id in snapshot.port_owners(INGRESS, key)
-        if key in map(get_port_key, get_published_ports(snapshot.services[owner_id].spec))
+def find_handed_over(snapshot: Snapshot, service: Service) -> set[PortKey]:
+    """Return the ports that are allocated to this service, and that only other services request."""
+    if service.endpoint is None:
+        return set()
+    # A dynamic port stays with its service.
+    dropped = {*map(get_port_key, service.endpoint.spec.ports)}
+    dropped.difference_update(map(get_port_key, get_published_ports(service.spec)))
+    others = {owner for key in dropped for owner in snapshot.port_owners(INGRESS, key)} - {service.id}
+    return {
+        key
+        for owner in others
+        for key in map(get_port_key, get_published_ports(snapshot.services[owner].spec))
+        if key in dropped and owner in snapshot.port_owners(INGRESS, key)
     }
-    return bool(requesters) and service.id not in requesters
 
 
 def _has_allocated_port(service: Service, key: PortKey) -> bool:

@@ -17,6 +17,7 @@ from worker.data_plane.plan.roles import Primaries
 from worker.data_plane.plan.shards import diff_keys, diff_maps
 
 TCP, UDP = "tcp", "udp"
+_MAX_QUERIES = 100
 
 
 class Flow(Value, frozen=True, kw_only=True):
@@ -142,12 +143,19 @@ def build_flow_queries(
                 queries.add(FlowQuery(protocol=UDP, port=number))
         if after:
             queries.add(UNREPLIED_TCP)
-        return queries
+        return _merge_port_queries(queries)
     changed, removed = diff_maps(before, after)
     for port in (*changed, *removed):
         old, new = before.get(port, NOT_SERVED), after.get(port, NOT_SERVED)
         queries.update(_build_port_queries(port, old, new))
-    return queries
+    return _merge_port_queries(queries)
+
+
+def _merge_port_queries(queries: set[FlowQuery]) -> set[FlowQuery]:
+    """Each query scans the whole table, so a range of ports gets one query for any port."""
+    if len(queries) <= _MAX_QUERIES:
+        return queries
+    return {msgspec.structs.replace(query, port=0) for query in queries}
 
 
 def _build_port_queries(port: Port, old: ServedPort, new: ServedPort) -> Iterator[FlowQuery]:

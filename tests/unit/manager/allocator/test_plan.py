@@ -25,6 +25,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.states import Kind, NodeState, TaskState
 from testkit.snapshots import apply_changes
+from testkit.work_counter import count_calls
 from tests.unit.manager.assertions import assert_wording
 
 
@@ -462,3 +463,14 @@ def test_unavailable_static_vip_is_reported(address: str) -> None:
 def test_offsets_of_removed_networks_are_dropped() -> None:
     snapshot = after(cluster(), network("net1"))
     assert plan(snapshot, [], last_offsets={"net1": 7, "removed": 3}).last_offsets == {"net1": 7}
+
+
+def test_work_for_a_port_range_is_linear() -> None:
+    def count_work(length: int) -> int:
+        ports = tuple(published(number, number) for number in range(1000, 1000 + length))
+        snapshot = equipped(after(cluster(), service(ports=ports)))
+        with count_calls() as calls:
+            plan(snapshot, last_offsets={})
+        return calls.total()
+
+    assert count_work(400) < 3 * count_work(200)

@@ -132,6 +132,13 @@ def test_all_published_ports_are_looked_at_when_nobody_knows_what_was() -> None:
     assert build_flow_queries(None, {}) == set()
 
 
+def test_range_of_ports_needs_one_scan_of_the_table() -> None:
+    ports = {("udp", "", number): SERVED for number in range(10_000, 11_000)}
+    assert build_flow_queries({}, ports) == {FlowQuery(untranslated=True)}
+    assert build_flow_queries(ports, {}) == {FlowQuery(reply_source=task) for task in SERVED.backends}
+    assert build_flow_queries(None, ports) == {FlowQuery(), UNREPLIED_TCP}
+
+
 def test_names_are_asked_of_a_gateway_whoever_publishes_their_port() -> None:
     ports = [
         PublishedPort(protocol="udp", port=number, target=53, local=(TASK,), remote={OTHER: 2})
