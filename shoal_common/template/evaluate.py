@@ -54,6 +54,13 @@ def allow_missing_key(mapping: Mapping[str, Any], name: str, expression: str) ->
     return NO_VALUE
 
 
+class StepBudget:
+    """The remaining cost for one or more templates. Every 64 characters produced count as one step."""
+
+    def __init__(self, steps: int) -> None:
+        self.steps = steps
+
+
 class GoTemplate:
     """A parsed Go template. `on_missing` handles references to missing keys and fields."""
 
@@ -67,12 +74,9 @@ class GoTemplate:
         self._parsed = parse_template(source, function_names=functions)
         self._functions, self._on_missing = functions, on_missing
 
-    def render(self, dot: Any, *, max_steps: int | None = None) -> str:
-        """Execute the template with `dot` as its data. Raises TemplateError.
-
-        `max_steps` limits the evaluation cost. Every 64 characters produced count as one step.
-        """
-        evaluator = _Evaluator(self._functions, self._on_missing, self._parsed.templates, max_steps)
+    def render(self, dot: Any, *, budget: StepBudget | None = None) -> str:
+        """Execute the template with `dot` as its data. Raises TemplateError."""
+        evaluator = _Evaluator(self._functions, self._on_missing, self._parsed.templates, budget)
         try:
             evaluator.eval_nodes(self._parsed.nodes, dot, {"$": dot})
         except RecursionError:
@@ -93,14 +97,14 @@ class _Evaluator:
         functions: Mapping[str, Function],
         on_missing: MissingKeyHandler,
         templates: Mapping[str, Sequence[Node]],
-        max_steps: int | None,
+        budget: StepBudget | None,
     ) -> None:
         self.output: list[str] = []
         self._functions, self._on_missing, self._templates, self._budget = (
             functions,
             on_missing,
             templates,
-            max_steps,
+            budget,
         )
 
     def eval_nodes(self, nodes: Iterable[Node], dot: Any, scope: _Scope) -> None:
@@ -109,8 +113,8 @@ class _Evaluator:
 
     def _consume_budget(self, amount: int) -> None:
         if self._budget is not None:
-            self._budget -= amount
-            if self._budget < 0:
+            self._budget.steps -= amount
+            if self._budget.steps < 0:
                 raise TemplateError("exceeded the evaluation step limit")
 
     def _emit(self, chunk: str) -> None:

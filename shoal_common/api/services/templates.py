@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.specs import ContainerSpec, DriverConfig, Mount, VolumeOptions
 from shoal_common.template import functions, syntax
-from shoal_common.template.evaluate import GoTemplate, reject_missing_key
+from shoal_common.template.evaluate import GoTemplate, StepBudget, reject_missing_key
 from shoal_common.template.printing import format_default, join_bounded
 from shoal_common.template.values import Struct
 
@@ -35,10 +35,12 @@ class TemplateContext(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     data: Mapping[str, TemplateValue] = msgspec.field(name="facts")
     functions: Mapping[str, Callable[..., TemplateValue]] = {}
+    budget: StepBudget | None = None
+    """Shared by all templates. By default, each has its own."""
 
 
 MAX_TEMPLATE_STEPS = 50_000
-"""Evaluation limit per template, because managers expand templates on their event loop."""
+"""For one template, or for all of a container's, because managers expand templates on their event loop."""
 
 
 def expand_template(source: str, context: TemplateContext, *, where: str) -> str:
@@ -50,7 +52,7 @@ def expand_template(source: str, context: TemplateContext, *, where: str) -> str
     available |= {name: functions.Function(call) for name, call in context.functions.items()}
     try:
         return GoTemplate(source, functions=available, on_missing=reject_missing_key).render(
-            context.data, max_steps=MAX_TEMPLATE_STEPS
+            context.data, budget=context.budget or StepBudget(MAX_TEMPLATE_STEPS)
         )
     except syntax.TemplateError as error:
         # Drop the location prefix: most values are a single line, and `where` identifies the value.
@@ -88,6 +90,7 @@ def expand_container(spec: ContainerSpec, context: TemplateContext) -> Container
 
     As in Swarm, no other fields support templates. Raises TemplateError.
     """
+    context = replace(context, budget=StepBudget(MAX_TEMPLATE_STEPS))
     return replace(
         spec,
         hostname=expand_template(spec.hostname, context, where="hostname"),

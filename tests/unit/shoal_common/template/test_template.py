@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from shoal_common.template.evaluate import GoTemplate, reject_missing_key
+from shoal_common.template.evaluate import GoTemplate, StepBudget, reject_missing_key
 from shoal_common.template.functions import DOCKER_FUNCTIONS, GO_FUNCTIONS
 from shoal_common.template.printing import join_bounded
 from shoal_common.template.syntax import TemplateError
@@ -222,7 +222,9 @@ def test_a_value_may_say_itself_how_it_prints() -> None:
 )
 def test_a_template_of_others_cannot_take_much(text: str) -> None:
     with pytest.raises(TemplateError):
-        GoTemplate(text, functions=GO_FUNCTIONS, on_missing=reject_missing_key).render({}, max_steps=50_000)
+        GoTemplate(text, functions=GO_FUNCTIONS, on_missing=reject_missing_key).render(
+            {}, budget=StepBudget(50_000)
+        )
 
 
 def test_a_text_without_an_end_is_not_put_together_first() -> None:
