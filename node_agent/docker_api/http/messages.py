@@ -15,7 +15,7 @@ import msgspec
 
 from node_agent.docker_api.http.filters import Filters
 from shoal_common.aio.byte_stream import ByteStream
-from shoal_common.api.errors import InvalidArgument, ShoalError
+from shoal_common.api.errors import InvalidArgument, ShoalError, TooLarge
 from shoal_common.http.protocol import Headers
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.responses import EngineResponse
@@ -29,6 +29,8 @@ SHOAL_CLIENTS = ("shoal", "shoal-console")
 """The User-Agent headers of Shoal's own clients."""
 MAX_BODY_BYTES = 4 * 1024 * 1024
 """Limit for bodies that a handler reads into memory. Bodies streamed to the engine are unlimited."""
+MAX_BODY_VALUES = 1_000_000
+"""Once decoded, a value of two bytes can take a hundred."""
 MAX_SECRET_BODY_BYTES = 2 * 1024 * 1024
 """Limit for secret and config requests, which carry up to 1,000 KiB in base64."""
 MAX_INTEGER = 1 << 63
@@ -159,7 +161,9 @@ class ApiRequest:
         """Return the raw body."""
         return await self.body.read(max_bytes)
 
-    async def json(self, into: type[T], *, max_bytes: int = MAX_BODY_BYTES) -> T:
+    async def json(
+        self, into: type[T], *, max_bytes: int = MAX_BODY_BYTES, max_values: int = MAX_BODY_VALUES
+    ) -> T:
         """Decode the JSON body into a type such as `dict[str, Any]` or a `msgspec.Struct`.
 
         Validation errors include the JSON path.
@@ -174,6 +178,8 @@ class ApiRequest:
         raw = await self.body.read(max_bytes)
         if not raw.strip():
             raise InvalidArgument("invalid JSON: got EOF while reading request body", code="missing_body")
+        if _has_more_values(raw, max_values):
+            raise TooLarge(f"request body contains more than {max_values} values", values=max_values)
         try:
             return msgspec.json.decode(raw, type=into)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -182,6 +188,21 @@ class ApiRequest:
             raise InvalidArgument(
                 "invalid JSON: maximum nesting depth exceeded", code="nesting_too_deep"
             ) from error
+
+
+def _has_more_values(document: bytes, limit: int) -> bool:
+    """Count the values of a JSON document without decoding it. An empty array or object counts twice."""
+    if len(document) <= limit:
+        return False
+    # Without escaped quotes, every second part between quotes is a string.
+    text, count, is_in_string = document.replace(b"\\\\", b"").replace(b'\\"', b""), 0, False
+    for start in range(0, len(text), 1 << 16):
+        parts = text[start : start + (1 << 16)].split(b'"')
+        count += sum(map(b"".join(parts[is_in_string::2]).count, b",[{"))
+        if count > limit:
+            return True
+        is_in_string ^= len(parts) % 2 == 0
+    return False
 
 
 # -- responses -----------------------------------------------------------------------------------------------

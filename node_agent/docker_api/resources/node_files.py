@@ -18,6 +18,7 @@ from shoal_common.api.images.images import DIRECTORY_IMAGE_LABEL, directory_imag
 from shoal_common.api.specs import SECOND, STACK_LABEL
 from shoal_common.api.stacks.project_files import (
     MAX_LISTING_BYTES,
+    MAX_LISTING_VALUES,
     MAX_TREE_BYTES,
     Comparison,
     Entries,
@@ -45,7 +46,7 @@ _MAX_CACHED_ENTRIES = 100_000
 # -- volumes -------------------------------------------------------------------------------------------------
 def build_node_file_routes(engine: EngineClient) -> Sequence[Route]:
     async def compare(request: ApiRequest) -> ApiResponse:
-        listing = await request.json(Listing, max_bytes=MAX_LISTING_BYTES)
+        listing = await request.json(Listing, max_bytes=MAX_LISTING_BYTES, max_values=MAX_LISTING_VALUES)
         return json_response(await compare_volume(engine, request.params["name"], listing))
 
     async def upload(request: ApiRequest) -> ApiResponse:

@@ -44,7 +44,7 @@ from shoal_common.api.features import FILE_REVISIONS, FILE_UPLOADS, Feature
 from shoal_common.api.ids import Id
 from shoal_common.api.stacks.deployments import MAX_DEPLOY_BYTES, DeploymentSource
 from shoal_common.api.stacks.project_data import format_tree_claim, is_tree_volume
-from shoal_common.api.stacks.project_files import MAX_LISTING_BYTES, Comparison, Listing
+from shoal_common.api.stacks.project_files import MAX_LISTING_BYTES, MAX_LISTING_VALUES, Comparison, Listing
 from shoal_common.api.states import Kind, NodeState
 from shoal_common.api.storage.sticky_paths import is_host_path
 from shoal_common.api.values import Value
@@ -135,7 +135,9 @@ class ProjectFileHandlers:
                         error=str(error), code=error.code, can_retry=isinstance(error, Unavailable)
                     )
 
-        listings = await request.json(list[Listing], max_bytes=MAX_LISTING_BYTES)
+        listings = await request.json(
+            list[Listing], max_bytes=MAX_LISTING_BYTES, max_values=MAX_LISTING_VALUES
+        )
         return json_response(await asyncio.gather(*map(compare_one, listings)))
 
     async def _compare_volume(self, snapshot: Snapshot, stack: str, listing: Listing) -> Comparison:

@@ -24,6 +24,8 @@ MAX_TREE_ENTRIES = 250_000
 MAX_HISTORY_BYTES = 10**9
 """For each volume, the size of the earlier file contents that its node keeps for rollbacks."""
 MAX_LISTING_BYTES = 128 * 1024 * 1024
+MAX_LISTING_VALUES = 40 * MAX_TREE_ENTRIES
+"""Four of the largest trees, at ten values for each entry."""
 BLOCK_SIZE = 256 * 1024
 _DIGEST_SIZE = 16
 _BUCKETS = 1024
