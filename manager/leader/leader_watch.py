@@ -175,6 +175,10 @@ class LeaderWatch:
 
     def no_leader_error(self, *hints: str) -> NoLeader:
         """Return a NoLeader error with Docker's message and any known cause."""
+        status = self._raft.status()
+        if status.storage_problem and len(status.members) == 1:
+            cause = f"Its only manager cannot write: {status.storage_problem}"
+            return NoLeader("; ".join(hints), cause, electing=False)
         return NoLeader(
             "; ".join(filter(None, (self.no_leader_reason(), *hints))), electing=self._is_electing()
         )

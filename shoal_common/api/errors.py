@@ -205,10 +205,14 @@ class NoLeader(Unavailable):
 
     code = "no_leader"
 
-    def __init__(self, detail: str = "", **details: Detail) -> None:
+    def __init__(self, detail: str = "", cause: str = "", /, **details: Detail) -> None:
+        """A `cause` replaces Docker's guess."""
+        guess = (
+            "It's possible that too few managers are online. Make sure more than half of the managers are "
+            "online."
+        )
         super().__init__(
-            "rpc error: code = Unknown desc = The swarm does not have a leader. It's possible that too "
-            "few managers are online. Make sure more than half of the managers are online."
+            f"rpc error: code = Unknown desc = The swarm does not have a leader. {cause or guess}"
             + (f" ({detail})" if detail else ""),
             code=self.code,
             **details,

@@ -34,6 +34,7 @@ class Group:
         self.me = M1
         self.leadership = WatchedValue(Leadership())
         self.problem: str | None = None
+        self.members: tuple[MemberId, ...] = (M1, M2, M3)
         self.clock = ManualClock()
         self.barriers: list[asyncio.Future[int]] = []
         self.watch = LeaderWatch(cast("Raft", self), Store(), self.clock)
@@ -43,7 +44,7 @@ class Group:
 
     def status(self) -> RaftStatus:
         members = tuple(
-            MemberStatus(id=one, address=f"{one}.lan:2377", suffrage=Suffrage.VOTER) for one in (M1, M2, M3)
+            MemberStatus(id=one, address=f"{one}.lan:2377", suffrage=Suffrage.VOTER) for one in self.members
         )
         return RaftStatus(
             id=M1, term=1, role="follower", leader=self.leadership.value.leader, commit=0, applied=0,
@@ -100,6 +101,12 @@ async def test_votes_in_vain_do_not_begin_the_patience_anew() -> None:
             await seen.clock.advance(ELECTION_GRACE_PERIOD / 4)
         with pytest.raises(NoLeader):
             seen.watch.check_leader_expected()
+
+
+async def test_only_manager_with_a_full_disk_does_not_blame_other_managers() -> None:
+    async with group() as seen:
+        seen.members, seen.problem = (M1,), "no space left for the Raft log"
+        GOLDEN.check("only manager with a full disk", str(seen.watch.no_leader_error()))
 
 
 async def test_a_leader_gives_new_patience() -> None:
