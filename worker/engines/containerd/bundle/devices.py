@@ -99,6 +99,7 @@ def _stat_device(path: Path, subpath: str) -> DeviceNode | None:
 
 
 # -- GPUs ----------------------------------------------------------------------------------------------------
+_MAX_GPUS = 1024
 _NVIDIA_CAPABILITIES = ("compute", "compat32", "graphics", "utility", "video", "display")
 """NVIDIA driver capabilities. If a request specifies none, the image's setting applies."""
 _HOOK_PATH_ENV = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -145,6 +146,8 @@ def _build_nvidia_env(request: DeviceRequest, host: HostProperties) -> Sequence[
         )
     if request.count and request.device_ids:
         raise EngineError("cannot set both Count and DeviceIDs on device request")
+    if request.count > _MAX_GPUS:
+        raise EngineError(f"cannot request {request.count} GPUs: the limit is {_MAX_GPUS}")
     # `--gpus all` sends -1.
     if request.count < 0:
         devices = "all"
