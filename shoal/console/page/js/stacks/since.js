@@ -106,7 +106,11 @@ export function createSince({ editor, keep, join, leave, pause }) {
             marks.length > 0 &&
               !newer && [
                 element("h2", {}, "Configuration drift"),
-                element("p", { class: "soft" }, "Deploying this file will revert these manual changes."),
+                element(
+                  "p",
+                  { class: "soft" },
+                  "Deploying this file will revert these changes, made manually or by a rollback.",
+                ),
                 element("ul", { class: "entries" }, marks.map(row)),
                 kept.length > 1 &&
                   deeds([{ name: `Keep all ${kept.length} changes`, main: true, act: () => keep(kept) }]),
