@@ -51,7 +51,7 @@ def render_stack(stack: Stack, *, interpolate_variables: bool = True) -> str:
 
 def dump_yaml(tree: object) -> str:
     """Serialize a value as block-style YAML."""
-    return yaml.dump(
+    text = yaml.dump(
         tree,
         Dumper=_Dumper,
         sort_keys=False,
@@ -59,6 +59,8 @@ def dump_yaml(tree: object) -> str:
         allow_unicode=True,
         width=_UNLIMITED_WIDTH,
     )
+    # LibYAML leaves invisible characters such as U+202E as they are. They are all in double quotes.
+    return escape_control_chars(text, keep="\n")
 
 
 def format_inline_yaml(value: Value, *, in_brackets: bool = False) -> str:

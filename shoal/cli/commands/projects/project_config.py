@@ -14,6 +14,7 @@ from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util.files import open_output_file
+from shoal_common.text.escape import escape_control_chars
 from stack_specs.compose.interpolation import InterpolationError, iter_variable_uses
 from stack_specs.compose.model_codec import encode_struct
 from stack_specs.compose.project import Project
@@ -115,7 +116,7 @@ def _format_project(tree: Value, flags: Flags) -> str:
         raise CliError(f"invalid value {output_format!r} for --format: expected yaml or json")
     if output_format == "yaml":
         return dump_yaml(tree)
-    return json.dumps(tree, indent=2, ensure_ascii=False) + "\n"
+    return escape_control_chars(json.dumps(tree, indent=2, ensure_ascii=False), keep="\n") + "\n"
 
 
 def _list_images(project: Project) -> Iterable[str]:
