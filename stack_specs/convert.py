@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from stack_specs import images, x_shoal
 from stack_specs.errors import FieldError, StackError
 from stack_specs.file_data import iter_encryption_warnings, read_data
+from stack_specs.limits import SizeBudget
 from stack_specs.model import FileObject, Network, Service, Stack
 from stack_specs.names import NAMESPACE_LABEL, is_user_defined, scope_name
 from stack_specs.render import render_stack
@@ -97,8 +98,10 @@ def build_stack_requests(
             remedy="specify a non-empty name",
         )
 
+    budget = SizeBudget()
+
     def read_base64(path: tuple[str, str], item: FileObject) -> str:
-        return base64.b64encode(read_data(path, item, env, read)).decode()
+        return base64.b64encode(read_data(path, item, env, read, budget)).decode()
 
     try:
         requests = _build_requests(stack, name, read_base64)

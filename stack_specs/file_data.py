@@ -6,6 +6,7 @@ from typing import Protocol
 
 from stack_specs.encrypted_files import detect_encryption_tool, has_sops_value
 from stack_specs.errors import FieldError, KeyPath
+from stack_specs.limits import MAX_DATA_BYTES, FileTooLarge, SizeBudget, SizeLimitError, describe_data_limit
 from stack_specs.paths import suggest_read_fix
 from stack_specs.requests import StackRequests
 
@@ -19,9 +20,35 @@ class DataSource(Protocol):
 
 
 def read_data(
+    path: KeyPath,
+    item: DataSource,
+    environment: Mapping[str, str],
+    read_file: Callable[[str], bytes],
+    budget: SizeBudget,
+) -> bytes:
+    """Read the data of a config or secret. Raises FieldError if it is missing or too large.
+
+    Any number of them can name the same file or variable, so they share a `budget`.
+    """
+    kind = "secret" if path[0] == "secrets" else "config"
+    key, source = ("environment", item.environment) if item.environment else ("file", item.file)
+    try:
+        data = _read_source(path, item, environment, read_file)
+        if len(data) > MAX_DATA_BYTES[kind]:
+            raise FileTooLarge
+        budget.charge(len(data))
+    except FileTooLarge:
+        raise FieldError((*path, key), f"{source} is too large: {describe_data_limit(kind)}") from None
+    except SizeLimitError as error:
+        raise FieldError(
+            (*path, key), f"with {source}, the {error.problem}", "put large files into an image or a volume"
+        ) from None
+    return data
+
+
+def _read_source(
     path: KeyPath, item: DataSource, environment: Mapping[str, str], read_file: Callable[[str], bytes]
 ) -> bytes:
-    """Read the data of a config or secret. Raises FieldError if its file or variable is missing."""
     if item.environment:
         if item.environment not in environment:
             raise FieldError(
@@ -32,6 +59,8 @@ def read_data(
         return environment[item.environment].encode(errors="surrogateescape")
     try:
         return read_file(item.file)
+    except FileTooLarge:
+        raise
     except OSError as error:
         remedy = suggest_read_fix(item.file, error)
         # Without `file:`, the path resolves to the stack file's directory.

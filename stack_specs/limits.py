@@ -1,15 +1,15 @@
 """Size limits for Compose, stack and env files, whichever client or repository they come from.
 
-A small file can expand to any size through aliases, variables, `include`, `extends` and `env_file`. Each
-expansion is therefore charged to a `SizeBudget` before it is built.
+A small file can expand to any size through aliases, variables, `include`, `extends`, `env_file` and port
+ranges. Each expansion is therefore charged to a `SizeBudget` before it is built.
 """
 
 import errno
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import IO
 
 from stack_specs.errors import FieldError
-from stack_specs.yaml_scalars import Value
+from stack_specs.yaml_scalars import Value, as_mapping
 
 MAX_FILE_BYTES = 4 << 20
 MAX_FILE_VALUES = 100_000
@@ -21,8 +21,13 @@ MAX_EXPANDED_VALUES = 1_000_000
 MAX_INCLUDED_FILES = 500
 MAX_DEPTH = 100
 """Levels of nested values, of `include` or of `extends`. Prevents overflowing Python's stack."""
+MAX_MEMORY = 512 << 20
+"""For a process that parses files on a manager. Excludes mapped files, such as Git's pack files."""
+MAX_DATA_BYTES: Mapping[str, int] = {"secret": 500 * 1024 - 1, "config": 1000 * 1024 - 1}
+"""What the managers accept, as in Swarm."""
 
-_FILE_TOO_LARGE = f"file exceeds the size limit of {MAX_FILE_BYTES >> 20} MiB"
+_VALUES_PER_PORT = 5
+"""A mapping with a mode, a protocol, a target and a published port."""
 _EXPANSION_REMEDY = "check for aliases, variables, includes or `extends` that repeat each other"
 
 
@@ -33,17 +38,31 @@ class SizeLimitError(FieldError, ValueError):
         super().__init__((), problem, remedy)
 
 
-def read_limited(file: IO[bytes]) -> bytes:
-    """Read a file or pipe. Raises OSError as soon as it exceeds the limit."""
-    content = file.read(MAX_FILE_BYTES + 1)
-    if len(content) > MAX_FILE_BYTES:
-        raise OSError(errno.EINVAL, _FILE_TOO_LARGE)  # see `suggest_read_fix`
+class FileTooLarge(OSError):
+    def __init__(self, limit: int = MAX_FILE_BYTES) -> None:
+        # For the error number, see `suggest_read_fix`.
+        super().__init__(errno.EINVAL, f"file exceeds the size limit of {limit >> 20} MiB")
+
+
+def read_limited(file: IO[bytes], limit: int = MAX_FILE_BYTES) -> bytes:
+    """Read a file or pipe. Raises FileTooLarge as soon as it exceeds the limit."""
+    content = file.read(limit + 1)
+    if len(content) > limit:
+        raise FileTooLarge(limit)
     return content
+
+
+def describe_data_limit(kind: str) -> str:
+    """`kind` is "secret" or "config"."""
+    return (
+        f"a {kind} must be smaller than {(MAX_DATA_BYTES[kind] + 1) >> 10} KiB; put large files into an "
+        "image or a volume"
+    )
 
 
 def check_file_size(source: bytes) -> None:
     if len(source) > MAX_FILE_BYTES:
-        raise SizeLimitError(_FILE_TOO_LARGE, "move large content into a file that is mounted")
+        raise SizeLimitError(str(FileTooLarge().strerror), "move large content into a file that is mounted")
 
 
 def check_env_file_size(source: bytes) -> None:
@@ -101,6 +120,26 @@ class SizeBudget:
                 self.charge_value(item)
         else:
             self.charge(0, 1)
+
+    def charge_ports(self, content: Value, count_ports: Callable[[str], int]) -> None:
+        """Charge for a file's ports in short syntax, before any is expanded. Raises FieldError."""
+        total = 0
+        for name, service in as_mapping(as_mapping(content).get("services")).items():
+            ports = as_mapping(service).get("ports")
+            for index, port in enumerate(ports if isinstance(ports, list) else ()):
+                try:
+                    count = count_ports(port) if isinstance(port, str) else 0
+                except ValueError:
+                    continue  # reported when it is expanded
+                total += count
+                try:
+                    self.charge(0, count * _VALUES_PER_PORT)
+                except SizeLimitError as error:
+                    raise FieldError(
+                        ("services", name, "ports", index),
+                        f"with {total} ports so far, the {error.problem}",
+                        "publish smaller port ranges, or use the host's network",
+                    ) from None
 
     def charge_env_file(self, source: bytes) -> None:
         check_env_file_size(source)

@@ -18,6 +18,7 @@ from stack_specs.merge import merge
 from stack_specs.model import Stack
 from stack_specs.objects import read_configs, read_networks, read_secrets, read_volumes
 from stack_specs.paths import suggest_read_fix
+from stack_specs.ports import count_ports
 from stack_specs.relative_binds import check_relative_binds
 from stack_specs.services import read_service
 from stack_specs.x_shoal import RUN_KEYS, format_x_shoal_hint
@@ -147,6 +148,7 @@ def _load_document(
             raise misplaced_keys.add_placement_hint(error, content) from error
         if relative_bind_remedy:
             check_relative_binds(file, content, context.env, relative_bind_remedy)
+        context.budget.charge_ports(content, count_ports)
         return _build_stack(content, version, context, file)
     except FieldError as error:
         raise file.error(error) from error

@@ -49,7 +49,7 @@ def check_port_spec(value: Value) -> str | None:
     if not isinstance(value, int | str):
         return "must be an integer or a string such as 8080:80"
     try:
-        parse_port_spec(str(value))
+        _parse_ranges(str(value))
     except ValueError as error:
         return f"{error}; use a format such as 8080:80, 8080:80/udp or 8000-8003:80-83"
     return None
@@ -64,6 +64,17 @@ def parse_port_spec(text: str) -> ParsedPorts:
     8000-8001:80        two published ports for the same target
     127.0.0.1:8080:80   published on one address only
     """
+    return _expand_ranges(*_parse_ranges(text))
+
+
+def count_ports(text: str) -> int:
+    """Return the number of ports in `parse_port_spec(text)` without building them. Raises ValueError."""
+    _, published, target, _ = _parse_ranges(text)
+    return (published or target).span + 1
+
+
+def _parse_ranges(text: str) -> tuple[str, _Range | None, _Range, str]:
+    """Return the address, the published ports, the target ports and the protocol."""
     *prefix, container = text.split(":")
     published_text = prefix.pop() if prefix else ""
     # IPv6 addresses contain colons.
@@ -81,7 +92,7 @@ def parse_port_spec(text: str) -> ParsedPorts:
         raise ValueError(f"port ranges {published_text} and {target_text} differ in length")
     if protocol not in _PROTOCOLS:
         raise ValueError(f"unknown protocol {protocol!r}: expected tcp, udp or sctp")
-    return _expand_ranges(address, published, target, protocol)
+    return address, published, target, protocol
 
 
 def _expand_ranges(address: str, published: _Range | None, target: _Range, protocol: str) -> ParsedPorts:

@@ -9,6 +9,7 @@ from shoal.cli.services.shared_volumes import confirm_volume_sharing
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.client.util.ci import is_ci_job
+from shoal.client.util.files import MAX_LINE_BYTES
 from shoal.deploy.apply import describe_ambiguous_data, plan_deployment, report_plan_warnings
 from shoal.deploy.data import ANY_SOURCE
 from shoal.deploy.pending import PendingDeployment, RenderedStack
@@ -85,7 +86,7 @@ def plan_with_primary_node(
             escape_control_chars(f"{data.message}. Select the node to use [{'/'.join(data.nodes)}]: ")
         )
         session.out.flush()
-        choice = session.stdin.readline().decode(errors="replace").strip()
+        choice = session.stdin.readline(MAX_LINE_BYTES).decode(errors="replace").strip()
         if choice not in data.nodes:
             raise CliError("canceled: no changes were made")
         choices = {**choices, data.source: choice}

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from shoal.cli.output import wrap_for
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, Flag
+from shoal.client.util.files import MAX_LINE_BYTES
 
 if TYPE_CHECKING:
     from shoal.cli.session import Session
@@ -24,7 +25,7 @@ def ask(session: Session, question: str, *, choices: str = "[y/N]") -> bool:
         return True
     session.out.write(wrap_for(session.out, f"{question} {choices}") + " ")
     session.out.flush()
-    answer = session.stdin.readline().strip().lower()
+    answer = session.stdin.readline(MAX_LINE_BYTES).strip().lower()
     session.close()  # the connection may have timed out during the prompt
     return answer in (b"y", b"yes")
 

@@ -1,15 +1,17 @@
 """Entry point of the hosted console: `python -m shoal.console.hosted LISTEN_SOCKET USER_SOCKET`.
 
 Each manager's daemon starts this process and forwards requests for the console's hostname to it from any
-node. It parses untrusted input, so it drops root privileges before serving. It exits when its standard input
-closes.
+node. It parses untrusted input, so it drops root privileges and limits its memory before serving. It exits
+when its standard input closes.
 """
 
 import asyncio
 import os
+import resource
 import signal
 import socket
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from aiohttp import web
@@ -17,15 +19,19 @@ from aiohttp import web
 from shoal.console.auth.hosted import HostedAuthenticator
 from shoal.console.auth.session import WebSocketRegistry
 from shoal.console.server import Console
+from stack_specs.limits import MAX_MEMORY
 
 KEEPALIVE_TIMEOUT = 300.0
 """Seconds that an idle connection from a node's proxy stays open."""
+MAX_THREADS = 8
+"""Their stacks count toward the memory limit, so their number must not depend on the host's CPUs."""
 NOBODY = 65534
 """UID and GID of the unprivileged `nobody` user."""
 
 
 def main() -> None:
     listen_path, user_socket = sys.argv[1:]
+    resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY, MAX_MEMORY))
     # Bind before dropping privileges, because only root can write to the daemon's directory.
     listener = _bind_socket(listen_path)
     if os.geteuid() == 0:
@@ -76,6 +82,7 @@ async def _set_security_headers(_: web.Request, response: web.StreamResponse) ->
 
 
 async def _serve(listener: socket.socket, user_socket: str) -> None:
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(MAX_THREADS))
     sockets = WebSocketRegistry()
     application = Console(HostedAuthenticator(user_socket, sockets), sockets).create_application()
     application.on_response_prepare.append(_set_security_headers)

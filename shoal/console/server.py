@@ -117,7 +117,11 @@ class Console:
         if not isinstance(result, BrowserSession):
             return result
         CURRENT_SESSION.set(result)
-        return await handler(request)
+        with suppress(MemoryError):  # leaving the block frees what the handler has built
+            return await handler(request)
+        return error_response(
+            413, "The console ran out of memory for this request. Make the file smaller, or use the CLI."
+        )
 
     # -- static assets ---------------------------------------------------------------------------------------
     async def _serve_index(self, request: web.Request) -> web.Response:

@@ -19,7 +19,7 @@ from stack_specs.errors import FieldError, StackError, format_key_path
 from stack_specs.plan_note import PlanNote
 from stack_specs.requests import StackRequests
 
-LOCATED_KEYS = ("image", "build", "volumes")
+LOCATED_KEYS = ("image", "build", "volumes", "ports", "environment", "labels", "command")
 """Service keys that planning errors refer to. See `Manifest.locations`."""
 
 ResolveImage = Literal["always", "changed", "never"]

@@ -71,7 +71,8 @@ def decrypt_with_key_files(ciphertext: bytes, key_files: Sequence[Path]) -> byte
 
     keys: list[Any] = []
     for path in key_files:
-        key_data = path.read_bytes()
+        with path.open("rb") as file:
+            key_data = file.read(1 << 20)  # more is not a key
         try:
             # Like `age`, accept SSH private keys.
             if key_data.startswith(b"-----BEGIN"):

@@ -25,6 +25,7 @@ from stack_specs.compose.long_forms import apply_defaults, expand_short_syntax, 
 from stack_specs.compose.merging import merge
 from stack_specs.compose.model_codec import struct_schema
 from stack_specs.compose.paths import BaseDirectory, resolve_paths
+from stack_specs.compose.ports import count_ports
 from stack_specs.compose.source_map import SourceMap
 from stack_specs.errors import FieldError, KeyPath, StackError
 from stack_specs.yaml_scalars import Value, as_mapping
@@ -119,6 +120,7 @@ class Loader:
                 schema.validate(project, struct_schema(model.Model), minor_version=0)
             except schema.UnknownKey as error:
                 raise x_shoal.add_option_hint(error) from None
+            self.budget.charge_ports(project, count_ports)
             # Deduplicate again, because port ranges are only expanded in long syntax.
             return deduplicate_lists(expand_short_syntax(project))
 
@@ -237,9 +239,12 @@ class Loader:
         last = None
         for last in self.read_layers(path):
             content = self._interpolate_layer(last, scope)
-            project = deduplicate_lists(
-                expand_short_syntax(deduplicate_lists(merge(last.apply_resets(project), content)))
-            )
+            project = deduplicate_lists(merge(last.apply_resets(project), content))
+            try:
+                self.budget.charge_ports(project, count_ports)
+            except FieldError as error:
+                raise last.document.error(error) from error
+            project = deduplicate_lists(expand_short_syntax(project))
         if last is None:
             raise StackError(
                 file=path, line=None, path=(), problem="file is empty", remedy="add a `services:` section"

@@ -23,9 +23,7 @@ _PROTOCOLS = ("tcp", "udp", "sctp")
 
 def parse_ports(text: str) -> list[Value]:
     """Expand a short-syntax port to long-syntax entries, in Compose's order. Raises ValueError."""
-    parts = _SHORT_SYNTAX.fullmatch(text if ":" in text else f":{text}")
-    if parts is None:
-        raise ValueError(f"invalid port {text!r}; use a format such as 8080:80")
+    parts = _split(text)
     protocol = (parts["protocol"] or "tcp").lower()
     if protocol not in _PROTOCOLS:
         raise ValueError(f"unknown protocol {protocol!r}; expected tcp, udp or sctp")
@@ -43,6 +41,18 @@ def parse_ports(text: str) -> list[Value]:
             long_form["published"] = port
         long_forms.append(long_form)
     return long_forms
+
+
+def count_ports(text: str) -> int:
+    """Return the length of `parse_ports(text)` without building it. Raises ValueError."""
+    return len(_parse_range(_split(text)["target"], text))
+
+
+def _split(text: str) -> re.Match[str]:
+    parts = _SHORT_SYNTAX.fullmatch(text if ":" in text else f":{text}")
+    if parts is None:
+        raise ValueError(f"invalid port {text!r}; use a format such as 8080:80")
+    return parts
 
 
 def parse_host_ip(text: str) -> str:

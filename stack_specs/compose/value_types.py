@@ -156,7 +156,10 @@ def _parse_nonzero_duration(text: str) -> str:
 def _parse_file_mode(value: int | float | str) -> str:
     """Return a file mode as an octal string. String input is parsed as octal."""
     # YAML has already converted an unquoted 0644 to an integer, while "0644" is still a string.
-    number = int(value, 8) if isinstance(value, str) else int(value)
+    try:
+        number = int(value, 8) if isinstance(value, str) else int(value)
+    except (ValueError, OverflowError):
+        raise ValueError(f"invalid file mode {value!r}; use an octal number such as 0440") from None
     return f"0{number:o}"
 
 

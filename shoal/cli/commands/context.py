@@ -23,7 +23,7 @@ from shoal.client.connection.managers import read_managers
 from shoal.client.errors import CliError
 from shoal.client.flags import values
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, FlagType, ParsedArguments
-from shoal.client.util.files import open_output_file, read_file
+from shoal.client.util.files import open_output_file, read_file, read_stdin
 
 ENDPOINT_FIELDS = FlagType("fields", lambda text: values.parse_key_values(values.split_fields(text)))
 DESCRIPTION = Flag("description", TEXT, "Context description")
@@ -220,18 +220,20 @@ def _export(session: Session, parsed: ParsedArguments) -> None:
 
 def _import(session: Session, parsed: ParsedArguments) -> None:
     """Import a context. The archive is untrusted, so only known files are extracted."""
+    from stack_specs.limits import read_limited  # noqa: PLC0415 - lazy import for startup time
+
     contexts, (name, source) = _context_store(session), parsed.args
     _check_name_available(contexts, name)
-    content = session.stdin.read() if source == "-" else read_file(source)
-    members = {}
+    content = read_stdin(session.stdin) if source == "-" else read_file(source)
+    members, known = {}, {"meta.json", *(f"tls/docker/{file}" for file in TLS_FILES)}
     try:
         with tarfile.open(fileobj=io.BytesIO(content)) as archive:
             for member in archive:
-                if member.isfile() and (file := archive.extractfile(member)) is not None:
-                    members[member.name] = file.read()
+                if member.name in known and member.isfile() and (file := archive.extractfile(member)):
+                    members[member.name] = read_limited(file)
         meta = json.loads(members["meta.json"])
         docker = meta["Endpoints"]["docker"]
-    except (tarfile.TarError, KeyError, ValueError, TypeError) as error:
+    except (tarfile.TarError, OSError, KeyError, ValueError, TypeError) as error:
         raise CliError(f"cannot import {source}: invalid context archive: {error}") from error
     description = str((meta.get("Metadata") or {}).get("Description") or "")
     skip_tls_verify = bool(docker.get("SkipTLSVerify"))

@@ -18,8 +18,9 @@ from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import Flags
 from shoal.client.util.cwd import get_working_directory
-from shoal.client.util.files import read_option_file
+from shoal.client.util.files import read_file
 from shoal.deploy.project.mount_sources import get_local_node_id
+from shoal_common.api.services.spec_size import check_port_count
 from stack_specs.compose.dotenv import parse_dotenv
 from stack_specs.compose.files import chain_env
 from stack_specs.compose.interpolation import UnsetVariables
@@ -28,7 +29,7 @@ from stack_specs.compose.model_codec import decode_struct
 from stack_specs.compose.mounts import parse_mount
 from stack_specs.compose.normalizing import resolve_assignments
 from stack_specs.compose.paths import BaseDirectory
-from stack_specs.compose.ports import parse_ports
+from stack_specs.compose.ports import count_ports, parse_ports
 from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.mounts import convert_mount
 from stack_specs.limits import SizeBudget
@@ -50,7 +51,7 @@ def read_variables(session: Session, project: Project, flags: Flags) -> list[str
     for path in flags.get_list("env-from-file"):
         lookup, warn = chain_env(variables, project.environment).get, partial(unset.add_in_file, path)
         try:
-            variables = parse_dotenv(read_option_file(path), lookup, {}, warn, SizeBudget()) | variables
+            variables = parse_dotenv(read_file(path), lookup, {}, warn, SizeBudget()) | variables
         except ValueError as error:
             raise CliError(f"{path}, {error}") from error
     for warning in unset.format_warnings():
@@ -61,6 +62,10 @@ def read_variables(session: Session, project: Project, flags: Flags) -> list[str
 def read_ports(flags: Flags) -> list[Port]:
     if "publish" in flags and flags.is_enabled("service-ports"):
         raise CliError("--service-ports and --publish cannot be used together")
+    try:
+        check_port_count(sum(map(count_ports, flags.get_list("publish"))))
+    except ValueError as error:
+        raise CliError(f"--publish: {error}") from error
     return [
         decode_struct(Port, port) for ports in _parse_flag(flags, "publish", parse_ports) for port in ports
     ]

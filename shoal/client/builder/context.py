@@ -18,10 +18,13 @@ from shoal.client.archive.tar import EntryFilter, stream_tar
 from shoal.client.archive.upload import iter_chunks
 from shoal.client.builder.dockerignore import IgnoreMatcher
 from shoal.client.errors import CliError
+from shoal.client.util.files import read_file
 
 EXTERNAL_DOCKERFILE_NAME = ".dockerfile-from-outside"
 """Name in the archive for a Dockerfile from outside the context directory."""
 _REMOTE_PREFIXES = ("http://", "https://", "git://", "ssh://", "git@", "github.com/")
+MAX_DOCKERFILE_BYTES = 16 << 20
+"""BuildKit's limit."""
 _COMPRESSION_MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 """Magic bytes of gzip, bzip2, xz and zstd."""
 
@@ -66,7 +69,7 @@ def prepare_build_context(source: str, dockerfile: str, stdin: BinaryIO) -> Buil
     path = EXTERNAL_DOCKERFILE_NAME
     if dockerfile == "-":
         # A Dockerfile from stdin is added to the archive as an extra file.
-        name, extra[EXTERNAL_DOCKERFILE_NAME] = EXTERNAL_DOCKERFILE_NAME, stdin.read()
+        name, extra[EXTERNAL_DOCKERFILE_NAME] = EXTERNAL_DOCKERFILE_NAME, _read_dockerfile(stdin)
     else:
         # Resolve symlinks to determine whether the file is really inside the directory.
         path = os.path.realpath(dockerfile or os.path.join(directory, default_dockerfile(directory)))
@@ -77,13 +80,21 @@ def prepare_build_context(source: str, dockerfile: str, stdin: BinaryIO) -> Buil
                 "such file"
             )
         if name.startswith("../"):
-            name, extra[EXTERNAL_DOCKERFILE_NAME] = EXTERNAL_DOCKERFILE_NAME, Path(path).read_bytes()
+            with open(path, "rb") as file:
+                name, extra[EXTERNAL_DOCKERFILE_NAME] = EXTERNAL_DOCKERFILE_NAME, _read_dockerfile(file, path)
     return BuildContext(
         name,
         stream_tar(
             directory, ".", _make_entry_filter(read_dockerignore(directory, path), dockerfile=name), extra
         ),
     )
+
+
+def _read_dockerfile(file: BinaryIO, name: str = "standard input") -> bytes:
+    content = file.read(MAX_DOCKERFILE_BYTES + 1)
+    if len(content) > MAX_DOCKERFILE_BYTES:
+        raise CliError(f"the Dockerfile in {name} exceeds the size limit of {MAX_DOCKERFILE_BYTES >> 20} MiB")
+    return content
 
 
 def read_dockerignore(directory: str, dockerfile: str) -> IgnoreMatcher:
@@ -96,7 +107,7 @@ def read_dockerignore(directory: str, dockerfile: str) -> IgnoreMatcher:
         if path.is_file():
             try:
                 # utf-8-sig strips the byte order mark that Windows editors may add.
-                return IgnoreMatcher(path.read_text(encoding="utf-8-sig", errors="replace").splitlines())
+                return IgnoreMatcher(read_file(str(path)).decode("utf-8-sig", "replace").splitlines())
             except ValueError as error:
                 raise CliError(f"{path}: {error}") from error
     return IgnoreMatcher(())
@@ -151,4 +162,4 @@ def _context_from_stdin(dockerfile: str, stdin: BinaryIO) -> BuildContext:
         )
     if dockerfile:
         raise CliError("cannot use --file with a Dockerfile from standard input. Specify only one Dockerfile")
-    return BuildContext("Dockerfile", _dockerfile_archive(head + stdin.read()))
+    return BuildContext("Dockerfile", _dockerfile_archive(head + _read_dockerfile(stdin)))

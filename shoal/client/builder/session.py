@@ -23,12 +23,12 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
 from typing import Any
 
 from shoal.client.connection.client import Client
 from shoal.client.errors import CliError
 from shoal.client.images import registry_auth
+from shoal.client.util.files import read_path
 from shoal_common.formats.protobuf import get_nested_field, pack_message
 
 _HEALTH = "/grpc.health.v1.Health/Check"
@@ -141,7 +141,7 @@ def read_secret(spec: str, env: Mapping[str, str]) -> tuple[str, bytes]:
             raise CliError(f"cannot read build secret {name}: variable {variable} is not set")
         return name, os.fsencode(env[variable])
     try:
-        return name, Path(path or name).read_bytes()
+        return name, read_path(path or name)
     except OSError as error:
         raise CliError(f"cannot read build secret {name}: {path or name}: {error.strerror}") from error
 

@@ -29,6 +29,7 @@ class FlagType(NamedTuple):
     repeatable: bool = False
     is_boolean: bool = False
     flatten: bool = False  # one value can expand to several, as in 80-82:80-82
+    check_count: Callable[[int], None] | None = None  # raises ValueError if those are too many
 
 
 _TYPOGRAPHIC_DASHES = "\u2010\u2011\u2012\u2013\u2014\u2015\u2212"
@@ -244,6 +245,8 @@ def _store_value(flag: Flag, text: str, flag_values: dict[str, Any]) -> None:
     """Parse and store a flag value. Repeatable flags accumulate; otherwise the last value wins."""
     try:
         value = flag.kind.parse(text)
+        if flag.kind.check_count is not None:
+            flag.kind.check_count(len(flag_values.get(flag.name, ())) + len(value))
     except ValueError as error:
         raise UsageError(
             f'invalid argument "{text}" for "{flag.display_name}" flag: {error}', code=125

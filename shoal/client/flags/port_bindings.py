@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from shoal.client.flags import values
 from shoal.client.flags.parser import FlagType
-from shoal.client.flags.ports import PROTOCOLS, parse_port_range
+from shoal.client.flags.ports import PROTOCOLS, check_host_ports, parse_port_range
 
 Binding = tuple[str, Mapping[str, str]]
 """A container PORT/PROTOCOL and its host binding."""
@@ -90,5 +90,5 @@ def _parse_host_ip(text: str) -> str:
 
 
 _FIELDS: Sequence[str] = ("target", "published", "protocol", "mode")
-PUBLISH = FlagType("list", parse_port_bindings, repeatable=True, flatten=True)
-EXPOSE = FlagType("list", parse_exposed_ports, repeatable=True, flatten=True)
+PUBLISH = FlagType("list", parse_port_bindings, repeatable=True, flatten=True, check_count=check_host_ports)
+EXPOSE = FlagType("list", parse_exposed_ports, repeatable=True, flatten=True, check_count=check_host_ports)

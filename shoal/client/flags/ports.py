@@ -17,11 +17,24 @@ from shoal.client.flags import values
 from shoal.client.flags.parser import FlagType
 
 PROTOCOLS = frozenset({"tcp", "udp", "sctp"})
+_FEW_PORTS = 1000
 
 
 def parse_service_ports(text: str) -> list[dict[str, Any]]:
     """Parse a --publish value. A range expands to several ports."""
     return _parse_long_syntax(text) if "=" in text else _parse_short_syntax(text)
+
+
+def _check_service_ports(count: int) -> None:
+    if count > _FEW_PORTS:
+        from shoal_common.api.services.spec_size import check_port_count  # noqa: PLC0415 - lazy import for startup time
+
+        check_port_count(count)
+
+
+def check_host_ports(count: int) -> None:
+    if count > len(PROTOCOLS) << 16:
+        raise ValueError(f"the ranges add up to {count} ports, which is more than a host has")
 
 
 def _parse_long_syntax(text: str) -> list[dict[str, Any]]:
@@ -148,4 +161,7 @@ _FIELDS: Mapping[str, tuple[str, Callable[[str], Any]]] = {
     "published": ("PublishedPort", lambda value: _parse_port_number(value, "published")),
     "address": ("HostIP", _parse_host_ip),
 }
-PORTS = FlagType("port", parse_service_ports, repeatable=True, flatten=True)
+PORTS = FlagType("port", parse_service_ports, repeatable=True, flatten=True, check_count=_check_service_ports)
+REMOVED_PORTS = FlagType(
+    "port", parse_service_ports, repeatable=True, flatten=True, check_count=check_host_ports
+)

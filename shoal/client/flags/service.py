@@ -35,7 +35,7 @@ from shoal.client.flags.parser import (
     Flag,
     FlagType,
 )
-from shoal.client.flags.ports import PORTS
+from shoal.client.flags.ports import PORTS, REMOVED_PORTS
 from shoal.client.flags.service_options import RUN_OPTIONS, SHOAL_OPTIONS
 
 UNITS = "(ns|us|ms|s|m|h)"
@@ -233,7 +233,7 @@ UPDATE = (
     *_build_add_rm_flags("network", NETWORK, "a network", complete="network"),
     *_build_add_rm_flags("secret", SECRET, "a secret", complete="secret"),
     *_build_add_rm_flags("config", CONFIG, "a config", complete="config"),
-    *_build_add_rm_flags("publish", PORTS, "a published port by target port", remove_type=PORTS),
+    *_build_add_rm_flags("publish", PORTS, "a published port by target port", remove_type=REMOVED_PORTS),
     *_build_add_rm_flags("group", LIST, "a supplementary group"),
     *_build_add_rm_flags("dns", ADDRESSES, "a DNS server"),
     *_build_add_rm_flags("dns-option", LIST, "a DNS resolver option"),

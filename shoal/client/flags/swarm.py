@@ -11,7 +11,6 @@ import ipaddress
 import re
 import time
 from collections.abc import Container, Iterable, Mapping
-from pathlib import Path
 from typing import Any
 
 from shoal.client.errors import CliError
@@ -28,7 +27,7 @@ from shoal.client.flags.parser import (
     Flags,
     FlagType,
 )
-from shoal.client.util.files import decode_text_file
+from shoal.client.util.files import decode_text_file, read_path
 from shoal.client.util.known_hosts import read_host_keys
 from shoal_common.text.hostnames import parse_route_url
 
@@ -138,7 +137,7 @@ def read_pem_file(path: str) -> str:
     Validated client-side because a manager's error could not include the filename.
     """
     try:
-        text = decode_text_file(Path(path).read_bytes())
+        text = decode_text_file(read_path(path))
     except (OSError, UnicodeDecodeError) as error:
         raise ValueError(f"cannot read {path}: {getattr(error, 'strerror', None) or 'not PEM'}") from error
     if "-----BEGIN " not in text:
@@ -154,7 +153,7 @@ def load_public_keys(text: str) -> str:
     if not text or text.strip().startswith(("age1", "ssh-")):
         return text.strip()
     try:
-        lines = [line.strip() for line in decode_text_file(Path(text).read_bytes()).splitlines()]
+        lines = [line.strip() for line in decode_text_file(read_path(text)).splitlines()]
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "not a text file"
         raise ValueError(f"expected a public key or a readable key file: {reason}") from error

@@ -1,32 +1,46 @@
-"""I/O for user-specified files, with one-line error messages."""
+"""I/O for user-specified files, with one-line error messages.
+
+Any file can be a disk image or an endless device, so no function here reads more than a limit.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from io import BufferedReader
-from pathlib import Path
 from typing import BinaryIO
 
 from shoal.client.errors import CliError
 from shoal_common.system import output_file
 from shoal_common.system.output_file import OutputIsTerminal
 
+MAX_LINE_BYTES = 64 * 1024
+"""For the answer to a prompt."""
 
-def read_file(name: str, read: Callable[[BufferedReader], bytes] = BufferedReader.read) -> bytes:
-    """Return a file's contents. Raises CliError that includes the file name."""
+
+def read_path(path: str) -> bytes:
+    """Return the contents of a file or pipe. Raises OSError, also at the size limit."""
+    from stack_specs.limits import read_limited  # noqa: PLC0415 - lazy import for startup time
+
+    with open(path, "rb") as file:
+        return read_limited(file)
+
+
+def read_file(name: str) -> bytes:
+    """Like `read_path`, but raises CliError that includes the file name."""
     try:
-        with Path(name).open("rb") as file:
-            return read(file)
+        return read_path(name)
     except OSError as error:
         raise CliError(f"cannot read {name}: {error.strerror or error}") from error
 
 
-def read_option_file(name: str) -> bytes:
-    """Like `read_file`, for options such as `--env-file`. Stops reading at the size limit of env files."""
+def read_stdin(stdin: BinaryIO) -> bytes:
+    """Like `read_file`, for standard input."""
     from stack_specs.limits import read_limited  # noqa: PLC0415 - lazy import for startup time
 
-    return read_file(name, read_limited)
+    try:
+        return read_limited(stdin)
+    except OSError as error:
+        raise CliError(f"cannot read standard input: {error.strerror or error}") from error
 
 
 def decode_text_file(data: bytes) -> str:

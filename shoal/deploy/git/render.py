@@ -28,10 +28,9 @@ from shoal.deploy.stack_source import find_used_variables
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
 from shoal_common.api.stacks.gitops import list_named_files
 from stack_specs.compose.files import DEFAULT_FILE_NAMES
+from stack_specs.limits import MAX_MEMORY
 from stack_specs.paths import resolve_path
 
-MAX_MEMORY = 512 * 1024 * 1024
-"""In bytes. Excludes mapped files, such as Git's pack files."""
 _MAX_SUGGESTIONS = 3
 """Maximum number of alternative files suggested in an error."""
 

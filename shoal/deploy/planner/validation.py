@@ -11,6 +11,9 @@ import msgspec
 
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.planner.api import PlanError
+from shoal_common.api.services.spec_size import MAX_SPEC_BYTES, explain_spec_size
+from shoal_common.api.specs import ServiceSpec
+from stack_specs.errors import FieldError
 from stack_specs.names import NAMESPACE_LABEL
 from stack_specs.requests import Request
 
@@ -128,6 +131,28 @@ def validate_manifest(manifest: Manifest) -> None:
     for source in manifest.data.sources:
         if not source.services:
             raise _invalid(f"no service mounts {source.name}")
+
+
+def check_service_sizes(manifest: Manifest) -> None:
+    """Raise FieldError for a selected service that the managers would reject for its size.
+
+    Planning copies each spec several times, so this comes first.
+    """
+    only = manifest.policies.only
+    for request in manifest.objects.services:
+        if (only is None or request.stack_name in only) and _is_too_large(request.body):
+            key, message = explain_spec_size(request.body)
+            raise FieldError(("services", request.stack_name, *([key] if key else ())), message)
+
+
+def _is_too_large(body: dict[str, Any]) -> bool:
+    if len(msgspec.json.encode(body)) <= MAX_SPEC_BYTES:
+        return False
+    try:
+        # As the managers measure it, without default values.
+        return len(msgspec.msgpack.encode(msgspec.convert(body, ServiceSpec))) > MAX_SPEC_BYTES
+    except (msgspec.ValidationError, OverflowError):
+        return False  # the dry run decides
 
 
 def _find_problem(stack: str, request: Request, shape: type[_Object]) -> str:

@@ -9,14 +9,16 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from shoal.client.builder.context import default_dockerfile, is_remote_context
+from shoal.client.builder.context import MAX_DOCKERFILE_BYTES, default_dockerfile, is_remote_context
 from shoal.client.builder.dockerfile import replace_images
+from shoal.client.util.files import read_path
 from shoal_common.api.images.image_gc import normalize_image_name
 from stack_specs.compose.model import Build, Service
 from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.resources import FileReader
 from stack_specs.errors import FieldError
 from stack_specs.file_data import read_data
+from stack_specs.limits import SizeBudget, read_limited
 
 
 def to_build_flags(build: Build, built_images: Mapping[str, str], directory: str) -> Iterator[str]:
@@ -79,7 +81,8 @@ def read_dockerfile(build: Build) -> str:
     if is_remote_context(build.context) and not os.path.isabs(build.dockerfile):
         return ""
     try:
-        return Path(_find_dockerfile(build)).read_bytes().decode("utf-8-sig", "surrogateescape")
+        with open(_find_dockerfile(build), "rb") as file:
+            return read_limited(file, MAX_DOCKERFILE_BYTES).decode("utf-8-sig", "surrogateescape")
     except OSError:
         return ""
 
@@ -142,7 +145,7 @@ def build_secret_flags(
     Secret values never reach the disk or the command line. See `shoal.deploy.project.build.build_all` for
     `read`. Raises FieldError for an unusable secret.
     """
-    flags, env = [], {}
+    flags, env, budget = [], {}, SizeBudget()
     for index, mount in enumerate(build.secrets):
         secret, path = project.model.secrets[mount.source], ("secrets", mount.source)
         if not secret.file and not secret.environment:
@@ -151,7 +154,8 @@ def build_secret_flags(
             path,
             secret,
             project.get_environment(path),
-            project.with_stored_files(read or (lambda file: Path(file).read_bytes())),
+            project.with_stored_files(read or read_path),
+            budget,
         )
         if secret.file and read is None and secret.file not in project.stored_files:
             source = f"src={secret.file}"

@@ -11,10 +11,11 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from shoal.client.connection.client import Json
+from shoal.client.util.files import read_path
 from shoal.deploy.manifest import Manifest, Policies, StackFile, select_files
 from shoal.deploy.pending import RenderedStack
 from shoal.deploy.project.files.resolve import ProjectFiles
-from shoal.deploy.project.render import convert_with_images, read_file, with_checkout
+from shoal.deploy.project.render import convert_with_images, with_checkout
 from shoal.deploy.project.value_sources import list_value_sources
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
 from stack_specs.compose.project import Project
@@ -35,7 +36,7 @@ def render_restart(
     stack = project.model.name
     # Placeholder images: the requests need one to be valid, but the specs keep theirs.
     images = {name: name for name in project.model.services}
-    requests = convert_with_images(files.apply(project), images, read_file, files.embedded).requests
+    requests = convert_with_images(files.apply(project), images, read_path, files.embedded).requests
     local = {
         request.stack_name: request.body
         for request in requests.services
@@ -51,7 +52,7 @@ def render_restart(
         objects=StackRequests(secrets=used.secrets, configs=used.configs),
         file=with_checkout(StackFile(is_project=True, stored=project.stored), project),
         values=list_value_sources(
-            project, used, files.embedded_paths, read_file, shell, transfers=files.transfers
+            project, used, files.embedded_paths, read_path, shell, transfers=files.transfers
         ),
         policies=Policies(only=(), resolve_image="never"),
         options=DeploymentOptions(source=DeploymentSource.CLI, remove_old_images=True),

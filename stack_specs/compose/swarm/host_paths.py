@@ -11,10 +11,6 @@ from stack_specs.compose.model import Mount, Service
 
 DOCKER_SOCKET = "/var/run/docker.sock"
 """Each node mounts its own API socket at this path."""
-MAX_CONFIG_SIZE = 1000 * 1024 - 1
-"""In bytes."""
-MAX_SECRET_SIZE = 500 * 1024 - 1
-"""In bytes."""
 EMBEDDED_MOUNT = "embedded"
 """The type of a former bind mount whose file is delivered as a config or secret."""
 

@@ -9,6 +9,7 @@ from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.sidecars import is_shared_namespace
 from stack_specs.convert import ConfigRequest, NetworkRequest, SecretRequest
 from stack_specs.file_data import read_data
+from stack_specs.limits import SizeBudget
 from stack_specs.names import NAMESPACE_LABEL, is_user_defined
 from stack_specs.yaml_scalars import Json
 
@@ -76,7 +77,7 @@ def _convert_ipam_pools(network: Network) -> Iterator[Json]:
 # -- secrets and configs -------------------------------------------------------------------------------------
 def secret_requests(project: Project, read_file: FileReader) -> Iterator[SecretRequest]:
     """Yield a request for each non-external secret in use."""
-    model = project.model
+    model, budget = project.model, SizeBudget()
     used = _referenced_keys(service.secrets for service in model.services.values())
     for key, secret in model.secrets.items():
         if secret.external or key not in used:
@@ -86,14 +87,16 @@ def secret_requests(project: Project, read_file: FileReader) -> Iterator[SecretR
         if secret.driver:
             body["Driver"] = {"Name": secret.driver, "Options": dict(secret.driver_opts)}
         else:
-            body["Data"] = _encode_base64(read_data(path, secret, project.get_environment(path), read_file))
+            body["Data"] = _encode_base64(
+                read_data(path, secret, project.get_environment(path), read_file, budget)
+            )
         # Compose picks up a changed file on the next `up`, so rotate existing secrets.
         yield SecretRequest(name=secret.name, body=body, rotate=True)
 
 
 def config_requests(project: Project, read_file: FileReader) -> Iterator[ConfigRequest]:
     """Yield a request for each non-external config in use."""
-    model = project.model
+    model, budget = project.model, SizeBudget()
     used = _referenced_keys(service.configs for service in model.services.values())
     for key, config in model.configs.items():
         if config.external or key not in used:
@@ -102,7 +105,9 @@ def config_requests(project: Project, read_file: FileReader) -> Iterator[ConfigR
         data = (
             config.content.encode()
             if config.content
-            else read_data(("configs", key), config, project.get_environment(("configs", key)), read_file)
+            else read_data(
+                ("configs", key), config, project.get_environment(("configs", key)), read_file, budget
+            )
         )
         body["Data"] = _encode_base64(data)
         yield ConfigRequest(name=config.name, body=body, rotate=True)

@@ -18,7 +18,7 @@ from shoal.client.connection.client import Json
 from shoal.client.errors import SilentExit
 from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.tasks import NO_SHELL_HINT
-from shoal.client.util.files import read_option_file
+from shoal.client.util.files import read_file
 from shoal_common.text.suggestion import fill_template
 
 FLAGS = (
@@ -54,7 +54,7 @@ def _exec(session: Session, parsed: ParsedArguments) -> None:
     container = resolve_container(session.client, target, slot=flags.text("slot"))
     exec_id = session.client.post(
         f"/containers/{container}/exec",
-        build_exec_request(flags, command, read=read_option_file, env=session.env),
+        build_exec_request(flags, command, read=read_file, env=session.env),
     )["Id"]
     if flags.is_enabled("detach"):
         session.client.post(f"/exec/{exec_id}/start", {"Detach": True, "Tty": flags.is_enabled("tty")})

@@ -21,7 +21,7 @@ from shoal.client.errors import ApiError, CliError, SilentExit
 from shoal.client.flags.container import CREATE, RUN
 from shoal.client.flags.parser import Flags, ParsedArguments
 from shoal.client.images.pull_push import pull_image
-from shoal.client.util.files import read_option_file
+from shoal.client.util.files import read_file
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.images import with_default_tag
 
@@ -80,7 +80,7 @@ def create_container(session: Session, parsed: ParsedArguments) -> Json:
             code=EXIT_RUN_FAILED,
         )
     try:
-        request = build_create_request(flags, image, args, read=read_option_file, env=session.env)
+        request = build_create_request(flags, image, args, read=read_file, env=session.env)
         # Explicit variables override the proxy settings in config.json.
         names = {variable.partition("=")[0] for variable in request.get("Env", ())}
         if proxy_variables := build_proxy_env(

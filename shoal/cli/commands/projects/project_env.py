@@ -25,6 +25,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.services.feature_gate import require_feature_level
 from shoal.client.util.cwd import get_working_directory
+from shoal.client.util.files import read_path
 from shoal.deploy.deployed import check_manager
 from shoal.deploy.project.env_import import parse_import
 from shoal.deploy.project.stored_values import (
@@ -101,10 +102,7 @@ def _read_value(session: Session, name: str) -> bytes:
 
 def _read_input(session: Session, path: str) -> bytes:
     try:
-        if path == "-":
-            return read_limited(session.stdin)
-        with open(path, "rb") as file:
-            return read_limited(file)
+        return read_limited(session.stdin) if path == "-" else read_path(path)
     except OSError as error:
         raise CliError(f"cannot read {path}: {error.strerror}") from error
 

@@ -18,7 +18,7 @@ from shoal.client.flags.service import CREATE
 from shoal.client.flags.service_options import RUN_FLAG_HINTS, SHORT_FLAG_HINTS
 from shoal.client.images import digests, registry_auth
 from shoal.client.services import create_spec, extensions, feature_gate, resolve_names
-from shoal.client.util.files import read_option_file
+from shoal.client.util.files import read_file
 from shoal.deploy.progress import Target
 
 
@@ -28,7 +28,7 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
     client = session.client
     resolved_ids = resolve_names.resolve_flag_ids(client, flags)
     spec = create_spec.build_service_spec(
-        flags, image, args, resolved_ids=resolved_ids, read=read_option_file, env=session.env
+        flags, image, args, resolved_ids=resolved_ids, read=read_file, env=session.env
     )
     auth = None
     if flags.is_enabled("with-registry-auth"):

@@ -55,6 +55,7 @@ from stack_specs.compose.model import ImageOptions, Mount, Volume, VolumeOptions
 from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.host_paths import EMBEDDED_MOUNT, EmbeddedFile
 from stack_specs.errors import FieldError
+from stack_specs.limits import read_limited
 from stack_specs.requests import StackRequests
 
 _MAX_CONFIG_NAME_LENGTH = 64
@@ -139,6 +140,8 @@ class ProjectFiles:
         self.stack_version = cluster.stack_version
         self.transfers: list[Transfer] = []
         self.embedded: dict[tuple[str, str], EmbeddedFile] = {}
+        self._contents: dict[bytes, bytes] = {}
+        """One copy of each embedded file, however often it is mounted."""
         self.reused_targets: dict[str, tuple[str, ...]] = {}
         self.volumes: dict[str, Source] = {}
         """The source of each volume that an upload can create."""
@@ -411,7 +414,7 @@ class ProjectFiles:
     def _embed(self, bind: Bind, *, is_recreated: bool) -> None:
         try:
             with open(bind.source.absolute, "rb") as file:
-                status, data = os.fstat(file.fileno()), file.read()
+                status, data = os.fstat(file.fileno()), read_limited(file)
         except OSError as error:
             raise bind.make_error(f"cannot be read: {error.strerror}", "check its permissions") from error
         flags = OWNED * (status.st_uid == self._checkout.owner)
@@ -431,7 +434,7 @@ class ProjectFiles:
                 )
         self.embedded[bind.service, bind.target] = EmbeddedFile(
             name=self._config_names[bind.source.path],
-            data=data,
+            data=self._contents.setdefault(data, data),
             mode=entry.mode,
             uid=entry.uid,
             gid=entry.gid,

@@ -17,8 +17,9 @@ from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.storage.system_paths import is_system_path
 from stack_specs.compose.model import Service
 from stack_specs.compose.project import Project
-from stack_specs.compose.swarm.host_paths import MAX_CONFIG_SIZE, MAX_SECRET_SIZE, bind_mounts
+from stack_specs.compose.swarm.host_paths import bind_mounts
 from stack_specs.errors import FieldError
+from stack_specs.limits import MAX_DATA_BYTES
 
 MAX_SMALL_DIRECTORY_BYTES = 100 * 1024 * 1024
 """A larger read-only directory that is already on a node is mounted in place."""
@@ -177,7 +178,7 @@ class Checkout:
         if stat.S_ISREG(status.st_mode) and self.exclusions and self.exclusions.is_excluded(path):
             return Source(path, absolute, real, "missing")
         if stat.S_ISREG(status.st_mode):
-            limit = MAX_CONFIG_SIZE if status.st_mode & stat.S_IROTH else MAX_SECRET_SIZE
+            limit = MAX_DATA_BYTES["config" if status.st_mode & stat.S_IROTH else "secret"]
             return Source(path, absolute, real, "file", is_empty=False, is_small=0 < status.st_size <= limit)
         if not stat.S_ISDIR(status.st_mode):
             return Source(path, absolute, real, "special")

@@ -5,10 +5,11 @@ from msgspec.structs import replace
 
 from manager.controlapi.normalize import normalize_service_spec
 from manager.controlapi.service_warnings import warn_ignored_options
-from manager.controlapi.validate_service import MAX_SPEC_BYTES, check_image, check_service
+from manager.controlapi.validate_service import check_image, check_service
 from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.secret_references import ConfigReference, FileTarget, RuntimeTarget, SecretReference
 from shoal_common.api.services.extensions import Extensions
+from shoal_common.api.services.spec_size import MAX_SPEC_BYTES
 from shoal_common.api.specs import (
     BindOptions,
     ContainerSpec,
@@ -542,3 +543,11 @@ def test_labels_and_environment_are_bounded_and_named() -> None:
 def test_messages_match_docker(checker, fields, message):
     with pytest.raises(InvalidArgument, match=message):
         checker(**fields)
+
+
+def test_templates_of_a_container_share_one_limit() -> None:
+    megabyte = 'V{}={{{{printf "%1000000s" ""}}}}'
+    check_container(env=(megabyte.format(0),))
+    check_container(env=tuple(f"V{n}={{{{.Task.Slot}}}}" for n in range(200)))
+    with raises_code(InvalidArgument, "invalid_template", location="env V1"):
+        check_container(env=tuple(map(megabyte.format, range(100))))

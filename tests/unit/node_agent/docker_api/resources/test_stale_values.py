@@ -10,10 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.revisions import MAX_REVISIONS
+from shoal.client.util.files import read_path
 from shoal.deploy.manifest import Manifest, Policies, StackFile, ValueSource
 from shoal.deploy.plan import REPLACED_VALUES, STALE_VALUES
 from shoal.deploy.planner.stale_values import MAX_RECORDS
-from shoal.deploy.project.render import convert_with_images, read_file
+from shoal.deploy.project.render import convert_with_images
 from shoal.deploy.project.value_sources import list_value_sources
 from stack_specs.compose.files import ProjectOptions
 from stack_specs.compose.project_loader import read_project
@@ -38,13 +39,13 @@ class Checkout:
         write(self.directory, {"compose.yaml": text})
         project = read_project(
             ProjectOptions(files=[f"{self.directory}/compose.yaml"]),
-            files=SimpleNamespace(read=read_file, is_file=os.path.isfile),
+            files=SimpleNamespace(read=read_path, is_file=os.path.isfile),
             env=shell or {},
             cwd=str(self.directory),
         )
         images = {"db": f"built:{self.directory.name}{release}"} if "build" in self.service else {}
-        objects = convert_with_images(project, images, read_file).requests
-        values = list_value_sources(project, objects, {}, read_file, shell)
+        objects = convert_with_images(project, images, read_path).requests
+        values = list_value_sources(project, objects, {}, read_path, shell)
         return Manifest(
             stack="shop",
             objects=objects,

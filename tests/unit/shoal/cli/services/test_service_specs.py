@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from shoal.cli.commands.services.service_create import create, read_option_file
+from shoal.cli.commands.services.service_create import create, read_file
 from shoal.cli.commands.services.service_update import update
 from shoal.cli.framework.command import Command
 from shoal.client.connection.client import Client
@@ -103,7 +103,7 @@ def test_create_posts_what_docker_posts(row: dict[str, Any]) -> None:
         parsed = flags_of(create, row["line"], interspersed=False)
         image, *args = parsed.args
         spec = create_spec.build_service_spec(
-            parsed.flags, image, args, resolved_ids=KNOWN, read=read_option_file, env=ENV
+            parsed.flags, image, args, resolved_ids=KNOWN, read=read_file, env=ENV
         )
         spec["TaskTemplate"]["ContainerSpec"]["Image"] = digests.with_default_tag(image)
         return spec

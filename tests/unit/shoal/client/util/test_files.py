@@ -15,7 +15,7 @@ import pytest
 from shoal.cli.commands.cluster.cluster import copy_and_verify_snapshot, format_snapshot_warning, inspect
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
-from shoal.client.util.files import open_output_file, read_option_file
+from shoal.client.util.files import open_output_file, read_file
 from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.storage import snapshot_archive
 from stack_specs.limits import MAX_FILE_BYTES
@@ -151,7 +151,7 @@ def test_a_snapshot_without_the_cas_key_says_so_when_it_is_saved_and_looked_at(t
 def test_option_file_is_not_read_beyond_the_size_limit(tmp_path: Path) -> None:
     path = tmp_path / "large.env"
     path.write_bytes(bytes(MAX_FILE_BYTES))
-    assert len(read_option_file(str(path))) == MAX_FILE_BYTES
+    assert len(read_file(str(path))) == MAX_FILE_BYTES
     os.truncate(path, 1 << 40)  # sparse, and too large for memory
     with pytest.raises(CliError, match=r"large\.env: file exceeds the size limit"):
-        read_option_file(str(path))
+        read_file(str(path))

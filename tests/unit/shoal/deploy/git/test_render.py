@@ -13,11 +13,12 @@ from shoal.deploy.git.files import MAX_FILE_SIZE, RepositoryFiles
 from shoal.deploy.git.messages import RenderedCommit, RenderJob
 from shoal.deploy.git.missing_content import MissingContent, check_missing_content
 from shoal.deploy.git.project import ParsedProject, list_builds, restore_project
-from shoal.deploy.git.render import MAX_MEMORY, render_commit
+from shoal.deploy.git.render import render_commit
 from shoal_common.api.stacks import gitops
 from shoal_common.api.stacks.local_files import LocalFile, LocalFiles
 from stack_specs.compose.project import Project
 from stack_specs.errors import FieldError
+from stack_specs.limits import MAX_MEMORY
 from testkit.git_server import Repository
 from tests.unit.manager.orchestrator.conftest import World
 from tests.unit.stack_specs.compose.compose_projects import FOLDER, project
@@ -68,11 +69,11 @@ def test_ignored_project_name_is_reported(tmp_path, monkeypatch, *, name, dotenv
 @pytest.mark.slow
 def test_file_that_needs_too_much_memory_is_rejected(tmp_path):
     repository = Repository(tmp_path)
-    configs = ", ".join(f"c{number}: {{file: large}}" for number in range(128))
-    text = f"services: {{web: {{image: nginx}}}}\nconfigs: {{{configs}}}"
-    rendered = render(
-        repository, repository.push("Large", compose__yaml=text, large="x" * (MAX_MEMORY // 128))
-    )
+    # This is within the size limits, but an escaped control character beside an emoji takes 16 bytes.
+    variables = ", ".join(f"V{number}: *a" for number in range(31))
+    text = 'x-a: &a "\\U0001F600' + r"\a" * 10**6 + '"\n'
+    text += f"services: {{web: {{image: nginx, environment: {{{variables}}}}}}}"
+    rendered = render(repository, repository.push("Large", compose__yaml=text))
     assert f"{MAX_MEMORY >> 20} MiB" in rendered.refusal
 
 
