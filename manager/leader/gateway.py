@@ -180,6 +180,13 @@ class Gateway:
         """Fetch the leader's autoscaling decisions, which are part of the first usage page."""
         return (await self._fetch_usage_page(caller)).scaling
 
+    async def forward_ping(self) -> tuple[Id, ...]:
+        """Have the leader ping all nodes, and return those that don't answer."""
+        return await self._call_with_retry(
+            lambda leader_state: leader_state.dispatcher.ping_nodes(),
+            lambda address: self._call_remote(address, ControlAPI.ping_nodes, Ack()),
+        )
+
     async def _fetch_usage_page(self, caller: Caller, *, after: Id = "") -> UsagePage:
         request = UsageRequest(after=after)
         return await self._call_with_retry(
@@ -313,6 +320,9 @@ class Gateway:
 
     async def usage(self, caller: Caller, request: UsageRequest) -> UsagePage:
         return await _read_local_usage(caller, request, self._require_local_leader())
+
+    async def ping_nodes(self, caller: Caller, request: Ack) -> tuple[Id, ...]:  # noqa: ARG002
+        return await self._require_local_leader().dispatcher.ping_nodes()
 
     async def admit(self, caller: Caller, request: NodeJoinRequest) -> JoinedNode:
         return await self._require_local_leader().certificates.join(caller, request)

@@ -13,6 +13,7 @@ from manager.orchestrator.policies import is_paused, is_updating
 from manager.orchestrator.volatile_state import ClientWait
 from manager.queries.availability.serving import Serving, get_serving, is_serving
 from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.nodes.silence import is_marked_away
 from manager.queries.stacks.revisions import was_restored
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Node, Service, Task
@@ -46,7 +47,7 @@ def should_wait(old: Task, service: Service, context: ReconcileContext) -> bool:
 
     def is_away(node: Node) -> bool:
         # A quick update would be over before a node that has just stopped is marked as silent.
-        return _is_marked_away(node) or not context.has_heartbeat(node.id, wait.update_seen_at)
+        return is_marked_away(node) or not context.has_heartbeat(node.id, wait.update_seen_at)
 
     key = (service.id, old.template_version)
     if key not in context.has_absent_client:
@@ -65,7 +66,7 @@ def explain_client_wait(snapshot: Snapshot, service: Service) -> str:
         tasks = filter_desired(snapshot.tasks_of_slot(*slot))
         old = [task for task in tasks if task.template_version != service.template_version]
         if old and any(is_serving(snapshot, task) for task in tasks if task not in old):
-            nodes = _list_client_nodes(snapshot, service, old[0], _is_marked_away)
+            nodes = _list_client_nodes(snapshot, service, old[0], is_marked_away)
             name = min((node.called for node in nodes), default="")
             return name and f"keeping the previous task for clients on node {name}, which is not responding"
     return ""
@@ -74,10 +75,6 @@ def explain_client_wait(snapshot: Snapshot, service: Service) -> str:
 def _may_wait(service: Service) -> bool:
     is_rolling_out = is_updating(service) or is_paused(service)
     return is_rolling_out and not is_rolling_back(service) and service.canaries is None
-
-
-def _is_marked_away(node: Node) -> bool:
-    return node.is_silent or bool(node.status.restart_window)
 
 
 def _list_client_nodes(

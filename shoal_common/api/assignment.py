@@ -387,6 +387,12 @@ class RequestsEnded(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
     task_id: Id
 
 
+class Ping(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=24, tag_field="t"):
+    """Follows all earlier changes. The node sends it back at once, which shows that it has received them."""
+
+    sequence: int
+
+
 MaintenanceOrder = RebootOrder | UpgradeOrder
 RequestsMessage = AwaitRequests | RequestsEnded
 
@@ -402,6 +408,7 @@ ToNode = (
     | RebootOrder
     | UpgradeOrder
     | RequestsMessage
+    | Ping
 )
 
 
@@ -518,7 +525,7 @@ class DescriptionChanged(
     description: NodeDescription
 
 
-FromNode = Hello | NodeHeartbeat | Statuses | EndpointsApplied | DescriptionChanged | RequestsMessage
+FromNode = Hello | NodeHeartbeat | Statuses | EndpointsApplied | DescriptionChanged | RequestsMessage | Ping
 
 
 # -- Logs ----------------------------------------------------------------------------------------------------

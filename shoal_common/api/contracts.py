@@ -210,6 +210,11 @@ class ControlAPI(Protocol):
         """Return the latest reported CPU and memory usage."""
         ...
 
+    @allow(MANAGERS)
+    async def ping_nodes(self, caller: Caller, request: Ack) -> tuple[Id, ...]:
+        """Return the nodes that don't answer a ping, apart from those that are marked as away."""
+        ...
+
 
 class LargeCommands(Protocol):
     """Forwarded commands that exceed the message size limit, such as a deployment with large configs."""

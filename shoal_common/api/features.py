@@ -427,6 +427,10 @@ PAST_READINESS = Feature(17, "recording that a task was ready")
 REQUEST_DRAINING = Feature(17, "waiting for the open requests of a stopping task")
 """AssignedTask.request_timeout and RequestsMessage. Implicit: below this level, they are not sent."""
 
+# -- Level 18 ------------------------------------------------------------------------------------------------
+NODE_PINGS = Feature(18, "asking nodes whether they have received a change")
+"""Ping and ControlAPI.ping_nodes. Implicit: below this level, only the nodes' stored states are reported."""
+
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:
     """Return the error message for a node whose feature level is too low for it to be a manager."""

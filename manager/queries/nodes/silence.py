@@ -9,12 +9,18 @@ from contextlib import suppress
 from manager.store.snapshot import Snapshot
 from shoal_common.api.features import SILENT_NODES
 from shoal_common.api.node_timeouts import DEFAULT_DOWN_AFTER, parse_down_after
-from shoal_common.api.objects import Task
+from shoal_common.api.objects import Node, Task
+from shoal_common.api.states import NodeState
 
 
 def is_on_silent_node(snapshot: Snapshot, task: Task) -> bool:
     node = snapshot.nodes.get(task.node_id)
     return node is not None and node.is_silent
+
+
+def is_marked_away(node: Node) -> bool:
+    """Return True if the node is known to receive no changes: it is silent, down or restarting its daemon."""
+    return node.is_silent or node.status.state is NodeState.DOWN or bool(node.status.restart_window)
 
 
 def get_down_after(snapshot: Snapshot) -> float:

@@ -26,6 +26,7 @@ from shoal_common.api.assignment import (
     NodeHeartbeat,
     NodeUsage,
     OpenStreamRequest,
+    Ping,
     Statuses,
     StatusesAck,
     ToNode,
@@ -163,6 +164,13 @@ async def test_beats_keep_the_managers_rhythm(tmp_path: Path) -> None:
     async with play(tmp_path) as acted:
         await acted.pass_time(5)
         assert len(acted.manager.of(NodeHeartbeat)) == 6
+
+
+async def test_a_ping_is_sent_back_at_once(tmp_path: Path) -> None:
+    async with play(tmp_path) as acted:
+        acted.manager.says(Ping(sequence=7))
+        await acted.pass_time()
+        assert acted.manager.of(Ping) == [Ping(sequence=7)]
 
 
 async def test_what_is_in_use_goes_with_the_next_beat(tmp_path: Path) -> None:

@@ -98,6 +98,8 @@ class Manager:
     async def usage(self, caller: Caller, request: object) -> None:
         """Nobody asks."""
 
+    ping_nodes = usage
+
     async def exchange(self, caller: Caller, requests: AsyncIterator[Frame]) -> Ack:
         self.asked.append((_way(caller), caller.node_id))
         async for frame in requests:

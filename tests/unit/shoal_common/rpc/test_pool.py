@@ -67,6 +67,8 @@ class Control:
     async def usage(self, caller: Caller, _: object) -> None:
         """Nobody asks."""
 
+    ping_nodes = usage
+
 
 async def test_a_managers_own_node_comes_by_a_socket_of_the_host_as_long_as_that_is_there(
     tmp_path: Path,
