@@ -53,6 +53,8 @@ class ClientContext:
         self._host, self._tls, self._timeout = host, tls, timeout
         self._context, self._headers = context, headers
         self._client: Client | None = None
+        self.has_connected = False
+        """True once a client for the daemon has been created."""
         self._reported_warnings = set[str]()
         self.warnings: list[str] = []
         """The warnings so far, one line each."""
@@ -213,7 +215,9 @@ class ClientContext:
     def _create_client(self) -> Client:
         from shoal.client.connection.client import Client  # noqa: PLC0415 - lazy import for startup time
 
-        return Client(self.endpoint, timeout=self._timeout)
+        client = Client(self.endpoint, timeout=self._timeout)
+        self.has_connected = True
+        return client
 
     @cached_property
     def ping_headers(self) -> Mapping[str, str]:

@@ -76,21 +76,21 @@ def _remove_in_order(session: ClientContext, stack: str, services: Sequence[Json
     return all_removed
 
 
-def wait_for_stack_removal(session: ClientContext, stack: str) -> int:
+def wait_for_stack_removal(session: ClientContext, stack: str) -> None:
     """Wait until the stack's tasks have stopped, which frees their ports and volumes for the next deploy.
 
-    Doesn't wait for tasks on nodes that are down. Returns the number of such tasks.
+    Doesn't wait for tasks on nodes that are down.
     """
     ongoing = (
         f"Stack {stack} was removed, and its tasks are still stopping. To follow them, run "
         f"`{Suggestion('stack ps', stack)}`"
     )
-    return _wait_for_tasks(session, stack, ongoing, lambda _: True)
+    _wait_for_tasks(session, stack, ongoing, lambda _: True)
 
 
 def _wait_for_tasks(
     session: ClientContext, stack: str, ongoing: str, is_awaited: Callable[[Json], bool]
-) -> int:
+) -> None:
     client, filters = session.client, {"label": [f"{NAMESPACE_LABEL}={stack}"]}
     with Waiter(session, ongoing) as waiter:
         while True:
@@ -99,11 +99,11 @@ def _wait_for_tasks(
                 task for task in tasks if is_awaited(task) and _get_state(task) not in TERMINAL_STATES
             ]
             if not remaining:
-                return 0
+                return
             nodes = waiter.poll(lambda: client.list("/nodes"))
             down = {node["ID"] for node in nodes if _get_state(node) == "down"}
             if all(task.get("NodeID") in down for task in remaining):
-                return len(remaining)
+                return
             waiter.pause()
 
 

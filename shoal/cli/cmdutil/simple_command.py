@@ -39,6 +39,7 @@ def per_name_command(
     aliases: Sequence[str] = (),
     complete: str = "container",
     names: Names | None = None,
+    revokes: bool = False,
 ) -> Command:
     """Return a command that sends a request such as `POST /containers/{}/stop` for each name.
 
@@ -92,4 +93,5 @@ def per_name_command(
         aliases=aliases,
         complete=complete,
         names=names,
+        revokes=revokes,
     )

@@ -138,6 +138,7 @@ def _make_command_group(kind: str) -> CommandGroup:
                 arguments=f"{name} [{name}...]",
                 aliases=("remove",),
                 complete=kind,
+                revokes=True,
             ),
             # The Docker CLI has no `update` or `versions`, because its secrets are immutable.
             "update": LazyCommand(

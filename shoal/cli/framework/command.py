@@ -126,6 +126,7 @@ class Command:
         complete: str = "",
         hints: Mapping[str, str] | None = None,
         waits: Waits | None = None,
+        revokes: bool | str = False,
         scope: Scope | None = None,
         names: Names | None = None,
         usage_hint: str = "",
@@ -136,6 +137,9 @@ class Command:
         arguments form another command line. `complete` is the completion source for arguments. `hints` maps
         commonly tried but unsupported flags to suggestions, and `usage_hint` follows any other usage error.
         Both are templates for `fill_template`. `scope` defaults to that of the group.
+
+        `revokes` is True if the command can take access away, or names the flag with which it does. Such a
+        command, and one that `waits`, ends with a warning about the nodes that are unreachable.
         """
         self.name = name
         self.help = help
@@ -145,6 +149,7 @@ class Command:
         self.complete = complete
         self.handler = handler
         self.waits, self.scope, self.names, self.usage_hint = waits, scope, names, usage_hint
+        self.revokes = revokes
         self._interspersed = interspersed
         self._hints = hints or {}
         self._selects_project = any(flag.name in ("project-name", "compose-file") for flag in flags)
@@ -200,7 +205,14 @@ class Command:
             from shoal.client.waiting import WaitLimit  # noqa: PLC0415 - lazy import
 
             session.wait_limit = WaitLimit(flags.value(WAIT_TIMEOUT.name))
-        self.handler(session, parsed._replace(flags=flags))
+        revokes = flags.is_enabled(self.revokes) if isinstance(self.revokes, str) else self.revokes
+        if not (self.waits or revokes):
+            self.handler(session, parsed._replace(flags=flags))
+            return
+        from shoal.cli.unreachable_nodes import reporting_unreachable_nodes  # noqa: PLC0415 - lazy import
+
+        with reporting_unreachable_nodes(session):
+            self.handler(session, parsed._replace(flags=flags))
 
     def _suggest_flag(self, name: str) -> str:
         """Return a "did you mean" hint for a misspelled flag, or an empty string."""

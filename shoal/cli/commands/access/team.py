@@ -224,6 +224,7 @@ group = CommandGroup(
             help="Add a user or SSO group (group:GROUP) to a team, or change a member's role",
             arguments="TEAM USER",
             flags=(Flag("role", TEXT, "Team role: view, deploy, lead or admin", default='"view"'),),
+            revokes=True,
         ),
         "create": Command("create", _create, help="Create a team", arguments="TEAM", flags=CREATE_FLAGS),
         "inspect": Command(
@@ -235,13 +236,18 @@ group = CommandGroup(
         ),
         "ls": Command("ls", _ls, help="List teams", flags=(FORMAT, QUIET), aliases=("list",)),
         "remove": Command(
-            "remove", _remove_member, help="Remove a user or group from a team", arguments="TEAM USER"
+            "remove",
+            _remove_member,
+            help="Remove a user or group from a team",
+            arguments="TEAM USER",
+            revokes=True,
         ),
         "rm": Command(
             "rm",
             _rm,
             help="Remove one or more teams without removing their stacks",
             arguments="TEAM [TEAM...]",
+            revokes=True,
         ),
         "update": Command(
             "update",
@@ -249,6 +255,7 @@ group = CommandGroup(
             help="Update a team's stacks, quotas or alert receivers",
             arguments="TEAM",
             flags=UPDATE_FLAGS,
+            revokes=True,
         ),
     },
     help="Manage teams and their access to stacks",

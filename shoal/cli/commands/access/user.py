@@ -263,6 +263,7 @@ group = CommandGroup(
                 Flag("role", TEXT, "Role: view, deploy, lead or admin (admin does not require --team)"),
                 Flag("team", TEXT, "Add the user to this team first"),
             ),
+            revokes="role",
         ),
         "ls": Command("ls", _ls, help="List users", flags=(FORMAT, QUIET), aliases=("list",)),
         "password": Command(
@@ -270,6 +271,7 @@ group = CommandGroup(
             _set_password,
             help="Set a user's console password from a prompt or stdin",
             arguments="USER",
+            revokes=True,
         ),
         "revoke": per_name_command(
             "revoke",
@@ -277,6 +279,7 @@ group = CommandGroup(
             "Revoke one or more sessions, tokens or certificates",
             arguments="ID [ID...]",
             complete="",
+            revokes=True,
         ),
         "rm": per_name_command(
             "rm",
@@ -284,6 +287,7 @@ group = CommandGroup(
             "Remove users from all teams and revoke their credentials",
             arguments="USER [USER...]",
             complete="",
+            revokes=True,
         ),
         "token": Command(
             "token",
@@ -296,6 +300,7 @@ group = CommandGroup(
                 Flag("role", TEXT, "Team role: view, deploy, lead or admin (requires --team)"),
                 Flag("team", TEXT, "Add the user to this team first"),
             ),
+            revokes="role",
         ),
     },
     help="Manage users",

@@ -335,6 +335,7 @@ update = Command(
             "Send a test notification to each --notify receiver and print the responses",
         ),
     ),
+    revokes=True,
     scope="cluster",
 )
 join_token = Command(
@@ -347,6 +348,7 @@ join_token = Command(
         Flag("rotate", SWITCH, "Generate a new token and invalidate the old one"),
     ),
     complete="worker|manager",
+    revokes="rotate",
     scope="cluster",
 )
 unlock_key = Command(
@@ -357,6 +359,7 @@ unlock_key = Command(
         Flag("quiet", SWITCH, "Print only the key", short="q"),
         Flag("rotate", SWITCH, "Generate a new key and invalidate the old one"),
     ),
+    revokes="rotate",
     scope="cluster",
 )
 unlock = Command("unlock", _unlock, help="Unlock this manager", scope="host")

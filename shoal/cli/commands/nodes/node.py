@@ -424,6 +424,7 @@ rm = Command(
     flags=(Flag("force", SWITCH, "Remove the node even if it is not down", short="f"),),
     aliases=("remove",),
     complete="node",
+    revokes=True,
 )
 update = Command(
     "update",
@@ -477,6 +478,7 @@ demote = Command(
     help="Demote one or more managers to workers",
     arguments="NODE [NODE...]",
     complete="node",
+    revokes=True,
 )
 
 group = CommandGroup(

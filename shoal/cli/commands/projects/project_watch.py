@@ -12,6 +12,7 @@ from shoal.cli.project.failures import ServicesNotRunning
 from shoal.cli.project.watch_session import create_project_watcher
 from shoal.cli.prompts import YES
 from shoal.cli.session import Session
+from shoal.cli.unreachable_nodes import warn_unreachable_nodes
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, Flag, ParsedArguments
 from shoal.deploy.deployed import check_manager, fetch_deployed_project
@@ -40,6 +41,7 @@ def _watch(session: Session, parsed: ParsedArguments) -> None:
             up.up.handler(session, ParsedArguments(flags.with_value("detach", True), parsed.args))
         except ServicesNotRunning as error:
             session.warn(error.cause)  # the next edit may fix it
+        warn_unreachable_nodes(session)
     try:
         watcher.run(Event())
     except KeyboardInterrupt:

@@ -39,6 +39,7 @@ from shoal.cli.project.identity import confirm_same_project
 from shoal.cli.project.logs import LogOptions
 from shoal.cli.prompts import YES
 from shoal.cli.session import Session
+from shoal.cli.unreachable_nodes import warn_unreachable_nodes
 from shoal.client.connection.client import Json
 from shoal.client.errors import CliError, SilentExit
 from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArguments
@@ -153,6 +154,8 @@ def _build_and_deploy(session: Session, parsed: ParsedArguments, holds: Holds) -
                 raise
             session.warn(error.cause)  # the next edit may fix it
     holds.close()  # the revision protects the images from here on
+    if is_attached:  # the command may not end for hours
+        warn_unreachable_nodes(session)
     if is_attached and flags.is_enabled("watch"):
         from shoal.cli.project import watch_session  # noqa: PLC0415 - only needed for --watch
 

@@ -13,4 +13,5 @@ rm = per_name_command(
     aliases=("remove",),
     complete="service",
     names=Names("service", "advise"),
+    revokes=True,
 )

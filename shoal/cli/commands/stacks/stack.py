@@ -117,11 +117,8 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
             session.warn(f"Nothing found in stack: {name}")
         elif not removed:
             errors.append(f"Failed to remove some resources from stack: {name}")
-        elif not parsed.flags.is_enabled("detach") and (remaining := wait_for_stack_removal(session, name)):
-            session.warn(
-                f"{remaining} of the stack's tasks may still be running on nodes that are down, and will be "
-                "stopped when those nodes reconnect"
-            )
+        elif not parsed.flags.is_enabled("detach"):
+            wait_for_stack_removal(session, name)
     if errors:
         raise CliError("\n".join(errors))
 

@@ -304,6 +304,7 @@ def answer(method: str, path: str) -> Any:
             "pinned": {"Image": EVIL, "Platforms": []},
             "drain": DRAIN,
             "evictions": [],
+            "unreachable-nodes": [{"ID": "id1", "Name": EVIL}],
             "reboot": REBOOT,
             "upgrade": UPGRADE,
             "cancel": {"Warnings": [EVIL]},

@@ -163,6 +163,7 @@ class Removing:
 
 def test_the_end_of_a_stack_is_not_waited_for_on_nodes_that_are_down() -> None:
     """It would take them a day, or for ever."""
-    for nodes, left in ((("one", "one"), 0), (("one", "dead", "one"), 1), ((), 0)):
+    for nodes, left in ((("one", "one"), []), (("one", "dead", "one"), ["dead"]), ((), [])):
         swarm = Removing(*nodes)
-        assert wait_for_stack_removal(cast("Session", swarm), "shop") == left
+        wait_for_stack_removal(cast("Session", swarm), "shop")
+        assert swarm.nodes == left

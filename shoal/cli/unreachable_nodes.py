@@ -1,0 +1,70 @@
+"""The warning about unreachable nodes that ends every command that waits or revokes access.
+
+A node that is cut off keeps serving what it last received, and no wait counts a node that is down. The
+warning doesn't depend on what the command changed, because almost any change can concern any node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from shoal.client.connection.client import Client, get_or_none
+from shoal.client.context import ClientContext
+from shoal.client.errors import ApiError, CliError, DaemonUnavailable, UsageError
+from shoal.client.util.names import natural_sort_key
+from shoal_common.api.states import NODE_LEFT_MESSAGE
+from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.humanize import join_names
+
+_NO_CLUSTER = ("not_in_swarm", "not_a_manager")
+
+
+@contextmanager
+def reporting_unreachable_nodes(context: ClientContext) -> Iterator[None]:
+    """Warn after the block, also if it fails, unless that was because its request was not accepted."""
+    try:
+        yield
+    except (UsageError, ApiError, DaemonUnavailable):
+        raise
+    except CliError:
+        warn_unreachable_nodes(context)
+        raise
+    warn_unreachable_nodes(context)
+
+
+def warn_unreachable_nodes(context: ClientContext) -> None:
+    """Name the nodes that can't have received the changes so far. Never raises CliError."""
+    if not context.has_connected:  # the command worked on other hosts, if at all
+        return
+    try:
+        names = _fetch_names(context.client)
+    except CliError as error:
+        # The command may have ended the user's own access, or the node's role.
+        if not (isinstance(error, ApiError) and (error.status < 500 or error.error_code in _NO_CLUSTER)):
+            context.warn(f"WARNING: could not check whether all nodes are reachable: {error.cause}")
+        return
+    listed = escape_control_chars(join_names(sorted(names, key=natural_sort_key)))
+    if len(names) == 1:
+        context.warn(
+            f"WARNING: could not reach node {listed}. It keeps its previous tasks, routes and credentials "
+            "until it reconnects"
+        )
+    elif names:
+        context.warn(
+            f"WARNING: could not reach nodes {listed}. They keep their previous tasks, routes and "
+            "credentials until they reconnect"
+        )
+
+
+def _fetch_names(client: Client) -> list[str]:
+    # An older daemon lacks the route, and denies a team member every route that it doesn't know.
+    nodes = get_or_none(client, "/shoal/unreachable-nodes", not_found_statuses=(403, 404))
+    if nodes is not None:
+        return [node["Name"] for node in nodes]
+    return [
+        node["Description"].get("Hostname") or node["ID"]
+        for node in client.list("/nodes")
+        if node["Status"]["State"] in ("down", "disconnected")
+        and node["Status"].get("Message") != NODE_LEFT_MESSAGE
+    ]
