@@ -15,6 +15,7 @@ from shoal_common.api.errors import NoLeader
 from testkit.daemon_routes import daemon_routes
 from testkit.sign_in_rig import sign_in_rig
 from tests.unit.node_agent.docker_api.teams.access_rig import SHOP, USERS, User, access_rig, update
+from tests.unit.shoal.console.auth.test_forward_auth import WIKI, guarded
 
 ADMIN, MEMBER, STRANGER = User("boss", SHOP, TeamRole.ADMIN), USERS[1], User("stranger", SHOP, None)
 CAUSE = "cannot reach m1 (192.0.2.1:2377)"
@@ -117,3 +118,15 @@ async def test_stream_ends_when_the_leader_does_not_answer(tmp_path):
     async with open_stream(tmp_path) as (swarm, ends_within):
         swarm.read = asyncio.Event().wait
         assert await ends_within(ACCESS_RECHECK_TIMEOUT + ACCESS_RECHECK_INTERVAL)
+
+
+async def test_sites_keep_admitting_their_signed_in_users(tmp_path):
+    async with sign_in_rig(tmp_path, guarded("wiki", WIKI), ann=TeamRole.VIEW) as rig:
+        token = (await rig.sign_in("ann")).body["Token"]
+        body = {"Host": WIKI, "Browser": hash_token("nonce")}
+        ticket = (await rig.ask("POST", "/shoal/session/ticket", body, token=token)).body
+        body = {"Host": WIKI, "Browser": "nonce", **ticket}
+        site_pass = (await rig.ask("POST", "/shoal/sign-in/application/ticket", body)).body["Pass"]
+        lose_leader(rig.swarm)
+        response = await rig.ask("POST", "/shoal/sign-in/application", {"Host": WIKI, "Shown": site_pass})
+        assert (response.status, response.body["Person"]) == (200, "ann")
