@@ -171,7 +171,9 @@ def get_service_progress(
         steps=min(len(updated), desired) + min(len(healthy), desired) + _count_hook_steps(snapshot, service),
         min_uptime=max((_get_min_uptime(snapshot, replica) for replica in healthy), default=0.0),
         is_down=desired > 0 and not (is_job or healthy or any(map(_may_be_serving, replicas))),
-        has_reserve=any(task.is_reserve for replica in replicas for task in replica.others),
+        has_reserve=any(
+            task.is_reserve and not task.state.is_terminal for replica in replicas for task in replica.others
+        ),
         old_serving=sum(task.is_desired and task.is_ready for replica in replicas for task in replica.others),
         skipped=skipped,
         tasks=tuple(replica.current[-1] for replica in replicas if replica.current),

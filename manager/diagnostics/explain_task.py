@@ -17,6 +17,7 @@ from manager.orchestrator.dependencies import creation_order, get_wait_reason
 from manager.orchestrator.drift import is_node_down
 from manager.orchestrator.handover import explain_engine_wait
 from manager.orchestrator.working_version import has_left_port_unserved, has_quit
+from manager.queries.availability.reserves import NEVER_RESTARTED, has_exited
 from manager.queries.storage.volumes import format_node_name, is_same_host
 from manager.scheduler.explain import lacks_generic_resources
 from manager.scheduler.volume_affinity import VolumeAffinityResolver, format_primary_node
@@ -40,6 +41,8 @@ def iter_task_reasons(snapshot: Snapshot, task: Task) -> Iterator[str]:
         yield describe_task_exit(snapshot, task)
         # Report the next retry, or why the task will not be replaced.
         restart_note = _describe_next_retry(task) or explain_no_restart(snapshot, task)
+        if (task.is_reserve or task.was_reserve) and has_exited(task):
+            restart_note = NEVER_RESTARTED
         if restart_note:
             yield restart_note
         if fix := suggest_pull_fix(snapshot, task):

@@ -2,7 +2,13 @@
 
 The slots stop old tasks as usual, and the stop of the last one is postponed, so a reserve needs no more room
 than its update did. The scheduler ends it for a task that needs that room. A new leader restarts its minute.
+
+An old version that starts can restore its schema, and so delete the release's data. A reserve that exits is
+therefore never restarted. It stays the service's reserve, which the judge counts as unready. One that its
+node ends is replaced only in a hold.
 """
+
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -21,9 +27,9 @@ from manager.orchestrator.working_version import (
     is_working,
     takes_traffic,
 )
-from manager.queries.availability.reserves import can_be_reserve, find_reserve, has_serving_task
+from manager.queries.availability.reserves import can_be_reserve, find_reserve, has_exited, has_serving_task
 from manager.queries.availability.serving import is_serving
-from manager.queries.services.rollback_decisions import get_decision
+from manager.queries.services.rollback_decisions import get_decision, get_hold
 from manager.queries.services.stopped import is_stopped
 from manager.queries.services.template_equivalence import are_equivalent_templates
 from manager.store.indexes import slot_of
@@ -32,9 +38,14 @@ from manager.web.version_rules import needs_own_routes
 from shoal_common.api.changes import Expect, Put, TaskChange
 from shoal_common.api.features import RESERVES
 from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.services.exit_reasons import ENDED_BY_OPERATOR
 from shoal_common.api.states import Kind, TaskState
 
+BackendCheck = Callable[[Snapshot, Service], bool]
+
 _RECHECK_INTERVAL = 1.0
+_BACKEND_START_PERIOD = 10.0
+"""Seconds that a database without a health check may need before it accepts connections."""
 
 
 # -- beginning -----------------------------------------------------------------------------------------------
@@ -110,11 +121,13 @@ def _may_stay(snapshot: Snapshot, service: Service, task: Task) -> bool:
 
 
 # -- ending --------------------------------------------------------------------------------------------------
-def plan(service: Service, context: ReconcileContext, *, is_on_probation: bool) -> bool:
+def plan(
+    service: Service, context: ReconcileContext, has_unready_backend: BackendCheck, *, is_on_probation: bool
+) -> bool:
     """Advance the service's reserve. Return True if that changed a task, so that the slots must wait."""
     checkpoint = len(context.changes)
     if reserve := find_reserve(context.snapshot, service.id):
-        _reconcile(reserve, service, context, is_on_probation=is_on_probation)
+        _reconcile(reserve, service, context, has_unready_backend, is_on_probation=is_on_probation)
     elif (decision := get_decision(service)) and context.snapshot.feature_level >= RESERVES.level:
         # Shoal 1.3.0 started a task of the previous version beside a failing release.
         task = context.snapshot.tasks.get(decision.task_id)
@@ -132,32 +145,37 @@ def plan(service: Service, context: ReconcileContext, *, is_on_probation: bool) 
     return True
 
 
-def _reconcile(reserve: Task, service: Service, context: ReconcileContext, *, is_on_probation: bool) -> None:
+def _reconcile(
+    reserve: Task,
+    service: Service,
+    context: ReconcileContext,
+    has_unready_backend: BackendCheck,
+    *,
+    is_on_probation: bool,
+) -> None:
     snapshot, now = context.snapshot, context.timestamp.monotonic
     since = context.volatile.reserves.setdefault(reserve.id, now)
     # An inherited reserve is no way back for the next release if the version in between works.
     previous = find_previous_version(snapshot, service)
     is_way_back = previous is None or has_equivalent_template(snapshot, reserve, previous)
-    is_failing = not _has_working_task(snapshot, service) or (is_way_back and is_paused(service))
+    is_held, is_current = is_way_back and get_hold(service), context.is_up_to_date(reserve, service)
     is_on_probation = is_way_back and (is_updating(service) or is_on_probation)
-    if not _may_stay(snapshot, service, reserve) or is_task_unschedulable(reserve):
+    has_ended = reserve.state.is_terminal
+    is_lost = not has_exited(reserve) and (has_ended or context.get_eviction_reason(reserve, service))
+    if (
+        not _may_stay(snapshot, service, reserve)
+        or is_task_unschedulable(reserve)
+        or reserve.end_cause == ENDED_BY_OPERATOR
+        or (has_ended and (is_current or not is_way_back))
+        or (not is_held and (is_lost or reserve.state < TaskState.STARTING))
+    ):
         context.set_desired_state(reserve, TaskState.SHUTDOWN)
-    elif reserve.state.is_terminal and is_on_probation and not is_failing:
-        # An old version that starts beside a working release can restore its schema, and so delete data.
-        context.requeue_at(now + _RECHECK_INTERVAL, service.id)
-    elif reserve.state.is_terminal or context.get_eviction_reason(reserve, service) is not None:
-        due_at = since + min(2**reserve.restarts - 1, PROBATION_PERIOD)
-        is_restarted = reserve.state.is_terminal and is_failing
-        if is_restarted and now < due_at:
-            context.requeue_at(due_at, service.id)
-            return
-        context.set_desired_state(reserve, TaskState.SHUTDOWN)
-        if is_failing:
-            _restart(reserve, service, context)
-    elif context.is_up_to_date(reserve, service) and service.canaries is None:
+    elif is_lost:
+        _replace(reserve, service, context, has_unready_backend)
+    elif is_current and service.canaries is None:
         context.changes.append(Expect(kind=Kind.TASK, id=reserve.id, base=reserve.version))
         context.changes.append(TaskChange(id=reserve.id, desired_state=TaskState.RUNNING))
-    elif is_failing:
+    elif (is_way_back and is_paused(service)) or not (has_ended or _has_working_task(snapshot, service)):
         pass
     elif now < since + PROBATION_PERIOD or is_on_probation:
         context.requeue_at(max(since + PROBATION_PERIOD, now + _RECHECK_INTERVAL), service.id)
@@ -170,13 +188,25 @@ def _has_working_task(snapshot: Snapshot, service: Service) -> bool:
     return has_serving_task(snapshot, service) and any(is_working(snapshot, task) for task in ready)
 
 
-def _restart(reserve: Task, service: Service, context: ReconcileContext) -> None:
-    version = with_template(context.snapshot, service, reserve.template_version)
-    if version is None or is_task_final(reserve, context) or context.is_up_to_date(reserve, service):
+def _replace(
+    reserve: Task, service: Service, context: ReconcileContext, has_unready_backend: BackendCheck
+) -> None:
+    """Replace a lost reserve. It gets one start, so it waits for a database that was lost with it."""
+    snapshot, now = context.snapshot, context.timestamp.monotonic
+    lost_at, down_at = context.volatile.lost_reserves.get(reserve.id, (now, now))
+    if has_unready_backend(snapshot, service):
+        down_at = now
+    context.volatile.lost_reserves[reserve.id] = lost_at, down_at
+    if now < min(down_at + _BACKEND_START_PERIOD, lost_at + PROBATION_PERIOD):
+        context.requeue_at(now + _RECHECK_INTERVAL, service.id)
+        return
+    context.set_desired_state(reserve, TaskState.SHUTDOWN)
+    version = with_template(snapshot, service, reserve.template_version)
+    if version is None or is_task_final(reserve, context):
         return
     if not reserve.slot and context.get_eviction_reason(reserve, service) is not None:
         return  # a global task can't move
-    if context.create_task(version, slot_of(reserve), TaskState.RUNNING, restarts=reserve.restarts + 1):
+    if context.create_task(version, slot_of(reserve), TaskState.RUNNING, restarts=reserve.restarts):
         created = context.changes.pop()
         assert isinstance(created, Put)
         context.changes.append(

@@ -16,6 +16,7 @@ from tests.sim import services
 from tests.sim.operations import EXEMPT_COMMANDS
 from tests.sim.script import THEMES, Script, Step, generate_script
 from tests.sim.shrink import shrink
+from tests.sim.simulation import simulate
 from tests.sim.steps import STEP_TYPES
 
 
@@ -151,6 +152,13 @@ def test_short_pauses_and_link_cuts_replace_nothing():
 @pytest.mark.soak
 def test_reserves_end_after_faults_and_further_updates():
     assert "reserves" in run("--theme=serving", "--seeds=8")
+
+
+@pytest.mark.slow
+def test_only_a_hold_replaces_a_reserve_and_none_that_has_exited():
+    script = Script.parse((Path(__file__).with_name("scripts") / "exited-reserve-restarts.txt").read_text())
+    counts = simulate(script).counts
+    assert (counts["reserves that were replaced"], counts["reserves that exited"]) == (1, 2)
 
 
 @pytest.mark.slow

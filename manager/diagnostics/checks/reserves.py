@@ -1,13 +1,15 @@
-"""Reports each reserve: as a note while it stands by, and as a problem while it answers. No I/O."""
+"""Reports each reserve: as a note while it stands by or has exited, and as a problem while it answers. No I/O."""
 
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 
 from manager.diagnostics.checks.deployments import suggest_why
+from manager.diagnostics.explain_task import describe_task_exit
 from manager.diagnostics.problem import Problem
-from manager.queries.availability.reserves import find_reserve, is_answering
+from manager.queries.availability.reserves import NEVER_RESTARTED, find_reserve, has_exited, is_answering
 from manager.store.snapshot import Snapshot
+from shoal_common.api.services.rollback_decisions import RESERVE_HINT
 from shoal_common.api.states import Kind, TaskState
 
 _ANSWERING = "the previous version's reserve task is answering"
@@ -17,7 +19,7 @@ def add_reserves(snapshot: Snapshot, findings: Sequence[Problem]) -> list[Proble
     """Return the findings with the reserves. A problem that the service already has remains its only one."""
     result = [*findings]
     reserves = filter(None, (find_reserve(snapshot, key) for key in sorted(snapshot.services)))
-    for reserve in (task for task in reserves if task.state is TaskState.RUNNING):
+    for reserve in (task for task in reserves if task.state is TaskState.RUNNING or has_exited(task)):
         name = snapshot.services[reserve.service_id].spec.name
         note = Problem(
             type_key="reserve",
@@ -25,11 +27,15 @@ def add_reserves(snapshot: Snapshot, findings: Sequence[Problem]) -> list[Proble
             ids=(reserve.service_id,),
             title=f"{name} keeps an old task in reserve on {snapshot.hostname_of(reserve.node_id)}",
             reason="it answers only if no new task can, and stops once the release has worked for a minute",
+            context=RESERVE_HINT,
             is_note=True,
             details={"service": name},
         )
         known = next((item for item in result if reserve.service_id in item.ids and not item.is_note), None)
-        if not is_answering(snapshot, reserve):
+        if has_exited(reserve):
+            title, reason = f"The reserve of {name} has exited", describe_task_exit(snapshot, reserve)
+            result.append(replace(note, title=title, reason=reason, context=NEVER_RESTARTED))
+        elif not is_answering(snapshot, reserve):
             result.append(note)
         elif known is not None:
             result[result.index(known)] = replace(

@@ -1,6 +1,7 @@
 """The one judge of releases, for services and stacks. Pure.
 
-- A release fails if it doesn't start, or if it fails its `probation`.
+- A release fails if it doesn't start, or if it fails its `probation`. Beside an unready reserve, that takes
+  five minutes of failures.
 - One that never became ready is canceled by its failure action, as in Swarm. Any other is undone if the user
   asked for that, or if its reserve works and nothing else has changed.
 - Otherwise it is *held*: its update pauses, and what serves keeps serving. The probation goes on, so a hold
@@ -25,6 +26,7 @@ from manager.orchestrator.releases.probation import (
     Probation,
     Release,
     observe,
+    observe_shared_failure,
 )
 from manager.orchestrator.releases.rollback import (
     can_roll_back,
@@ -151,6 +153,9 @@ class Judge:
 
     def _find_doubt(self, service: Service, since: int, *, is_down: bool) -> str:
         """Return why a rollback that nobody asked for could make things worse, or ""."""
+        has_flag = _has_flag(find_open_revision(self._snapshot, service))
+        if self._has_failing_reserve(service) and not has_flag:
+            return "the previous version has failed too"
         if is_rollback_requested(self._snapshot, service):
             return ""
         if find_reserve(self._snapshot, service.id) is None:
@@ -181,12 +186,8 @@ class Judge:
         return self._excuses[key]
 
     def _has_failing_reserve(self, service: Service) -> bool:
-        """A reserve that has just been restarted may merely be between two crashes."""
-        if (reserve := find_reserve(self._snapshot, service.id)) is None:
-            return False
-        uptime = abs(self._context.timestamp.wall - reserve.state_since) / SECOND
-        is_restart = reserve.restarts > 0 and reserve.created_at > service.update_started_at
-        return not reserve.is_ready or (is_restart and uptime < PROBATION_PERIOD)
+        reserve = find_reserve(self._snapshot, service.id)
+        return reserve is not None and not reserve.is_ready
 
     def _has_heartbeats(self, service: Service, since: float, *known: Id) -> bool:
         """Return False while a node may be lost. An application notices that before the managers do."""
@@ -201,6 +202,8 @@ class Judge:
             return False
         release = self._describe_release(service, revision, is_own=is_own)
         failure = observe(self._snapshot, service, release, probation, self._now)
+        if self._has_failing_reserve(service):
+            failure = observe_shared_failure(probation, self._context.timestamp) or failure
         if probation.trouble_since is not None:
             probation.first_failed_at = probation.first_failed_at or self._context.timestamp.wall
         if probation.ends_at <= self._now:
@@ -242,7 +245,8 @@ class Judge:
         status, now, probations = service.update_status, self._now, self.state.probations
         is_live = revision and self._snapshot.deployments[revision.id].state is DeploymentState.SUCCESSFUL
         probation = probations.pop(service.id, None)
-        if not is_live and not (is_own and (probation or self._is_recent(status))):
+        has_failing_reserve = self._has_failing_reserve(service)
+        if not is_live and not (is_own and (probation or has_failing_reserve or self._is_recent(status))):
             return None
         if probation is None or probation.template_version != service.template_version:
             probation = Probation(
@@ -250,12 +254,12 @@ class Judge:
             )
             # An earlier leader may have been about to reach a verdict.
             probation.is_over = not (
-                self._is_recent(status, PROBATION_PERIOD) or has_failed_early(self._snapshot, service)
+                has_failing_reserve
+                or self._is_recent(status, PROBATION_PERIOD)
+                or has_failed_early(self._snapshot, service)
             )
         # The minute begins once the update has completed, and the revision's slowest service is healthy.
         is_starting = is_own and status is not None and status.state is UpdateState.UPDATING
-        if probation.first_failed_at and self._has_failing_reserve(service):
-            is_starting = False  # such an update may never complete, and must still be held in the end
         if revision is not None and is_live and probation.revision_version != revision.version:
             probation.revision_version, probation.verdict, is_starting = revision.version, None, True
         if is_starting:
@@ -296,18 +300,6 @@ class Judge:
             decision = replace(held, outcome=RollbackOutcome.RECOVERED)
             self._context.put_service(replace(service, update_status=status, rollback_decision=decision))
             del self.state.probations[service.id]
-            return True
-        has_flag = _has_flag(find_open_revision(self._snapshot, service))
-        is_failing = self._now - probation.last_incident_at < PROBATION_PERIOD
-        if is_own and is_failing and self._has_failing_reserve(service) and not has_flag:
-            # A release that never recovers must not become a rollback target, even if it stays.
-            failure, reason = (
-                UpdateFailure(ProgressCode.TASK_UNHEALTHY),
-                "because it kept failing on probation",
-            )
-            self._context.put_service(
-                hold(service, failure, reason, "the previous version fails too", self._context)
-            )
             return True
         self.state.probations[service.id] = Probation(
             started_at=probation.started_at,

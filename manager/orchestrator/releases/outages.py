@@ -38,6 +38,20 @@ def list_needed_nodes(snapshot: Snapshot, service: Service) -> set[Id]:
     return {task.node_id for task in tasks if is_serving(snapshot, task)}
 
 
+def has_unready_backend(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if a dependency or a database that the service may need should serve, but doesn't."""
+    backends = (
+        [*snapshot.select_tasks(other.id, lambda task: task.is_desired)]
+        for other in _list_needed(snapshot, service)
+        if _is_backend(snapshot, other, service)
+    )
+    return any(tasks and not any(is_serving(snapshot, task) for task in tasks) for tasks in backends)
+
+
+def _is_backend(snapshot: Snapshot, other: Service, service: Service) -> bool:
+    return has_data(snapshot, other) or other.spec.name in find_all_dependencies(snapshot, service)
+
+
 def has_data(snapshot: Snapshot, service: Service) -> bool:
     template = snapshot.templates.get((service.id, service.template_version))
     return template is not None and (template.stateful or has_writable_mounts(template))
@@ -78,8 +92,7 @@ def _went_down(snapshot: Snapshot, other: Service, service: Service, since: int)
         return False  # it has done its work
     if has_crashed(snapshot, last) or last.was_rejected or (last.is_desired and not last.state.is_terminal):
         # It may have the release's faulty code, or be a proxy that fails because the release does.
-        is_backend = has_data(snapshot, other) or other.spec.name in find_all_dependencies(snapshot, service)
-        if not (is_left_alone and is_backend):
+        if not (is_left_alone and _is_backend(snapshot, other, service)):
             return False
     elif not is_left_alone and not tasks[-1].is_desired:
         return False  # the revision stopped it

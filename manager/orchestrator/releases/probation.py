@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from manager.orchestrator.dependencies import creation_order
 from manager.orchestrator.drift import has_equivalent_template, is_task_unreachable, make_up_to_date_predicate
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_paused
+from manager.orchestrator.volatile_state import ClockReading
 from manager.orchestrator.working_version import (
     PROBATION_PERIOD,
     describe_exit,
@@ -25,6 +26,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.exit_reasons import PROCESS_EXITED
 from shoal_common.api.services.progress import ProgressCode
+from shoal_common.api.specs import SECOND
 from shoal_common.api.states import TaskState
 from shoal_common.api.update_codes import UpdateCode
 
@@ -75,6 +77,8 @@ class Probation(Struct, kw_only=True):
     first_failed_at: int = 0
     """Wall-clock time of the first incident."""
     trouble_since: float | None = None
+    shared_failures: tuple[float, float] | None = None
+    """The first and the last of the incidents beside an unready reserve, if none was a minute apart."""
     restarts: dict[Slot, int] = {}
     """The restart count of each slot that has a task of the release."""
     crashes: dict[Slot, list[float]] = {}
@@ -108,7 +112,8 @@ class Probation(Struct, kw_only=True):
         """Return when to observe the service again, even if none of its tasks changes."""
         if self.unobserved:
             return now + SCAN_INTERVAL
-        return self.ends_at if self.trouble_since is None else now + RECHECK_INTERVAL
+        is_quiet = self.trouble_since is None and not (self.shared_failures and self.suspects)
+        return self.ends_at if is_quiet else now + RECHECK_INTERVAL
 
 
 def observe(
@@ -147,6 +152,33 @@ def observe(
         if probation.is_partial
         else _select_failure(snapshot, service, unready, release, probation, now=now)
     )
+
+
+def observe_shared_failure(probation: Probation, timestamp: ClockReading) -> Failure | None:
+    """Record an observation beside an unready reserve. Return a failure once incidents have gone on too long.
+
+    No single incident counts then, so the probation lasts until that failure, or until a minute without one.
+    """
+    now = probation.started_at = timestamp.monotonic
+    if probation.trouble_since is None and (probation.serving or not probation.suspects):
+        return None
+    first, last = probation.shared_failures or (now, now)
+    first = first if now - last <= PROBATION_PERIOD else now
+    probation.shared_failures, probation.last_incident_at = (first, now), now
+    latest = (tasks[-1] for tasks in probation.suspects.values())
+    if now - first < MAX_PROBATION or all(_is_untried_restart(task, timestamp.wall) for task in latest):
+        return None
+    tasks = [task for slot in sorted(probation.suspects) for task in probation.suspects[slot]]
+    error = next(filter(None, map(describe_exit, reversed(tasks))), "")
+    message = ": ".join(filter(None, ("after the rollout, it kept failing for five minutes", error)))
+    return Failure(ProgressCode.TASK_UNHEALTHY, message, since=first)
+
+
+def _is_untried_restart(task: Task, now: int) -> bool:
+    """Return True if the task may yet show that the cause of the crashes ended during its restart delay."""
+    if not task.restarts or task.state.is_terminal or task.was_ready:
+        return False
+    return task.state < TaskState.RUNNING or abs(now - task.state_since) < CONFIRMATION_PERIOD * SECOND
 
 
 def _select_failure(

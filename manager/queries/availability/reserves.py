@@ -16,10 +16,18 @@ from shoal_common.api.objects import Service, Task, Template
 from shoal_common.api.specs import Resources
 from shoal_common.api.states import NodeState, UpdateState
 
+NEVER_RESTARTED = "a reserve is never restarted, because starting the previous version could change the data"
+
 
 def find_reserve(snapshot: Snapshot, service_id: Id) -> Task | None:
-    """Return the service's reserve, which may be unready or waiting for its restart."""
+    """Return the service's reserve, which may be unready or have ended."""
     return next(snapshot.select_tasks(service_id, lambda task: task.is_reserve), None)
+
+
+def has_exited(reserve: Task) -> bool:
+    """Return True if the task's process has ended, and nothing shows that its node or a user caused that."""
+    is_explained = reserve.was_interrupted or reserve.was_stopped_by_operator or reserve.never_ran
+    return bool(reserve.end_cause) and not is_explained
 
 
 def can_be_reserve(snapshot: Snapshot, service: Service, task: Task) -> bool:
@@ -50,7 +58,9 @@ def may_fall_back(snapshot: Snapshot, service: Service, task: Task) -> bool:
     status = service.update_status
     if task.template_version != service.template_version or status is None:
         return False
-    return find_reserve(snapshot, service.id) is not None or (
+    if reserve := find_reserve(snapshot, service.id):
+        return not has_exited(reserve)
+    return (
         status.state is UpdateState.UPDATING
         and get_update_config(service).failure_action not in ("pause", "continue")
         and _allows_reserve(snapshot, service, task)

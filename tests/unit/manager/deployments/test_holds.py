@@ -45,6 +45,7 @@ from tests.unit.manager.deployments.test_late_rollback import (
     release,
     web,
 )
+from tests.unit.manager.deployments.test_reserves import end_reserve, list_running
 
 pytestmark = pytest.mark.slow
 JOB = ServiceMode(replicated_job=ReplicatedJobMode())
@@ -74,6 +75,7 @@ async def end_outage(rig):
     [
         *product(SERVICES, ["unready", "crash-1"], [45]),
         *product(["project"], ["crash-1", "crash-15"], [42, 100]),
+        *product(["project", "stack"], ["crash-1"], [250]),
     ],
     ids=str,
 )
@@ -95,12 +97,51 @@ async def test_outage_that_both_versions_share_leaves_the_release(rig, case):
 async def test_faulty_release_is_rolled_back_after_an_outage_that_both_versions_shared(rig):
     await release(rig, "project", "crash-12")
     await sleep(10)
-    rig.outage = "crash-1"
+    rig.outage = "unready"
     await sleep(50)
     assert rig.image("web") == "crash-12"
-    rig.outage = ""
+    await end_outage(rig)
     await sleep(180)
     assert rig.image("web") == "v1"
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        *product(["project", "service", "revision"], ["crash-15", "close-15"], [{}]),
+        ("revision", "crash-50", {"update_config": START_FIRST}),
+        ("revision", "crash-15", {"restart": ONE_SHOT}),
+        ("project", "crash-15", {"update_config": replace(ROLLS_BACK, monitor=600 * SECOND)}),
+    ],
+    ids=str,
+)
+@with_rig
+async def test_five_minutes_of_failures_beside_an_exited_reserve_fail_the_release(rig, case):
+    entry_point, image, fields = case
+    await release(rig, entry_point, image, **fields)
+    await sleep(10)
+    await end_reserve(rig, "crash")
+    await sleep(295)
+    assert (rig.image("web"), get_hold(rig.get("web"))) == (image, None)
+    await sleep(120)
+    assert entry_point == "service" or rig.states[1] == "failed"
+    if entry_point == "revision":
+        assert rig.serving("web") == ["v1"]
+    else:
+        assert get_hold(rig.get("web"))
+        assert "v1" not in list_running(rig)
+
+
+@pytest.mark.parametrize("case", ["project", "service"])
+@with_rig
+async def test_new_leader_goes_on_judging_a_release_beside_an_exited_reserve(rig, case):
+    await release(rig, case, "crash-30")
+    await sleep(10)
+    await end_reserve(rig, "crash")
+    await sleep(310)
+    await rig.change_leader()
+    await sleep(370)
+    assert get_hold(rig.get("web"))
 
 
 @with_rig

@@ -5,19 +5,23 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
+from manager.diagnostics.explain_service import explain_task_state
 from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.service_endpoints import task_to_backend
-from manager.queries.availability.reserves import find_reserve
+from manager.queries.availability.reserves import NEVER_RESTARTED, find_reserve
+from manager.queries.services.rollback_decisions import get_hold
 from manager.web.traffic import TrafficHistory
 from node_agent.docker_api.passthrough.remote_containers import list_named_tasks
 from node_agent.docker_api.resources.task_views import task_to_json
 from node_agent.docker_api.resources.views import service_status_to_json
 from shoal_common.api.changes import Put, TaskChange
-from shoal_common.api.commands import CreateNetwork, CreateSecret
+from shoal_common.api.commands import CreateNetwork, CreateSecret, RollbackStack
 from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts
 from shoal_common.api.ingress.web import Web, WebRoute
+from shoal_common.api.objects import NodeStatus
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.secret_references import FileTarget, SecretReference
+from shoal_common.api.services import exit_reasons
 from shoal_common.api.services.rollback_decisions import RollbackDecision, RollbackOutcome
 from shoal_common.api.specs import (
     ContainerSpec,
@@ -30,7 +34,7 @@ from shoal_common.api.specs import (
     ServiceMode,
     UpdateConfig,
 )
-from shoal_common.api.states import Availability, TaskState, UpdateState
+from shoal_common.api.states import Availability, NodeState, TaskState
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.rig import service, with_rig
 
@@ -39,6 +43,24 @@ pytestmark = pytest.mark.slow
 ROLLS_BACK = UpdateConfig(parallelism=1, order="start-first", failure_action="rollback")
 ROUTES = Web(routes=(WebRoute(host="a.test", port=80),), plain=True)
 GIB = 1 << 30
+ENDS = {
+    "crash": TaskStatus(state=TaskState.FAILED, err="task: non-zero exit (1)"),
+    "exit 0": TaskStatus(state=TaskState.COMPLETE),
+    "drain": None,
+    "lost node": None,
+} | {
+    cause: TaskStatus(state=TaskState.FAILED, end_cause=cause)
+    for name, cause in vars(exit_reasons).items()
+    if name.startswith("ENDED_")
+}
+LOSSES = (
+    "drain",
+    "lost node",
+    exit_reasons.ENDED_BY_NODE,
+    exit_reasons.ENDED_BY_ENGINE,
+    exit_reasons.ENDED_BY_RESTART,
+    exit_reasons.ENDED_UNSTARTED,
+)
 
 
 def web(image, *, mounts=(), secrets=(), **fields):
@@ -68,13 +90,30 @@ async def release(rig, *versions):
         await sleep(10)
 
 
-async def hold(rig, **fields):
-    await release(rig, web("v1", **fields), web("close-9", **fields))
-    await rig.put(
-        rig.get("web"), update_status=replace(rig.get("web").update_status, state=UpdateState.PAUSED)
-    )
+async def hold(rig, *others, **fields):
+    await release(rig, web("v1", **fields))
+    await rig.deploy(web("close-9", **fields), *others, default_failure_actions=("shop_web",))
     await sleep(100)
+    assert get_hold(rig.get("web"))
     assert rig.serving("web") == ["v1"]
+
+
+def list_old_tasks(rig):
+    tasks = rig.snapshot.tasks.values()
+    return {task.id for task in tasks if rig.snapshot.template_of(task).spec.container.image == "v1"}
+
+
+async def end_reserve(rig, how):
+    reserve = get_reserve(rig)
+    if how == "drain":
+        await drain(rig, reserve.node_id)
+    elif how == "lost node":
+        await rig.put(rig.snapshot.nodes[reserve.node_id], status=NodeStatus(state=NodeState.DOWN))
+        await sleep(12)
+        await rig.put(rig.snapshot.nodes[reserve.node_id], status=NodeStatus(state=NodeState.READY))
+    else:
+        ended = replace(ENDS[how], container=reserve.status.container)
+        await rig.proposer.propose([TaskChange(id=reserve.id, status=ended)])
 
 
 async def drain(rig, node_id):
@@ -148,16 +187,89 @@ async def test_reserve_ends_early(rig, case):
     assert list_running(rig) == ([] if case == "zero" else ["v2"])
 
 
+@pytest.mark.parametrize("case", ENDS)
 @with_rig
-async def test_reserve_that_exits_beside_a_good_release_is_not_restarted(rig):
+async def test_nothing_starts_the_old_version_beside_a_good_release(rig, case):
     await release(rig)
-    await rig.proposer.propose(
-        [TaskChange(id=get_reserve(rig).id, status=TaskStatus(state=TaskState.FAILED))]
-    )
-    for _ in range(90):
-        await sleep(1)
-        assert list_running(rig) == ["v2"]
-    assert rig.states[-1] == "successful"
+    old = list_old_tasks(rig)
+    await end_reserve(rig, case)
+    await sleep(5)
+    await rig.change_leader()
+    await rig.deploy(web("v2"))
+    await rig.update(*web("v2", replicas=2))
+    for _ in range(30):
+        await sleep(5)
+        assert list_old_tasks(rig) <= old
+    assert (list_running(rig), get_reserve(rig), rig.states[-1]) == (["v2", "v2"], None, "successful")
+
+
+@pytest.mark.parametrize("case", ENDS)
+@with_rig
+async def test_hold_replaces_only_a_reserve_that_was_lost(rig, case):
+    await hold(rig, service("worker"))
+    await end_reserve(rig, case)
+    await sleep(15)
+    assert rig.serving("web") == (["v1"] if case in LOSSES else [])
+
+
+@with_rig
+async def test_hold_does_not_replace_an_exited_reserve_when_its_node_is_drained(rig):
+    await hold(rig)
+    await end_reserve(rig, "crash")
+    await drain(rig, get_reserve(rig).node_id)
+    await rig.change_leader()
+    await sleep(100)
+    assert "v1" not in list_running(rig)
+
+
+@pytest.mark.parametrize("case", [30, None], ids=["returns", "stays down"])
+@with_rig
+async def test_replacement_waits_up_to_a_minute_for_a_database(rig, case):
+    mounts = (Mount(type="volume", source="data", target="/data"),)
+    await rig.deploy(service("db", container=ContainerSpec(image="db", mounts=mounts)))
+    await hold(rig)
+    rig.held.add("db")
+    await end_reserve(rig, exit_reasons.ENDED_BY_NODE)
+    await sleep(2)
+    await rig.report("db", end_cause=exit_reasons.ENDED_BY_NODE)
+    await sleep(case or 45)
+    if case:
+        rig.held.remove("db")
+    await sleep(8)
+    assert rig.serving("web") == []
+    await sleep(10)
+    assert rig.serving("web") == ["v1"]
+
+
+@with_rig
+async def test_exited_reserve_is_a_note_and_outlasts_the_task_history(rig):
+    await rig.limit_history(1)
+    await release(rig)
+    await end_reserve(rig, "crash")
+    await sleep(20)
+    report = status(rig.snapshot, at=rig.clock.wall())
+    assert not report.problems
+    assert [note.context for note in report.notes if note.code == "task_in_reserve"] == [NEVER_RESTARTED]
+    assert NEVER_RESTARTED in explain_task_state(rig.snapshot, get_reserve(rig)).reasons
+    assert not rig.progress("web").has_reserve
+
+
+@with_rig
+async def test_rollback_starts_the_version_of_an_exited_reserve(rig):
+    await hold(rig)
+    await end_reserve(rig, "crash")
+    await rig.execute(RollbackStack(request_id=rig.generate_id(), name="shop"))
+    await sleep(15)
+    assert (rig.serving("web"), get_reserve(rig), rig.states[-1]) == (["v1"], None, "successful")
+
+
+@with_rig
+async def test_exited_reserve_does_not_excuse_the_successor_of_a_good_release(rig):
+    await release(rig)
+    await end_reserve(rig, "crash")
+    await rig.deploy(web("crash"))
+    await sleep(15)
+    assert (rig.image("web"), rig.serving("web")) == ("v2", ["v2"])
 
 
 @pytest.mark.parametrize("case", [GIB, 2 * GIB])
@@ -233,17 +345,10 @@ async def test_stalled_update_does_not_prolong_an_earlier_reserve(rig):
     assert list_running(rig) == ["v2"]
 
 
-@pytest.mark.parametrize("case", ["crash", "drain", "scale"])
 @with_rig
-async def test_held_service_keeps_a_reserve(rig, case):
+async def test_held_service_keeps_its_reserve_when_it_is_scaled_down(rig):
     await hold(rig, replicas=2)
-    reserve = get_reserve(rig)
-    if case == "crash":
-        await rig.proposer.propose([TaskChange(id=reserve.id, status=TaskStatus(state=TaskState.FAILED))])
-    elif case == "drain":
-        await drain(rig, reserve.node_id)
-    else:
-        await rig.update(*web("close-9"))
+    await rig.update(*web("close-9"))
     await sleep(15)
     assert rig.serving("web") == ["v1"]
 
