@@ -2,7 +2,8 @@
 
 While a slot's new task can't take over, the slot's old and new tasks are reconciled apart, each against its
 own template. The ordinary rules of `slots` then restart the old task, or move it off a drained or lost node.
-A slot that the update hasn't reached keeps its version until any task of the release has served.
+A slot that the update hasn't reached keeps its version until any task of the release has served. From then
+on, no old task of a stateless service starts, because its startup could restore the previous schema.
 
 A kept version always has a desired task, so it outlasts elections, the task history and further releases. It
 never starts on data that a newer image has opened.
@@ -18,7 +19,7 @@ from manager.orchestrator.drift import (
     is_task_unschedulable,
     with_template,
 )
-from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
+from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_updating
 from manager.orchestrator.slots import is_unprepared, reconcile_slot
 from manager.orchestrator.working_version import find_previous_version, has_crashed, is_working
 from manager.queries.availability.serving import is_serving
@@ -37,6 +38,13 @@ def reconcile_versions(
     desired = filter_desired(tasks)
     old = [task for task in desired if not context.is_up_to_date(task, service)]
     new = [task for task in desired if task not in old]
+    if old and _has_release_taken_over(service, context):
+        waiting = [
+            task for task in old if task.desired_state < TaskState.RUNNING or task.state < TaskState.ASSIGNED
+        ]
+        for task in waiting:
+            context.set_desired_state(task, TaskState.SHUTDOWN)
+        return bool(waiting) or reconcile_slot(slot, tasks, service, context)
     kept = _find_kept_version(slot, old, new, service, context) if old else None
     if kept is None:
         return reconcile_slot(slot, tasks, service, context)
@@ -55,6 +63,17 @@ def reconcile_versions(
         service,
         context,
         target_state=TaskState.RUNNING if start_first else TaskState.READY,
+    )
+
+
+def _has_release_taken_over(service: Service, context: ReconcileContext) -> bool:
+    """Return True if the update goes on, and its tasks serve with the data that an old one would open."""
+    stored = context.snapshot.services[service.id]
+    return (
+        stored.template_version == service.template_version
+        and is_updating(stored)
+        and not (stored.extensions.stateful or stored.canaries or _is_returning(stored))
+        and not context.is_awaiting_release(service)
     )
 
 

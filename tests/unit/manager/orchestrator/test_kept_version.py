@@ -183,6 +183,29 @@ def test_old_task_restarts_as_a_release_that_works():
     assert site.serving() == ["better"] * 2
 
 
+@pytest.mark.parametrize("size", ["two", "global"])
+@pytest.mark.parametrize("delay", [0, 3600 * SECOND], ids=["next slot is starting", "next slot waits"])
+@pytest.mark.parametrize("ends_first", [True, False])
+def test_no_old_task_starts_once_the_release_serves(size, delay, ends_first):
+    site = Site(size, delay=delay)
+    run, allowed = site.script, set()
+
+    def start_only_allowed_tasks(task):
+        is_held = task.is_desired and site.image(task) == "better" and task.id not in allowed
+        return TaskState.PREPARING if is_held else run(task)
+
+    site.script = start_only_allowed_tasks
+    site.release("better")
+    if ends_first:
+        site.end("good")
+    allowed.update(task.id for task in site.wanted() if site.image(task) == "better")
+    site.wait(1, step=1)
+    site.end("good")
+    assert site.serving() == ["better"]
+    site.script = run
+    assert site.serving() == ["better"] * 2
+
+
 def test_rollback_does_not_restart_the_abandoned_version():
     site = Site()
     site.release("pulls", UpdateState.ROLLBACK_STARTED)
