@@ -6,6 +6,7 @@ tasks. Without this check, the first task could start on another node with an em
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from manager.controlapi.validate_service import check_stateful_size
 from manager.queries.storage.stateful_volumes import describe_unrelated_volume
 from manager.queries.storage.volumes import get_sticky_label, is_sticky_by_default
 from manager.store.snapshot import Snapshot
@@ -56,6 +57,7 @@ class VolumeAdopter:
 
     async def check_replica_volumes(self, spec: ServiceSpec) -> None:
         """Raise FailedPrecondition if an untracked volume with the name of a replica's has data."""
+        check_stateful_size(spec)  # this runs before admission
         snapshot = await self._swarm.read()
         untracked = {
             name: (mount.source, slot)

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from manager.controlapi.normalize import normalize_service_spec
 from manager.controlapi.service_warnings import warn_ignored_options
 from manager.controlapi.validate_service import check_image, check_service
+from node_agent.docker_api.resources.existing_volumes import VolumeAdopter
 from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.secret_references import ConfigReference, FileTarget, RuntimeTarget, SecretReference
 from shoal_common.api.services.extensions import Extensions
@@ -551,3 +552,17 @@ def test_templates_of_a_container_share_one_limit() -> None:
     check_container(env=tuple(f"V{n}={{{{.Task.Slot}}}}" for n in range(200)))
     with raises_code(InvalidArgument, "invalid_template", location="env V1"):
         check_container(env=tuple(map(megabyte.format, range(100))))
+
+
+@pytest.mark.parametrize(("replicas", "volumes"), [(200_000, 1), (1000, 101)])
+async def test_volumes_of_a_stateful_service_are_counted_before_they_are_listed(replicas, volumes) -> None:
+    mounts = tuple(Mount(type="volume", source=f"data{n}", target=f"/{n}") for n in range(volumes))
+    spec = ServiceSpec(
+        name="db",
+        mode=ServiceMode(replicated=ReplicatedMode(replicas=replicas)),
+        task_template=TaskSpec(container_spec=ContainerSpec(image="db", mounts=mounts)),
+    )
+    with raises_code(InvalidArgument, "limit_exceeded"):
+        check_service(spec, Extensions(stateful=True))
+    with raises_code(InvalidArgument, "limit_exceeded"):
+        await VolumeAdopter(None, None).check_replica_volumes(spec)
