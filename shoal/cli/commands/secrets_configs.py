@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 from shoal.cli.cmdutil.inspection import INSPECT_FLAGS, inspect_each
@@ -30,6 +29,7 @@ from shoal.client.flags import values
 from shoal.client.flags.key_values import FILTER, LABELS, group_filters
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util import humanize
+from shoal.client.util.files import read_path
 from shoal.client.util.names import natural_sort_key
 
 TEMPLATE_DRIVER_FLAG = Flag("template-driver", TEXT, "Template driver")
@@ -42,9 +42,13 @@ def read_payload(session: Session, kind: str, path: str) -> bytes:
     """
     # Imported lazily: only needed by commands that read a file.
     from stack_specs.encrypted_files import detect_encryption_tool  # noqa: PLC0415
+    from stack_specs.limits import FileTooLarge, describe_data_limit, read_limited  # noqa: PLC0415
 
     try:
-        data = session.stdin.read() if path == "-" else Path(path).read_bytes()
+        data = read_limited(session.stdin) if path == "-" else read_path(path)
+    except FileTooLarge:
+        name = "standard input" if path == "-" else path
+        raise CliError(f"{name} is too large: {describe_data_limit(kind)}") from None
     except OSError as error:
         raise CliError(f"error reading {kind} content from {path}: {error.strerror or error}") from error
     if tool := detect_encryption_tool(data):

@@ -17,6 +17,7 @@ from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
 from shoal.client.flags.swarm import JOIN_FLAGS, SETTINGS, SUBNETS, merge_swarm_flags
 from shoal.client.services import feature_gate
+from shoal.client.util.files import MAX_LINE_BYTES
 from shoal.client.waiting import Waiter
 from shoal_common.text.suggestion import Suggestion
 
@@ -263,7 +264,7 @@ def _read_unlock_key(session: Session) -> str:
         import getpass  # noqa: PLC0415 - only needed on a TTY
 
         return getpass.getpass("Please enter unlock key: ").strip()
-    return session.stdin.readline().decode().strip()
+    return session.stdin.readline(MAX_LINE_BYTES).decode().strip()
 
 
 # -- command definitions -------------------------------------------------------------------------------------

@@ -162,6 +162,9 @@ def test_secret_or_config_is_limited_alone_and_with_the_others(kind):
 
 
 READERS = {
+    "secret create x big": "big",
+    "config create x -": "standard input",
+    "user password ann": "standard input",
     "context import xx big": "big",
     "context import xx -": "standard input",
     "context create xx --docker host=tcp://localhost:1,ca=big": "big",
