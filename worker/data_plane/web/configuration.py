@@ -209,6 +209,13 @@ _OTHER_COOKIES = f"""'%[req.fhdr(cookie),regsub("(^|;) *{FORWARD_AUTH_COOKIE}=[^
 """
 _HAS_AUTH_COOKIE = f"{{ req.fhdr(cookie) -m sub {FORWARD_AUTH_COOKIE}= }}"
 """Avoids `req.cook`, which splits at commas and misses every cookie after one with an unpaired quote."""
+_CURVES = """  ssl-default-bind-curves X25519:P-256
+.if version_atleast(2.6)
+.if openssl_version_atleast(3.5.0)
+  ssl-default-bind-curves X25519MLKEM768:X25519:P-256
+.endif
+.endif"""
+"""Post-quantum key exchange where available. OpenSSL's defaults would let clients choose costly groups."""
 _FILE_LIMIT = """.if version_atleast(2.6)
   fd-hard-limit 40000
 .else
@@ -274,7 +281,7 @@ def render_haproxy_config(settings: ProxySettings) -> str:
 {_REQUEST_LIMITS}
 {_CACHE_SIZES}
   ssl-default-bind-options ssl-min-ver TLSv1.2
-  ssl-default-bind-curves X25519:P-256
+{_CURVES}
 {_render_lua_load(settings)}defaults
   mode http
   timeout connect 5s
