@@ -6,19 +6,26 @@ service and of the daemon.
 import asyncio
 import shutil
 import tempfile
+import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
 from integration.conftest import IMAGE
+from node_agent.docker_api.uploads.archive import read_image
+from shoal.client.context import ClientContext
+from shoal.deploy.project.image_uploads import upload_builds
 from shoal_common.aio.clock import SystemClock
+from shoal_common.api.images.uploads import CLIENT_BUILDS_HEADER
+from testkit.api_client import send_request
 from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.doctor import assert_doctor_is_clean
 from testkit.engine_conformance import assert_canceled_exec_leaves_no_processes
+from testkit.image_archives import pack, pack_image
 from testkit.images import saved_image
 from testkit.netlab import engine_skip_reason, run_parallel
 from testkit.podman import Podman, podman_skip_reason
@@ -105,6 +112,23 @@ def wait_served(swarm: Swarm, client: str) -> None:
             lambda heard=heard, ask=ask: heard.add(host.run(*ask).strip()) or heard >= tasks(swarm),
             what="both answer",
         )
+
+
+def test_client_predicts_the_name_of_an_upload_with_a_health_check(swarm: Swarm, tmp_path: Path) -> None:
+    """Otherwise, a member who builds with Podman would upload the image at every deployment."""
+    engine, build = swarm.engines["w1"], "localhost/checked:0123456789ab"
+    config = {"Healthcheck": {"Test": ["CMD", "true"]}, "Shell": ["/bin/sh", "-ec"]}
+    archive = pack_image(
+        [pack({"file": b"text"})], tags=[build], config=config, created="2020-01-01T00:00:00Z"
+    )
+    assert send_request(engine.socket, "POST", "/images/load", archive).status == 200
+    env = {"DOCKER_HOST": engine.address}
+    with closing(ClientContext(host=swarm.manager.url, tls=None, env=env, config_dir=tmp_path)) as session:
+        session.ping_headers = {CLIENT_BUILDS_HEADER.lower(): "1"}  # as for a team member
+        predicted = upload_builds(session, "shop", {"app": build}, is_dry_run=True)
+    with tempfile.TemporaryFile(buffering=0) as file:
+        file.write(archive)
+        assert predicted == {"app": read_image(file, "shop", time.time()).name}
 
 
 def test_options_of_run_are_given_where_podman_has_them_and_refused_where_not(swarm: Swarm) -> None:

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import io
 import json
+import tarfile
 import time
 import zlib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 
 from shoal.client.builder.local_docker import builds_locally, connect_builder
-from shoal.client.connection.client import StreamingResponse
+from shoal.client.connection.client import Json, StreamingResponse
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError
 from shoal.client.util.humanize import format_decimal_size
 from shoal.deploy.wait import stack_path
 from shoal_common.api.images.images import has_build_tag
 from shoal_common.api.images.uploads import compute_upload_tag, format_upload_repository
+from shoal_common.formats.tar_filter import TarFilter
 
 _PROGRESS_INTERVAL = 3.0
 
@@ -29,10 +33,11 @@ def upload_builds(
     for service, build in builds.items():
         if build in names or not has_build_tag(build):  # a dry run builds nothing
             continue
-        image = connect_builder(session).client.get(f"/images/{build}/json")
+        builder = connect_builder(session)
+        image = builder.client.get(f"/images/{build}/json")
         tag = compute_upload_tag(
             image["RootFS"].get("Layers") or (),
-            image.get("Config"),
+            _fetch_container_defaults(builder, image),
             image["Architecture"],
             image.get("Created") or "",
         )
@@ -41,6 +46,20 @@ def upload_builds(
         else:
             names[build] = _reuse(session, stack, tag) or _upload(session, stack, service, build)
     return {service: names.get(build, build) for service, build in builds.items()}
+
+
+def _fetch_container_defaults(builder: ClientContext, image: Json) -> Json:
+    """Podman's description of an image omits HEALTHCHECK, SHELL and ONBUILD, so read its archive instead."""
+    if "libpod-api-version" not in builder.ping_headers:
+        return image.get("Config")
+    name = f"{image['Id'].removeprefix('sha256:')}.json"
+    tar_filter = TarFilter(lambda entry: entry == name)
+    with builder.client.stream(f"/images/{image['Id']}/get") as archive:
+        entry = b"".join(map(tar_filter.feed, iter(archive.read1, b"")))
+    with suppress(tarfile.TarError, KeyError), tarfile.open(fileobj=io.BytesIO(entry)) as tar:
+        if (config := tar.extractfile(name)) is not None:
+            return json.load(config).get("config")
+    return image.get("Config")
 
 
 def _reuse(session: ClientContext, stack: str, tag: str) -> str:
