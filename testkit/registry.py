@@ -70,7 +70,8 @@ def serve_registry(hosts: Sequence[Host], directory: Path) -> Iterator[str]:
 
     Images persist in `directory`. Its file `requests.log` has a line `STATUS METHOD URL` for each request,
     and `logins.log` a line `REGISTRY USER:PASSWORD` for each login. A file `password` replaces PASSWORD.
-    While a file `rate-limit` exists, downloads of manifests get status 429.
+    While a file `rate-limit` exists, downloads of manifests get status 429. With a file `layer-limit`, those of
+    blobs do, in the words of GitHub's registry.
     """
     if shutil.which("docker-registry") is None:
         pytest.skip("needs docker-registry (apt-get install docker-registry)")
@@ -336,6 +337,15 @@ class _Handler(BaseHTTPRequestHandler):
         is_pull = self.command == "GET" and "/manifests/" in self.path and "Authorization" in self.headers
         if is_pull and (self.server.directory / "rate-limit").exists():
             error = b'{"errors": [{"code": "TOOMANYREQUESTS", "message": "You have reached your limit."}]}'
+            self._respond(429, error, {"Content-Type": "application/json"})
+            return
+        if (
+            self.command == "GET"
+            and "/blobs/" in self.path
+            and (self.server.directory / "layer-limit").exists()
+        ):
+            message = "retry-after: 880.092µs, allowed: 44000/minute"
+            error = json.dumps({"errors": [{"code": "TOOMANYREQUESTS", "message": message}]}).encode()
             self._respond(429, error, {"Content-Type": "application/json"})
             return
         with closing(HTTPConnection(REGISTRY)) as backend:

@@ -11,6 +11,7 @@ import resource
 import shutil
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -34,7 +35,10 @@ from testkit.registry import push, serve_registry
 from testkit.waits import wait_until
 from worker.engines.docker.address import parse_engine_address
 from worker.engines.docker.client import EngineClient
+from worker.engines.docker.images import DockerImages
+from worker.engines.image_pulls import ImagePuller
 from worker.engines.processes import identify_process
+from worker.interfaces import NoSuchImage, PullRateLimited
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 PROGRAMS = REPOSITORY / ".engines" / "28" / "bin"
@@ -153,6 +157,22 @@ def test_a_task_gets_its_platforms_image_though_that_of_another_is_there(
         worker.get("/images/json"),
     )
     assert theirs.images == (), "what services pulled is nobody's"
+
+
+async def test_limit_on_layer_downloads_is_temporary_in_any_wording(swarm: Cluster, tmp_path: Path) -> None:
+    worker = swarm.daemons["w1"]
+    with (
+        serve_registry([worker.host], tmp_path) as address,
+        closing(EngineClient(parse_engine_address(worker.engine_url))) as client,
+    ):
+        digest = push(worker.host, saved_image(tmp_path, "late", {"Env": ["LATE=1"]}), "late:1")
+        puller = ImagePuller(DockerImages(client), SystemClock())
+        (tmp_path / "layer-limit").touch()
+        with pytest.raises(PullRateLimited):
+            await puller.ensure(f"{address}/late@{digest}", registry_auth="")
+        with pytest.raises(NoSuchImage) as missing:
+            await puller.ensure(f"{address}/late:2", registry_auth="")
+        assert missing.type is NoSuchImage
 
 
 async def test_collection_removes_a_pinned_image_from_the_containerd_store(

@@ -89,7 +89,7 @@ class ImagePuller:
             raise
         except (EngineError, TimeoutError) as error:
             if not is_present:
-                if is_rate_limited(str(error)):
+                if _is_temporary(error):
                     raise PullRateLimited(f"{PULL_RATE_LIMITED}{image}: {error}") from error
                 summary = PULL_DENIED if is_access_denied(str(error)) else NO_SUCH_IMAGE
                 raise NoSuchImage(f"{summary}{image}: {error}") from error
@@ -109,7 +109,11 @@ class ImagePuller:
             except EngineUnavailable:
                 raise
             except EngineError as anonymous_error:
-                raise (anonymous_error if is_rate_limited(str(anonymous_error)) else error) from None
+                raise (anonymous_error if _is_temporary(anonymous_error) else error) from None
+
+
+def _is_temporary(error: Exception) -> bool:
+    return isinstance(error, PullRateLimited) or is_rate_limited(str(error))
 
 
 class _SharedPull:

@@ -7,10 +7,11 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
-from shoal_common.text.registries import is_rate_limited
+from shoal_common.text.registries import is_access_denied, is_rate_limited
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.responses import EngineApiError
 from worker.engines.image_pulls import REGISTRY_RESPONSE_TIMEOUT, ImagePresence
+from worker.interfaces import PullRateLimited
 
 _DIGEST = re.compile(r"@[a-z0-9]+:[0-9a-f]{32,}\Z")
 
@@ -52,7 +53,15 @@ class DockerImages:
                     pass
             except TimeoutError:
                 raise error from None
-            await self._pull_once(image, headers, response_timeout)  # the refusal has just ended
+        else:
+            return
+        # The registry has the image, so a refusal is temporary in any wording, unless it is about access.
+        try:
+            await self._pull_once(image, headers, response_timeout)
+        except EngineApiError as error:
+            if "error from registry" not in str(error) or is_access_denied(str(error)):
+                raise
+            raise PullRateLimited(str(error)) from error
 
     async def _pull_once(
         self, image: str, headers: list[tuple[str, str]], response_timeout: float | None
