@@ -144,6 +144,18 @@ async def test_an_image_that_claims_the_layer_of_another_is_refused(fetching: An
         assert (root / "file").read_text() == "good"
 
 
+async def test_image_without_the_blob_of_a_layer_is_incomplete(fetching, containerd, tmp_path):
+    images, registry, pull = fetching
+    content = layer(tmp_path, "file", b"unpacked")
+    registry.add_image("bare", content)
+    await pull("app:bare")
+    name = f"{registry.host}/app:bare"
+    assert (await images.store.find(name)).is_complete
+    containerd.ctr("content", "rm", f"sha256:{hashlib.sha256(content).hexdigest()}")
+    assert await images.store.find(name) is None
+    assert not (await images.store.find(name, allow_incomplete=True)).is_complete
+
+
 class TestContainerdImages(ImageStoreConformance):
     """The same suite as the fake's."""
 

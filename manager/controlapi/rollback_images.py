@@ -83,6 +83,8 @@ class RollbackImages:
         self._image_ids: dict[tuple[str, Id], str | None] = {}
         self._digests: dict[tuple[str, str], str | ShoalError] = {}
         self._unresponsive: set[Id] = set()
+        self._complete: set[str] = set()
+        """The images of which a node has a copy that it can send."""
 
     async def check(self, snapshot: Snapshot, command: RollbackStack) -> ImageCheck:
         """Raise `rollback_unavailable` if the rollback needs something that is missing."""
@@ -105,6 +107,8 @@ class RollbackImages:
                 warnings.append(f"{subject} has no digest, so it may have changed since that revision")
             elif is_present is None:
                 warnings.append(f"{subject} was not verified, because a node did not respond")
+            elif item.auth is None and reference not in self._complete and len(snapshot.nodes) > 1:
+                warnings.append(f"{subject} lacks layers, so it runs only on the nodes that already have it")
             return ""
 
         required = [*_iter_requirements(snapshot, rollback)]
@@ -157,9 +161,13 @@ class RollbackImages:
             workers[start : start + MAX_CONCURRENT_QUERIES]
             for start in range(0, len(workers), MAX_CONCURRENT_QUERIES)
         ]
+        image_ids: list[str | None] = []
         for batch in batches:
-            if any(await asyncio.gather(*(self._fetch_image_id(image, node_id) for node_id in batch))):
+            image_ids += await asyncio.gather(*(self._fetch_image_id(image, node_id) for node_id in batch))
+            if image in self._complete:
                 return True
+        if any(image_ids):
+            return True
         return None if any(node.id in self._unresponsive for node in nodes) else False
 
     async def _fetch_image_id(self, image: str, node_id: Id) -> str | None:
@@ -169,6 +177,8 @@ class RollbackImages:
                 async with self._clock.timeout(NODE_TIMEOUT):
                     offer = await self._inspect(image, node_id)
                 self._image_ids[image, node_id] = "" if offer is None else offer.id
+                if offer is not None and offer.is_complete:
+                    self._complete.add(image)
             except (ShoalError, TimeoutError):
                 self._unresponsive.add(node_id)
         return self._image_ids.get((image, node_id))

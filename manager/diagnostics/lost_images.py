@@ -4,9 +4,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Set
 from contextlib import suppress
 
-from manager.diagnostics.checks.images import list_images_at_risk, list_prunable_images
+from manager.deployments.images import list_shared_images
+from manager.diagnostics.checks.images import list_prunable_images
 from manager.store.snapshot import Snapshot
-from manager.streams.image_broker import ImageLocation
+from manager.streams.image_broker import ImageLocation, select_sources
 from manager.streams.image_sources import MIN_COPIES, list_image_sharing_nodes
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import ShoalError
@@ -26,7 +27,7 @@ LocateCopies = Callable[[str], Awaitable[Sequence[ImageLocation]]]
 class LostImageDetector:
     def __init__(self, locate: LocateCopies, clock: Clock) -> None:
         self._locate, self._clock = locate, clock
-        self._cache: dict[str, tuple[float, set[Id]]] = {}
+        self._cache: dict[str, tuple[float, Sequence[ImageLocation]]] = {}
         """Maps each image to the time at which its lookup expires, and the nodes that have it."""
 
     async def find_lost_images(self, snapshot: Snapshot) -> Collection[str]:
@@ -36,25 +37,38 @@ class LostImageDetector:
 
     async def find_single_copies(self, snapshot: Snapshot) -> Mapping[str, Id]:
         """Return the images in use that only one of several available nodes has, with that node."""
-        holders = await self._find_holders(snapshot, list_images_at_risk(snapshot))
-        return {image: min(nodes) for image, nodes in holders.items() if len(nodes) == 1}
+        if len(list_image_sharing_nodes(snapshot)) < MIN_COPIES:
+            return {}
+        holders = await self._find_holders(snapshot, list_shared_images(snapshot))
+        sources = {image: select_sources(found) for image, found in holders.items()}
+        return {image: found[0].node_id for image, found in sources.items() if len(found) == 1}
 
-    async def _find_holders(self, snapshot: Snapshot, images: Set[str]) -> Mapping[str, set[Id]]:
+    async def find_incomplete_images(self, snapshot: Snapshot) -> Mapping[str, Id]:
+        """Return the images in use that exist only as incomplete copies, with a node that has one."""
+        holders = await self._find_holders(snapshot, list_shared_images(snapshot))
+        return {
+            image: found[0].node_id for image, found in holders.items() if found and not select_sources(found)
+        }
+
+    async def _find_holders(
+        self, snapshot: Snapshot, images: Set[str]
+    ) -> Mapping[str, Sequence[ImageLocation]]:
         if not images:
             return {}
         now, available = self._clock.monotonic(), set(list_image_sharing_nodes(snapshot))
         self._cache = {
             image: (expires_at, nodes)
             for image, (expires_at, nodes) in self._cache.items()
-            if now < expires_at and nodes <= available
+            if now < expires_at and all(location.node_id in available for location in nodes)
         }
 
         async def query_nodes(image: str) -> None:
-            nodes = {location.node_id for location in await self._locate(image)}
-            is_single = 0 < len(nodes) < MIN_COPIES <= len(available)
+            async with slots:
+                nodes = await self._locate(image)
+            is_single = nodes and len(select_sources(nodes)) < min(MIN_COPIES, len(available))
             self._cache[image] = (now + (SINGLE_COPY_TTL if is_single else CACHE_TTL), nodes)
 
-        unknown = sorted(images - self._cache.keys())[:MAX_CONCURRENT_LOOKUPS]
+        unknown, slots = sorted(images - self._cache.keys()), asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
         with suppress(TimeoutError, ShoalError):
             # Failed lookups are not cached, so they are retried on the next call.
             async with self._clock.timeout(LOOKUP_TIMEOUT):

@@ -18,6 +18,7 @@ from manager.queries.services.image_versions import get_spec_image
 from manager.queries.storage.volumes import is_bound_to_primary
 from manager.scheduler.filters import supports_platform
 from manager.store.snapshot import Snapshot
+from manager.streams.image_broker import select_sources
 from manager.streams.image_sources import list_image_sharing_nodes, list_other_platforms
 from shoal_common.aio.clock import Clock
 from shoal_common.api.constraints import matches_constraints
@@ -66,8 +67,9 @@ class UnpullableImageDetector:
         candidates = [] if self._resolve is None else [*_iter_candidates(snapshot)]
         now = self._clock.monotonic()
         self._results = {item.pull: self._results.get(item.pull, (now, "")) for item in candidates}
+        node_ids = {item.pull: item.node.id for item in candidates}
         started = {
-            pull: asyncio.ensure_future(self._refresh(pull, expires_at, error))
+            pull: asyncio.ensure_future(self._refresh(pull, node_ids[pull], expires_at, error))
             for pull, (expires_at, error) in self._results.items()
             # An error is checked again even before it expires, because a node may have received a copy.
             if (expires_at <= now or error) and pull not in self._lookups
@@ -80,22 +82,27 @@ class UnpullableImageDetector:
         errors = ((item, self._results.get(item.pull, (now, ""))[1]) for item in candidates)
         return [_build_note(snapshot, item, error) for item, error in errors if error]
 
-    async def _refresh(self, pull: tuple[str, str], expires_at: float, error: str) -> None:
+    async def _refresh(self, pull: tuple[str, str], node_id: Id, expires_at: float, error: str) -> None:
         try:
             with suppress(ShoalError, TimeoutError):
                 async with self._slots, self._clock.timeout(REGISTRY_TIMEOUT + NODES_TIMEOUT):
-                    self._results[pull] = await self._look_up(*pull, expires_at, error)
+                    self._results[pull] = await self._look_up(*pull, node_id, expires_at, error)
         finally:
             del self._lookups[pull]
 
-    async def _look_up(self, image: str, login: str, expires_at: float, error: str) -> tuple[float, str]:
+    async def _look_up(
+        self, image: str, login: str, node_id: Id, expires_at: float, error: str
+    ) -> tuple[float, str]:
+        async def has_spare() -> bool:
+            return any(source.node_id != node_id for source in select_sources(await self._locate(image)))
+
         if expires_at <= self._clock.monotonic():
             expires_at = self._clock.monotonic() + CACHE_TTL
             # An image without a digest is often in no registry, and has been loaded on every node.
-            if not image_digest(image) and len(await self._locate(image)) > 1:
+            if not image_digest(image) and await has_spare():
                 return expires_at, ""
             error = await self._query_registry(image, login)
-        return expires_at, error if error and len(await self._locate(image)) <= 1 else ""
+        return expires_at, error if error and not await has_spare() else ""
 
     async def _query_registry(self, image: str, login: str) -> str:
         try:

@@ -24,6 +24,7 @@ from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFoun
 from shoal_common.api.network.wireguard import WIREGUARD_LABEL
 from shoal_common.api.operations.membership import InitRequest, RestoreRequest
 from shoal_common.api.storage.cluster_backups import (
+    CHECKED_SUFFIX,
     IMAGE_PREFIX,
     STATE_PREFIX,
     RecoveryFile,
@@ -81,10 +82,14 @@ async def fetch_saved_cluster(request: RestoreRequest, clock: Clock, *, feature_
                 f"{error}. List the older ones with `shoal cluster backup ls --recovery-file FILE`, and "
                 "select one with --backup"
             ) from error
+    # An image that was saved unchecked may lack layers, so prefer the entry that has replaced it.
+    replaced = {other.volume + CHECKED_SUFFIX for other in entries if other.backup.id in entry.requires}
     available = [
         RepositoryBackup(other.volume, other.swarm, other.backup)
-        for other in entries
-        if not other.volume.startswith(IMAGE_PREFIX) or other.backup.id in entry.requires
+        for other in sorted(entries, key=lambda other: other.volume in replaced)
+        if not other.volume.startswith(IMAGE_PREFIX)
+        or other.backup.id in entry.requires
+        or (other.volume in replaced and other.swarm == entry.swarm)
     ]
     snapshot = await asyncio.to_thread(_decode_state, encrypted, key, feature_level)
     return SavedCluster(request, snapshot, entry.backup, available, damaged)

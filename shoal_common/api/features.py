@@ -430,6 +430,8 @@ REQUEST_DRAINING = Feature(17, "waiting for the open requests of a stopping task
 # -- Level 18 ------------------------------------------------------------------------------------------------
 NODE_PINGS = Feature(18, "asking nodes whether they have received a change")
 """Ping and ControlAPI.ping_nodes. Implicit: below this level, only the nodes' stored states are reported."""
+CHECKED_IMAGE_BACKUPS = Feature(18, "checking that a saved image has its layers")
+"""OP_CHECK_IMAGE. Implicit: an older node saves whatever its engine exports, so a newer one reads it back."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

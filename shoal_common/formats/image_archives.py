@@ -63,9 +63,12 @@ class ArchiveIndex:
 
 
 async def check_archive(archive: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Pass the archive through. Raises IncompleteArchive at its end."""
-    index = ArchiveIndex()
+    """Pass the archive through. Raises IncompleteArchive in place of its last chunk."""
+    index, previous = ArchiveIndex(), b""
     async for chunk in archive:
         index.feed(chunk)
-        yield chunk
+        if previous:
+            yield previous
+        previous = chunk
     index.read_manifest()
+    yield previous

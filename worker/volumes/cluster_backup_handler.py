@@ -15,10 +15,11 @@ from shoal_common.aio.memory_stream import MemoryStream
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.errors import ShoalError, describe_error, error_code
 from shoal_common.api.images.images import image_digest
-from shoal_common.api.storage.cluster_backups import IMAGE_PREFIX
+from shoal_common.api.storage.cluster_backups import CHECKED_SUFFIX, IMAGE_PREFIX, is_unchecked_image
 from shoal_common.api.storage.volume_backups import (
     INDEX_DAMAGED,
     OP_CHECK_ACCESS,
+    OP_CHECK_IMAGE,
     OP_EXPIRE_STATES,
     OP_LOAD_IMAGE,
     OP_OPEN_REPOSITORY,
@@ -30,7 +31,7 @@ from shoal_common.api.storage.volume_backups import (
 )
 from shoal_common.api.storage.volume_transfer import Proceed, VolumeRequest
 from shoal_common.api.storage.volumes import EMPTY_BACKUP, VolumeBackup
-from shoal_common.formats.image_archives import check_archive
+from shoal_common.formats.image_archives import IncompleteArchive, check_archive
 from worker.images import ImageFetcher, track_archive
 from worker.interfaces import EngineError, ImageStore
 from worker.volumes.backup.handler import require_store, stream_progress
@@ -66,6 +67,7 @@ class ClusterBackupHandler:
             OP_OPEN_REPOSITORY: lambda call: self._restic.open(call.store, call.on_progress),
             OP_SAVE_STATE: self._save_state,
             OP_SAVE_IMAGE: self._save_image,
+            OP_CHECK_IMAGE: self._check_image,
             OP_LOAD_IMAGE: self._load_image,
             OP_EXPIRE_STATES: self._expire_states,
             OP_VERIFY: self._verify,
@@ -99,11 +101,11 @@ class ClusterBackupHandler:
             return EMPTY_BACKUP  # the first backup creates it
         return None
 
-    async def _save(self, call: _Call, chunks: AsyncIterator[bytes]) -> VolumeBackup:
+    async def _save(self, call: _Call, name: str, chunks: AsyncIterator[bytes]) -> VolumeBackup:
         entry = BackupEntry(
             swarm=call.request.swarm,
-            volume=call.request.name,
-            path=f"/{call.request.name}",
+            volume=name,
+            path=f"/{name}",
             backup=VolumeBackup(id="", is_dump=True),
             requires=call.request.requires,
         )
@@ -119,7 +121,7 @@ class ClusterBackupHandler:
             yield state
 
         return await self._restic.retry_on_lock(
-            call.store, lambda: self._save(call, replay()), call.on_progress
+            call.store, lambda: self._save(call, call.request.name, replay()), call.on_progress
         )
 
     async def _save_image(self, call: _Call) -> VolumeBackup:
@@ -130,9 +132,22 @@ class ClusterBackupHandler:
         async def attempt() -> VolumeBackup:
             async with aclosing(self._images.save(image, skip_layers=0)) as archive:
                 chunks = track_archive(archive, lambda done: call.on_progress(done, 0, ""))
-                return await self._save(call, check_archive(chunks))
+                return await self._save(call, call.request.name + CHECKED_SUFFIX, check_archive(chunks))
 
         return await self._restic.retry_on_lock(call.store, attempt, call.on_progress)
+
+    async def _check_image(self, call: _Call) -> None:
+        await self._read_image(call, await self._restic.find(call.store, "", "", call.request.backup))
+
+    async def _read_image(self, call: _Call, entry: BackupEntry) -> None:
+        """Raises IncompleteArchive."""
+        done = 0
+        async with aclosing(
+            self._restic.dump(call.store, entry, ("--no-lock",), call.on_progress)
+        ) as archive:
+            async for chunk in check_archive(archive):
+                done += len(chunk)
+                call.on_progress(done, 0, "")
 
     async def _load_image(self, call: _Call) -> None:
         reference = call.request.image
@@ -222,6 +237,17 @@ class ClusterBackupHandler:
                 f"parts of the last backup are missing from the repository: {describe(missing)}. Run `shoal "
                 "cluster backup run`",
                 code="backup_missing",
+            )
+        incomplete = []
+        for key in sorted(key for key in required if is_unchecked_image(entries[key].volume)):
+            try:
+                await self._read_image(call, entries[key])
+            except IncompleteArchive:
+                incomplete.append(key)
+        if incomplete:
+            raise IncompleteArchive(
+                f"parts of the last backup were saved without their layers, and cannot be restored: "
+                f"{describe(incomplete)}. Run `shoal cluster backup run`"
             )
 
     async def _is_readable(self, call: _Call, entry: BackupEntry) -> bool:

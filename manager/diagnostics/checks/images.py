@@ -16,7 +16,6 @@ from manager.scheduler.filters import supports_platform
 from manager.store.snapshot import Snapshot
 from manager.streams.image_sources import (
     MIN_COPIES,
-    get_task_images,
     list_copy_nodes,
     list_image_sharing_nodes,
 )
@@ -28,7 +27,7 @@ from shoal_common.api.images.images import (
     strip_digest,
 )
 from shoal_common.api.objects import Service
-from shoal_common.api.states import Kind, NodeState, TaskState
+from shoal_common.api.states import Kind, NodeState
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -73,20 +72,6 @@ def check_lost_images(snapshot: Snapshot, lost_images: Collection[str]) -> Itera
         )
 
 
-def list_images_at_risk(snapshot: Snapshot) -> frozenset[str]:
-    """Return the shared images that could have a spare copy, except those whose tasks prove that they do."""
-    available = set(list_image_sharing_nodes(snapshot))
-    holders: dict[str, set[Id]] = {}
-    for service in snapshot.services.values() if len(available) >= MIN_COPIES else ():
-        for image in iter_shared_images(service.spec, service.extensions):
-            holders.setdefault(image, set()).update(
-                task.node_id
-                for task in snapshot.tasks_of(service.id).values()
-                if task.state is TaskState.RUNNING and image in get_task_images(snapshot, task)
-            )
-    return frozenset(image for image, nodes in holders.items() if len(nodes & available) < MIN_COPIES)
-
-
 def check_single_copies(snapshot: Snapshot, single_copies: Mapping[str, Id]) -> Iterator[Problem]:
     """Yield a note for each node that has the only copy of an image in use."""
     if not single_copies:
@@ -118,6 +103,29 @@ def check_single_copies(snapshot: Snapshot, single_copies: Mapping[str, Id]) -> 
             context=context,
             is_note=True,
             details={"node": node},
+        )
+
+
+def check_incomplete_images(snapshot: Snapshot, holders: Mapping[str, Id]) -> Iterator[Problem]:
+    """Yield a note for each image in use that no node can send. `holders` has a node that can run it."""
+    for image, node_id in sorted(holders.items()):
+        users = {
+            service.id: service.spec.name
+            for service in snapshot.services.values()
+            if image in iter_shared_images(service.spec, service.extensions)
+        }
+        node, names = get_node_name(snapshot, node_id), format_name_list(sorted(users.values()))
+        yield Problem(
+            type_key=f"image-single-copy {image} incomplete",
+            kind=Kind.SERVICE,
+            ids=tuple(sorted(users)),
+            title=f"No node has a complete copy of the image or files of {names}",
+            reason=f"the copy on {node} runs, but lacks layers that transfers and backups need",
+            remediation=Remediation(
+                code="rebuild_image", text="Deploy a new build, or pull or load the image on another node"
+            ),
+            is_note=True,
+            details={"node": node, "image": image},
         )
 
 

@@ -10,7 +10,7 @@ from manager.controlapi.backup_repository import require_backup_repository
 from manager.store.snapshot import Snapshot
 from manager.volumes.moves.transfer import NodeOperationError, VolumeTransferClient
 from shoal_common.api.errors import ShoalError, Unavailable
-from shoal_common.api.features import BACKUPS, CLUSTER_BACKUPS, Feature
+from shoal_common.api.features import BACKUPS, CHECKED_IMAGE_BACKUPS, CLUSTER_BACKUPS, Feature
 from shoal_common.api.ids import Id
 from shoal_common.api.states import NodeState
 from shoal_common.api.storage.cluster_backups import IMAGE_PREFIX, STATE_PREFIX
@@ -127,7 +127,14 @@ async def find_repository_node(
     snapshot: Snapshot, local_node_id: Id, probe: Callable[[Id], Awaitable[T]]
 ) -> tuple[Id, T]:
     """Return a node that supports cluster backups and passes the probe, and its result. Raises ShoalError."""
-    return await _try_nodes(_select_reader_nodes(snapshot, local_node_id, "", CLUSTER_BACKUPS), probe)
+    node_ids = _select_reader_nodes(snapshot, local_node_id, "", CLUSTER_BACKUPS)
+    return await _try_nodes(sorted(node_ids, key=lambda node_id: not checks_images(snapshot, node_id)), probe)
+
+
+def checks_images(snapshot: Snapshot, node_id: Id) -> bool:
+    """Return True if the node notices that an image's archive lacks layers."""
+    node = snapshot.nodes.get(node_id)
+    return node is not None and node.description.feature_level >= CHECKED_IMAGE_BACKUPS.level
 
 
 async def _try_nodes(node_ids: Sequence[Id], attempt: Callable[[Id], Awaitable[T]]) -> tuple[Id, T]:

@@ -6,7 +6,7 @@ This controller transfers the images and the cluster state. A new leader repeats
 
 import asyncio
 import io
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -20,11 +20,12 @@ from manager.store.manifest import build_manifest
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
-from manager.streams.image_broker import ImageBroker, select_sources
-from manager.volumes.backups.nodes import BackupClient, RepositoryBackup, fetch_backups, find_repository_node
+from manager.streams.image_broker import ImageBroker
+from manager.volumes.backups.nodes import BackupClient, fetch_backups, find_repository_node
 from manager.volumes.backups.plan import get_inherited_limits
 from manager.volumes.cluster_backups import plan, restore_plan
 from manager.volumes.cluster_backups.coverage import get_enabled_backups, list_covered_volumes
+from manager.volumes.cluster_backups.images import ImageSaver
 from manager.volumes.cluster_backups.survey import record_survey, survey_nodes
 from manager.volumes.jobs import VolumeJobRunner
 from manager.volumes.moves.transfer import NodeOperationError
@@ -40,7 +41,6 @@ from shoal_common.api.storage.cluster_backups import (
     ClusterBackups,
     ClusterRestore,
     VerificationRun,
-    image_entry_name,
     state_entry_name,
 )
 from shoal_common.api.storage.snapshot_archive import encode_archive
@@ -51,7 +51,6 @@ from shoal_common.api.storage.volume_backups import (
     OP_LOAD_IMAGE,
     OP_OPEN_REPOSITORY,
     OP_PRUNE_BACKUPS,
-    OP_SAVE_IMAGE,
     OP_SAVE_STATE,
     OP_VERIFY,
     RETAIN_ALL,
@@ -171,7 +170,7 @@ class ClusterBackupController:
         state, retention_error = None, ""
         try:
             node_id = await self._find_node()
-            image_ids = await self._save_images(snapshot, errors)
+            image_ids = await self._save_images(snapshot, node_id, errors)
             payload = await asyncio.to_thread(_encrypt_state, snapshot, backups.recipient, at)
             name = state_entry_name(backups.recipient)
             request = self._build_request(OP_SAVE_STATE, name, requires=image_ids, size=len(payload))
@@ -191,7 +190,7 @@ class ClusterBackupController:
         result = VolumeJobResult(id=run_id, at=at, error="; ".join(errors), code=code, stderr=retention_error)
         await self._jobs.commit(lambda latest: plan.record_run(latest, result, state))
 
-    async def _save_images(self, snapshot: Snapshot, errors: list[str]) -> tuple[str, ...]:
+    async def _save_images(self, snapshot: Snapshot, node_id: Id, errors: list[str]) -> tuple[str, ...]:
         """Return the backup IDs of the images that are still needed, saving those that are new."""
         references = await asyncio.to_thread(list_node_local_images, snapshot)
         if not references:
@@ -200,13 +199,15 @@ class ClusterBackupController:
             self._nodes, snapshot, self._node_id, term=self._term, include_cluster=True
         )
         saved = [entry for entry in entries if entry.cluster_id == snapshot.cluster_id]
+        saver = ImageSaver(snapshot, saved, node_id, self._build_request, self._execute)
         essential, ids = list_shared_images(snapshot), []
         saved_digests = set[str]()
         for reference in sorted(references):
             if (digest := image_digest(reference)) in saved_digests:
                 continue
             try:
-                if backup_id := await self._save_image(reference, saved):
+                locations = await self._images.locate_image(reference, min_results=1)
+                if backup_id := await saver.save(reference, locations):
                     ids.append(backup_id)
                     if digest and snapshot.feature_level >= SHARED_IMAGE_BACKUPS.level:
                         saved_digests.add(digest)
@@ -215,19 +216,6 @@ class ClusterBackupController:
             except ShoalError as error:
                 errors.append(f"image {reference}: {error}")
         return tuple(ids)
-
-    async def _save_image(self, reference: str, saved: Sequence[RepositoryBackup]) -> str:
-        locations = select_sources(await self._images.locate_image(reference, min_results=1))
-        # If the nodes disagree about a tag, prefer the latest build.
-        location = max(
-            locations, key=lambda found: (found.image.created, found.node_id == self._node_id), default=None
-        )
-        name = image_entry_name(reference, "" if location is None else location.image.id)
-        existing = next((entry.backup.id for entry in saved if entry.volume.startswith(name)), "")
-        if existing or location is None:
-            return existing
-        request = self._build_request(OP_SAVE_IMAGE, name, image=location.image.id)
-        return (await self._execute(location.node_id, request)).id
 
     async def _apply_retention(self, node_id: Id, backups: ClusterBackups, state: VolumeBackup) -> str:
         """Remove expired states and their images, and return any error."""

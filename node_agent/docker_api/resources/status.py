@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.diagnostics.checks.autoscaling import is_at_max_replicas
+from manager.diagnostics.checks.images import check_incomplete_images
 from manager.diagnostics.checks.slot_scan import SlotScan, scan_slots
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
 from manager.diagnostics.checks.urls import check_urls
@@ -62,7 +63,9 @@ class StatusHandlers:
             return json_response(response)
         services = snapshot.services.values()
         verdicts = await fetch_url_verdicts(request, lambda: self._swarm.manager().urls, snapshot, services)
-        response["Notes"] += [_problem_to_json(note, snapshot) for note in check_urls(verdicts)]
+        incomplete = await self._lost_images.find_incomplete_images(snapshot)
+        notes = (*check_urls(verdicts), *check_incomplete_images(snapshot, incomplete))
+        response["Notes"] += [_problem_to_json(note, snapshot) for note in notes]
         if (backups := backup_summary_to_json(snapshot)) is not None:
             response["ClusterBackup"] = backups
         # Relays exist only with WireGuard.

@@ -119,7 +119,7 @@ class UploadStore:
         # The engine keeps the last tag of a container's image, and the assigned name is what counts.
         for tag in sorted(upload.tags, key=lambda tag: tag.endswith(upload.name)):
             await self._engine.request("DELETE", f"/images/{tag}")
-        return await self._images.find(upload.name) is None
+        return await self._images.find(upload.name, allow_incomplete=True) is None
 
     async def _load(self, file: IO[bytes], image: archive.VerifiedImage) -> None:
         async def stream() -> AsyncIterator[bytes]:

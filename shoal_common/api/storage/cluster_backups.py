@@ -26,6 +26,8 @@ No node has these IDs, so tasks wait for their data as they do after a node is r
 # -- repository entries --------------------------------------------------------------------------------------
 STATE_PREFIX, IMAGE_PREFIX = "@state-", "@image-"
 """These entries take the place of a volume name, which cannot start with @."""
+CHECKED_SUFFIX = ".checked"
+"""A node appends this to an image's entry name to say that the archive has all layers."""
 
 
 def state_entry_name(recipient: str) -> str:
@@ -36,6 +38,10 @@ def state_entry_name(recipient: str) -> str:
 def image_entry_name(reference: str, image_id: str = "") -> str:
     """Return the name of an image's entry or, without the ID, the prefix for all images of the reference."""
     return f"{IMAGE_PREFIX}{_hash(reference)}-{image_id and _hash(image_id)}"
+
+
+def is_unchecked_image(entry_name: str) -> bool:
+    return entry_name.startswith(IMAGE_PREFIX) and not entry_name.endswith(CHECKED_SUFFIX)
 
 
 def _hash(text: str) -> str:

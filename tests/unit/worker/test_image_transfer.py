@@ -96,6 +96,14 @@ class Machine:
                 self.dies_after -= 1
             yield piece
 
+    def hide_missing_layers(self) -> None:
+        """Behave like an older engine or node, which reports every copy as complete."""
+
+        async def find(reference: str, **_: object) -> LocalImage:
+            return WEB
+
+        self.store.find = find  # type: ignore[method-assign]
+
     async def run_task(self, *, image_from: str = FROM_NODES, service: str = "web") -> str:
         task = AssignedTask(
             id=f"t{self.name}", service_id="s", service_name=service, slot=1, node_id=self.name, spec=SPEC, desired_state=TaskState.RUNNING,
@@ -223,6 +231,13 @@ async def test_source_is_found_although_a_task_runs_on_an_incomplete_copy() -> N
     await MemoryProposer(swarm.store, swarm.clock).propose([Put(object=running, base=running.version)])
     assert await run(swarm, "n2") == [WEB.id]
     assert await swarm["n2"].store.find(WEB.id) == WEB
+
+
+async def test_source_that_hides_its_missing_layers_is_replaced() -> None:
+    swarm = Swarm(n1=(INCOMPLETE,), n2=(), n3=(WEB,))
+    swarm["n1"].hide_missing_layers()
+    swarm.images._known_sources[REFERENCE] = {"n1"}
+    assert await run(swarm, "n2") == [WEB.id]
 
 
 async def test_complete_copy_with_another_id_replaces_an_incomplete_one() -> None:

@@ -135,3 +135,17 @@ def test_web_page_in_a_registry_error_is_reduced_to_its_title():
     assert "<" not in summarize_html(error)
     assert "403 Forbidden" in summarize_html(error)
     assert summarize_html("no image <none>") == "no image <none>"
+
+
+@pytest.mark.parametrize(("is_complete", "codes"), [(True, []), (False, ["image_not_pullable"])])
+async def test_only_a_complete_copy_on_another_node_stands_in_for_the_registry(is_complete, codes):
+    async def refuse(*_):
+        raise NoSuchImage("manifest unknown")
+
+    rig = Rig(
+        "", n1=(replace(WEB, is_complete=not is_complete),), n2=(replace(WEB, is_complete=is_complete),)
+    )
+    await rig.change(rig.store.snapshot.tasks["tn1"], status=RUNNING)
+    detector = UnpullableImageDetector(rig.images.locate_copies, refuse, rig.clock)
+    async with rig.at_work():
+        assert [note.code for note in await detector.check(rig.store.snapshot)] == codes

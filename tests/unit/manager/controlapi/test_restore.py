@@ -14,6 +14,7 @@ from shoal_common.api.errors import FailedPrecondition, NotFound, Unavailable
 from shoal_common.api.images.images import ImageOffer
 from shoal_common.api.objects import Node, NodeStatus, Task
 from shoal_common.api.reports import ContainerStatus, TaskStatus
+from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import SecretSpec
 from shoal_common.api.stacks.deployments import PROTECT_REVISIONS_LABEL, DeploymentState
 from shoal_common.api.states import NodeState, TaskState
@@ -109,11 +110,11 @@ def test_protected_secret_of_a_revision_needs_force_while_the_stack_exists(rig):
 
 
 # -- images --------------------------------------------------------------------------------------------------
-async def check_images(rig, on_node, in_registry):
+async def check_images(rig, on_node, in_registry, *, is_complete=True):
     async def inspect(image, _):
         if on_node is None:
             raise Unavailable("no session")
-        return ImageOffer(id=on_node[image]) if image in on_node else None
+        return ImageOffer(id=on_node[image], is_complete=is_complete) if image in on_node else None
 
     async def resolve(image, auth):
         if auth != "token" or image not in in_registry:
@@ -151,6 +152,16 @@ async def test_image_must_be_on_a_node_or_in_its_registry(rig):
     assert (await check_images(rig, None, {})).warnings
     with raises_code(FailedPrecondition, "rollback_unavailable", kind="image", name=image):
         await check_images(rig, {}, {})
+
+
+async def test_rollback_to_an_incomplete_build_warns_that_it_cannot_move(rig):
+    image = f"app:1@sha256:{0:064}"
+    rig.deploy(rig.put(spec("web", image), extensions=Extensions(image_from="nodes")))
+    rig.deploy(spec("web", "app:2"))
+    rig.apply(Put(object=Node(id="other")))
+    assert await check_images(rig, {image: "sha256:old"}, {}) == ImageCheck()
+    (warning,) = (await check_images(rig, {image: "sha256:old"}, {}, is_complete=False)).warnings
+    assert image in warning
 
 
 async def test_service_is_pinned_only_if_its_tag_has_moved(rig):

@@ -6,13 +6,15 @@ import pytest
 from msgspec.structs import replace
 
 from manager.deployments.image_copies import VERIFY_INTERVAL, ImageCopier
+from manager.diagnostics.checks.images import check_incomplete_images
 from manager.diagnostics.lost_images import LostImageDetector
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import NodeStatus, RaftMember
+from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, NodeSpec, Placement, TaskSpec
-from shoal_common.api.states import Availability, NodeState
+from shoal_common.api.states import Availability, NodeState, TaskState
 from testkit.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
 from tests.unit.worker.test_image_transfer import BASE, INCOMPLETE, REFERENCE, WEB, Swarm
@@ -104,6 +106,24 @@ async def test_status_notes_a_single_copy_until_there_are_two():
             await rig.settle()
             await rig.settle()
         assert await detector.find_single_copies(snapshot) == {}
+
+
+@pytest.mark.parametrize(
+    ("image", "single", "incomplete"), [(WEB, {REFERENCE: "n2"}, {}), (INCOMPLETE, {}, {REFERENCE: "n1"})]
+)
+async def test_status_counts_no_incomplete_copy_although_tasks_run_on_it(image, single, incomplete):
+    rig = Rig(n1=(INCOMPLETE,), n2=(image,))
+    await rig.share()
+    for task in rig.store.snapshot.tasks.values():
+        await rig.change(task, status=TaskStatus(state=TaskState.RUNNING))
+    detector, snapshot = LostImageDetector(rig.images.locate_copies, rig.clock), rig.store.snapshot
+    async with rig.at_work():
+        assert await detector.find_single_copies(snapshot) == single
+        assert await detector.find_incomplete_images(snapshot) == incomplete
+    notes = check_incomplete_images(snapshot, incomplete)
+    assert [(note.ids, note.details["node"]) for note in notes] == [
+        (("s",), node) for node in incomplete.values()
+    ]
 
 
 async def test_node_with_a_full_disk_gets_its_copy_only_when_it_has_space():

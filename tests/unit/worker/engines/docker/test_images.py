@@ -2,9 +2,15 @@
 progress.
 """
 
+import json
+
 import pytest
 
+from shoal_common.http.protocol import Headers
+from worker.engines.docker.image_store import DockerImageStore
 from worker.engines.docker.images import has_all_layers, is_pinned_reference, parse_progress_error
+from worker.engines.docker.responses import EngineResponse
+from worker.engines.docker.versions import ApiVersion, EngineVersions
 
 
 @pytest.mark.parametrize(
@@ -67,3 +73,42 @@ def describe_manifest(architecture: str, is_available: bool) -> dict[str, object
 )
 def test_only_the_described_platform_must_have_its_layers(manifests, is_complete):
     assert has_all_layers({"Architecture": "amd64", "Manifests": manifests}) is is_complete
+
+
+class Docker29:
+    """Describes an image without layers like any other, and lists its manifests only on request."""
+
+    async def request_checked(self, _method, _path, *, query={}):  # noqa: B006
+        details = {
+            "Id": f"sha256:{KEY}",
+            "Architecture": "amd64",
+            "RootFS": {"Type": "layers", "Layers": ["a"]},
+        }
+        if query.get("manifests") == "1":
+            details["Manifests"] = [describe_manifest("amd64", False)]
+        return EngineResponse(status=200, headers=Headers(), body=json.dumps(details).encode())
+
+
+async def test_image_without_its_layers_is_found_only_to_run_it():
+    store = DockerImageStore(Docker29())
+    assert await store.find("app:1") is None
+    assert not (await store.find("app:1", allow_incomplete=True)).is_complete
+
+
+class Docker26:
+    """Has the containerd image store, and never tells that an image is incomplete."""
+
+    async def get_versions(self):
+        return EngineVersions(ApiVersion(1, 45), ApiVersion(1, 24))
+
+    async def request_checked(self, _method, path, **_):
+        body = {
+            "/info": {"DriverStatus": [["driver-type", "io.containerd.snapshotter.v1"]]},
+            "/images/json": [{"Id": "base"}],
+            "/images/base/json": {"Id": "base", "RootFS": {"Type": "layers", "Layers": ["a"]}},
+        }[path]
+        return EngineResponse(status=200, headers=Headers(), body=json.dumps(body).encode())
+
+
+async def test_engine_that_would_not_report_a_missing_layer_gets_all_of_them():
+    assert await DockerImageStore(Docker26()).count_shared_layers(["a", "b"]) == 0
