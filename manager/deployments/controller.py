@@ -25,6 +25,8 @@ from manager.orchestrator.context import HeartbeatCheck
 from manager.orchestrator.releases.probation import Failure
 from manager.orchestrator.releases.state import ReleaseState
 from manager.orchestrator.volatile_state import ClockReading
+from manager.queries.availability.reserves import find_reserve
+from manager.queries.stacks.revisions import is_blamed
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Changes, Snapshot
 from manager.store.store import Store
@@ -34,7 +36,7 @@ from shoal_common.api.changes import Change, Put
 from shoal_common.api.errors import ShoalError, StaleSnapshot, Unavailable
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
-from shoal_common.api.services.rollback_decisions import HOLD_CLAUSE
+from shoal_common.api.services.rollback_decisions import HOLD_CLAUSE, RESERVE_HINT
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import Deployment, DeploymentState, describe_kept_databases
 
@@ -232,6 +234,9 @@ class DeploymentController:
 
     async def _record_failure(self, snapshot: Snapshot, status: Deployment) -> None:
         """Store a failure, along with its rollback if one was requested and is possible."""
+        blamed = (key for name, key in status.services.items() if is_blamed(status, name))
+        if RESERVE_HINT not in status.message and any(find_reserve(snapshot, key) for key in blamed):
+            status = replace(status, message=f"{status.message}; {RESERVE_HINT}")
         rollback = choose_rollback(snapshot, status)
         changes: list[Change] = []
         if rollback.to:

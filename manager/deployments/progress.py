@@ -46,6 +46,7 @@ from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
 from manager.orchestrator.working_version import PROBATION_PERIOD, describe_exit, has_quit, is_routine_exit
 from manager.queries.availability.disruption import describe_decision
 from manager.queries.availability.readiness_checks import find_trial_failure, get_trial_result, has_trial
+from manager.queries.availability.reserves import has_failed_beside_reserve
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.services.rollback_decisions import get_hold, get_undone_decision
 from manager.queries.services.secret_versions import with_latest_versions
@@ -61,7 +62,7 @@ from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT, format_po
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.exit_reasons import PROCESS_EXITED, format_task_error
 from shoal_common.api.services.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
-from shoal_common.api.services.rollback_decisions import HOLD_CLAUSE
+from shoal_common.api.services.rollback_decisions import HOLD_CLAUSE, RESERVE_HINT
 from shoal_common.api.services.schedules import RunState
 from shoal_common.api.specs import STACK_LABEL, Mode, replica_count
 from shoal_common.api.states import Availability, TaskState, UpdateState
@@ -190,6 +191,8 @@ def get_service_progress(
         and not any(task.is_desired for replica in replicas for task in replica.others)
     )
     if not is_ignored and (interrupted := _check_update_status(snapshot, service, progress, since)):
+        if has_failed_beside_reserve(service):
+            interrupted = replace(interrupted, message=f"{interrupted.message}; {RESERVE_HINT}")
         return add_discovery_deadlock(snapshot, interrupted)
     for replica in replicas:
         if failed := _check_replica(snapshot, service, progress, replica, since):

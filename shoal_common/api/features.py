@@ -432,6 +432,8 @@ NODE_PINGS = Feature(18, "asking nodes whether they have received a change")
 """Ping and ControlAPI.ping_nodes. Implicit: below this level, only the nodes' stored states are reported."""
 CHECKED_IMAGE_BACKUPS = Feature(18, "checking that a saved image has its layers")
 """OP_CHECK_IMAGE. Implicit: an older node saves whatever its engine exports, so a newer one reads it back."""
+RESERVE_FAILURES = Feature(18, "recording that a release failed beside a reserve")
+"""UpdateStatus.had_reserve. Implicit: below this level, it is not set."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:

@@ -16,6 +16,7 @@ from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediati
 from manager.orchestrator.downgrades import find_downgrades
 from manager.orchestrator.releases.scope import list_jobs
 from manager.orchestrator.working_version import describe_exit
+from manager.queries.availability.reserves import has_failed_beside_reserve
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.services.rollback_decisions import (
     get_hold,
@@ -27,7 +28,7 @@ from shoal_common.api.commands import RollbackStack
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.services.exit_reasons import format_task_error
-from shoal_common.api.services.rollback_decisions import RollbackDecision
+from shoal_common.api.services.rollback_decisions import RESERVE_HINT, RollbackDecision
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentState, Revision, revision_id
 from shoal_common.api.states import Kind, UpdateState
@@ -105,8 +106,9 @@ def list_ways_out(snapshot: Snapshot, stack: str) -> list[str]:
     if not (reason := decision.error if decision else _explain_stack_hold(snapshot, stack)):
         return []
     back = _suggest_way_back(snapshot, held[0]) if held else suggest_stack_rollback(snapshot, stack)
+    hint = f"; {RESERVE_HINT}" if any(map(has_failed_beside_reserve, held)) else ""
     return [
-        f"The release is held, because {reason}. To go forward, {_describe_way_forward(held)}",
+        f"The release is held, because {reason}. To go forward, {_describe_way_forward(held)}{hint}",
         f"To go back, run `{back.command}`" if back else f"To go back, {_REDEPLOY}",
     ]
 

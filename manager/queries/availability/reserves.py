@@ -30,6 +30,11 @@ def has_exited(reserve: Task) -> bool:
     return bool(reserve.end_cause) and not is_explained
 
 
+def has_failed_beside_reserve(service: Service) -> bool:
+    """Return True if the service's release was paused or rolled back while it had a reserve."""
+    return service.update_status is not None and service.update_status.had_reserve
+
+
 def can_be_reserve(snapshot: Snapshot, service: Service, task: Task) -> bool:
     """Return True if the service's current spec lets the task run beside its own, and take their traffic."""
     old, new = snapshot.template_of(task), snapshot.templates[service.id, service.template_version]

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from manager.deployments.progress import get_service_progress
 from manager.diagnostics.checks.rollbacks import list_ways_out
 from manager.orchestrator.dependencies import COMPLETED, HEALTHY
 from manager.orchestrator.releases import probation
@@ -142,6 +143,27 @@ async def test_new_leader_goes_on_judging_a_release_beside_an_exited_reserve(rig
     await rig.change_leader()
     await sleep(370)
     assert get_hold(rig.get("web"))
+
+
+@pytest.mark.parametrize(
+    "case", [*product([*SERVICES, "held"], ["crash-3", "crash-30"], [True, False])], ids=str
+)
+@with_rig
+async def test_reports_of_a_failure_name_the_option_only_beside_a_reserve(rig, case):
+    kind, image, has_reserve = case
+    if kind == "held":
+        await release_by_default(rig, image, service("worker", "v2"), update_no_reserve=not has_reserve)
+    else:
+        await release(rig, SERVICES[kind][0], image, update_no_reserve=not has_reserve, **SERVICES[kind][1])
+    await sleep(100)
+    reports = [" ".join(f"{item.reason} {item.context}" for item in list_problems(rig))]
+    if kind == "service":
+        reports.append(get_service_progress(rig.snapshot, "shop_web", rig.get("web").id, since=0).message)
+    else:
+        reports.append(rig.snapshot.deployments["shop/2"].message)
+    if kind == "held":
+        reports.append(" ".join(list_ways_out(rig.snapshot, "shop")))
+    assert [report.count("update_no_reserve") for report in reports] == [has_reserve] * len(reports)
 
 
 @with_rig
