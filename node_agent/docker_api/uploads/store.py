@@ -1,6 +1,7 @@
 """Stores uploaded images in this manager's engine, within the size limit and the teams' quotas."""
 
 import asyncio
+import logging
 import re
 import shutil
 import tempfile
@@ -23,6 +24,9 @@ from shoal_common.api.images.image_gc import NodeImage
 from shoal_common.api.images.uploads import MAX_UPLOAD_BYTES
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.image_store import DockerImageStore
+from worker.interfaces import EngineError
+
+log = logging.getLogger("shoal.accounts")
 
 IDLE_TIMEOUT, LOAD_TIMEOUT = 300.0, 1800.0
 """Seconds for which a client may send nothing, and for the engine to load an image."""
@@ -132,6 +136,12 @@ class UploadStore:
                 await self._images.load_named(stream())
         except TimeoutError:
             raise Unavailable("the manager's engine did not load the image in time. Try again") from None
+        except EngineError as error:
+            # The engine's data can be on another disk than the one that was checked.
+            if "no space left on device" not in str(error).lower():
+                raise
+            log.warning("cannot load image %s: %s", image.name, error)
+            raise _disk_error("the disk of the manager's engine") from error
         if not await self._protect(image.name):
             await self._engine.request("DELETE", f"/images/{image.name}")
             raise archive.invalid_archive("this manager's engine cannot use the image. Check its platform")
@@ -169,7 +179,11 @@ class Spool:
 
 def _check_free_space(directory: str, size: int) -> None:
     if shutil.disk_usage(directory).free - size < MIN_FREE_BYTES:
-        raise Internal(
-            "the manager's disk has too little room for the image. Ask an administrator to free some space",
-            code="disk_error",
-        )
+        raise _disk_error("the manager's disk")
+
+
+def _disk_error(disk: str) -> Internal:
+    return Internal(
+        f"{disk} has too little room for the image. Ask an administrator to free some space",
+        code="disk_error",
+    )

@@ -14,8 +14,9 @@ from node_agent.docker_api.uploads.archive import read_image, write_archive
 from node_agent.docker_api.uploads.quota import find_quota_error, list_uploads
 from node_agent.docker_api.uploads.store import Spool, UploadStore
 from node_agent.image_gc.plan import History, plan_collection
+from shoal_common.aio.clock import ManualClock
 from shoal_common.api.access.teams import Team
-from shoal_common.api.errors import Forbidden, InvalidArgument, TooLarge
+from shoal_common.api.errors import Forbidden, Internal, InvalidArgument, TooLarge
 from shoal_common.api.images.images import DIRECTORY_IMAGE_LABEL
 from shoal_common.api.images.uploads import format_upload_repository
 from shoal_common.api.specs import SECOND, STACK_LABEL
@@ -24,7 +25,7 @@ from testkit.assertions import raises_code
 from testkit.image_archives import digest, pack, pack_image
 from testkit.memory_images import MemoryImageStore
 from worker.images import ImageFetcher
-from worker.interfaces import LocalImage
+from worker.interfaces import EngineError, LocalImage
 
 NOW, MIB = 1_800_000_000, 1 << 20
 LAYER, OTHER = pack({"mine": b"1"}), pack({"theirs": b"2"})
@@ -202,6 +203,15 @@ async def test_full_quota_removes_only_uploads_that_nothing_needs():
     with raises_code(Forbidden, "quota_exceeded"):
         await store._make_room(Team(name="shop", limit_images=4 * MIB), bool, new)
     engine.request.assert_called_once_with("DELETE", f"/images/{unused.name}")
+
+
+async def test_full_disk_of_the_engine_is_reported_without_its_paths():
+    store = UploadStore(None, None, ManualClock(), directory="", copy_here=None, reserve=None, reused=set())
+    error = EngineError("failed to ingest: write /var/lib/containerd/ingest/data: no space left on device")
+    store._images = AsyncMock(**{"load_named.side_effect": error})
+    with raises_code(Internal, "disk_error") as caught:
+        await store._load(None, convert(pack_image([LAYER]))[0])
+    assert "/var" not in str(caught.value)
 
 
 def test_garbage_collection_considers_an_upload_unless_it_is_reserved():
