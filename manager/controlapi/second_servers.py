@@ -28,6 +28,8 @@ class ServerPair(NamedTuple):
     directory: DataDirectory
     is_certain: bool
     """False if one of them runs an unknown script, which could also be a backup."""
+    is_nested: bool
+    """True if one directory contains the other. The outer server may only have failed to name its own."""
 
     @property
     def names(self) -> frozenset[str]:
@@ -35,19 +37,27 @@ class ServerPair(NamedTuple):
 
 
 def iter_server_pairs(snapshot: Snapshot, services: Iterable[Service]) -> Iterator[ServerPair]:
-    """Yield the pairs of services that may run a database server on the same directory."""
+    """Yield the pairs of services that may run a database server on the same directory, or on nested ones."""
     users: dict[DataDirectory, list[Service]] = {}
     for service in filter(_is_meant_to_run, services):
         for directory in list_served_directories(service.spec):
             users.setdefault(directory, []).append(service)
-    for directory, members in sorted(users.items()):
-        servers = {item.id for item in members if starts_server(item.spec.task_template.container)}
-        for first, second in combinations(sorted(members, key=lambda item: item.spec.name), 2):
+    for directory, own in sorted(users.items()):
+        nearby = {
+            item.spec.name: item for other in filter(directory.overlaps, users) for item in users[other]
+        }
+        servers = {item.id for item in nearby.values() if starts_server(item.spec.task_template.container)}
+        for first, second in combinations((nearby[name] for name in sorted(nearby)), 2):
+            if first not in own:
+                continue  # the pair belongs to another directory
             if servers and servers.isdisjoint((first.id, second.id)):
                 continue  # scripts beside the actual server
             if not (directory.is_local and _are_kept_apart(snapshot, first, second)):
                 is_certain = servers >= {first.id, second.id} or _get_program(first) == _get_program(second)
-                yield ServerPair(first, second, directory, is_certain)
+                is_nested = all(
+                    other.location != directory.location for other in list_served_directories(second.spec)
+                )
+                yield ServerPair(first, second, directory, is_certain, is_nested)
 
 
 def check_deployment(
@@ -105,6 +115,8 @@ def _build_error(pair: ServerPair, running: str) -> Conflict:
             "may run",
             ". If it is a tool from another file, add that file with -f, or -c for a stack",
         )
+    elif pair.is_nested:
+        remedy = ". If they use separate directories, name each one, as with PGDATA or --datadir"
     return Conflict(
         f"{running} {verb} a database on {describe_volume(pair.directory.source)}, and a second server would "
         "corrupt it. If you renamed the service, remove the old one by adding --remove-orphans, or --prune "

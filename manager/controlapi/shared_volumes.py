@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from manager.queries.services.replicas import has_replica_volumes
 from manager.queries.services.stopped import as_started
-from manager.queries.storage.databases import has_database_program, list_data_directories
+from manager.queries.storage.databases import has_database_program, list_served_directories
 from manager.queries.storage.volumes import get_slot_pinned_volumes, resolve_volume_name
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
@@ -119,7 +119,8 @@ def _is_shared_by_design(service: Service, other: Service, name: str) -> bool:
     images = {item.short_image.partition(":")[0] for item in (first, second)}
     if len(images) > 1 and not all(map(has_database_program, (first, second))):
         return True  # a backup tool or a data container
-    return all(item.source != name for item in list_data_directories(first) & list_data_directories(second))
+    own = [item for item in list_served_directories(service.spec) if item.source == name]
+    return not any(item.overlaps(one) for item in list_served_directories(other.spec) for one in own)
 
 
 def _format_warning(service: Service, name: str, own_writers: int, other_writers: int) -> str:

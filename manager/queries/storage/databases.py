@@ -15,7 +15,11 @@ _PRODUCTS = (
     "|meilisearch|mongo|mssql|mysql|neo4j|opensearch|percona|pgvector|postgis|postgres|qdrant|rabbitmq|redis"
     "|scylla|timescale|typesense|valkey"
 )
-_SERVER = re.compile(rf"({_PRODUCTS})(ql|db?)?(-?[\d.]+|[-_](server|stack|community|ha|oss|alpine|safe))*")
+_FAMILIES = ("postgres|postgis|pgvector|timescale", "mysql|mariadb", "redis|valkey|keydb|dragonfly", "mongo")
+"""Products that open each other's files. Those of different families often share a parent directory."""
+_SERVER = re.compile(
+    rf"({_PRODUCTS})(ql|db?)?(-?[\d.]+|[-_](server|stack|community|ha|oss|alpine|safe|bundle))*"
+)
 """The name of an image or a program. It excludes tools such as `mongo-express` and `mysqldump`."""
 _SERVICE_NAME = re.compile(rf"(.*[-_])?(db|database|{_SERVER.pattern})")
 _DIRECTORY = re.compile(rf"/data/db/?|/(var/lib|var/opt|bitnami)/({_PRODUCTS})\w*(/.*)?")
@@ -35,6 +39,19 @@ class DataDirectory(NamedTuple):
     path: str
     is_local: bool
     """True if each node has its own."""
+    family: str
+    """One of `_FAMILIES`, or "" if the image doesn't say which files it writes."""
+
+    @property
+    def location(self) -> str:
+        return posixpath.normpath(f"{self.source}/{self.path}")
+
+    def overlaps(self, other: "DataDirectory") -> bool:
+        """Return True if the directories are the same, or are nested and may hold the same files."""
+        first, second = self.location, other.location
+        if self.family and other.family and self.family != other.family:
+            return first == second
+        return is_subpath(first, second) or is_subpath(second, first)
 
 
 def list_data_mounts(container: ContainerSpec) -> list[Mount]:
@@ -71,20 +88,26 @@ def starts_server(container: ContainerSpec) -> bool:
 
 
 def list_data_directories(container: ContainerSpec) -> set[DataDirectory]:
-    """Return the database directories that the container can write to."""
+    """Return the database directories that the container can write to.
+
+    If it names none, the whole mount counts, because the default can differ between versions of an image.
+    """
     if not (mounts := [mount for mount in list_data_mounts(container) if "{{" not in mount.source]):
         return set()
     is_known = has_database_program(container) or starts_server(container)
     chosen = _DIRECTORY_OPTION.findall(" ".join(("", *container.env, *container.command, *container.args)))
+    family = next((names for names in _FAMILIES if re.match(names, container.short_image)), "")
     found = set()
     for mount in mounts:
         target = posixpath.normpath(mount.target)
         paths = [path for path in map(posixpath.normpath, chosen) if is_subpath(path, target)]
-        if _DIRECTORY.fullmatch(target) or (is_known and (paths or target.endswith("data"))):
+        is_usual = target.endswith("data") or (target == "/config" and "linuxserver/" in container.image)
+        if _DIRECTORY.fullmatch(target) or (is_known and (paths or is_usual)):
             subpath = mount.volume_options.subpath if mount.volume_options else ""
-            default = f"{target}/data" if target == "/var/lib/postgresql" else target
-            path = posixpath.normpath(f"./{subpath}/{(paths or [default])[-1].removeprefix(target)}")
-            found.add(DataDirectory(mount.source, path, mount.type == "bind" or is_local_volume(mount)))
+            path = posixpath.normpath(f"./{subpath}/{(paths or [target])[-1].removeprefix(target)}")
+            found.add(
+                DataDirectory(mount.source, path, mount.type == "bind" or is_local_volume(mount), family)
+            )
     return found
 
 
@@ -105,10 +128,12 @@ def awaits_removed_server(snapshot: Snapshot, container: ContainerSpec) -> bool:
     if not (directories := list_data_directories(container)):
         return False
     return any(
-        not directories.isdisjoint(list_data_directories(snapshot.template_of(task).spec.container))
+        directory.overlaps(other)
         for key in snapshot.indexes.by_service
         if key not in snapshot.services
         for task in snapshot.tasks_of(key).values()
         if TaskState.STARTING <= task.state <= TaskState.RUNNING
         if (node := snapshot.nodes.get(task.node_id)) and node.status.state is not NodeState.DOWN
+        for other in list_data_directories(snapshot.template_of(task).spec.container)
+        for directory in directories
     )

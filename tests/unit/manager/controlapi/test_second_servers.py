@@ -17,8 +17,8 @@ from tests.unit.manager.deployments.rig import service, with_rig
 DATA = "/var/lib/postgresql/data"
 
 
-def server(name, command="", *, image="postgres:15", target=DATA, env=(), **fields):
-    mounts = (Mount(type="volume", source="data", target=target),)
+def server(name, command="", *, image="postgres:15", target=DATA, env=(), source="data", **fields):
+    mounts = (Mount(type="bind" if source[0] == "/" else "volume", source=source, target=target),)
     container = ContainerSpec(image=image, args=tuple(shlex.split(command)), env=env, mounts=mounts)
     return service(name, container=container, **fields)
 
@@ -48,6 +48,56 @@ async def test_renamed_and_edited_database_requires_removing_the_orphan(rig, cas
     with raises_code(Conflict, "volume_in_use"):
         await rig.deploy(case)
     await rig.deploy(case, parts=[RemoveService(id=rig.get("db").id, request_id="remove")])
+
+
+PARENT = {"image": "postgres:18", "target": "/var/lib/postgresql"}
+NAMED = {**PARENT, "env": ("PGDATA=/var/lib/postgresql/18/docker",)}
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        (PARENT, NAMED),
+        (NAMED, {**PARENT, "image": "postgis/postgis:18"}),
+        ({}, {"env": (f"PGDATA={DATA}/pgdata",)}),
+        ({**PARENT, "source": "/srv/pg"}, {"source": "/srv/pg/18/docker"}),
+        ({"image": "valkey/valkey-bundle:8", "target": "/data"},) * 2,
+        ({"image": "lscr.io/linuxserver/mariadb", "target": "/config"},) * 2,
+    ],
+)
+@with_rig
+async def test_server_without_a_named_directory_stands_for_its_whole_mount(rig, case):
+    await start(rig, server("db", **case[0]))
+    with raises_code(Conflict, "volume_in_use"):
+        await rig.deploy(server("store", **case[1]))
+    with raises_code(Conflict, "volume_in_use"):
+        await rig.execute(CreateService(id="new", spec=server("store", **case[1])[0]))
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        (NAMED, {**PARENT, "env": ("PGDATA=/var/lib/postgresql/18/docker2",)}),
+        (NAMED, {**PARENT, "command": "pg_dumpall"}),
+        ({"source": "/srv/pg"}, {"source": "/srv/pg2"}),
+        ({"image": "redis", "source": "/srv/data", "target": "/data"}, {"source": "/srv/data/pg"}),
+        ({"image": "redis", "target": "/config"},) * 2,
+    ],
+)
+@with_rig
+async def test_separate_directories_and_tools_are_accepted(rig, case):
+    await start(rig, server("db", **case[0]))
+    await rig.deploy(server("other", **case[1]))
+
+
+@with_rig
+async def test_running_servers_on_nested_directories_are_reported_once_until_both_name_theirs(rig):
+    placement = Placement(constraints=("node.hostname==n1",))
+    await start(rig, server("db", **PARENT, placement=placement), server("pg", **NAMED, placement=placement))
+    problems = status(rig.snapshot, at=rig.clock.wall()).problems
+    assert [problem.code for problem in problems] == ["database_directory_shared"]
+    await start(rig, server("db", **PARENT, env=(f"PGDATA={DATA}",), placement=placement))
+    assert not status(rig.snapshot, at=rig.clock.wall()).problems
 
 
 @pytest.mark.parametrize("case", ["sh -c 'while :; do pg_dump -U postgres postgres; done'", "/nightly.sh"])
@@ -85,10 +135,11 @@ async def test_status_reports_two_servers_unless_the_file_declares_both(rig):
     assert not status(rig.snapshot, at=rig.clock.wall()).problems
 
 
+@pytest.mark.parametrize("case", [({}, {}), (PARENT, NAMED)])
 @with_rig
-async def test_new_server_is_placed_only_after_the_removed_one_has_stopped(rig):
-    await start(rig, server("db"))
-    await rig.deploy(server("pg"), parts=[RemoveService(id=rig.get("db").id, request_id="remove")])
+async def test_new_server_is_placed_only_after_the_removed_one_has_stopped(rig, case):
+    await start(rig, server("db", **case[0]))
+    await rig.deploy(server("pg", **case[1]), parts=[RemoveService(id=rig.get("db").id, request_id="remove")])
     for _ in range(100):
         await sleep(0.01)
         assert (

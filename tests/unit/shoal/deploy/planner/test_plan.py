@@ -237,7 +237,6 @@ async def test_renamed_database_is_rejected_while_the_old_server_would_stay(tmp_
         for manifest in (
             replace(renamed, policies=replace(renamed.policies, prune=True)),
             define("backup", "command: pg_dumpall"),
-            define("other", "environment: [PGDATA=/var/lib/postgresql/data/other]"),
             define("other", "deploy: {placement: {constraints: [node.hostname==w1]}}"),
         ):
             assert (await rig.plan(manifest)).rejection is None
