@@ -44,14 +44,15 @@ def format_variables_path(project: str) -> str:
 
 
 def fetch_stored_keys(client: Client, project: str) -> StoredValues:
-    """Return the listing. It is empty if the daemon is older or no manager, or if the user cannot deploy.
+    """Return the listing. It is empty if the daemon is older or in no cluster, or if the user cannot deploy.
 
-    The managers reject a deployment that has missed the stored values.
+    Raises ApiError if no manager can answer, because the project may well have stored values.
     """
     try:
         return msgspec.convert(client.get(format_variables_path(project)), StoredValues)
     except ApiError as error:
-        if error.status not in (403, 404, 501, 503) or error.has_code("restricted_variables"):
+        has_none = error.status in (403, 404, 501) or error.has_code("not_in_swarm")
+        if not has_none or error.has_code("restricted_variables"):
             raise
         return StoredValues()
 

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
 from shoal.cli.session import Session
-from shoal.client.errors import ApiError, CliError, DaemonUnavailable
+from shoal.client.errors import ApiError, CliError, DaemonUnavailable, NotAManager
 from shoal.client.flags.parser import LIST, SWITCH, TEXT, TIME_LIMIT, Flag, Flags, ParsedArguments
 from shoal.client.util.cwd import get_working_directory
-from shoal.deploy.deployed import DeployedProject, ProjectTarget, fetch_deployed_project
+from shoal.deploy.deployed import DeployedProject, ProjectTarget, check_manager, fetch_deployed_project
 from shoal_common.version import VERSION
 from stack_specs.compose.files import NoProjectFiles, ProjectOptions, chain_env
 from stack_specs.compose.project import Project, ProjectOutline
@@ -144,8 +144,24 @@ def load_with_stored_values(
     *,
     is_deployed: bool = False,
     overrides: Mapping[str, str] = {},
+    needs_manager: bool = True,
 ) -> Project:
-    """Like `load_project_files`, with the project's stored variables if it has any."""
+    """Like `load_project_files`, with the project's stored variables if it has any.
+
+    If no manager can answer, that is the error. Unless the command `needs_manager`, it is only a warning.
+    """
+
+    def fetch(name: str) -> StoredValues | None:
+        try:
+            return _fetch_stored_values(session, name)
+        except (ApiError, NotAManager) as error:
+            if needs_manager or (isinstance(error, ApiError) and error.status != 503):
+                raise
+            if not is_deployed:
+                session.warn_once(
+                    f"WARNING: continuing without the project's stored variables, if any: {error.cause}"
+                )
+            return None
 
     def read(options: ProjectOptions, *, files: _LocalFiles, env: Mapping[str, str], cwd: str) -> Project:
         local_env = chain_env(overrides, env)
@@ -154,14 +170,14 @@ def load_with_stored_values(
         except StackError as error:  # a fresh clone may be valid only with the stored values
             name = options.name or read_project_name(options, files=files, env=local_env, cwd=cwd)
             try:
-                stored = _fetch_stored_values(session, name)
+                stored = fetch(name)
             except DaemonUnavailable as failure:
                 raise CliError(f"{error}\nStored variables were not checked: {failure.message}") from error
-            if not stored.values:
+            if stored is None or not stored.values:
                 raise
         else:
             name = project.model.name
-            if not (stored := _fetch_stored_values(session, name)).values:
+            if (stored := fetch(name)) is None or not stored.values:
                 return project
         view = create_stored_view(
             stored, options, name=name, files=files, env=env, cwd=cwd, overrides=overrides
@@ -178,10 +194,13 @@ def load_deployed_view(session: Session, flags: Flags, name: str, reader: Callab
     """Call any reader with a project's stored variables, for a command that deploys nothing."""
 
     def read(options: ProjectOptions, **sources: Any) -> Content:
-        with suppress(ApiError):  # a member may stop a project without access to its variables
+        try:
             if (stored := _fetch_stored_values(session, name)).values:
                 view = create_stored_view(stored, options, name=name, **sources)
                 return reader(view.options, files=view, env=view.env, cwd=view.cwd)
+        except ApiError as error:
+            if error.status != 403:  # a member may stop a project without access to its variables
+                raise
         return reader(options, **sources)
 
     return load_project_files(session, flags, (), read)
@@ -191,7 +210,12 @@ def _fetch_stored_values(session: Session, name: str) -> StoredValues:
     from shoal.deploy.project.stored_values import fetch_stored_values  # noqa: PLC0415 - lazy import
 
     if name not in session.stored_values:
-        session.stored_values[name] = fetch_stored_values(session.client, name)
+        try:
+            session.stored_values[name] = fetch_stored_values(session.client, name)
+        except ApiError as error:
+            if error.has_code("not_a_manager"):
+                check_manager(session)  # its error is shorter
+            raise
     return session.stored_values[name]
 
 
@@ -215,12 +239,15 @@ def load_project(
     *,
     is_deployed: bool = False,
     overrides: Mapping[str, str] = {},
+    needs_manager: bool = True,
 ) -> Project:
     """Load the project selected by the flags and print its warnings. Raises CliError if it is invalid.
 
     `is_deployed` is for a command that acts only on deployed services.
     """
-    project = load_with_stored_values(session, flags, services, is_deployed=is_deployed, overrides=overrides)
+    project = load_with_stored_values(
+        session, flags, services, is_deployed=is_deployed, overrides=overrides, needs_manager=needs_manager
+    )
     for warning in project.warnings:
         session.warn(f"WARNING: {warning}")
     return project
@@ -339,7 +366,7 @@ def try_load_project(session: Session, flags: Flags) -> Project | None:
     if "-" in flags.get_list("file"):
         return None
     try:
-        return load_with_stored_values(session, flags, (), is_deployed=True)
+        return load_with_stored_values(session, flags, (), is_deployed=True, needs_manager=False)
     except CliError:
         return None
 

@@ -27,7 +27,7 @@ def _pull(session: Session, parsed: ParsedArguments) -> None:
     """Pull service images for use by the next `up`."""
     parsed = _drop_parallel_limit(parsed)
     flags = parsed.flags
-    project = share_builds(load_project(session, flags, parsed.args))
+    project = share_builds(load_project(session, flags, parsed.args, needs_manager=False))
     if flags.text("policy") not in ("", "missing", "always"):
         session.warn(f"WARNING: --policy {flags.text('policy')} is ignored: expected missing or always")
     platforms = {
@@ -77,7 +77,7 @@ def _select_pulled_images(
 
 def _push(session: Session, parsed: ParsedArguments) -> None:
     flags = parsed.flags
-    project = load_project(session, flags, parsed.args)
+    project = load_project(session, flags, parsed.args, needs_manager=False)
     selected = () if flags.is_enabled("include-deps") else parsed.args
     services = building.get_buildable_services(project.model)
     services = {name: service for name, service in services.items() if not selected or name in selected}
@@ -147,7 +147,7 @@ def _build(session: Session, parsed: ParsedArguments) -> None:
     flags = parsed.flags
     if "memory" in flags:
         session.warn("WARNING: --memory is ignored, because BuildKit does not support it")
-    project = load_project(session, flags, parsed.args)
+    project = load_project(session, flags, parsed.args, needs_manager=False)
     services = building.get_buildable_services(project.model)
     if parsed.args and not flags.is_enabled("with-dependencies"):
         services = {name: service for name, service in services.items() if name in parsed.args}

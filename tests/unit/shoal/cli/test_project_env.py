@@ -11,6 +11,7 @@ from shoal.cli import main
 from shoal.cli.project import watch_session
 from shoal.client.context import ClientContext
 from shoal.console.stacks import StackOperations
+from shoal_common.api.errors import NoLeader
 from shoal_common.api.states import Kind
 from tests.unit.shoal.cli.test_repeated_up import swarm as swarm  # noqa: PLC0414 - a fixture
 
@@ -205,6 +206,26 @@ def test_console_keeps_a_secret_without_a_value_and_prefers_stored_values_to_its
     shop.console.change_variables({"stack": shop.name, "values": {"COLOR": None}})
     assert "refusal" not in shop.console.deploy(payload)
     assert shop.deployed["COLOR"] == "gray"
+
+
+@pytest.mark.parametrize("reference", ["${KEY:?}", "${KEY}"])
+def test_without_a_leader_no_stored_value_is_called_missing(shop, swarm, monkeypatch, reference):
+    async def read():
+        raise NoLeader("disk is full")
+
+    Path(".env").unlink()
+    shop.edit(f"user: '{reference}'")
+    shop.run("project env set KEY=stored")
+    shop.run("up -d")
+    monkeypatch.setattr(swarm, "read", read)
+    commands = ("up -d", "up --dry-run", "down -v -y", "project run web", "project restart", "project watch")
+    for command in (*commands, "project config --stored", "project env unset KEY", "project stop"):
+        output = shop.run(command, code=1)
+        assert "disk is full" in output, command
+        assert "KEY" not in output, command
+    for command in ("project build", "project push", "project pull --policy missing --ignore-pull-failures"):
+        assert "disk is full" in shop.run(command, code=int("?" in reference)).splitlines()[0]
+    assert "user: local" in shop.run("project config", KEY="local")
 
 
 def test_watch_deploys_with_a_value_that_was_rotated_meanwhile(shop, monkeypatch):
