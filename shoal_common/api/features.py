@@ -434,6 +434,8 @@ CHECKED_IMAGE_BACKUPS = Feature(18, "checking that a saved image has its layers"
 """OP_CHECK_IMAGE. Implicit: an older node saves whatever its engine exports, so a newer one reads it back."""
 RESERVE_FAILURES = Feature(18, "recording that a release failed beside a reserve")
 """UpdateStatus.had_reserve. Implicit: below this level, it is not set."""
+RUN_REVISIONS = Feature(18, "marking the revisions of one-off containers")
+"""DeploymentOptions.is_for_run. Implicit: below this level, it is not set, so a rollback counts them."""
 
 
 def format_level_mismatch(node_name: str, level: int, cluster_level: int) -> str:
