@@ -1,19 +1,21 @@
 """Point-in-time snapshot of a directory that is in use, without filesystem snapshot support.
 
-    python -IS fs_snapshot.py DIRECTORY STAGING_DIR SINCE TIMEOUTS [FREEZER...] -- COMMAND...
+    python -IS fs_snapshot.py DIRECTORY STAGING_DIR MANIFEST SINCE TIMEOUTS [FREEZER...] -- COMMAND...
 
 Files changed after SINCE are pre-copied to STAGING_DIR, on the same filesystem. The containers' cgroups are
 then frozen for a final pass, and the copies are bind-mounted over the originals in a private mount namespace.
 Finally, the process execs COMMAND. When that exits, only the staged copies remain.
 
 Other files are read in place, which keeps the freeze short and the space overhead low, but they can still
-change. `find_inconsistent_paths` detects this, so that the caller can retry.
+change. `find_inconsistent_paths` detects this, so that the caller can retry. It needs the MANIFEST file,
+which is written after the thaw. That file must not be on the directory's disk, which may be full.
 
 Each FREEZER is a cgroup freezer file. A watchdog process thaws the cgroups on request, if this process dies,
 or if the attempt times out. TIMEOUTS lists the seconds allowed per attempt, for example `5,10,20`.
 """
 
 import ctypes
+import errno
 import fcntl
 import json
 import os
@@ -40,7 +42,6 @@ MAX_FREE_SPACE_FRACTION = 0.75
 """Fraction of free space available for staging. The rest is left for the running containers."""
 CTIME_GRANULARITY = 20_000_000
 """Nanoseconds by which a ctime can lag the wall clock, because the kernel uses a coarse clock."""
-_MANIFEST_NAME = "record"
 _CHUNK_SIZE = 1 << 20
 _CLONE_NEWNS = 0x00020000
 _MS_BIND, _MS_REC, _MS_SLAVE = 1 << 12, 1 << 14, 1 << 19
@@ -458,9 +459,9 @@ class SnapshotManifest(NamedTuple):
     """Inode numbers of the unchanged subdirectories mounted in place."""
 
 
-def read_manifest(staging_dir: str) -> SnapshotManifest:
+def read_manifest(path: str) -> SnapshotManifest:
     """Read the manifest of the last snapshot. Raises OSError or ValueError."""
-    with open(manifest_path(staging_dir)) as file:
+    with open(path) as file:
         return SnapshotManifest(**json.load(file))
 
 
@@ -490,16 +491,13 @@ def _read_inode(path: str) -> int:
         return 0
 
 
-def manifest_path(staging_dir: str) -> str:
-    """Return the path of the manifest, which is written after the thaw."""
-    return os.path.join(staging_dir, _MANIFEST_NAME)
-
-
 def build_snapshot_command(
     directory: str,
     staging_dir: str,
+    manifest_path: str,
     since: int,
     freezers: Sequence[str],
+    *,
     timeouts: Sequence[float] = DEFAULT_FREEZE_TIMEOUTS,
 ) -> Sequence[str]:
     """Return an argv prefix that runs the rest of the command in a snapshot of the directory."""
@@ -510,6 +508,7 @@ def build_snapshot_command(
         __file__,
         directory,
         staging_dir,
+        manifest_path,
         str(since),
         timeouts_arg,
         *freezers,
@@ -518,28 +517,40 @@ def build_snapshot_command(
 
 
 # -- entry point ---------------------------------------------------------------------------------------------
-def main(directory: str, staging_dir: str, since: str, timeouts: str, *rest: str) -> None:
+def main(directory: str, staging_dir: str, manifest_path: str, since: str, timeouts: str, *rest: str) -> None:
     """Take the snapshot and exec the command. If the snapshot fails, the command sees the live files."""
     separator = rest.index("--")
     freezers, command = rest[:separator], rest[separator + 1 :]
-    _create_staging_dir(staging_dir)
-    staging_fd, manifest = _open_directory(staging_dir), SnapshotManifest(at=time.time_ns())
+    manifest = SnapshotManifest(at=time.time_ns())
     # With nothing to freeze and no staging directory to hide, a snapshot would change nothing.
     if freezers or staging_dir.startswith(f"{directory}/"):
         namespace = MountNamespace()
         try:
+            _create_staging_dir(staging_dir)
             stager = ChangeStager(directory, staging_dir, int(since))
             manifest = _take_snapshot(namespace, stager, freezers, [*map(float, timeouts.split(","))])
         except (OSError, FreezeTimeout) as error:
             # Drop any partial mounts.
             namespace.reset()
-            manifest = SnapshotManifest(at=time.time_ns(), problem=str(error))
+            _remove_staging_dir(staging_dir)
+            is_full = isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+            problem = (
+                f"the disk of {directory} is full, so they could not be staged" if is_full else str(error)
+            )
+            manifest = SnapshotManifest(at=time.time_ns(), problem=problem)
         # Reset the priority, because the command's own `nice` is relative.
         os.setpriority(os.PRIO_PROCESS, 0, 0)
-    # The snapshot may hide the staging directory, so use its descriptor.
-    with open(f"/proc/self/fd/{staging_fd}/{_MANIFEST_NAME}", "w") as file:
+    with open(manifest_path, "w") as file:
         json.dump(manifest._asdict(), file)
     os.execvp(command[0], command)
+
+
+def _remove_staging_dir(staging_dir: str) -> None:
+    """Free the space of unused copies, which the command would also see if the directory is a mount point."""
+    shutil.rmtree(staging_dir, ignore_errors=True)
+    with suppress(OSError):
+        os.rmdir(os.path.dirname(staging_dir))
+    time.sleep(2 * CTIME_GRANULARITY / 10**9)  # or the removal would count as a later change
 
 
 def _create_staging_dir(staging_dir: str) -> None:

@@ -317,7 +317,6 @@ class VolumeRequestHandler:
                         _build_copy_options(request, is_new=True),
                         command_prefix=snapshot.command_prefix,
                     )
-                    # Verify now, because the manifest is removed with the staging directory.
                     outcome = await snapshot.verify()
                 # A container started during the transfer may have modified the data.
                 if request.require_idle:

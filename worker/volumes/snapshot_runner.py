@@ -8,11 +8,12 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.supervise import scoped_task
+from shoal_common.kernel.syscalls import memfd_create
 from shoal_common.text.escape import escape_control_chars
 from worker.interfaces import DirectoryCopier, VolumeStore
 from worker.volumes import fs_snapshot
@@ -46,21 +47,24 @@ class VolumeSnapshot:
         directory: str,
         staging_dir: str,
         since: int,
+        *,
+        manifest_path: str,
         freezers: Mapping[str, str] | None,
         timeouts: Sequence[float],
     ) -> None:
         self._directory = directory
         self._staging_dir = staging_dir
+        self._manifest_path = manifest_path
         self._can_freeze = freezers is not None
         freezer_files = tuple((freezers or {}).values())
         self.command_prefix = fs_snapshot.build_snapshot_command(
-            directory, staging_dir, since, freezer_files, timeouts
+            directory, staging_dir, manifest_path, since, freezer_files, timeouts=timeouts
         )
         """The argv prefix that runs a command inside the snapshot."""
 
     async def verify(self) -> SnapshotOutcome:
         """Check whether the command read consistent data. Call after it has exited."""
-        manifest = await asyncio.to_thread(fs_snapshot.read_manifest, self._staging_dir)
+        manifest = await asyncio.to_thread(fs_snapshot.read_manifest, self._manifest_path)
         if manifest.problem:
             _log.info("no point-in-time snapshot of %s: %s", self._directory, manifest.problem)
         inconsistent_paths = await asyncio.to_thread(
@@ -103,14 +107,15 @@ class VolumeSnapshotter:
         # Flush, so that later writes through mmap update file timestamps.
         await self._copier.flush(directory)
         freezers = await self._volumes.find_freezers(name)
-        # Remove any stale manifest, which `_track_freeze` would mistake for the thaw.
-        with suppress(FileNotFoundError):
-            os.unlink(fs_snapshot.manifest_path(staging_dir))
-        async with scoped_task(self._track_freeze(freezers or {}, staging_dir)):
-            yield VolumeSnapshot(directory, staging_dir, since, freezers, timeouts)
+        with os.fdopen(memfd_create("snapshot-manifest"), "rb") as manifest:
+            path = f"/proc/{os.getpid()}/fd/{manifest.fileno()}"
+            async with scoped_task(self._track_freeze(freezers or {}, manifest.fileno())):
+                yield VolumeSnapshot(
+                    directory, staging_dir, since, manifest_path=path, freezers=freezers, timeouts=timeouts
+                )
 
-    async def _track_freeze(self, freezers: Mapping[str, str], staging_dir: str) -> None:
+    async def _track_freeze(self, freezers: Mapping[str, str], manifest_fd: int) -> None:
         """Mark the containers as frozen until the thaw. The command may run for hours after that."""
         with self._freeze_tracker.track(freezers):
-            while not await asyncio.to_thread(os.path.exists, fs_snapshot.manifest_path(staging_dir)):
+            while not os.fstat(manifest_fd).st_size:
                 await self._clock.sleep(_THAW_POLL_INTERVAL)

@@ -776,7 +776,7 @@ class Restic:
                 if watchdog.error is None and (cause := ssh_errors()):
                     error = parse_restic_error(cause, 1, store)
                 # restic doesn't always say which disk is full.
-                if error.code in ("backup_repository_full", "repository_write_failed") or (
+                if error.code in ("disk_full", "repository_write_failed") or (
                     error.code == EngineError.code and not is_urgent
                 ):
                     await asyncio.to_thread(check_node_disks, (self._cache_dir, _TEMPORARY_DIR))

@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.storage.volume_backups import BACKUP_UNREADABLE, CREDENTIALS_REJECTED, BackupStore
 from shoal_common.text.escape import escape_control_chars
 from worker.interfaces import EngineError
@@ -63,10 +64,11 @@ _PATHS_AND_URLS = re.compile(r"""\"[^"]*"|'[^']*'|(?<!\S)(?:\w+:\S+|/[^:\n]*(?=:
 """Matches file names and URLs, whose contents could be mistaken for error text."""
 _DISK_FULL = re.compile(
     r"(?:(/[^:\n]+): )?"
-    r"(?:no space left on device|disk quota exceeded|insufficient storage|storage backend has reached)",
+    r"(?:no space left on device|disk quota exceeded|(insufficient storage|storage backend has reached))",
     re.IGNORECASE,
 )
-"""Matches out-of-space errors from the OS or the server. Group 1 is the local file, if any."""
+"""Matches out-of-space errors. Group 1 is the file, if any. Group 2 is wording that only a server uses."""
+_REPOSITORY_WRITE = re.compile(r"Save\(<|unable to create lock in backend|create (?:key in )?repository at ")
 _PERMANENT_ERRORS = {
     "wrong password or no key": "wrong repository password. Check RESTIC_PASSWORD in the repository secret",
     r"Remove\(<(?!lock).*(?:\b403\b|denied|forbidden|not permitted|not allowed)": _APPEND_ONLY,
@@ -197,9 +199,9 @@ def _redact_secrets(text: str, store: BackupStore) -> str:
 
 def match_permanent_error(text: str, store: BackupStore) -> EngineError | None:
     """Return the matching non-retryable error, or None."""
-    disk_full = _DISK_FULL.search(text)
-    if disk_full is not None:
-        return _disk_full_error(disk_full[1] or "", store)
+    for line in text.splitlines():
+        if disk_full := _DISK_FULL.search(line):
+            return _disk_full_error(disk_full, store)
     masked = _PATHS_AND_URLS.sub("...", text.replace(store.url, "..."))
     for pattern, cause in _PERMANENT_ERRORS.items():
         if not re.search(pattern, masked, re.IGNORECASE):
@@ -237,14 +239,20 @@ def check_node_disks(directories: Iterable[Path]) -> None:
                 raise _node_disk_error(str(directory)) from None
 
 
-def _disk_full_error(file: str, store: BackupStore) -> EngineError:
-    """Return an error that identifies the full disk. `file` is the path that failed, if known."""
-    if not file or (store.url.startswith("/") and file.startswith(store.url)):
+def _disk_full_error(match: re.Match[str], store: BackupStore) -> EngineError:
+    """Name the full disk if the matched line shows which one it is. Otherwise, quote the line."""
+    file, is_from_server = match[1], match[2] is not None
+    if is_from_server or _REPOSITORY_WRITE.search(match.string) or (file and is_subpath(file, store.url)):
         return EngineError(
             "repository disk is full. Add disk space, or retain fewer backups",
             code="backup_repository_full",
         )
-    return _node_disk_error(str(Path(file).parent))
+    if file:
+        return _node_disk_error(str(Path(file).parent))
+    line = escape_control_chars(_redact_secrets(match.string, store).removeprefix("Fatal: "))
+    return EngineError(
+        f"{line[:MAX_ERROR_LENGTH]}. Check the free space of the node's disks", code="disk_full"
+    )
 
 
 def _node_disk_error(directory: str) -> EngineError:

@@ -186,13 +186,18 @@ def test_nobody_ends_the_standstill_of_somebody_else(group: Group, tmp_path: Pat
     top.mkdir()
     with freeze_cgroups([group.freezer], 60):
         other = subprocess.Popen(
-            (*fs_snapshot.build_snapshot_command(str(top), str(aside), 0, [group.freezer]), "true")
+            (
+                *fs_snapshot.build_snapshot_command(
+                    str(top), str(aside), f"{aside}.json", 0, [group.freezer]
+                ),
+                "true",
+            )
         )
         wait_until(lambda: group.freezer in _open_files(other.pid), what="the other one waits for it")
         assert is_still(group)
         ended = time.time_ns()
     assert other.wait() == 0
-    assert read_manifest(str(aside)).at > ended
+    assert read_manifest(f"{aside}.json").at > ended
 
 
 def _open_files(pid: int) -> set[str]:
@@ -254,7 +259,12 @@ def test_a_command_sees_the_moment_and_later_changes_of_other_files_are_found(
     write, found = WRITTEN[what]
     shown = ("sh", "-c", LOOK, tmp_path)
     with subprocess.Popen(
-        (*fs_snapshot.build_snapshot_command(str(top), str(aside), since, [group.freezer]), *shown),
+        (
+            *fs_snapshot.build_snapshot_command(
+                str(top), str(aside), f"{aside}.json", since, [group.freezer]
+            ),
+            *shown,
+        ),
         cwd=tmp_path,
         stdout=subprocess.PIPE,
     ) as view:
@@ -264,7 +274,7 @@ def test_a_command_sees_the_moment_and_later_changes_of_other_files_are_found(
         said = view.communicate()[0].decode()
     if not found:
         assert said.split() == ["new", "old", "2", "link", "new", "old", "same"]
-    assert sorted(find_inconsistent_paths(str(top), str(aside), read_manifest(str(aside)))) == found
+    assert sorted(find_inconsistent_paths(str(top), str(aside), read_manifest(f"{aside}.json"))) == found
 
 
 async def test_a_command_waits_for_its_container_and_for_no_other(group: Group) -> None:
@@ -282,20 +292,23 @@ async def test_a_command_waits_for_its_container_and_for_no_other(group: Group) 
     assert not standstills.is_active
 
 
-def run_snapshot(directory: Path, staging_dir: Path) -> subprocess.CompletedProcess[str]:
-    prefix = fs_snapshot.build_snapshot_command(str(directory), str(staging_dir), 0, ())
-    return subprocess.run((*prefix, "true"), capture_output=True, text=True, check=False)
+def run_snapshot(directory: Path, manifest: Path) -> subprocess.CompletedProcess[str]:
+    """List a directory that contains its staging directory, as a mount point does."""
+    staging_dir = directory / "work" / "staging"
+    prefix = fs_snapshot.build_snapshot_command(str(directory), str(staging_dir), str(manifest), 0, ())
+    return subprocess.run((*prefix, "ls", "-A", directory), capture_output=True, text=True, check=False)
 
 
+@pytest.mark.root
 def test_a_snapshot_recreates_the_work_directory_that_a_concurrent_job_removed(tmp_path: Path) -> None:
-    staging_dir = tmp_path / "work" / "staging"
-    assert run_snapshot(tmp_path / "data", staging_dir).returncode == 0
-    assert read_manifest(str(staging_dir)).at
-    assert staging_dir.parent.stat().st_mode & 0o777 == 0o700
+    (directory := tmp_path / "data").mkdir()
+    assert run_snapshot(directory, tmp_path / "manifest").returncode == 0
+    assert not read_manifest(str(tmp_path / "manifest")).problem
+    assert (directory / "work").stat().st_mode & 0o777 == 0o700
 
 
 def test_a_snapshot_that_cannot_start_reports_the_cause_in_one_line(tmp_path: Path) -> None:
-    result = run_snapshot(tmp_path / "gone" / "data", tmp_path / "gone" / "work" / "staging")
+    result = run_snapshot(tmp_path, tmp_path / "gone" / "manifest")
     (line,) = result.stderr.splitlines()
     assert result.returncode == 1
-    assert "No such file or directory" in line
+    assert line.startswith("cannot snapshot the volume")

@@ -5,6 +5,8 @@ integration/backup_faults/ tests the same with daemons and an S3 server.
 
 import os
 import shutil
+from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -171,9 +173,48 @@ async def test_full_disk_of_the_node_is_not_blamed_on_the_repository(node, tmp_p
     script = '#!/bin/sh\necho "Fatal: copy_file_range: no space left on device" >&2; exit 1\n'
     wrap_restic(tmp_path, monkeypatch, script)
     (cache := tmp_path / "cache").mkdir()
-    assert (await node.ask(OP_BACKUP)).code == "backup_repository_full"
+    result = await node.ask(OP_BACKUP)
+    assert (result.code, mentions(result.error, "copy_file_range")) == ("disk_full", True)
     with small_disk(cache, "size=1m"):
         assert mentions((await node.ask(OP_BACKUP)).error, "node's disk", str(cache))
+
+
+def fill(directory):
+    """Use up the blocks and the inodes of a small file system."""
+    with suppress(OSError), (directory / "ballast").open("wb", buffering=0) as file:
+        while file.write(bytes(4096)):
+            pass
+    with suppress(OSError):
+        for number in count():
+            (directory / f"ballast{number}").touch()
+
+
+@pytest.mark.parametrize(("is_mount_point", "free_inodes"), [(False, 0), (True, 3), (False, 20)])
+async def test_a_volume_on_a_full_disk_is_backed_up_from_its_live_files(node, is_mount_point, free_inodes):
+    disk = node.volume("data") if is_mount_point else node.volume("data").parent
+    node.stops = ["/no/such/cgroup.freeze"]
+    with small_disk(disk, "size=1m,nr_inodes=50"):
+        (node.volume("data") / "file").write_bytes(b"saved")
+        fill(disk)
+        for number in range(free_inodes):
+            (disk / f"ballast{number}").unlink()
+        names, files = sorted(os.listdir(node.volume("data"))), read_files(node.volume("data"))
+        result = await node.ask(OP_BACKUP)
+        assert (result.error, result.backup.suspect_reason) == ("", "")
+    node.volume("data")
+    assert (await node.ask(OP_RESTORE)).error == ""
+    assert (sorted(os.listdir(node.volume("data"))), read_files(node.volume("data"))) == (names, files)
+
+
+async def test_a_full_repository_is_named_as_the_cause(node, tmp_path):
+    (node.volume("data") / "file").write_bytes(os.urandom(2 << 20))
+    shutil.move(node.repository, tmp_path / "original")
+    node.repository.mkdir()
+    with small_disk(node.repository, "size=1m"):
+        shutil.copytree(tmp_path / "original", node.repository, dirs_exist_ok=True)
+        assert (await node.ask(OP_BACKUP)).code == "backup_repository_full"
+        fill(node.repository)  # now even the lock fails
+        assert (await node.ask(OP_BACKUP)).code == "backup_repository_full"
 
 
 def wrap_restic(directory, monkeypatch, script):
