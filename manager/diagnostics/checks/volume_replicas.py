@@ -17,7 +17,7 @@ from shoal_common.text.humanize import format_count
 from shoal_common.text.suggestion import Suggestion
 
 FAILOVER_REPORT_PERIOD = 24 * 3600 * SECOND
-"""How long a completed failover is reported."""
+"""How long a completed failover is reported, unless the stale copy is removed earlier."""
 MINUTE = 60 * SECOND
 SYNC_GRACE_PERIOD = 5 * MINUTE
 """How late a sync may be, for example because of a host reboot, before it is reported."""
@@ -25,7 +25,7 @@ SYNC_GRACE_PERIOD = 5 * MINUTE
 
 def check_volume_replicas(snapshot: Snapshot, now: int) -> Iterator[Problem]:
     for volume in sorted(snapshot.volumes.values(), key=lambda volume: volume.id):
-        if volume.last_failover is not None and now - volume.last_failover.at < FAILOVER_REPORT_PERIOD:
+        if _has_writes_left_behind(snapshot, volume, now):
             yield _failed_over_problem(volume)
         if volume.replica is None:
             continue
@@ -33,6 +33,17 @@ def check_volume_replicas(snapshot: Snapshot, now: int) -> Iterator[Problem]:
         # A replica cannot be synced while the primary node is lost.
         if not is_primary_lost(snapshot, volume):
             yield from _check_replica_sync(snapshot, volume, volume.replica, now)
+
+
+def _has_writes_left_behind(snapshot: Snapshot, volume: Volume, now: int) -> bool:
+    """Return True if the volume failed over recently, and the previous primary node still has its copy."""
+    failover = volume.last_failover
+    if failover is None or now - failover.at >= FAILOVER_REPORT_PERIOD:
+        return False
+    return any(
+        failover.failed_node in (copy.hostname, format_node_name(snapshot, copy.node_id))
+        for copy in volume.stale_copies
+    )
 
 
 def _check_replica_sync(

@@ -5,12 +5,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from manager.controlapi.volumes import remove_volume_copy
 from manager.diagnostics.checks.managers import UNREACHABLE_MANAGERS_PREFIX, list_unreachable_managers
 from manager.diagnostics.checks.placement import has_node_local_data
 from manager.diagnostics.explain_service import explain_unschedulable_update
 from manager.diagnostics.problem import Problem, RemediationAction, format_name_list
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import EncryptionConfig
+from shoal_common.api.commands import RemoveVolumeCopy
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import JobStatus, NodeStatus, RaftMember, Task, UpdateStatus, Volume
 from shoal_common.api.reports import MANAGER_FAILURE_PREFIX, ContainerStatus
@@ -41,7 +43,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.states import Availability, NodeState, Role, TaskState, UpdateState
 from shoal_common.api.storage.volume_replicas import VolumeFailover, VolumeReplica
-from shoal_common.api.storage.volumes import RestorePhase, VolumeBackup, VolumeRestore
+from shoal_common.api.storage.volumes import RestorePhase, StaleCopy, VolumeBackup, VolumeRestore
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.orchestrator.conftest import Script, World, runs, web
@@ -769,10 +771,17 @@ def test_a_sidecar_without_its_main_service_is_a_problem() -> None:
 def test_a_promoted_replica_does_not_imply_that_the_previous_primary_was_lost() -> None:
     world = World()
     failover = VolumeFailover(at=world.at.wall, as_of=world.at.wall - 60 * SECOND, failed_node="n1")
-    world.do(Put(object=Volume(id="data", primary_node="n2", hostname="n2", last_failover=failover)))
-    (note,) = status(world.now, at=world.at.wall).notes
-    assert note.code == "volume_failed_over"
+    copies = (StaleCopy(node_id="n1", hostname="n1"),)
+    world.do(Put(object=Volume(id="data", primary_node="n2", stale_copies=copies, last_failover=failover)))
+    (note,) = (
+        note for note in status(world.now, at=world.at.wall).notes if note.code == "volume_failed_over"
+    )
     assert_wording("problems", "promoted replica", (note.title, note.reason))
+
+    world.do(
+        *remove_volume_copy(world.now, RemoveVolumeCopy(request_id="r", name="data", node_id="n1")).changes
+    )
+    assert not status(world.now, at=world.at.wall).notes, "the later writes no longer exist"
 
 
 def test_a_step_on_a_lost_node_is_told_at_once() -> None:
