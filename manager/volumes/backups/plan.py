@@ -290,7 +290,7 @@ def is_repository_idle(snapshot: Snapshot) -> bool:
 
 
 def select_prune_volume(snapshot: Snapshot, wall_time: int) -> Volume | None:
-    """Return a volume whose primary node should prune the repository, at most daily and only when idle."""
+    """Return a volume whose primary node should prune the repository: daily, or hourly after a failure."""
     # restic locks the whole repository while pruning.
     if not is_repository_idle(snapshot):
         return None
@@ -298,13 +298,15 @@ def select_prune_volume(snapshot: Snapshot, wall_time: int) -> Volume | None:
     last_pruned = max(
         (volume.pruned_at for volume in snapshot.volumes.values() if volume.pruned_at <= wall_time), default=0
     )
-    if wall_time - last_pruned < DAY:
+    has_failed = any(volume.prune_failure is not None for volume in snapshot.volumes.values())
+    if wall_time - last_pruned < (MAX_RETRY_DELAY if has_failed else DAY):
         return None
     for volume in sorted(snapshot.volumes.values(), key=lambda volume: volume.id):
         primary = snapshot.nodes.get(volume.primary_node)
         if primary is None or primary.status.state is not NodeState.READY:
             continue
-        if _needs_prune(volume, last_pruned) and get_retention_policy(snapshot, volume.id) != RETAIN_ALL:
+        is_due = _needs_prune(volume, last_pruned) or (has_failed and (volume.backup or volume.prune_failure))
+        if is_due and get_retention_policy(snapshot, volume.id) != RETAIN_ALL:
             return volume
     return None
 

@@ -381,3 +381,15 @@ def test_failed_backup_of_a_restored_volume_names_the_restored_backup() -> None:
     volumes = world.now.volumes.set("data", replace(world.volume(), previous_files=(restored,)))
     (problem,) = check_backups(replace(world.now, volumes=volumes), 61 * HOUR)
     assert "1970-01-01" in problem.context
+
+
+def test_a_failed_prune_is_retried_after_an_hour_without_a_new_backup():
+    world = Saving()
+    world.look(HOUR)
+    world.look(30 * HOUR)
+    world.save(30 * HOUR)
+    world.do(*plan.record_prune_result(world.now, "data", "timed out", at=60 * HOUR))
+    assert plan.select_prune_volume(world.now, 61 * HOUR - 1) is None
+    assert plan.select_prune_volume(world.now, 61 * HOUR) == world.volume()
+    world.do(*plan.record_prune_result(world.now, "data", "", at=61 * HOUR))
+    assert plan.select_prune_volume(world.now, 99 * DAY) is None
