@@ -1,16 +1,18 @@
 """A node with data never comes back, and its tasks go on with the second copy of their volume."""
 
+import shutil
 import time
 from datetime import datetime
 from pathlib import Path
 
 import pytest
 
-from integration.faults.rig import QUICK, state_of
+from integration.faults.rig import QUICK, create, state_of
 from testkit import postgres
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
+from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(3600)]
@@ -94,6 +96,41 @@ def test_a_task_goes_on_elsewhere_and_its_old_data_never_comes_back(
     manager.docker("service", "rm", "counter")
     manager.remove_volumes("count", node=home.name)
     manager.remove_volumes("count", node=other.name)
+
+
+@pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic (apt-get install restic)")
+def test_a_restore_starts_no_second_writer_if_the_node_is_lost_after_the_request(
+    cluster: Cluster, manager: Daemon, tmp_path: Path
+) -> None:
+    make_repository(tmp_path / "repository", "night")
+    manager.shoal("secret", "create", "backup-keys", "-", stdin=b"RESTIC_PASSWORD=night\n")
+    settings = ("--backup-repository", str(tmp_path / "repository"), "--backup-keys", "backup-keys")
+    manager.shoal("swarm", "update", *settings)
+    # The task ignores its stop signal, so its node cannot report the exit before it is cut off.
+    flags = (*ON_WORKERS, *MOUNT, "--stop-grace-period", "1h")
+    create(manager, "counter", *flags, command=("sh", "-c", COUNTS))
+    home, other = home_of(cluster, manager, "counter")
+    (container,) = home.engine("ps", "-q", "--filter", "name=counter.").split()
+    manager.shoal("volume", "backup", "count")
+
+    manager.shoal("volume", "restore", "--detach", "--force", "--node", other.name, "count")
+    cluster.lab.unplug(home.name)
+    result = wait_until(
+        lambda: job if (job := manager.get("/shoal/volumes/count/restore"))["Ended"] else None,
+        what="the restore has ended",
+    )
+    assert mentions(result["Error"], home.name)
+    written = len(lines(home, container, "/data/log"))
+    wait_until(lambda: len(lines(home, container, "/data/log")) > written, what="the old task writes")
+    assert not other.engine("ps", "-aq", "--filter", "name=counter.")
+
+    manager.docker("service", "rm", "counter")
+    home.kill_container(container)
+    cluster.lab.plug(home.name)
+    manager.shoal("swarm", "update", "--backup-repository", "", "--backup-keys", "")
+    manager.docker("secret", "rm", "backup-keys")
+    manager.remove_volumes("count", node=other.name)
+    manager.remove_volumes("count", node=home.name)
 
 
 @pytest.mark.soak

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.backup_repository import check_cluster_active, require_backup_repository
 from manager.controlapi.volume_moves import resolve_pinned_volume
-from manager.controlapi.volumes import check_volume_idle, check_volume_name
+from manager.controlapi.volumes import check_volume_idle, check_volume_name, warn_lost_writers
 from manager.queries.backups.backup_policies import get_restore_command
 from manager.queries.backups.damaged_backups import mark_backup
 from manager.queries.backups.service_backups import list_placed_volumes
@@ -28,11 +28,11 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Put, RecordRequest
 from shoal_common.api.commands import BackUpVolume, RestoreService, RestoreVolume, StopVolumeJob
 from shoal_common.api.errors import Conflict, FailedPrecondition, NotFound
-from shoal_common.api.features import BACKUPS
+from shoal_common.api.features import BACKUPS, CONFIRMED_STOPS
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Volume
 from shoal_common.api.specs import replica_count
-from shoal_common.api.states import Kind, NodeState, TaskState
+from shoal_common.api.states import Kind, NodeState
 from shoal_common.api.storage.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.api.storage.volumes import (
@@ -91,6 +91,9 @@ def restore(snapshot: Snapshot, command: RestoreVolume) -> Admission:
     target = _require_ready_node(
         snapshot, command.target, command.target, failover_hint=_format_failover_hint(snapshot, command.name)
     )
+    volumes = [_get_volume_or_placeholder(snapshot, name) for name in command.backups]
+    lost_writers = warn_lost_writers(snapshot, volumes, target)
+    was_warned = bool(lost_writers) and snapshot.feature_level >= CONFIRMED_STOPS.level
     changes = []
     for name, backup in command.backups.items():
         check_volume_name(name)
@@ -98,7 +101,7 @@ def restore(snapshot: Snapshot, command: RestoreVolume) -> Admission:
         _check_restore_target(snapshot, volume, target)
         _check_single_replica(snapshot, volume, backup)
         job = _build_restore(snapshot, volume, command.request_id, backup, target.id)
-        job = replace(job, skips_damaged=command.skips_damaged)
+        job = replace(job, skips_damaged=command.skips_damaged, was_warned=was_warned)
         # The restore creates an unlabeled volume, whose name alone could give it to another team.
         is_new = name == command.name and name not in snapshot.volumes
         inherited = (
@@ -112,7 +115,7 @@ def restore(snapshot: Snapshot, command: RestoreVolume) -> Admission:
         id=command.request_id,
         changes=(*downgrade_volume_changes(snapshot, changes), request_record),
         warnings=(
-            *_warn_lost_writer(snapshot, command.name),
+            *lost_writers,
             *_warn_newer_peers(snapshot, command.name),
             *_warn_newer_volumes(snapshot, command),
         ),
@@ -293,23 +296,6 @@ def _warn_newer_volumes(snapshot: Snapshot, command: RestoreVolume) -> Iterator[
                 f"the same tasks also use {describe_volume(name)}, which keeps its current data. The two "
                 "volumes may differ in age"
             )
-
-
-def _warn_lost_writer(snapshot: Snapshot, name: str) -> Iterator[str]:
-    """Warn if the primary node is down, because the restore cannot stop the tasks there."""
-    primary = snapshot.nodes.get(get_primary_node_id(snapshot, name))
-    if primary is None or primary.status.state is NodeState.READY:
-        return
-    # ORPHANED is set by the manager, so it does not prove that the task has exited.
-    if any(
-        task.node_id == primary.id and (not task.state.is_terminal or task.state is TaskState.ORPHANED)
-        for task in VolumeUsers(snapshot).find_tasks(name)
-    ):
-        node_name = format_node_name(snapshot, primary.id)
-        yield (
-            f"tasks on {node_name} may still be writing to {describe_volume(name)}, and the restored copy "
-            f"will not have those writes. Make sure that {node_name} is powered off"
-        )
 
 
 def _format_restore_hint(snapshot: Snapshot, name: str) -> str:

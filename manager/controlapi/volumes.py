@@ -7,7 +7,7 @@ would then be in use.
 """
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -18,6 +18,7 @@ from manager.controlapi.stateful_volumes import warn_replica_storage
 from manager.queries.availability.identity import is_on_down_node
 from manager.queries.services.sidecars import can_host_sidecars
 from manager.queries.services.stopped import as_started
+from manager.queries.storage.fencing import find_lost_writers
 from manager.queries.storage.volume_data import is_held_only_by_history, is_unused_missing_path
 from manager.queries.storage.volumes import (
     VolumeUsers,
@@ -252,18 +253,20 @@ def set_primary_node(snapshot: Snapshot, command: SetVolumePrimary) -> Admission
     check_volume_idle(snapshot, volume)
     if node is not None and node.id != volume.primary_node:
         _check_no_main_task_left_behind(snapshot, volume)
+    lost_writers: tuple[str, ...] = ()
+    if node is not None and not is_same_host(snapshot, volume.primary_node, volume.hostname, node):
+        lost_writers = warn_lost_writers(snapshot, [volume], node)
     if node is not None and has_replica_on(snapshot, name, node.id):
         changes = fail_over_to_replicas(snapshot, name, node)
-        return Admission(
-            id=name, changes=(*changes, RecordRequest(request_id=command.request_id, object_id=name))
-        )
+        request_record = RecordRequest(request_id=command.request_id, object_id=name)
+        return Admission(id=name, changes=(*changes, request_record), warnings=lost_writers)
     if can_record_timestamp:
         volume = replace(volume, primary_set_at=-1)
     after, task_changes = reassign_primary_node(snapshot, replace(volume, project_path=beside), node)
     if node is None and is_unused_missing_path(snapshot, volume):
         # No copy is left to report, and no task needs permission to start without it.
         after = replace(after, stale_copies=volume.stale_copies, missing_since=0)
-    warnings = () if node is None else _warn_stale_copy(snapshot, volume, node)
+    warnings = () if node is None else (*lost_writers, *_warn_stale_copy(snapshot, volume, node))
     return admit_update(volume, after, command.request_id, preconditions=task_changes, warnings=warnings)
 
 
@@ -290,6 +293,19 @@ def _build_in_use_error(snapshot: Snapshot, volume: Volume, task: Task, user: st
         volume=volume.id,
         node=node_name,
     )
+
+
+def warn_lost_writers(snapshot: Snapshot, volumes: Iterable[Volume], target: Node) -> tuple[str, ...]:
+    """Warn once if the volumes are about to leave a lost node whose tasks may still be running."""
+    for volume in volumes:
+        if volume.primary_node != target.id and (writers := find_lost_writers(snapshot, volume)):
+            warning = (
+                f"tasks on {writers.node_name} may still be writing to {describe_volume(volume.id)}, and the "
+                f"copy on {target.called} will not have those writes. Make sure that {writers.node_name} is "
+                "powered off"
+            )
+            return (warning,)
+    return ()
 
 
 def _warn_stale_copy(snapshot: Snapshot, volume: Volume, node: Node) -> Iterator[str]:

@@ -156,12 +156,15 @@ class VolumeJobRunner:
         execute: Callable[[S, Snapshot, Sequence[Volume]], Awaitable[None]],
         *,
         report_failures: bool = False,
+        observe: Callable[[Snapshot, P], P] = lambda _, progress: progress,
     ) -> None:
         """Plan and execute steps until the job finishes.
 
-        If `report_failures` is set, the last step's error is shown to users.
+        If `report_failures` is set, the last step's error is shown to users. `observe` adds what the
+        controller knows to the progress before each step.
         """
         while volumes := planner.get_job_volumes(snapshot := self._store.snapshot, job_id):
+            progress = observe(snapshot, progress)
             revision, started_at = self._store.latest.revision, self._clock.monotonic()
             step = planner.next_step(snapshot, volumes, progress, at=started_at)
             try:

@@ -122,6 +122,20 @@ MUTANTS = {
         "move_volume reboot",
     ),
     # Reverted fixes of bugs that were found on real clusters.
+    "restore-trusts-silence": Mutant(
+        "manager.volumes.backups.restores:_check_tasks_can_stop",
+        "and not was_warned",
+        "and False",
+        "single-writer",
+        "restore_volume partition",
+    ),
+    "restore-ignores-deadline": Mutant(
+        "manager.volumes.backups.restores:_wait_for_deadlines",
+        "< writers.delay",
+        "< 0",
+        "single-writer",
+        "restore_volume on-disconnect",
+    ),
     "new-leader-trusts-spec": Mutant(
         "manager.volumes.replication.controller:ReplicationController._plan_failover",
         "    observed = ",

@@ -1,5 +1,7 @@
 """Saved scripts in which a volume's data was once split, lost or written by two tasks."""
 
+import re
+
 import pytest
 
 from tests.sim.test_world import run
@@ -8,3 +10,9 @@ from tests.sim.test_world import run
 @pytest.mark.slow
 def test_a_hook_and_its_task_use_one_node_when_an_update_adds_a_sticky_path():
     assert "1 of 1 seeds passed" in run("--replay=tests/sim/scripts/path-added-by-update.txt")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["restore-trusts-silence", "restore-ignores-deadline"])
+def test_a_restore_from_an_unreachable_node_starts_no_unexpected_writer(name):
+    assert re.search(r"\b2 restores\n", run(f"--replay=tests/sim/scripts/{name}.txt", "--seeds=2"))

@@ -5,7 +5,7 @@
 
 import logging
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, assert_never
@@ -21,6 +21,7 @@ from manager.controlapi.volumes import remove_terminated_tasks
 from manager.queries.availability.volume_stops import plan_stop_request
 from manager.queries.backups.damaged_backups import mark_backup, should_read_back
 from manager.queries.backups.service_backups import is_replica_lagging
+from manager.queries.storage.fencing import OutageObservation, observe_outages
 from manager.queries.storage.volume_stacks import get_declared_labels, get_volume_stacks
 from manager.queries.storage.volumes import format_node_name, get_dump_volume
 from manager.store.proposer import Proposer
@@ -146,6 +147,7 @@ class BackupController:
         )
         self._retention_due: dict[str, float] = {}
         """Since when each volume has awaited its retention. A new leader waits for the next backup."""
+        self._outages: Mapping[Id, OutageObservation] = {}
 
     @property
     def stall_detector(self) -> StallDetector:
@@ -156,6 +158,7 @@ class BackupController:
 
     async def _start_jobs(self, snapshot: Snapshot) -> None:
         wall = self._clock.wall()
+        self._observe_outages(snapshot)
         for volumes in restores.group_by_restore(snapshot):
             names, restore_id = [volume.id for volume in volumes], require_restore(volumes[0]).id
             self._jobs.try_start(names, partial(self._run_restore, restore_id))
@@ -188,6 +191,12 @@ class BackupController:
                 self._jobs.try_start([_REPOSITORY_JOB_KEY], partial(self._prune, prune_volume.id))
         for volume, previous_files in restores.find_expired_previous_files(snapshot, wall):
             self._jobs.try_start([volume.id], partial(self._remove_previous_files, volume.id, previous_files))
+
+    def _observe_outages(self, snapshot: Snapshot) -> Mapping[Id, OutageObservation]:
+        """Called even without a restore, so that a later one need not wait for a deadline that has passed."""
+        now = self._clock.monotonic()
+        self._outages = observe_outages(snapshot, snapshot.volumes.values(), self._outages, now)
+        return self._outages
 
     # -- node requests ---------------------------------------------------------------------------------------
     def _build_request(self, name: str, operation: str, **fields: Any) -> VolumeRequest:
@@ -350,7 +359,7 @@ class BackupController:
         )
 
     async def _prune(self, name: str) -> None:
-        """Reclaim the space of removed backups. A failure is retried after the next day's backups."""
+        """Reclaim the space of removed backups. A failure is retried after an hour."""
         volume, error = self._store.snapshot.volumes.get(name), ""
         if volume is None:
             return
@@ -379,7 +388,12 @@ class BackupController:
         stderr = list[str]()
         execute = partial(self._execute_step, stderr)
         await self._jobs.run_steps(
-            _RESTORE_PLANNER, restore_id, RestoreProgress(), execute, report_failures=True
+            _RESTORE_PLANNER,
+            restore_id,
+            RestoreProgress(),
+            execute,
+            report_failures=True,
+            observe=lambda snapshot, progress: replace(progress, outages=self._observe_outages(snapshot)),
         )
 
     async def _execute_step(

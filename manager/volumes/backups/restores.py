@@ -11,6 +11,9 @@ The change set at the end of the holding phase makes the target the primary node
 atomically once it has all of them, so after any failure a task starts with either the previous data or the
 backup.
 
+Before the primary node changes, its tasks must have stopped (see `manager.queries.storage.fencing`). If that
+is unknown, the restore fails, unless the node was already lost when the user asked.
+
 The restore of a service is one job with a target for each replica, so all replicas change phase together.
 The services of a project share one job in the same way.
 
@@ -18,7 +21,7 @@ Step results live only in the leader's memory. A new leader restarts the phase, 
 dump may have been partially loaded.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from shlex import quote
 
 from msgspec import Struct
@@ -32,6 +35,7 @@ from manager.queries.availability.volume_stops import plan_stop_tasks
 from manager.queries.backups.backup_policies import get_restore_command
 from manager.queries.backups.damaged_backups import mark_backup
 from manager.queries.stacks.revisions import is_revisioned
+from manager.queries.storage.fencing import OutageObservation, find_lost_writers, is_exit_pending
 from manager.queries.storage.volumes import (
     VolumeUsers,
     find_dump_tasks,
@@ -43,7 +47,7 @@ from manager.queries.storage.volumes import (
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from manager.volumes.backups.commands import build_load_command
-from manager.volumes.moves.plan import STALE_COPY_RETENTION, find_mounting_tasks, may_be_running
+from manager.volumes.moves.plan import STALE_COPY_RETENTION, find_mounting_tasks
 from manager.volumes.steps import (
     MAX_CONSECUTIVE_FAILURES,
     RequestStop,
@@ -59,9 +63,10 @@ from manager.volumes.steps import (
 )
 from shoal_common.api.changes import Change, Put, Remove
 from shoal_common.api.errors import FailedPrecondition, ShoalError, Unavailable
-from shoal_common.api.features import DAMAGED_BACKUPS, RESTORE_FINDINGS
+from shoal_common.api.features import CONFIRMED_STOPS, DAMAGED_BACKUPS, RESTORE_FINDINGS
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, Volume
+from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from shoal_common.api.storage.cluster_backups import PENDING_RESTORE_NODE
 from shoal_common.api.storage.volume_backups import BACKUP_DAMAGED
@@ -139,6 +144,8 @@ class RestoreProgress(RetryState, frozen=True, kw_only=True):
     """True if this leader started the tasks, so they have not loaded any data yet."""
     is_loaded: bool = False
     rolled_back: frozenset[str] = frozenset()
+    outages: Mapping[Id, OutageObservation] = {}
+    """The leader's observations of lost primary nodes, which it updates before each step."""
 
 
 def record_success(
@@ -189,10 +196,10 @@ def next_step(snapshot: Snapshot, volumes: Sequence[Volume], progress: RestorePr
     """Return the restore's next step. `volumes` must hold all of its volumes."""
     restore = require_restore(volumes[0])
     tasks = list(find_mounting_tasks(snapshot, volumes))
-    is_idle = not any(may_be_running(snapshot, task) for task in tasks)
+    is_idle = not any(is_exit_pending(snapshot, task) for task in tasks)
     if restore.phase is RestorePhase.UNDOING:
         # This phase cannot be aborted: until it completes, the volume may hold partial data.
-        return _next_undoing_step(snapshot, volumes, progress) if is_idle else Wait()
+        return _next_undoing_step(snapshot, volumes, progress, at=at) if is_idle else Wait()
     for volume in volumes:
         if (target := require_restore(volume).target) not in snapshot.nodes:
             return Finish(f"node {target} left the swarm")
@@ -217,13 +224,51 @@ def next_step(snapshot: Snapshot, volumes: Sequence[Volume], progress: RestorePr
             )
     if not progress.is_loaded and (reason := _explain_inactive_target(snapshot, volumes)):
         return Finish(reason)
+    leaving = [volume for volume in volumes if volume.primary_node != require_restore(volume).target]
+    obstacle = _check_tasks_can_stop(snapshot, leaving, tasks)
     match restore.phase:
         case RestorePhase.FILLING:
-            return _next_filling_step(snapshot, volumes, progress, tasks)
+            return obstacle or _next_filling_step(snapshot, volumes, progress, tasks)
         case RestorePhase.HOLDING:
-            return _next_holding_step(volumes, progress, is_idle=is_idle)
+            obstacle = obstacle or _wait_for_deadlines(snapshot, leaving, progress, at=at)
+            return obstacle or _next_holding_step(volumes, progress, is_idle=is_idle)
         case _:
             return _next_loading_step(snapshot, volumes, progress, at=at)
+
+
+def _check_tasks_can_stop(
+    snapshot: Snapshot, leaving: Sequence[Volume], tasks: Sequence[Task]
+) -> Finish | Wait | None:
+    """Hold or fail a restore that would start a second writer, unless the user was warned about that."""
+    for volume in leaving:
+        writers = find_lost_writers(snapshot, volume)
+        was_warned = require_restore(volume).was_warned or snapshot.feature_level < CONFIRMED_STOPS.level
+        if writers is not None and not writers.are_fenced and not was_warned:
+            return Finish(
+                f"node {writers.node_name} was lost before it confirmed that its tasks have stopped, so they "
+                f"may still be writing to volume {volume.id}. Reconnect the node or power it off, then "
+                "repeat the restore"
+            )
+        is_needed = any(
+            one.node_id == volume.primary_node and is_exit_pending(snapshot, one) for one in tasks
+        )
+        if is_needed and (wait := wait_if_unresponsive(snapshot.nodes[volume.primary_node])):
+            return wait
+    return None
+
+
+def _wait_for_deadlines(
+    snapshot: Snapshot, leaving: Sequence[Volume], progress: RestoreProgress, *, at: float
+) -> Wait | None:
+    """Wait until lost primary nodes have stopped their tasks that have `--on-disconnect stop`."""
+    for volume in leaving:
+        writers, outage = find_lost_writers(snapshot, volume), progress.outages.get(volume.primary_node)
+        lost_for = 0.0 if outage is None else at - outage.monotonic
+        if writers is not None and lost_for * SECOND < writers.delay:
+            return Wait(
+                f"node {writers.node_name} is down, and stops its tasks within {writers.delay // SECOND} s"
+            )
+    return None
 
 
 def _find_omitted_volume(snapshot: Snapshot, volumes: Sequence[Volume]) -> str:
@@ -254,7 +299,7 @@ def _find_omitted_replica(snapshot: Snapshot, volume: Volume, tasks: Sequence[Ta
         return 0
     covered = {task.id for task in tasks}
     others = (task for task in snapshot.tasks_of(service.id).values() if task.id not in covered)
-    return min((task.slot for task in others if may_be_running(snapshot, task)), default=0)
+    return min((task.slot for task in others if is_exit_pending(snapshot, task)), default=0)
 
 
 def _describe_unavailable_target(snapshot: Snapshot, volumes: Iterable[Volume]) -> str:
@@ -286,8 +331,13 @@ def _explain_inactive_target(snapshot: Snapshot, volumes: Sequence[Volume]) -> s
     return ""
 
 
-def _next_undoing_step(snapshot: Snapshot, volumes: Sequence[Volume], progress: RestoreProgress) -> Step:
+def _next_undoing_step(
+    snapshot: Snapshot, volumes: Sequence[Volume], progress: RestoreProgress, *, at: float
+) -> Step:
     """Roll back and release the reachable volumes, so that a lost node holds back only its own replica."""
+    returning = [volume for volume in volumes if require_restore(volume).previous_primary]
+    if wait := _wait_for_deadlines(snapshot, returning, progress, at=at):
+        return wait
     pending = [
         volume
         for volume in volumes
@@ -299,7 +349,11 @@ def _next_undoing_step(snapshot: Snapshot, volumes: Sequence[Volume], progress: 
         return RollBack(frozenset(reachable))
     if len(pending) == len(volumes):
         return Wait(_describe_unavailable_target(snapshot, pending))
-    return Finish(require_restore(volumes[0]).error, frozenset(volume.id for volume in pending))
+    error = require_restore(volumes[0]).error
+    writers = find_lost_writers(snapshot, returning[0]) if returning else None
+    if writers is not None and not writers.are_fenced:
+        error += f". The task that was loading the dump may keep running until {writers.node_name} reconnects"
+    return Finish(error, frozenset(volume.id for volume in pending))
 
 
 def _next_holding_step(volumes: Sequence[Volume], progress: RestoreProgress, *, is_idle: bool) -> Step:
@@ -326,7 +380,7 @@ def _next_filling_step(
         return _next_stopping_step(snapshot, volumes, tasks)
     for task in tasks:
         service = snapshot.services.get(task.service_id)
-        if service is not None and service.job_status is not None and may_be_running(snapshot, task):
+        if service is not None and service.job_status is not None and is_exit_pending(snapshot, task):
             return Wait(f"the volume is in use by job task {task.id}")
     return _next_stopping_step(snapshot, volumes, tasks)
 

@@ -24,9 +24,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manager.controlapi import volume_moves as moves_admission
-from manager.orchestrator.drift import is_node_down
 from manager.queries.availability.disruption import find_budgets
 from manager.queries.availability.volume_stops import is_forced_move
+from manager.queries.storage.fencing import is_exit_pending
 from manager.queries.storage.stateful_volumes import find_sibling_nodes
 from manager.queries.storage.volumes import (
     VolumeUsers,
@@ -238,7 +238,7 @@ def _next_copying_step(
     if progress.command_runs < MOVE_COMMAND_RUNS and get_move_commands(snapshot, tasks):
         return RunCommand()
     for task in tasks:
-        if _is_job(snapshot, task) and may_be_running(snapshot, task):
+        if _is_job(snapshot, task) and is_exit_pending(snapshot, task):
             return Wait(f"the volume is in use by job task {task.id}")
     return StopTasks()
 
@@ -289,9 +289,9 @@ def _is_converging(durations: Sequence[float]) -> bool:
 def _next_switching_step(
     snapshot: Snapshot, volumes: Sequence[Volume], progress: MoveProgress, tasks: Sequence[Task]
 ) -> Step:
-    if any(may_be_running(snapshot, task) for task in tasks):
+    if any(is_exit_pending(snapshot, task) for task in tasks):
         return Wait()
-    # All tasks have stopped, so this pass includes every acknowledged write.
+    # The source is ready and has reported every exit, so this pass includes every acknowledged write.
     if not progress.is_copied:
         return Copy(is_last=True)
     blocker = _find_omitted_volume(snapshot, volumes) or find_scheduling_blocker(snapshot, volumes, tasks)
@@ -410,15 +410,6 @@ def find_required_images(snapshot: Snapshot, tasks: Iterable[Task]) -> Collectio
         login = get_saved_login(service, container.image)
         by_name[container.image] = RequiredImage(container.image, login, from_nodes)
     return by_name.values()
-
-
-def may_be_running(snapshot: Snapshot, task: Task) -> bool:
-    """Return True if the task may still be using its volumes.
-
-    A task on a lost node counts as stopped: its exit may never be reported, and it writes to a stale copy.
-    """
-    node = snapshot.nodes.get(task.node_id)
-    return node is not None and not is_node_down(node) and not task.state.is_terminal
 
 
 def _is_job(snapshot: Snapshot, task: Task) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
+from manager.queries.storage.fencing import OutageObservation
 from manager.queries.storage.volumes import format_node_name
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
@@ -106,7 +107,7 @@ class ReplicationController:
         """(volume, node ID) pairs that have passed the preflight check."""
         self._hot_file_windows: dict[str, int] = {}
         """The entry of `HOT_FILE_WINDOWS` that each volume's last sync needed."""
-        self._outages: Mapping[Id, failover.OutageObservation] = {}
+        self._outages: Mapping[Id, OutageObservation] = {}
         self._reconciled_inputs: tuple[object, ...] = (None, None, None)
         """The templates, slots and anonymous volumes for which all requested replicas exist."""
 

@@ -14,7 +14,12 @@ from msgspec.structs import replace
 from manager.controlapi.volume_replicas import find_services_using_volume
 from manager.controlapi.volumes import fail_over_to_replicas
 from manager.queries.nodes.maintenance import is_rebooting
-from manager.queries.storage.fencing import FENCE_MARGIN, compute_node_outage
+from manager.queries.storage.fencing import (
+    FENCE_MARGIN,
+    OutageObservation,
+    compute_node_outage,
+    observe_outages,
+)
 from manager.queries.storage.volumes import VolumeUsers
 from manager.store.snapshot import Snapshot
 from manager.volumes.moves import plan as moves
@@ -24,7 +29,6 @@ from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Volume
 from shoal_common.api.services.fencing import NodeOutage
 from shoal_common.api.specs import SECOND
-from shoal_common.api.states import NodeState
 
 MAX_LAG = 300 * SECOND
 """A replica that was overdue by more than this when the node was lost is not used automatically."""
@@ -49,14 +53,6 @@ class FailoverBlocker(NamedTuple):
     """The blocked volume: either the requested one, or another in its failover group."""
     service: str = ""
     """For UNFENCED, the service whose task may still be running."""
-
-
-class OutageObservation(NamedTuple):
-    """When this leader first saw an outage."""
-
-    outage_at: int
-    """`NodeOutage.at`, which distinguishes the outages of a node."""
-    monotonic: float
 
 
 def get_outage_evidence(snapshot: Snapshot, node: Node) -> NodeOutage:
@@ -115,25 +111,9 @@ def get_failover_group(snapshot: Snapshot, volume: Volume) -> Sequence[Volume]:
 def track_outages(
     snapshot: Snapshot, previous: Mapping[Id, OutageObservation], now: float
 ) -> Mapping[Id, OutageObservation]:
-    """Return an observation for each silent or down node that has a failover-enabled volume.
-
-    An outage begins with the silence, because that is when the node's leases stop. `now` is monotonic.
-    """
-    lost = {}
-    for volume in snapshot.volumes.values():
-        node = snapshot.nodes.get(volume.primary_node)
-        if node is None or (node.status.state is not NodeState.DOWN and not node.is_silent):
-            continue
-        if volume.replica is not None and volume.replica.failover_after:
-            at = node.updated_at if node.status.outage is None else node.status.outage.at
-            at = node.status.silent_since or at
-            observation = previous.get(node.id)
-            lost[node.id] = (
-                observation
-                if observation is not None and observation.outage_at == at
-                else OutageObservation(at, now)
-            )
-    return lost
+    """Return an observation for each silent or down node that has a failover-enabled volume."""
+    volumes = (one for one in snapshot.volumes.values() if one.replica and one.replica.failover_after)
+    return observe_outages(snapshot, volumes, previous, now)
 
 
 def plan_failover(

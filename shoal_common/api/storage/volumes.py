@@ -301,3 +301,5 @@ class VolumeRestore(Value, frozen=True, kw_only=True):
     """True if the user accepts a restore without the files that cannot be read."""
     omitted: str = ""
     """Describes those files, once the node has restored the others."""
+    was_warned: bool = False
+    """True if the primary node was already lost, and the user was warned that its tasks may be running."""

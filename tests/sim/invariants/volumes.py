@@ -3,10 +3,14 @@
 Every container writes to its volumes when it starts, once a second and when it exits. The ledger remembers
 the last acknowledged write of each volume. Only three events may change what a volume must contain: a
 failover to its replica, a restore, and a user's decision to give up its data.
+
+A task may outlive a restore to another node only if its node was already down when the user asked, and the
+task has no `--on-disconnect stop` deadline.
 """
 
 from shoal_common.api.commands import RebuildReplica, SetVolumePrimary
-from shoal_common.api.states import Kind
+from shoal_common.api.features import CONFIRMED_STOPS
+from shoal_common.api.states import Kind, NodeState
 from shoal_common.api.storage.volumes import EMPTY_BACKUP, RestorePhase, find_previous_files
 from tests.sim.invariants.violation import Violation
 from tests.sim.storage import CORRUPT, EMPTY, write_contents
@@ -32,6 +36,8 @@ class Ledger:
         """The last write that each restore replaced, by volume and restore ID."""
         self._abandoned = {}
         """For each volume, the index at which a user last chose its primary node, and that node."""
+        self._was_lost = {}
+        """For each volume, whether its primary node was down or removed when its last restore began."""
 
     def record_snapshot(self, name, taken_at, write):
         self._snapshots[name, taken_at] = write
@@ -109,7 +115,12 @@ class Ledger:
                 self._loading_since.pop(name, None)
             elif _is_loading(new):
                 self._loading_since.setdefault(name, entry.after.version)
-            if has_moved and (is_chosen or is_restoring):
+            if new and new.restore and not (is_restoring and old.restore.id == new.restore.id):
+                node = entry.before.nodes.get(primary)
+                self._was_lost[name] = node is None or node.status.state is NodeState.DOWN
+            if has_moved and is_restoring:
+                self._check_restore_leaves_no_writer(old, entry.before)
+            if has_moved and (is_chosen or (is_restoring and self._may_abandon(old, entry.before))):
                 self._abandoned.setdefault(name, []).append((entry.after.version, primary))
             if old and new and new.last_failover != old.last_failover:
                 self._check_failover(new, is_chosen=is_chosen)
@@ -121,6 +132,20 @@ class Ledger:
                 self._world.counts["volume moves"] += 1
             if new is not None:
                 self.check_primary(new)
+
+    def _may_abandon(self, volume, snapshot):
+        """Return True if a restore may leave tasks behind, including one that was loading a failed dump."""
+        is_old_cluster = snapshot.feature_level < CONFIRMED_STOPS.level
+        return self._was_lost[volume.id] or bool(volume.restore.previous_primary) or is_old_cluster
+
+    def _check_restore_leaves_no_writer(self, volume, snapshot):
+        for writer in self._writers.get(volume.id, ()):
+            if writer.node_id != volume.primary_node or self.is_abandoned(writer, volume.id):
+                continue
+            task = snapshot.tasks.get(writer.task_id)
+            has_deadline = task is not None and task.status.fence_timeout and task.node_id in snapshot.nodes
+            if has_deadline or not self._may_abandon(volume, snapshot):
+                raise Violation("single-writer", f"{volume.id} was restored elsewhere while {writer} writes")
 
     def _record_restore(self, volume, after):
         name, restore = volume.id, volume.restore

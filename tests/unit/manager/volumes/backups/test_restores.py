@@ -2,6 +2,7 @@
 backup.
 """
 
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from random import Random
 
@@ -12,6 +13,7 @@ from manager.controlapi.backups import find_colocated_volumes
 from manager.controlapi.control import admit
 from manager.orchestrator.volatile_state import VolatileState
 from manager.queries.availability.volume_stops import plan_stop_tasks
+from manager.queries.storage.fencing import OutageObservation, observe_outages
 from manager.volumes.backups import restores
 from manager.volumes.backups.restores import (
     Finish,
@@ -70,6 +72,7 @@ class Restoring(VolumeWorld):
         """What nodes keep of volumes, under the name that the order gives it."""
         self.is_dump = is_dump
         self.progress = RestoreProgress()
+        self.outages: Mapping[str, OutageObservation] = {}
         self.is_checked = False
         self.create(database(*self.names_of_volumes), extensions=DUMP if is_dump else Extensions())
         self.settle()
@@ -96,20 +99,25 @@ class Restoring(VolumeWorld):
             if self.now.nodes[task.node_id].status.state is NodeState.READY
         ]
 
-    def restore(self, target: str) -> None:
+    def restore(self, target: str) -> Sequence[str]:
         name, files = self.names_of_volumes[0], VolumeBackup(id="b1", size=10)
         backups = {
             name: replace(files, is_dump=self.is_dump),
             **dict.fromkeys(find_colocated_volumes(self.now, name, target), files),
         }
         self.progress, self.is_checked = RestoreProgress(), True
-        self.ask(RestoreVolume(request_id=f"r{self.now.version}", name=name, target=target, backups=backups))
+        command = RestoreVolume(request_id=f"r{self.now.version}", name=name, target=target, backups=backups)
+        admitted = admit(self.now, command)
+        self.do(*admitted.changes)
+        return admitted.warnings
 
     @property
     def restored(self) -> list[Volume]:
         return [volume for volume in self.now.volumes.values() if volume.restore is not None]
 
     def next(self) -> Step:
+        self.outages = observe_outages(self.now, self.now.volumes.values(), self.outages, self.time)
+        self.progress = replace(self.progress, outages=self.outages)
         return restores.next_step(self.now, self.restored, self.progress, at=self.time)
 
     def advance(self, *, fails: ShoalError | None = None, is_done: bool = False) -> Step:
@@ -237,19 +245,6 @@ def test_restore_to_another_node_fails_if_the_tasks_gain_a_volume_meanwhile(is_i
     world.wait(10)
     assert mentions(world.volume().restore_result.error, "wal") != is_in_place
     assert [task.node_id for task in world.running()] == [world.old_home]
-
-
-@pytest.mark.parametrize("state", [NodeState.READY, NodeState.DOWN])
-def test_a_restore_warns_about_tasks_that_it_cannot_stop(state: NodeState) -> None:
-    world = Restoring()
-    world.change_node(world.old_home, state=state)
-    world.settle()
-    target = next(one for one in NODES if one != world.old_home)
-    command = RestoreVolume(
-        request_id="r", name="data", target=target, backups={"data": VolumeBackup(id="b")}
-    )
-    warnings = admit(world.now, command).warnings
-    assert [world.old_home in warning for warning in warnings] == [True] * (state is NodeState.DOWN)
 
 
 def test_a_second_copy_stays_until_the_restore_writes_there_and_if_it_may_be_the_last() -> None:
