@@ -18,6 +18,7 @@ from manager.controlapi.stateful_volumes import warn_replica_storage
 from manager.queries.availability.identity import is_on_down_node
 from manager.queries.services.sidecars import can_host_sidecars
 from manager.queries.services.stopped import as_started
+from manager.queries.services.template_equivalence import are_equivalent_templates
 from manager.queries.storage.fencing import find_lost_writers
 from manager.queries.storage.volume_data import is_held_only_by_history, is_unused_missing_path
 from manager.queries.storage.volumes import (
@@ -57,7 +58,7 @@ from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path,
 from shoal_common.api.storage.volume_options import is_local_volume
 from shoal_common.api.storage.volume_replicas import VolumeFailover
 from shoal_common.api.storage.volumes import STICKY_LABEL, StaleCopy
-from shoal_common.text.humanize import format_utc_time
+from shoal_common.text.humanize import format_utc_time, join_names
 from shoal_common.text.suggestion import Suggestion
 
 _VOLUME_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+\Z")
@@ -142,6 +143,42 @@ def check_primary_node_constraints(snapshot: Snapshot, before: Service, after: S
                 code="volume_node_excluded",
                 service=after.spec.name,
             )
+
+
+def check_newly_pinned_data(snapshot: Snapshot, before: Service, after: Service) -> None:
+    """Reject an update that pins the service to a volume while its tasks would keep using several copies."""
+    old, new = (build_task_template(service.spec, service.extensions) for service in (before, after))
+    if not new.spec.container.mounts or service_mode(after.spec) in (Mode.GLOBAL, Mode.GLOBAL_JOB):
+        return
+    updated = replace(snapshot, services=snapshot.services.set(after.id, after))
+    pinned = get_slot_pinned_volumes(snapshot, old, before.id, 1)
+    for name in get_slot_pinned_volumes(updated, new, after.id, 1):
+        # A service that becomes stateful gives each replica its own volume.
+        if name in pinned or (after.extensions.stateful and not is_host_path(name)):
+            continue
+        volume, tasks = snapshot.volumes.get(name), VolumeUsers(updated).find_data_nodes(name)
+        if volume is None or not volume.primary_node:
+            if len(tasks) < 2:
+                continue
+            verb = "Choose" if is_host_path(name) else "Stop the tasks, then choose"
+            remedy = f"{verb} the copy to keep with `{Suggestion('volume set-primary', name, 'NODE')}`"
+        else:
+            tasks = {
+                node_id: task
+                for node_id, task in tasks.items()
+                if node_id != volume.primary_node and task.service_id == after.id and task.is_desired
+            }
+            if not tasks or not are_equivalent_templates(old, new):
+                continue
+            primary = format_node_name(snapshot, volume.primary_node)
+            remedy = f"To restart the tasks on its primary node, {primary}, repeat the update with --force"
+        nodes = join_names(sorted(format_node_name(snapshot, node_id) for node_id in tasks))
+        raise FailedPrecondition(
+            f"cannot update service {after.spec.name}: tasks on {nodes} use their own copy of "
+            f"{describe_volume(name)}. {remedy}",
+            code="volume_on_multiple_nodes",
+            volume=name,
+        )
 
 
 def retain_sticky_paths(

@@ -12,7 +12,7 @@ from manager.volumes.moves import plan
 from manager.volumes.moves.plan import require_move
 from manager.volumes.nested_paths import merge_nested_paths
 from shoal_common.api.changes import Put
-from shoal_common.api.commands import MoveVolume, RemoveVolumeCopy, SetVolumePrimary
+from shoal_common.api.commands import MoveVolume, RemoveVolumeCopy, SetVolumePrimary, UpdateService
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from shoal_common.api.objects import Volume
 from shoal_common.api.reports import ContainerStatus
@@ -26,7 +26,7 @@ from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import web
 from tests.unit.manager.volumes.moves.test_plan import Moving
-from tests.unit.manager.volumes.volume_world import VolumeWorld
+from tests.unit.manager.volumes.volume_world import UNLABELLED, VolumeWorld, database
 
 GOLDEN = GoldenTable("sticky_volume_messages")
 DATA = "/srv/data"
@@ -259,3 +259,47 @@ def test_tasks_that_never_mounted_a_path_do_not_show_where_its_data_is(before):
     assert not VolumeUsers(world.now).find_data_nodes(DATA)
     world.wait(60)
     assert [task.node_id for task in world.running()] == [world.home(DATA)] * 3
+
+
+def request_update(world, spec, extensions=STAYS):
+    service = world.now.services["s1"]
+    world.ask(
+        UpdateService(request_id="u", id="s1", version=service.version, spec=spec, extensions=extensions)
+    )
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_path_that_replicas_use_on_several_nodes_becomes_sticky_only_on_a_chosen_node(replicas):
+    world = VolumeWorld()
+    world.create(scaled(app(), 2))
+    world.settle()
+    spec, chosen = scaled(app(), replicas), world.running()[1].node_id
+    with raises_code(FailedPrecondition, "volume_on_multiple_nodes", volume=DATA) as caught:
+        request_update(world, spec)
+    assert mentions(str(caught.value), f"volume set-primary {DATA}", "n1", "n2")
+
+    world.ask(SetVolumePrimary(request_id="r1", name=DATA, node_id=chosen))
+    with raises_code(FailedPrecondition, "volume_on_multiple_nodes", volume=DATA) as caught:
+        request_update(world, spec)
+    assert mentions(str(caught.value), "--force")
+    request_update(world, replace(spec, task_template=replace(spec.task_template, force_update=1)))
+    world.wait(60)
+    assert [task.node_id for task in world.running()] == [chosen] * replicas
+
+
+def test_a_path_that_is_used_on_one_node_becomes_sticky_without_a_restart():
+    world = VolumeWorld()
+    world.create(app())
+    world.settle()
+    (task,) = world.running()
+    request_update(world, app())
+    world.settle()
+    assert (world.running(), world.home(DATA)) == ([task], task.node_id)
+
+
+def test_a_named_volume_that_is_used_on_several_nodes_cannot_become_sticky_even_if_it_is_empty():
+    world = VolumeWorld()
+    world.create(database(sticky=UNLABELLED, replicas=2))
+    world.settle()
+    with raises_code(FailedPrecondition, "volume_on_multiple_nodes", volume="data"):
+        request_update(world, database(replicas=2), Extensions())
