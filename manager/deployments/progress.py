@@ -21,6 +21,7 @@ from manager.orchestrator.dependencies import (
     get_pre_start_job,
     get_wait_reason,
 )
+from manager.orchestrator.downgrades import explain_conversion
 from manager.orchestrator.drift import (
     get_placement_constraints,
     is_node_down,
@@ -191,12 +192,10 @@ def get_service_progress(
         and not any(task.is_desired for replica in replicas for task in replica.others)
     )
     if not is_ignored and (interrupted := _check_update_status(snapshot, service, progress, since)):
-        if has_failed_beside_reserve(service):
-            interrupted = replace(interrupted, message=f"{interrupted.message}; {RESERVE_HINT}")
-        return add_discovery_deadlock(snapshot, interrupted)
+        return _add_advice(snapshot, service, interrupted)
     for replica in replicas:
         if failed := _check_replica(snapshot, service, progress, replica, since):
-            return add_discovery_deadlock(snapshot, failed)
+            return _add_advice(snapshot, service, failed)
     if follow_run and (ended := _check_run(service, progress)):
         return ended
 
@@ -211,6 +210,14 @@ def get_service_progress(
     if is_unplaced and progress.state is not ProgressState.WAITING and not is_stopped(service.spec):
         return replace(progress, code=str(ProgressCode.NO_TASKS))
     return progress
+
+
+def _add_advice(snapshot: Snapshot, service: Service, progress: ServiceProgress) -> ServiceProgress:
+    hint = (
+        RESERVE_HINT if progress.state is ProgressState.FAILED and has_failed_beside_reserve(service) else ""
+    )
+    message = "; ".join(filter(None, (progress.message, hint, explain_conversion(snapshot, service))))
+    return add_discovery_deadlock(snapshot, replace(progress, message=message))
 
 
 def add_discovery_deadlock(

@@ -35,6 +35,7 @@ from manager.jobs.states import get_effective_mode
 from manager.orchestrator.budget_waits import find_update_wait
 from manager.orchestrator.client_waits import explain_client_wait
 from manager.orchestrator.dependencies import count_completions, describe_missing_dependency, get_wait_reason
+from manager.orchestrator.downgrades import explain_conversion
 from manager.orchestrator.drift import get_placement_constraints, is_node_schedulable
 from manager.orchestrator.peer_discovery import explain_discovery_deadlock
 from manager.orchestrator.policies import is_updating
@@ -305,6 +306,8 @@ def _collect_service_causes(
             _describe_update_progress(snapshot, service, at) or status.state.value.replace("_", " "),
             {"update_state": status.state.value, **shortage},
         )
+    if conversion := explain_conversion(snapshot, service):
+        yield Cause("data_may_be_converted", "data", conversion)
     yield from _explain_budget_waits(snapshot, service)
     if (
         service_mode(service.spec) is Mode.REPLICATED

@@ -3,13 +3,16 @@
 A database converts its data when a new version starts, and its previous image may be unable to read the
 result. It therefore stays once a new image has started on its data, unless that image exited without ever
 becoming ready. Rollbacks of services and of stacks ask here, and so do restarts of an old version.
+
+Such an image may have converted the data all the same. If the restored image then fails, `explain_conversion`
+tells the user so.
 """
 
 from collections.abc import Sequence
 from itertools import takewhile
 
 from manager.orchestrator.dependencies import creation_order
-from manager.orchestrator.working_version import is_recovering
+from manager.orchestrator.working_version import PROBATION_PERIOD, describe_exit, has_crashed, is_recovering
 from manager.queries.availability.readiness_checks import has_check
 from manager.queries.services.builds import get_build, has_same_build
 from manager.queries.stacks.revisions import is_blamed, unpack_content
@@ -20,10 +23,11 @@ from manager.web.routes import get_allocated_routes
 from shoal_common.api.features import PAST_READINESS
 from shoal_common.api.images.images import has_build_tag
 from shoal_common.api.objects import Service, Task
-from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY
+from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY, format_task_error
 from shoal_common.api.specs import SECOND, ServiceSpec
 from shoal_common.api.stacks.deployments import Revision
 from shoal_common.api.states import TaskState
+from shoal_common.text.suggestion import Suggestion
 
 MIN_UNCHECKED_UPTIME = 5 * SECOND
 """A task without a check is ready at once, even if it is about to reject its data."""
@@ -108,6 +112,50 @@ def has_newer_data(snapshot: Snapshot, slot: Slot, version: Service) -> bool:
     return find_upgrading_task(snapshot, slot, version.spec, is_strict=not overlaps) is not None
 
 
+# -- after a downgrade ---------------------------------------------------------------------------------------
+def explain_conversion(snapshot: Snapshot, service: Service) -> str:
+    """Return the likely cause and the ways out if a database fails after a return to its earlier image."""
+    for slot in (
+        sorted({*map(slot_of, snapshot.tasks_of(service.id).values())}) if _is_database(service) else ()
+    ):
+        if (newer := find_converting_task(snapshot, service, slot)) is None:
+            continue
+        later = (
+            task for task in snapshot.tasks_of_slot(*slot) if creation_order(task) > creation_order(newer)
+        )
+        if not any(task.is_unhealthy or (task.has_run and has_crashed(snapshot, task)) for task in later):
+            continue
+        image, error = snapshot.template_of(newer).spec.container.short_image, describe_exit(newer)
+        return (
+            f"{image} may have converted the data of {service.spec.name}, which "
+            f"{service.spec.task_template.container.short_image} then cannot read. "
+            + (f'It exited with "{format_task_error(error)}". ' if error else "")
+            + f"Go forward to {image} and fix what `{Suggestion('service logs --tail 20', newer.id)}` shows, "
+            "or restore a backup from before the update"
+        )
+    return ""
+
+
+def find_converting_task(snapshot: Snapshot, service: Service, slot: Slot) -> Task | None:
+    """Return a task of a newer image that ran on a database's data, unless a later one has worked."""
+    if not service.history or service.job_status is not None or not _is_database(service):
+        return None
+    builds = [get_build(past.spec) for past in reversed(service.history)]
+    if (current := get_build(service.spec)) not in builds:
+        return None
+    newer = set(builds[builds.index(current) :]) - set(builds[: builds.index(current) + 1])
+    found = []
+    for task in sorted(snapshot.tasks_of_slot(*slot), key=creation_order, reverse=True):
+        if not _has_started(task) or not _uses_data_of(snapshot, task, service.spec):
+            continue
+        if _get_build(snapshot, task) in newer:
+            found.append(task)
+        elif found or _became_ready(snapshot, service, task, min_uptime=int(PROBATION_PERIOD * SECOND)):
+            break
+    # The rollback may have stopped the last task before it could exit.
+    return max(found, key=lambda task: bool(task.end_cause), default=None)
+
+
 # -- services ------------------------------------------------------------------------------------------------
 def _is_database(service: Service) -> bool:
     return has_database_program(service.spec.task_template.container) or (
@@ -140,7 +188,11 @@ def _uses_data_of(snapshot: Snapshot, task: Task, spec: ServiceSpec) -> bool:
 
 
 def _has_image_of(snapshot: Snapshot, task: Task, spec: ServiceSpec) -> bool:
-    return get_build(ServiceSpec(task_template=snapshot.template_of(task).spec)) == get_build(spec)
+    return _get_build(snapshot, task) == get_build(spec)
+
+
+def _get_build(snapshot: Snapshot, task: Task) -> str:
+    return get_build(ServiceSpec(task_template=snapshot.template_of(task).spec))
 
 
 def _has_started(task: Task) -> bool:
@@ -151,11 +203,13 @@ def _has_started(task: Task) -> bool:
     return task.state >= TaskState.STARTING and not task.never_ran
 
 
-def _became_ready(snapshot: Snapshot, service: Service, task: Task) -> bool:
+def _became_ready(
+    snapshot: Snapshot, service: Service, task: Task, *, min_uptime: int = MIN_UNCHECKED_UPTIME
+) -> bool:
     is_recorded = snapshot.feature_level >= PAST_READINESS.level
     was_ready = task.is_ready or task.was_ready
     if was_ready and (has_check(service) or task.status.open_ports):
         return True
     if not task.state.is_terminal:
         return was_ready and not is_recovering(snapshot, task)
-    return (was_ready or not is_recorded) and task.uptime >= MIN_UNCHECKED_UPTIME
+    return (was_ready or not is_recorded) and task.uptime >= min_uptime

@@ -323,7 +323,8 @@ def _timeout(status: Json) -> ConvergenceError:
     )
 
 
-def _failure(*lines: str) -> ConvergenceError:
+def _failure(message: str, *advice: str) -> ConvergenceError:
+    lines = [message, *(line for line in advice if line.lower() not in message.lower())]
     return ConvergenceError("\n".join(map(escape_control_chars, lines)))  # may quote a task's error
 
 

@@ -1,4 +1,4 @@
-"""Reports each reserve: as a note while it stands by or has exited, and as a problem while it answers. No I/O."""
+"""Reports each reserve: as a problem while it answers, and otherwise as a note. No I/O."""
 
 from collections.abc import Sequence
 

@@ -13,7 +13,7 @@ from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.deployments import suggest_stack_rollback, suggest_why
 from manager.diagnostics.checks.services import suggest_rollback
 from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation, format_name_list
-from manager.orchestrator.downgrades import find_downgrades
+from manager.orchestrator.downgrades import explain_conversion, find_downgrades
 from manager.orchestrator.releases.scope import list_jobs
 from manager.orchestrator.working_version import describe_exit
 from manager.queries.availability.reserves import has_failed_beside_reserve
@@ -54,7 +54,25 @@ def explain_rollbacks(
             _explain_service_rollback(snapshot, problem, problems)
         elif "revision" in problem.details and "stack" in problem.details:
             _explain_stack_rollback(snapshot, problem, problems)
-    return problems.items
+    broken = problems.list_symptoms(snapshot.services)
+    return [
+        _explain_conversion(snapshot, item) if item in broken or item.type_key == _WITHHELD else item
+        for item in problems.items
+    ]
+
+
+def _explain_conversion(snapshot: Snapshot, problem: Problem) -> Problem:
+    """Replace the advice for a restored database that fails too. No retry or rollback can help it."""
+    service = snapshot.services.get(problem.ids[0])
+    if service is None or not (conversion := explain_conversion(snapshot, service)):
+        return problem
+    logs = Remediation(
+        code="view_logs",
+        text="See why the restored image fails",
+        command=Suggestion("service logs --tail 20", service.spec.name),
+        details={"service": service.spec.name},
+    )
+    return replace(problem, context=conversion, remediation=logs)
 
 
 class _Problems:
@@ -100,15 +118,19 @@ def _explain_hold(snapshot: Snapshot, service: Service, held: RollbackDecision, 
 
 
 def list_ways_out(snapshot: Snapshot, stack: str) -> list[str]:
-    """Return how to go forward and back if the stack's release is held, or else nothing."""
-    held = [service for _, service in sorted(snapshot.services_of_stack(stack).items()) if get_hold(service)]
+    """Return the ways out if the stack's release is held or a restored database fails, or else nothing."""
+    services = sorted(snapshot.services_of_stack(stack).items())
+    if conversions := [text for _, service in services if (text := explain_conversion(snapshot, service))]:
+        return conversions
+    held = [service for _, service in services if get_hold(service)]
     decision = get_hold(held[0]) if held else None
     if not (reason := decision.error if decision else _explain_stack_hold(snapshot, stack)):
         return []
     back = _suggest_way_back(snapshot, held[0]) if held else suggest_stack_rollback(snapshot, stack)
-    hint = f"; {RESERVE_HINT}" if any(map(has_failed_beside_reserve, held)) else ""
+    hints = [RESERVE_HINT.capitalize()] if any(map(has_failed_beside_reserve, held)) else []
     return [
-        f"The release is held, because {reason}. To go forward, {_describe_way_forward(held)}{hint}",
+        f"The release is held, because {reason}. To go forward, {_describe_way_forward(held)}",
+        *hints,
         f"To go back, run `{back.command}`" if back else f"To go back, {_REDEPLOY}",
     ]
 

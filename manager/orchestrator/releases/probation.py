@@ -169,7 +169,8 @@ def observe_shared_failure(probation: Probation, timestamp: ClockReading) -> Fai
     if now - first < MAX_PROBATION or all(_is_untried_restart(task, timestamp.wall) for task in latest):
         return None
     tasks = [task for slot in sorted(probation.suspects) for task in probation.suspects[slot]]
-    error = next(filter(None, map(describe_exit, reversed(tasks))), "")
+    errors = map(describe_exit, reversed(tasks))
+    error = next((text for text in errors if text and not text.startswith(PROCESS_EXITED)), "")
     message = ": ".join(filter(None, ("after the rollout, it kept failing for five minutes", error)))
     return Failure(ProgressCode.TASK_UNHEALTHY, message, since=first)
 

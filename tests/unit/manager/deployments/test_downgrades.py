@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.controlapi.rollback import list_default_downgrades
+from manager.diagnostics.checks.rollbacks import list_ways_out
 from node_agent.docker_api.resources.revision_outcomes import describe_probation
 from shoal_common.api.commands import RemoveService, RollbackStack
 from shoal_common.api.reports import ContainerStatus
@@ -14,7 +15,7 @@ from shoal_common.api.services.extensions import Dependency
 from shoal_common.api.specs import SECOND, ContainerSpec, Mount, UpdateConfig
 from shoal_common.api.states import UpdateState
 from testkit.assertions import mentions
-from tests.remedies.admission import status
+from tests.remedies.admission import of_service, status
 from tests.unit.manager.deployments.rig import service, with_rig
 
 pytestmark = pytest.mark.slow
@@ -175,3 +176,60 @@ async def test_status_names_the_database_that_a_rollback_kept(rig, case):
     )
     (problem,) = status(rig.snapshot, at=rig.clock.wall()).problems
     assert mentions(problem.context, "shop_db")
+
+
+# -- a restored image that fails too -------------------------------------------------------------------------
+def list_reports(rig):
+    """Return what `status`, `why`, a waiting command and `up` say about the database."""
+    problems = status(rig.snapshot, at=rig.clock.wall()).problems
+    return [
+        " ".join(f"{item.reason} {item.context}" for item in problems),
+        " ".join(of_service(rig.snapshot, rig.get("db")).reasons),
+        rig.progress("db").message,
+        " ".join(list_ways_out(rig.snapshot, "shop")),
+    ]
+
+
+async def convert_data(rig, fields, **options):
+    await rig.deploy(with_volume("db", **fields))
+    await sleep(70)
+    await rig.deploy(with_volume("db", "crash", **fields), **options)
+    await sleep(0.5)
+    rig.outage = "crash-1"
+    await sleep(15)
+
+
+@pytest.mark.parametrize("case", ["stack", "service", "manual"])
+@with_rig
+async def test_restored_database_that_fails_too_is_advised_to_go_forward(rig, case):
+    fields = {"update_config": ROLLS_BACK} if case == "service" else {}
+    await convert_data(rig, fields, rollback_on_failure=case == "stack")
+    if case == "manual":
+        await rig.execute(RollbackStack(request_id=rig.generate_id(), name="shop"))
+    await sleep(200)
+    assert rig.image("db") == "v1"
+    for report in list_reports(rig):
+        assert mentions(report, "crash may have converted", "non-zero exit (1)", "Go forward", "backup")
+        assert "--continue" not in report
+    assert list_remedies(rig) == {"view_logs"}
+    await rig.deploy(with_volume("db", "fixed", **fields), rollback_on_failure=True)
+    await sleep(30)
+    assert (rig.serving("db"), rig.states[-1], list_remedies(rig)) == (["fixed"], "successful", set())
+
+
+@with_rig
+async def test_restored_database_that_has_worked_is_not_said_to_have_converted_data(rig):
+    await release(rig, [with_volume("db")], [with_volume("db", "crash")], wait=100)
+    assert rig.serving("db") == ["v1"]
+    rig.outage = "crash-1"
+    for _ in range(20):
+        await sleep(3)
+        assert "converted" not in "".join(list_reports(rig))
+
+
+@with_rig
+async def test_earlier_image_is_not_said_to_have_converted_data(rig):
+    await convert_data(rig, {}, rollback_on_failure=True)
+    await rig.deploy(with_volume("db", "crash"))
+    await sleep(60)
+    assert "converted" not in "".join(list_reports(rig))
