@@ -3065,6 +3065,7 @@ components:
             RestartDependents: {type: boolean}
             RestartOnly: {type: array, items: {type: string}, description: Full service names.}
             RemoveOldImages: {type: boolean}
+            IsForRun: {type: boolean, description: Only prepares the dependencies of a one-off container.}
         Data: {type: object, description: The volumes and host paths that a Compose project mounts.}
         Notes: {type: array, items: {type: object}}
         Locations: {type: object, description: File and line by key path.}
@@ -3242,6 +3243,7 @@ components:
         RolledBackTo: {type: integer, description: 'For a rollback, the revision that it restores; otherwise 0.'}
         WaysOut: {type: array, items: {type: string}, description: How to go forward and back if the release is held.}
         RolledBackBy: {type: integer, description: 'The rollback that abandoned this revision, or 0.'}
+        IsForRun: {type: boolean, description: 'Present if `project run` made the revision, which a rollback then does not count.'}
         Upgraded:
           type: array
           items: {type: string}

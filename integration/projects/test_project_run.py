@@ -1,4 +1,4 @@
-"""`project run` has exact standard streams and exit codes, on the client's node and on any other."""
+"""`project run` has exact standard streams and exit codes, on any node, and it is not a release."""
 
 import os
 import pty
@@ -24,6 +24,27 @@ services:
   local: {<<: *quick, deploy: {placement: {constraints: [node.hostname == m1]}}}
   remote: {<<: *quick, deploy: {placement: {constraints: [node.hostname == w1]}}}
 """
+SHOP = """
+name: prelease
+x-app: &app
+  image: shoal-lab
+  command: sleep 1000
+  stop_grace_period: 0s
+  deploy: {update_config: {monitor: 1ms}}
+services:
+  web:
+    <<: *app
+    environment: {RELEASE: %(web)s, PASSWORD: $PASSWORD}
+    volumes: ["log:/log"]
+    depends_on:
+      cache: {condition: service_started}
+      db: {condition: service_started}
+      migrate: {condition: service_completed_successfully}
+  cache: {<<: *app, environment: [PASSWORD]}
+  db: {<<: *app, environment: {RELEASE: %(db)s}}
+  migrate: {image: shoal-lab, command: "sh -c 'echo ran >> /log/runs'", volumes: ["log:/log"]}
+volumes: {log: {}}
+"""
 DATA = random.Random(1).randbytes(3_000_000)
 SHOAL = str(Path(sys.executable).with_name("shoal"))
 Arguments = Callable[..., tuple[str, ...]]
@@ -46,6 +67,32 @@ def test_streams_and_exit_code_are_exact(run: Arguments, service: str) -> None:
     done = shoal(*run("-T", service, "sh", "-c", r"printf '\377' >&2; cat; exit 7"), stdin=DATA)
     assert (done.returncode, done.stderr) == (7, b"\xff")
     assert done.stdout == DATA
+
+
+def test_run_deploys_no_waiting_value_and_a_rollback_passes_over_it(manager: Daemon, tmp_path: Path) -> None:
+    file = tmp_path / "compose.yaml"
+
+    def project(line: str, **releases: str) -> str:
+        if releases:
+            file.write_text(SHOP % releases)
+        return manager.shoal("project", "--file", str(file), *line.split())
+
+    try:
+        project("env set PASSWORD=old", web="good", db="first")
+        project("up -d")
+        project("up -d", web="bad", db="first")
+        cache = project("ps -q cache")
+        project("env set PASSWORD=new")
+        assert "PASSWORD=new" in project("run -q web env", web="debug", db="second")
+        assert "RELEASE=second" in project("exec db env")
+        assert "PASSWORD=old" in project("exec cache env")
+        assert project("ps -q cache") == cache
+        assert project("exec web cat /log/runs").split() == ["ran", "ran"]
+        project("rollback")
+        assert "RELEASE=good" in project("exec web env")
+        assert "RELEASE=first" in project("exec db env")
+    finally:
+        project("down --volumes --yes")
 
 
 @pytest.mark.soak

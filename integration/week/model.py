@@ -95,6 +95,8 @@ class State:
     revisions: Mapping[int, Revision] = field(default_factory=dict)
     undo: Revision | None = None
     """What a rollback must bring back. If None, it may select any revision."""
+    follows_run: bool = False
+    """True if `run` may have made the latest revision, to which no rollback returns."""
     backups: Mapping[str, Backup] = field(default_factory=dict)
     changes: Mapping[str, Change] = field(default_factory=dict)
     lost: frozenset[tuple[str, str]] = frozenset()
@@ -184,7 +186,7 @@ def _deploy(
     if after.revision.contents != state.revision.contents:
         latest = state.revisions[max(state.revisions)] if state.revisions else None
         is_recorded = latest is not None and latest.contents == state.revision.contents
-        undo = state.revision if is_recorded else None
+        undo = state.revision if is_recorded and not (state.follows_run or command.verb == "run") else None
     else:
         # Even this can be a revision, for example if the Compose file differs.
         undo = state.undo if after == state and command.verb in ("restart", "start") else None
@@ -193,6 +195,7 @@ def _deploy(
         replace(
             after,
             undo=undo,
+            follows_run=command.verb == "run" or (state.follows_run and command.verb != "up"),
             rolled_back=state.rolled_back - touched,
             perhaps_rolled_back=(state.perhaps_rolled_back | state.rolled_back & touched) - deployed,
         )

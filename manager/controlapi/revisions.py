@@ -23,6 +23,7 @@ from manager.queries.services.secret_versions import get_file_references, with_l
 from manager.queries.services.stopped import as_started
 from manager.queries.stacks.revisions import (
     RevisionContent,
+    follows_run,
     has_failed,
     is_revisioned,
     pack_content,
@@ -33,7 +34,13 @@ from manager.queries.storage.file_deliveries import get_tree_versions, iter_tree
 from manager.store.snapshot import DataKey, Snapshot
 from shoal_common.api.changes import Change, Expect, Put, Remove
 from shoal_common.api.commands import DeployStack
-from shoal_common.api.features import REVISION_DETAILS, REVISION_ORIGINS, ROLLBACK_DECISIONS, UNDONE_REVISIONS
+from shoal_common.api.features import (
+    REVISION_DETAILS,
+    REVISION_ORIGINS,
+    ROLLBACK_DECISIONS,
+    RUN_REVISIONS,
+    UNDONE_REVISIONS,
+)
 from shoal_common.api.images.images import split_tag
 from shoal_common.api.objects import DeployedService, Network, Service
 from shoal_common.api.registry_logins import format_logins, get_registry, get_saved_login
@@ -104,6 +111,8 @@ def record_revisions(before: Snapshot, after: Snapshot, command: DeployStack, au
     if is_file_only or options.rollback_to:
         # The services may have reached the new state ahead of this command.
         is_changed |= bool(list_changed_services(after, stack, recorded.services, new.services))
+    elif not options.is_for_run:
+        is_changed |= follows_run(before, stack)
     retried: dict[str, str] | None = {}
     if latest is not None and not is_changed:
         retried = None if command.deployment is None else _find_retried_services(after, latest, options)
@@ -202,6 +211,8 @@ def _resolve_options(snapshot: Snapshot, command: DeployStack) -> DeploymentOpti
     options = replace(options, origin=clean_origin(options.origin) if has_origins else Origin())
     if snapshot.feature_level < ROLLBACK_DECISIONS.level:
         options = replace(options, default_failure_actions=())
+    if snapshot.feature_level < RUN_REVISIONS.level:
+        options = replace(options, is_for_run=False)
     if command.following is None or options.commit.id or options.rollback_to:
         return options
     source = DeploymentSource.GIT if command.deployment is None else options.source
@@ -492,13 +503,15 @@ def _record_drift(
 def _find_expired(snapshot: Snapshot, history: Sequence[HistoryEntry]) -> list[str]:
     """Return the IDs of the oldest revisions beyond the limits. The current and last successful ones stay.
 
-    Up to half of the history is reserved for successful revisions, because a release can turn out to be
-    broken long after its rollout.
+    Up to half of the history is reserved for successful releases, because one can turn out to be broken long
+    after its rollout. The revisions of `project run` never displace those that a rollback needs.
     """
     newest_first = [entry.revision for entry in reversed(history)]
-    successful = [entry.revision for entry in history if entry.deployment.state is DeploymentState.SUCCESSFUL]
+    releases = [entry for entry in history if not entry.revision.options.is_for_run]
+    successful = [item.revision for item in releases if item.deployment.state is DeploymentState.SUCCESSFUL]
     protected = [newest_first[0], *successful[-1:]]
-    preferred = [*protected, *newest_first[:2], *reversed(successful[-MAX_REVISIONS // 2 :]), *newest_first]
+    latest = [*newest_first[:2], *(entry.revision for entry in releases[-1:])]
+    preferred = [*protected, *latest, *reversed(successful[-MAX_REVISIONS // 2 :]), *newest_first]
     ranked = [*{revision.id: revision for revision in preferred}.values()]
     counted: set[DataKey] = set()
     size = 0

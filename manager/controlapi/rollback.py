@@ -34,7 +34,7 @@ from manager.orchestrator.downgrades import find_downgrades
 from manager.queries.services.references import PREDEFINED_NETWORKS
 from manager.queries.services.secret_versions import get_file_references, with_data_versions
 from manager.queries.services.stopped import is_stopped
-from manager.queries.stacks.revisions import RevisionContent, require_revision, unpack_content
+from manager.queries.stacks.revisions import RevisionContent, list_releases, require_revision, unpack_content
 from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.secret_history import get_version_data
 from manager.store.snapshot import Snapshot
@@ -181,19 +181,16 @@ def _can_restart(snapshot: Snapshot, name: str) -> bool:
 
 
 def find_rollback_target(snapshot: Snapshot, stack: str, number: int = 0) -> Revision:
-    """Return the numbered revision, or by default the last successful one before the latest change."""
+    """Return the numbered revision, or by default the last successful release before the latest change."""
     current = require_revision(snapshot, stack, number)
     if number:
         return current
-    revisions = snapshot.revisions_of(stack)
+    revisions = list_releases(snapshot, stack)
     if (drift := find_pending_drift(snapshot, stack)) is not None:
         restored = _with_versions(unpack_content(current).services, _find_rotated_secrets(snapshot, current))
         if list_changed_services(snapshot, stack, unpack_content(drift.revision).services, restored):
             revisions.append(drift.revision)
-    # A revision that only restarted or started services has nothing to undo.
-    while len(revisions) > 1 and revisions[-1].summary == ChangeSummary():
-        if not is_same_file(*(unpack_content(revision).spec for revision in revisions[-2:])):
-            break
+    while len(revisions) > 1 and _has_nothing_to_undo(snapshot, *revisions[-2:]):
         revisions.pop()
     for revision in reversed(revisions[:-1]):
         if end_probation(snapshot, snapshot.deployments[revision.id]).state is DeploymentState.SUCCESSFUL:
@@ -206,6 +203,15 @@ def find_rollback_target(snapshot: Snapshot, stack: str, number: int = 0) -> Rev
         code="no_previous_revision",
         stack=stack,
     )
+
+
+def _has_nothing_to_undo(snapshot: Snapshot, previous: Revision, release: Revision) -> bool:
+    """Return True if services were only started or restarted since the previous release."""
+    history = snapshot.revisions_of(release.stack)
+    runs = (revision for revision in history if previous.number < revision.number < release.number)
+    if any(revision.summary != ChangeSummary() for revision in (*runs, release)):
+        return False
+    return is_same_file(unpack_content(previous).spec, unpack_content(release).spec)
 
 
 def list_default_downgrades(snapshot: Snapshot, stack: str) -> list[str]:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from manager.orchestrator.downgrades import find_downgrades
 from manager.queries.services.secret_versions import get_file_references, with_data_versions
-from manager.queries.stacks.revisions import is_blamed, is_revisioned, unpack_content
+from manager.queries.stacks.revisions import is_blamed, is_revisioned, list_releases, unpack_content
 from manager.store.snapshot import Snapshot
 from manager.web.access_rules import explain_lost_access
 from shoal_common.api.changes import Change, Put
@@ -38,13 +38,13 @@ class RollbackChoice(NamedTuple):
 
 
 def choose_rollback(snapshot: Snapshot, deployment: Deployment) -> RollbackChoice:
-    """Choose the latest successful revision, or failing that, the latest different one that did not fail."""
+    """Choose the latest successful release, or failing that, the latest different one that did not fail."""
     revision = snapshot.revisions[deployment.id]
     if not revision.options.rollback_on_failure or revision.options.source is DeploymentSource.ROLLBACK:
         return RollbackChoice()
     if changed := find_outside_change(snapshot, deployment):
         return RollbackChoice(obstacle=f"{changed} was changed during the deployment")
-    earlier = [other for other in snapshot.revisions_of(deployment.stack) if other.number < revision.number]
+    earlier = [other for other in list_releases(snapshot, deployment.stack) if other.number < revision.number]
     for state in (DeploymentState.SUCCESSFUL, DeploymentState.SUPERSEDED):
         for other in reversed(earlier):
             candidate = snapshot.deployments[other.id]

@@ -498,6 +498,8 @@ def _used_features(usage: Mapping[Feature, bool]) -> Iterable[Feature]:
 
 def _feature_for_history(change: Change) -> Feature:
     match change:
+        case Put(object=Revision(options=options)) if options.is_for_run:
+            return features.RUN_REVISIONS
         case Put(object=Revision(options=options)) if options.default_failure_actions:
             return features.ROLLBACK_DECISIONS
         case Put(object=Revision(options=options)) if options.origin != Origin():

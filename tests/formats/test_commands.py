@@ -96,6 +96,7 @@ MEMBERS: dict[str, Feature | None] = {
     "command-70 others": PROJECT_RESTORES,
     **{f"command-{tag} missing_backups": None for tag in (32, 70)},  # an older leader has no such record
     "DeploymentOptions default_failure_actions": None,  # a newer leader drops it too, below its level
+    "DeploymentOptions is_for_run": None,  # likewise
     "command-23 logins": SYNC_LOGINS,
     "command-31 trust": BACKUP_MAINTENANCE,
     "WebRoute protocol": HTTP2_BACKENDS,

@@ -10,7 +10,13 @@ from manager.deployments.progress import get_service_progress
 from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.services import ROLLBACK_REPORT_PERIOD
 from manager.diagnostics.problem import Problem, Remediation
-from manager.queries.stacks.revisions import describe_origin, find_rollback_cause, has_failed, is_blamed
+from manager.queries.stacks.revisions import (
+    describe_origin,
+    find_rollback_cause,
+    follows_run,
+    has_failed,
+    is_blamed,
+)
 from manager.store.snapshot import Snapshot
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.ids import Id
@@ -119,7 +125,9 @@ def _list_unhealthy_services(
 
 
 def suggest_stack_rollback(snapshot: Snapshot, stack: str) -> Remediation | None:
-    """Suggest a rollback if the control API would admit it, and it would downgrade no database."""
+    """Suggest undoing the current revision, if the control API would admit that and downgrade no database."""
+    if follows_run(snapshot, stack):
+        return None  # the rollback would also undo the release before it
     if list_default_downgrades(snapshot, stack) or not is_admitted(
         snapshot, RollbackStack(request_id="", name=stack)
     ):

@@ -74,6 +74,21 @@ def require_revision(snapshot: Snapshot, stack: str, number: int = 0) -> Revisio
     return revision
 
 
+def list_releases(snapshot: Snapshot, stack: str) -> list[Revision]:
+    """Return the revisions that a rollback counts, oldest first.
+
+    Those of `project run` are left out. Undoing one would keep a bad release, and returning to one would keep
+    the part of the next release that it deployed early.
+    """
+    return [revision for revision in snapshot.revisions_of(stack) if not revision.options.is_for_run]
+
+
+def follows_run(snapshot: Snapshot, stack: str) -> bool:
+    """Return True if `project run` made the current revision. The next release then always gets its own."""
+    current = snapshot.current_revision(stack)
+    return current is not None and current.options.is_for_run
+
+
 def find_service_revision(snapshot: Snapshot, service: Service, version: int) -> Revision | None:
     """Return the revision that gave a service the spec that took effect at the index `version`."""
     revisions = reversed(snapshot.revisions_of(service.spec.labels.get(STACK_LABEL, "")))
@@ -94,9 +109,9 @@ def find_project(snapshot: Snapshot, service: Service) -> str:
 
 
 def find_restorable_project(snapshot: Snapshot, service: Service) -> str:
-    """Like `find_project`, but return "" unless a revision before the latest one was successful."""
+    """Like `find_project`, but return "" unless a release before the latest one was successful."""
     project = find_project(snapshot, service)
-    earlier = snapshot.revisions_of(project)[:-1] if project else ()
+    earlier = list_releases(snapshot, project)[:-1] if project else ()
     states = (snapshot.deployments[revision.id].state for revision in earlier)
     return project if DeploymentState.SUCCESSFUL in states else ""
 

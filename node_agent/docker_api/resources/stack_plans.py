@@ -20,6 +20,7 @@ from manager.access.teams.scope import Scope
 from manager.access.teams.services import is_restricted
 from manager.allocator.capacity import iter_shortage_warnings
 from manager.controlapi.stacks import MAX_STACK_FILE_BYTES, get_stack_file_size
+from manager.queries.stacks.revisions import follows_run
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
@@ -265,7 +266,8 @@ class StackDeployer:
             if rejection is None:
                 plan = stack_logins.describe_logins(planned.plan, accepted, rejected)
                 plan = await asyncio.to_thread(_confirm_values, before, manifest, plan, received_at)
-                if _has_new_env_files(before, manifest):
+                is_release = not (manifest.options.is_for_run or manifest.restarted)
+                if _has_new_env_files(before, manifest) or (is_release and follows_run(before, stack)):
                     plan = replace(plan, is_file_changed=True)
                 plan = await asyncio.to_thread(review, planned._replace(plan=plan), snapshot)
                 return planned._replace(plan=plan), before, snapshot

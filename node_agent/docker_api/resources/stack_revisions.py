@@ -351,6 +351,7 @@ def revision_to_json(snapshot: Snapshot, revision: Revision) -> Json:
         "IsCurrent": revision is revisions[-1],
         "Summary": {"Created": summary.created, "Updated": summary.updated, "Removed": summary.removed},
         "ChangedFiles": summary.files,
+        **({"IsForRun": True} if revision.options.is_for_run else {}),
     }
 
 

@@ -109,15 +109,18 @@ def wait_until_running(
     targets: Mapping[str, Target],
     options: WaitOptions,
     attached: Collection[str] = (),
+    *,
+    is_for_run: bool = False,
 ) -> None:
     """Show the services' progress until they are healthy.
 
     On failure, prints the last log lines and raises ServicesNotRunning with the reasons and a hint. The
-    caller prints the complete logs of the `attached` services.
+    caller prints the complete logs of the `attached` services. With `is_for_run`, no rollback is suggested,
+    because it would undo the previous release too.
     """
     display = ProjectProgressDisplay(session, project)
     try:
-        with explain_interrupt(_describe_ongoing(session, options)):
+        with explain_interrupt(_describe_ongoing(session, options, is_for_run=is_for_run)):
             wait_for_services(session, targets, options._replace(is_project=True), display.show)
     except ServicesFailed as error:
         services = fetch_deployed_project(session, project).services
@@ -133,7 +136,7 @@ def wait_until_running(
             print_logs_of_failed_tasks(session, project, options.revision, unknown)
         message = _format_failures(reasons, timed_out=error.timed_out)
         hints = "" if error.timed_out else f"\nFix the problem, then run `{session.up_command}` again"
-        if options.stack:
+        if options.stack and not is_for_run:
             hints = _advise_rollback(session, project, error.services.values(), hints)
         raise ServicesNotRunning(
             wrap_message(session, message), code=error.code, hints=wrap_message(session, hints)
@@ -145,11 +148,11 @@ def wait_until_running(
         raise ServicesNotRunning(wrap_message(session, error.message), code=error.code) from error
 
 
-def _describe_ongoing(session: Session, options: WaitOptions) -> str:
+def _describe_ongoing(session: Session, options: WaitOptions, *, is_for_run: bool) -> str:
     if not options.stack:
         return fill_template(STILL_STARTING)
     text = describe_ongoing(options.stack)
-    if options.revision > 1:
+    if options.revision > 1 and not is_for_run:
         text += f"\nTo cancel it, run `{format_rollback_command(options.stack, is_project=True)}`"
     return wrap_message(session, text)
 
@@ -177,7 +180,7 @@ def _advise_rollback(session: Session, project: str, failed: Collection[Progress
 
 def _describe_rollback_goal(revisions: Sequence[Json], failed: Collection[Progress], undone: set[str]) -> str:
     """Return what a rollback would achieve, or "" if there is nothing for it to do."""
-    states = [item["State"] for item in revisions]
+    states = ["" if item.get("IsForRun") else item["State"] for item in revisions]
     if "successful" not in states or states[0] == "successful":
         return ""
     if not all(row.is_rolled_back for row in failed):

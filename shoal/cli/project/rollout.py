@@ -168,7 +168,9 @@ def wait_for_rollout(
         by_key = {
             keys.get(name, name.removeprefix(f"{plan.stack}_")): target for name, target in targets.items()
         }
-        failures.wait_until_running(session, plan.stack, by_key, options, attached)
+        failures.wait_until_running(
+            session, plan.stack, by_key, options, attached, is_for_run=pending.manifest.options.is_for_run
+        )
 
     if pending.fallback is None:
         _announce_restarts(session, plan)

@@ -152,10 +152,14 @@ def _plan_placed(
     if policy.pulled_images and policy.resolve_image == "changed":
         pinned = images.use_pulled_images(api, pinned, existing, stored_file.get("DeployedAt") or "")
     prepared = prepared._replace(plan=replace(prepared.plan, services=tuple(pinned)))
+    if manifest.options.is_for_run:
+        prepared = _keep_unchanged_jobs(manifest, prepared, existing)
     restarts = {} if policy.no_start else _find_restarts(api, manifest, prepared, existing)
     recreated = {*policy.recreate, *restarts, *reach.find_stale(manifest, pinned, existing.services)}
     prepared = prepared._replace(
-        plan=replace(prepared.plan, services=policies.force_recreate(pinned, existing, recreated))
+        plan=replace(
+            prepared.plan, services=policies.force_recreate(prepared.plan.services, existing, recreated)
+        )
     )
 
     steps = _build_steps(manifest, prepared, existing, recreated, restarts)
@@ -310,6 +314,26 @@ def _prepare(
 
 
 # -- steps ---------------------------------------------------------------------------------------------------
+def _keep_unchanged_jobs(
+    manifest: Manifest, prepared: PreparedStack, existing: ExistingStack
+) -> PreparedStack:
+    """Keep the rerun digest of each job whose own definition is unchanged, so that the next `up` reruns it."""
+
+    def with_deployed_digests(names: Collection[str]) -> PreparedStack:
+        services = (
+            policies.keep_rerun_digest(request, existing.services[request.name])
+            if request.name in names
+            else request
+            for request in prepared.plan.services
+        )
+        return prepared._replace(plan=replace(prepared.plan, services=tuple(services)))
+
+    steps = _build_steps(manifest, with_deployed_digests(existing.services), existing, (), {})
+    return with_deployed_digests(
+        {step.name for step in steps if (step.kind, step.action) == ("service", KEEP)}
+    )
+
+
 def _find_restarts(
     api: PlannerApi, manifest: Manifest, prepared: PreparedStack, existing: ExistingStack
 ) -> dict[str, str]:

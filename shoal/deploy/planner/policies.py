@@ -23,6 +23,7 @@ from stack_specs.errors import FieldError
 from stack_specs.names import STACK_IMAGE_LABEL, scope_name
 from stack_specs.plan_note import PlanNote
 from stack_specs.requests import ServiceRequest, StackRequests, copy_body, with_in_place_default
+from stack_specs.reruns import RUN_FOR_LABEL
 
 
 # -- service selection ---------------------------------------------------------------------------------------
@@ -185,6 +186,14 @@ def _local_only_error(request: ServiceRequest, key: str, reason: str) -> FieldEr
     return FieldError(
         ("services", request.stack_name, key), reason, f"run `{Suggestion('up')}` in that directory"
     )
+
+
+def keep_rerun_digest(request: ServiceRequest, deployed: Json) -> ServiceRequest:
+    body = copy_body(request)
+    body["Labels"].pop(RUN_FOR_LABEL, None)
+    if digest := (deployed["Spec"].get("Labels") or {}).get(RUN_FOR_LABEL):
+        body["Labels"][RUN_FOR_LABEL] = digest
+    return replace(request, body=body)
 
 
 def keep_replicas(request: ServiceRequest, deployed: Json) -> ServiceRequest:

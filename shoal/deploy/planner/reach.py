@@ -95,16 +95,20 @@ def find_stale(
 ) -> set[str]:
     """Return the keys of the selected services that get new tasks only because a writable mount changes.
 
-    A migration must run again. And code can be rolled back on failure only if a new process tries it. A Git
+    A migration must run again, also for its dependents' files in a release. And code can be rolled back on failure only if a new process tries it. A Git
     sync always has that option, so there it is no request for a restart.
     """
     changed = {name.removeprefix(f"{manifest.stack}_") for tree in manifest.trees for name in tree.services}
     is_tried = manifest.options.rollback_on_failure and manifest.options.source is not DeploymentSource.GIT
+
+    def list_triggers(job: ServiceRequest) -> Sequence[str]:
+        return (job.stack_name, *(() if manifest.options.is_for_run else job.awaited_by))
+
     return {
         request.stack_name
         for request in services
         if request.name in deployed and not (deployed[request.name].get("Shoal") or {}).get("Runs")
-        if (request.awaited_by and not changed.isdisjoint((request.stack_name, *request.awaited_by)))
+        if (request.awaited_by and not changed.isdisjoint(list_triggers(request)))
         or (is_tried and request.stack_name in changed and _is_running(deployed[request.name]))
     }
 

@@ -68,6 +68,7 @@ class UpOptions(NamedTuple):
     rollback_on_failure: bool = False
     origin: Origin = Origin()
     """Set by a command that builds, because the checkout may change during a build."""
+    is_for_run: bool = False
 
 
 def render_project(
@@ -123,6 +124,7 @@ def render_project(
             rollback_on_failure=options.rollback_on_failure,
             restart_dependents=True,
             remove_old_images=True,
+            is_for_run=options.is_for_run,
         ),
         data=mount_sources.describe_data(resolved, local_node_id, files.origins),
         notes=notes,

@@ -92,6 +92,8 @@ class DeploymentOptions(Value, frozen=True, kw_only=True):
     restart_only: tuple[str, ...] = ()
     """Limits those restarts to the named services, if the deploy selects some."""
     remove_old_images: bool = False
+    is_for_run: bool = False
+    """True if it only prepares the dependencies of a `project run`, and so is not a release."""
     rollback_to: int = 0
     """For a rollback, the number of the revision that it restores."""
     manifest_digest: str = ""

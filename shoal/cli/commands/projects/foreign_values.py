@@ -10,7 +10,7 @@ therefore loaded again with another value.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
@@ -28,15 +28,18 @@ from shoal.client.flags.parser import Flags
 from shoal.deploy.apply import fetch_last_deploy
 from shoal.deploy.deployed import format_project_location
 from shoal.deploy.pending import RenderedStack
+from shoal.deploy.project.build import get_image_name
 from shoal.deploy.project.render import list_env_files
 from shoal.deploy.stack_source import find_used_variables
-from shoal_common.api.stacks.variables import StoredValues, is_file_key
+from shoal_common.api.images.image_gc import normalize_image_name
+from shoal_common.api.stacks.variables import StoredUse, StoredValues, is_file_key
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_names
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.compose.files import ProjectOptions, chain_env
 from stack_specs.compose.project import Project
 from stack_specs.compose.project_loader import read_project
+from stack_specs.compose.swarm.mounts import iter_mounts
 
 Part = tuple[Literal["secret", "config", "binds", "service"], str]
 """A secret or config by its full name, or a service's bind mounts or whole definition by its key."""
@@ -51,12 +54,19 @@ class ForeignValues(NamedTuple):
     waiting: tuple[str, ...] = ()
     """The stored values that are not deployed yet."""
 
+    @property
+    def names(self) -> set[str]:
+        return {name for names in self.variables.values() for name in names}
+
+    def affects_definition(self, service: str) -> bool:
+        """Other env files describe another environment, so they affect every service."""
+        return ("service", service) in self.variables or not self.names <= {*self.waiting}
+
     def describe(self) -> str:
         """Return the variables, the reason and the remedy."""
-        names = sorted({name for names in self.variables.values() for name in names})
         files = self.last_deploy.get("EnvFiles")
         # No command is suggested, because an `up` with the present flags would deploy the foreign values.
-        if {*names} <= {*self.waiting}:
+        if self.names <= {*self.waiting}:
             reason = f"the stored value is not deployed yet. To deploy it, run `{Suggestion('up -d')}`"
         elif files is None:
             reason = "the project's env files are not recorded yet. Deploy it once with its own env files"
@@ -67,7 +77,7 @@ class ForeignValues(NamedTuple):
                 f"the project was deployed from {source} with {flags}. Use the same env files, or set the "
                 "variables in the shell"
             )
-        return escape_control_chars(f"{format_names(names, _MAX_NAMES)}: {reason}")
+        return escape_control_chars(f"{format_names(sorted(self.names), _MAX_NAMES)}: {reason}")
 
     def keep_deployed(self, rendered: RenderedStack) -> RenderedStack:
         """Leave the affected secrets and configs alone, and the record of the project's variables."""
@@ -79,11 +89,12 @@ class ForeignValues(NamedTuple):
             secrets=tuple(s for s in manifest.objects.secrets if ("secret", s.name) not in self.variables),
             configs=tuple(c for c in manifest.objects.configs if ("config", c.name) not in self.variables),
         )
+        use = manifest.file.stored or StoredUse()  # the removal of the last value waits too
         file = replace(
             manifest.file,
             variables=self.last_deploy["Variables"],
             env_files=None if files is None else tuple(files),
-            stored=manifest.file.stored and replace(manifest.file.stored, overridden=self.waiting),
+            stored=replace(use, overridden=self.waiting) if self.waiting else manifest.file.stored,
         )
         if file.env_files and file.env_files == manifest.file.env_files:
             file = replace(file, directory="")  # only the stored directory tells the files apart
@@ -107,11 +118,12 @@ def fetch_foreign_values(
     if has_own_files and not own.waiting:
         return ForeignValues()
     stored = last_deploy["Variables"]
+    existing = {part for key, service in deployed.items() for part in _iter_parts(key, service)}
 
     def load(values: Mapping[str, str]) -> dict[Part, object]:
         def read(options: ProjectOptions, env: Mapping[str, str], **sources: Any) -> Project:
             env = chain_env(values, env)
-            if not own.values:
+            if not (own.values or any(map(is_file_key, values))):
                 return read_project(options, env=env, **sources)
             altered = {
                 key: b"SHOAL_CHANGED=1\n" if is_file_key(key) else value.encode()
@@ -122,22 +134,23 @@ def fetch_foreign_values(
             return create_stored_view(changed, options, name=project.model.name, env=env, **sources).load()
 
         services = tuple(project.model.services)
-        return _describe_parts(load_project_files(session, flags, services, read, is_deployed=True))
+        return _describe_parts(load_project_files(session, flags, services, read, is_deployed=True), existing)
 
     local = load({})  # without the command's own adjustments
-    parts = {part for key, service in deployed.items() for part in _iter_parts(key, service)} & local.keys()
-    parts = {part for part in parts if not (only_files and part[0] == "service")}
+    parts = {part for part in existing & local.keys() if not (only_files and part[0] == "service")}
 
     def find_changes(names: Sequence[str]) -> set[Part]:
-        altered = {name: f"{project.environment.get(name, '')}0" for name in names}
-        known = {name: stored[name] for name in names if stored.get(name) is not None}
-        # A port or a boolean accepts no suffix, but may have a default.
-        emptied = {name: "" if project.environment.get(name) else "1" for name in names}
+        current = {name: project.environment.get(name, "") for name in names}
+        altered = {name: f"{value}0" for name, value in current.items()}
+        # After a deployment of only some services, the record has a value that still waits for the others.
+        known = {name: stored[name] for name in names if stored.get(name) not in (None, current[name])}
+        # A port or a boolean accepts no suffix, but may have a default. `${NAME:+text}` ignores a suffix.
+        emptied = {name: "" if value else "1" for name, value in current.items()}
+        others = []
         for values in ({**altered, **known}, emptied):
             with suppress(CliError):
-                other = load(values)
-                return {part for part in parts if other.get(part) != local[part]}
-        return parts
+                others.append(load(values))
+        return {part for part in parts if not others or any(one.get(part) != local[part] for one in others)}
 
     others = set() if has_own_files else _list_suspects(project, last_deploy) - {*session.env, *own.values}
     suspects = sorted({*others, *own.waiting})
@@ -201,21 +214,38 @@ def _iter_parts(key: str, service: Json) -> Iterator[Part]:
     yield from (("config", item["ConfigName"]) for item in container.get("Configs") or ())
 
 
-def _describe_parts(project: Project) -> dict[Part, object]:
+def _describe_parts(project: Project, existing: Set[Part]) -> dict[Part, object]:
+    """A service's definition includes what it refers to, except for the `existing` secrets and configs."""
+    model = project.model
+    builds = {
+        normalize_image_name(get_image_name(model.name, key, service)): service.build
+        for key, service in model.services.items()
+        if service.build
+    }
     parts: dict[Part, object] = {}
-    for key, secret in project.model.secrets.items():
+    for key, secret in model.secrets.items():
         parts["secret", secret.name] = (
             secret,
             project.get_environment(("secrets", key)).get(secret.environment),
             project.stored_files.get(secret.file),
         )
-    for key, config in project.model.configs.items():
+    for key, config in model.configs.items():
         parts["config", config.name] = (
             config,
             project.get_environment(("configs", key)).get(config.environment),
             project.stored_files.get(config.file),
         )
-    for key, service in project.model.services.items():
-        parts["service", key] = service
+    for key, service in model.services.items():
+        files: list[Part] = [("secret", model.secrets[item.source].name) for item in service.secrets]
+        files += [("config", model.configs[item.source].name) for item in service.configs]
+        mounts = [mount for _, mount in iter_mounts(model, key)]
+        images = [service.image, *(mount.source for mount in mounts if mount.type == "image")]
+        parts["service", key] = (
+            service,
+            [part if part in existing else parts[part] for part in files],
+            [(mount, model.volumes.get(mount.source)) for mount in mounts],
+            [model.networks.get(name) for name in service.networks or ("default",)],
+            [builds.get(normalize_image_name(image)) for image in images if image],
+        )
         parts["binds", key] = [volume for volume in service.volumes if volume.type == "bind"]
     return parts

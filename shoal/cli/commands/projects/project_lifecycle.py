@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -155,11 +155,17 @@ def _start(session: Session, parsed: ParsedArguments) -> None:
     _reject_paused(session, project, services.keys() - starting.keys())
 
 
-def start_as_deployed(session: Session, project: DeployedProject, services: Mapping[str, Json]) -> None:
-    """Start those of the services that are not running, without deploying anything."""
-    specs = _fetch_start_specs(session, project, services)
-    if starting := {name: spec for name, spec in specs.items() if spec != services[name]["Spec"]}:
-        _update_and_wait(session, project, "Starting", starting)
+@contextmanager
+def start_as_deployed(session: Session, project: DeployedProject, names: Iterable[str]) -> Iterator[None]:
+    """Start those of the services that are not running, without deploying anything.
+
+    The wait comes after the block, which may start their dependencies.
+    """
+    services = {name: project.services[name] for name in names}
+    specs = _fetch_start_specs(session, project, services) if services else {}
+    starting = {name: spec for name, spec in specs.items() if spec != services[name]["Spec"]}
+    with _update_services(session, project, "Starting", starting) if starting else nullcontext():
+        yield
 
 
 def _reject_paused(session: Session, project: DeployedProject, names: Iterable[str]) -> None:
@@ -272,7 +278,15 @@ def _restart_services(
 def _update_and_wait(
     session: Session, project: DeployedProject, action: str, specs: Mapping[str, dict[str, Any]]
 ) -> None:
-    """Apply the specs and wait until the services are running.
+    with _update_services(session, project, action, specs):
+        pass
+
+
+@contextmanager
+def _update_services(
+    session: Session, project: DeployedProject, action: str, specs: Mapping[str, dict[str, Any]]
+) -> Iterator[None]:
+    """Apply the specs and, after the block, wait until the services are running.
 
     `action` is the progress label, such as "Restarting". It is printed first, because shutdown can be slow.
     """
@@ -283,6 +297,7 @@ def _update_and_wait(
         # `start` skips services that are already running.
         if specs[name] != service["Spec"]:
             lifecycle.update_service_spec(session, service, specs[name])
+    yield
     targets = {name: Target.after(service) for name, service in services.items()}
     wait_until_running(session, project.name, targets, WaitOptions(project_period=RESTART_STABILITY_PERIOD))
 

@@ -168,8 +168,8 @@ def _warn_about_orphans(session: Session, project: Project) -> None:
 def _start_dependencies(
     session: Session, project: Project, name: str, images: dict[str, str], flags: Flags
 ) -> None:
-    """Start the service's dependencies and create the project's networks."""
-    dependencies = () if flags.is_enabled("no-deps") else project.model.services.keys() - {name}
+    """Start the service's dependencies, update those that have changed, and create the project's networks."""
+    dependencies = set() if flags.is_enabled("no-deps") else project.model.services.keys() - {name}
     if flags.text("pull") == "never":
         require_present_images(session, project, (name, *dependencies))
     deployed = fetch_deployed_project(session, project.model.name)
@@ -178,18 +178,20 @@ def _start_dependencies(
         foreign = fetch_foreign_values(session, flags, project, deployed.services)
     if foreign.variables:
         session.warn(f"! Only new containers get this command's {foreign.describe()}")
-        existing = {key: service for key, service in deployed.services.items() if key in dependencies}
-        start_as_deployed(session, deployed, existing)
-        dependencies = {*dependencies} - existing.keys()
-    options = UpOptions(replace(COMPOSE_POLICIES, only=tuple(dependencies)))
-    deploy_and_wait(
-        session,
-        project,
-        images,
-        options,
-        prompts=() if flags.is_enabled("yes") else INCIDENTAL_PROMPTS,
-        keep_deployed=foreign.keep_deployed,
-    )
+    if kept := sorted(filter(foreign.affects_definition, dependencies & deployed.services.keys())):
+        session.warn(
+            f"! Keeping the deployed definition of {', '.join(kept)}, whatever the Compose file says"
+        )
+    options = UpOptions(replace(COMPOSE_POLICIES, only=tuple(dependencies - {*kept})), is_for_run=True)
+    with start_as_deployed(session, deployed, kept):
+        deploy_and_wait(
+            session,
+            project,
+            images,
+            options,
+            prompts=() if flags.is_enabled("yes") else INCIDENTAL_PROMPTS,
+            keep_deployed=foreign.keep_deployed,
+        )
 
 
 def _prepare_run(

@@ -91,6 +91,24 @@ async def test_a_sidecar_is_replaced_with_its_main_task_and_not_restarted_again(
     assert (rig.states, rig.restarts("agent")) == (["successful", "successful"], 0)
 
 
+@with_rig
+async def test_revision_of_run_is_no_target_of_a_rollback_and_no_reason_for_one(rig):
+    await rig.deploy(service("db"), service("api"))
+    await sleep(10)
+    await rig.deploy(service("db", "v2"), is_for_run=True)
+    await sleep(10)
+    await rig.deploy(service("db", "v2"), service("api", "crash"), rollback_on_failure=True)
+    await sleep(120)
+    assert (rig.serving("db"), rig.serving("api")) == (["v1"], ["v1"])
+
+    await rig.deploy(service("db", "crash"), is_for_run=True)
+    await sleep(120)
+    assert rig.states[-1] == "failed"
+    remedies = {problem.remediation.code for problem in status(rig.snapshot, at=rig.clock.wall()).problems}
+    assert remedies
+    assert "roll_back_stack" not in remedies
+
+
 NO_RESTART = {
     "scaled dependency": ([service("db", replicas=2)], {}),
     "relabeled dependency": ([service("db", labels={"tier": "data"})], {}),

@@ -217,7 +217,8 @@ export function createRevisionView(context) {
       );
     };
     updateHeading();
-    const hasTarget = mayRollBack && revisions.slice(1).some((row) => row.State === "successful");
+    const releases = revisions.filter((row) => !row.IsForRun);
+    const hasTarget = mayRollBack && releases.slice(1).some((row) => row.State === "successful");
     renew(buttons, hasTarget, () => hasTarget && deeds([rollbackAction(0)]));
   });
   return {

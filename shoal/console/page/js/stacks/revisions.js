@@ -27,6 +27,7 @@ import { few, plain } from "../words.js";
  * @property {number} RolledBackBy The revision that abandoned this one, or 0.
  * @property {{Revision: number, Message: string} | null} RollbackCause Set for an automatic rollback.
  * @property {boolean} IsCurrent
+ * @property {boolean} [IsForRun] True if `project run` made it. A rollback doesn't count it.
  * @property {{Created: string[], Updated: string[], Removed: string[]}} Summary
  */
 
