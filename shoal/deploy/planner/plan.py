@@ -317,7 +317,7 @@ def _prepare(
 def _keep_unchanged_jobs(
     manifest: Manifest, prepared: PreparedStack, existing: ExistingStack
 ) -> PreparedStack:
-    """Keep the rerun digest of each job whose own definition is unchanged, so that the next `up` reruns it."""
+    """Keep the rerun digest of each job whose own definition is unchanged. The next `up` updates it."""
 
     def with_deployed_digests(names: Collection[str]) -> PreparedStack:
         services = (

@@ -95,8 +95,9 @@ def find_stale(
 ) -> set[str]:
     """Return the keys of the selected services that get new tasks only because a writable mount changes.
 
-    A migration must run again, also for its dependents' files in a release. And code can be rolled back on failure only if a new process tries it. A Git
-    sync always has that option, so there it is no request for a restart.
+    A migration must run again, also for its dependents' files in a release. And code can be rolled back on
+    failure only if a new process tries it. A Git sync always has that option, so there it is no request for a
+    restart.
     """
     changed = {name.removeprefix(f"{manifest.stack}_") for tree in manifest.trees for name in tree.services}
     is_tried = manifest.options.rollback_on_failure and manifest.options.source is not DeploymentSource.GIT
