@@ -82,17 +82,21 @@ async def fetch_saved_cluster(request: RestoreRequest, clock: Clock, *, feature_
                 f"{error}. List the older ones with `shoal cluster backup ls --recovery-file FILE`, and "
                 "select one with --backup"
             ) from error
-    # An image that was saved unchecked may lack layers, so prefer the entry that has replaced it.
-    replaced = {other.volume + CHECKED_SUFFIX for other in entries if other.backup.id in entry.requires}
-    available = [
-        RepositoryBackup(other.volume, other.swarm, other.backup)
-        for other in sorted(entries, key=lambda other: other.volume in replaced)
-        if not other.volume.startswith(IMAGE_PREFIX)
-        or other.backup.id in entry.requires
-        or (other.volume in replaced and other.swarm == entry.swarm)
-    ]
     snapshot = await asyncio.to_thread(_decode_state, encrypted, key, feature_level)
-    return SavedCluster(request, snapshot, entry.backup, available, damaged)
+    return SavedCluster(request, snapshot, entry.backup, list_available_backups(entries, entry), damaged)
+
+
+def list_available_backups(entries: Sequence[BackupEntry], state: BackupEntry) -> Sequence[RepositoryBackup]:
+    """Return the state's images and all other backups. Of two entries for an image, the later one is used."""
+    # An image that was saved unchecked may lack layers, so prefer the entry that has replaced it.
+    replaced = {entry.volume + CHECKED_SUFFIX for entry in entries if entry.backup.id in state.requires}
+    return [
+        RepositoryBackup(entry.volume, entry.swarm, entry.backup)
+        for entry in sorted(entries, key=lambda entry: entry.volume in replaced)
+        if not entry.volume.startswith(IMAGE_PREFIX)
+        or entry.backup.id in state.requires
+        or (entry.volume in replaced and entry.swarm == state.swarm)
+    ]
 
 
 async def list_saved_states(recovery: RecoveryFile, clock: Clock) -> Sequence[RepositoryBackup]:

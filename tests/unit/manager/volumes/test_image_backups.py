@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.volumes.cluster_backups.images import ImageSaver
+from node_agent.membership.restore_cluster import list_available_backups
 from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
 from shoal_common.aio.memory_stream import memory_stream_pair
@@ -121,6 +122,10 @@ async def test_damaged_entry_fails_verification_and_is_saved_again(tmp_path):
     assert (await site.back_up(), site.operations) == (saved, [])
     site["new"].store.images[WEB.id] = INCOMPLETE
     assert await site.restore(saved) == WEB
+
+    entries = await site.restic.list_backups(site.repository, "", "")
+    earlier_state = BackupEntry(swarm="c", path="/state", backup=VolumeBackup(id="s"), requires=(damaged.id,))
+    assert list_available_backups(entries[::-1], earlier_state)[-1].backup.id == saved
 
 
 async def test_intact_entry_of_an_earlier_version_outlives_the_last_complete_copy(tmp_path):
