@@ -582,6 +582,26 @@ paths:
                     Stuck: {type: boolean, description: True if the engine that must stop the task is not responding.}
                     Reason: {type: string}
         default: {$ref: '#/components/responses/Error'}
+  /shoal/unreachable-nodes:
+    get:
+      operationId: listUnreachableNodes
+      summary: List the nodes that may lack an acknowledged change
+      description: These nodes are silent, down or restarting, or didn't answer the leader within 3 seconds.
+      tags: [nodes]
+      x-role: view
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  type: object
+                  properties:
+                    ID: {type: string}
+                    Name: {type: string}
+        default: {$ref: '#/components/responses/Error'}
   /shoal/reboot:
     post:
       operationId: rebootNodes

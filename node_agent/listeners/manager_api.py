@@ -14,7 +14,7 @@ from node_agent.docker_api.resources.gitops import GitOpsResource
 from node_agent.docker_api.resources.gitops_setup import GitOpsSetupResource
 from node_agent.docker_api.resources.node_files import ContentImages
 from node_agent.docker_api.resources.node_resources import NodeResourceHandlers
-from node_agent.docker_api.resources.nodes import NodeHandlers
+from node_agent.docker_api.resources.nodes import NodeHandlers, UnreachableNodeHandlers
 from node_agent.docker_api.resources.passwords import PasswordVerifier
 from node_agent.docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
 from node_agent.docker_api.resources.port_forward import PortForwardHandlers
@@ -118,6 +118,7 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
         ClusterBackupHandlers(swarm),
         status,
         NodeHandlers(swarm),
+        UnreachableNodeHandlers(swarm, lambda: swarm.manager().find_unreachable_nodes()),
         RebootHandlers(swarm),
         UpgradeHandlers(swarm, ManagerUpgradeStorage(config.data, clock)),
         UsageHandlers(swarm, clock),

@@ -5,7 +5,7 @@ Team members get a `Swarm` that exposes only their own stacks (`teams.swarm`) an
 it cannot be built on a member's view.
 """
 
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from typing import Protocol
 
 from node_agent.docker_api.manager_types import (
@@ -151,6 +151,10 @@ class ManagerQueries(Protocol):
 
     async def fetch_usage(self) -> UsagePage:
         """Return the leader's latest per-node usage and autoscaling metrics."""
+        ...
+
+    async def find_unreachable_nodes(self) -> Collection[Id]:
+        """Return the nodes that may lack an acknowledged change. Takes seconds if one was just cut off."""
         ...
 
     async def fetch_scaling_decisions(self) -> Sequence[AutoscaleReport]:

@@ -4,7 +4,7 @@ State that is not in the store, such as the current leader, comes from the manag
 """
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from manager.store.snapshot import Snapshot
@@ -29,6 +29,7 @@ from node_agent.docker_api.resources.requests import (
 from node_agent.docker_api.resources.swarm import issuer_info
 from shoal_common.api.commands import RemoveNode, UpdateNode
 from shoal_common.api.errors import InvalidArgument, NotFound
+from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node
 from shoal_common.api.specs import NodeSpec
 from shoal_common.api.states import Availability, Kind, NodeMembership, Role
@@ -111,6 +112,22 @@ class NodeHandlers:
             raise NotFound("node self not found", code="not_found", kind="node", name="self")
         node: Node = resolve_object(await self._swarm.read(), Kind.NODE, reference, for_removal=for_removal)
         return node
+
+
+class UnreachableNodeHandlers:
+    """Lists the nodes that a change has not reached, by the names that the caller can see."""
+
+    def __init__(self, swarm: Swarm, find: Callable[[], Awaitable[Collection[Id]]]) -> None:
+        self._swarm, self._find = swarm, find
+
+    def routes(self) -> Sequence[Route]:
+        return (Route("GET", "/shoal/unreachable-nodes", self.list, role="view"),)
+
+    async def list(self, _: ApiRequest) -> ApiResponse:
+        unreachable, snapshot = await self._find(), await self._swarm.read()
+        # A node that left has stopped its tasks, and won't reconnect.
+        nodes = [node for node in snapshot.nodes.values() if node.id in unreachable and not node.has_left]
+        return json_response([{"ID": node.id, "Name": node.called} for node in sort_by_creation(nodes)])
 
 
 def _matches(node: Node, filters: Filters) -> bool:

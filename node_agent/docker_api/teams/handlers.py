@@ -14,7 +14,7 @@ from node_agent.docker_api.resources.gitops import GitOpsResource
 from node_agent.docker_api.resources.live_events import LiveEvents
 from node_agent.docker_api.resources.node_files import ContentImages
 from node_agent.docker_api.resources.node_resources import NodeResourceHandlers
-from node_agent.docker_api.resources.nodes import NodeHandlers
+from node_agent.docker_api.resources.nodes import NodeHandlers, UnreachableNodeHandlers
 from node_agent.docker_api.resources.planner_api import PlannerThreads, ReadOnlyRoutes
 from node_agent.docker_api.resources.port_forward import PortForwardHandlers
 from node_agent.docker_api.resources.progress import ProgressHandlers
@@ -107,6 +107,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         PortForwardHandlers(swarm, swarm.authorize_container_access),
         JobRunHandlers(swarm),
         NodeHandlers(swarm),
+        UnreachableNodeHandlers(swarm, swarm.find_unreachable_nodes),
         SecretConfigHandlers(swarm, Kind.SECRET),
         SecretConfigHandlers(swarm, Kind.CONFIG),
         TeamNetworkHandlers(swarm),

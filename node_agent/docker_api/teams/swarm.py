@@ -8,7 +8,7 @@ It does not implement the administrator interface. The few administrator queries
 each have a method here.
 """
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from typing import get_args
 
 from msgspec.structs import replace
@@ -238,6 +238,9 @@ class TeamSwarm:
     # -- administrator queries, which the handlers filter to the user's services -----------------------------
     async def usages(self) -> UsagePage:
         return await self._swarm.manager().fetch_usage()
+
+    async def find_unreachable_nodes(self) -> Collection[Id]:
+        return await self._swarm.manager().find_unreachable_nodes()
 
     async def scaling(self) -> Sequence[AutoscaleReport]:
         return await self._swarm.manager().fetch_scaling_decisions()

@@ -327,6 +327,7 @@ MEMBER_ROUTES = {
     **{f"GET {path}": public(path) for path in ("/_ping", "/version", "/info", "/nodes", "/shoal/status")},
     **{f"GET {path}": public(path) for path in ("/shoal/whoami", "/shoal/teams")},
     "GET /nodes/{id}": public(f"/nodes/{DATA_NODE}"),
+    "GET /shoal/unreachable-nodes": public("/shoal/unreachable-nodes"),
     "GET /distribution/{name:*}/json": public("/distribution/localhost/app/json"),
     "GET /images/{name:*}/json": public("/images/localhost/app/json", status=404),
     "GET /plugins/{name:*}/json": public("/plugins/app/json", status=404),

@@ -384,6 +384,7 @@ class Swarm:
         self.sticky_volumes = self.wake_event_watchers = self.wait_for_local_snapshot = MagicMock()
         self.find_unpullable_images = AsyncMock(return_value=())
         self.find_image = self.fetch_forecasts = self.fetch_scaling_decisions = AsyncMock(return_value=())
+        self.find_unreachable_nodes = AsyncMock(return_value={DATA_NODE})
         self.send_test_notifications = AsyncMock(return_value=())
 
     def manager(self):
