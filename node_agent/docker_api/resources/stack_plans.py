@@ -22,7 +22,7 @@ from manager.allocator.capacity import iter_shortage_warnings
 from manager.controlapi.stacks import MAX_STACK_FILE_BYTES, get_stack_file_size
 from manager.queries.stacks.revisions import follows_run
 from manager.store.snapshot import Snapshot
-from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
+from node_agent.docker_api.http.messages import MAX_BODY_VALUES, ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources import stack_logins
 from node_agent.docker_api.resources.data_locations import DataLocationsResource
@@ -371,7 +371,15 @@ class StackPlanHandlers:
         await self._deployer.authorize(stack)
         try:
             body = await request.json(body_type, max_bytes=MAX_DEPLOY_BYTES)
-        except TooLarge:
+        except TooLarge as error:
+            if "values" in error.details:
+                raise TooLarge(
+                    f"stack {stack} is too large to deploy: its services have more than {MAX_BODY_VALUES} "
+                    "values, of which each published port takes five. Publish smaller port ranges, or split "
+                    "the stack",
+                    code="manifest_too_large",
+                    limit=MAX_BODY_VALUES,
+                ) from None
             raise TooLarge(
                 f"stack {stack} is too large to deploy: its services, secrets and configs exceed "
                 f"{MAX_DEPLOY_BYTES >> 20} MiB. Move large files into an image, or split the stack",

@@ -52,7 +52,7 @@ from shoal.deploy.planner.placement import apply_placement, place
 from shoal.deploy.planner.prepare import PreparedStack
 from shoal.deploy.planner.steps import compute_steps, get_desired_task_count
 from shoal.deploy.planner.unpinned_volumes import exclude_stateful, warn_about_unpinned
-from shoal.deploy.planner.validation import validate_manifest
+from shoal.deploy.planner.validation import check_service_sizes, validate_manifest
 from shoal.deploy.planner.web_defaults import apply_web_defaults, describe_rollout, note_holds
 from shoal_common.api.features import REPLICA_IDENTITY
 from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES
@@ -91,6 +91,8 @@ def plan_deployment(
     try:
         with _rejecting(manifest, code="invalid_manifest"):
             validate_manifest(manifest)
+        with _rejecting(manifest, code="limit_exceeded"):
+            check_service_sizes(manifest)
         # Read the file first. If a deploy intervenes, its version is then outdated and the commit fails.
         stored_file = fetch_stored_file(api, manifest.stack)
         whole_stack = fetch_stack(api, manifest.stack)

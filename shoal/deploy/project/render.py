@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from shoal.client.context import ClientContext
 from shoal.client.services.feature_gate import UNSET_VARIABLES, fetch_feature_level
+from shoal.client.util.files import read_path
 from shoal.deploy.apply import with_registry_auth
 from shoal.deploy.deployed import format_project_location
 from shoal.deploy.manifest import LOCATED_KEYS, Location, Manifest, Policies, StackFile, select_files
@@ -52,11 +53,6 @@ COMPOSE_POLICIES = Policies(
 """The policies of `up` without flags."""
 
 
-def read_file(path: str) -> bytes:
-    with open(path, "rb") as file:
-        return file.read()
-
-
 class UpOptions(NamedTuple):
     """The choices of the command that deploys a project."""
 
@@ -76,7 +72,7 @@ def render_project(
     project: Project,
     images: Mapping[str, str],
     options: UpOptions,
-    read: FileReader = read_file,
+    read: FileReader = read_path,
     *,
     files: ProjectFiles | None = None,
 ) -> RenderedStack:

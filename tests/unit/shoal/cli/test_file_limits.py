@@ -1,5 +1,6 @@
 """Oversized files, flags and standard input are rejected before they are read or expanded."""
 
+import inspect
 import json
 import os
 import threading
@@ -10,7 +11,7 @@ import pytest
 from shoal.cli.main import run
 from shoal.client.errors import CliError
 from shoal.client.util.files import read_file
-from shoal.deploy.project import console_deploy
+from shoal.deploy.project import console_deploy, render
 from stack_specs import loader
 from stack_specs.errors import StackError
 from stack_specs.limits import MAX_DATA_BYTES, MAX_FILE_BYTES
@@ -159,6 +160,18 @@ def test_secret_or_config_is_limited_alone_and_with_the_others(kind):
         deploy(1, MAX_DATA_BYTES[kind] + 1)
     with pytest.raises(StackError, match=rf"{kind}s.f67.file: .* 32 MiB"):
         deploy(100, 500_000)
+
+
+def test_project_does_not_read_a_large_secret(tmp_path):
+    write_files(tmp_path, {"big": HUGE})
+    shop = project(
+        f"services: {{web: {{image: x, secrets: [s]}}}}\nsecrets: {{s: {{file: '{tmp_path}/big'}}}}"
+    )
+    read = inspect.signature(render.render_project).parameters["read"].default
+    with pytest.raises(OSError, match="size limit"):
+        read(tmp_path / "big")
+    with pytest.raises(CliError, match=r"compose.yaml:2: secrets.s.file: .*big is too large"):
+        render.convert_with_images(shop, {}, read)
 
 
 READERS = {
