@@ -28,6 +28,21 @@ _GET_EVIDENCE = "evidence = get_outage_evidence(snapshot, node)"
 _INHERIT_OPTIONS = "manager.orchestrator.pre_start:_inherit_extensions"
 _FIND_VOLUME_USERS = "manager.controlapi.volume_replicas:find_services_using_volume"
 MUTANTS = {
+    # Reserves.
+    "exited-reserve-restarts": Mutant(
+        "manager.queries.availability.reserves:has_exited",
+        "return bool(",
+        "return False and bool(",
+        "reserve",
+        "fail_dependency",
+    ),
+    "reserve-replaced-outside-hold": Mutant(
+        "manager.orchestrator.reserves:_reconcile",
+        "is_way_back and get_hold(service)",
+        "is_way_back",
+        "reserve",
+        "failure-action",
+    ),
     # Consensus and the store.
     "acknowledge-before-sync": Mutant(
         "manager.raft.writer:LoopWriter.persist",
