@@ -138,7 +138,7 @@ def test_reserve_is_reached_only_while_no_new_task_answers(lab):
         with client.inside():
             browser.request("GET", "/")
         assert browser.getresponse().read().startswith(b"app-v1")
-        assert "in reserve" in deploy(site, 2, GOOD, port=8200)
+        assert "update_no_reserve" in deploy(site, 2, GOOD, port=8200)
         with pytest.raises(ConnectionResetError):
             browser.sock.recv(1)
     reserve = find_reserve(site)

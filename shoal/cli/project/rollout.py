@@ -212,7 +212,8 @@ def _print_live_revision(session: Session, stack: str, result: ApplyResult) -> N
             if reserves and result.changed:
                 print_wrapped(
                     session,
-                    f"The previous version of {join_names(reserves)} keeps running in reserve for a minute.",
+                    f"The previous version of {join_names(reserves)} keeps running in reserve for a minute. "
+                    "If two versions cannot run at once, set `x-shoal: {update_no_reserve: true}`.",
                 )
             # These go to stderr, because scripts read the URL from the output.
             for check in status.get("URLChecks", ()):
