@@ -3261,7 +3261,7 @@ components:
         CreatedAt: {type: string, format: date-time}
         FinishedAt: {type: [string, 'null'], format: date-time}
         RolledBackTo: {type: integer, description: 'For a rollback, the revision that it restores; otherwise 0.'}
-        WaysOut: {type: array, items: {type: string}, description: How to go forward and back if the release is held.}
+        WaysOut: {type: array, items: {type: string}, description: The ways out if the release is held or a restored database fails.}
         RolledBackBy: {type: integer, description: 'The rollback that abandoned this revision, or 0.'}
         IsForRun: {type: boolean, description: 'Present if `project run` made the revision, which a rollback then does not count.'}
         Upgraded:

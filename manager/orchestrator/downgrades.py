@@ -126,11 +126,11 @@ def explain_conversion(snapshot: Snapshot, service: Service) -> str:
         if not any(task.is_unhealthy or (task.has_run and has_crashed(snapshot, task)) for task in later):
             continue
         image, error = snapshot.template_of(newer).spec.container.short_image, describe_exit(newer)
+        ending = f' before it exited with "{format_task_error(error)}"' if error else ""
         return (
-            f"{image} may have converted the data of {service.spec.name}, which "
-            f"{service.spec.task_template.container.short_image} then cannot read. "
-            + (f'It exited with "{format_task_error(error)}". ' if error else "")
-            + f"Go forward to {image} and fix what `{Suggestion('service logs --tail 20', newer.id)}` shows, "
+            f"{image} may have converted the data of {service.spec.name}{ending}, and "
+            f"{service.spec.task_template.container.short_image} may be unable to read it. "
+            f"Go forward to {image} and fix what `{Suggestion('service logs --tail 20', newer.id)}` shows, "
             "or restore a backup from before the update"
         )
     return ""

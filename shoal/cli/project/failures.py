@@ -138,6 +138,9 @@ def wait_until_running(
         hints = "" if error.timed_out else f"\nFix the problem, then run `{session.up_command}` again"
         if options.stack and not is_for_run:
             hints = _advise_rollback(session, project, error.services.values(), hints)
+            hints = "\n".join(
+                line for line in hints.split("\n") if not line or line.lower() not in message.lower()
+            )
         raise ServicesNotRunning(
             wrap_message(session, message), code=error.code, hints=wrap_message(session, hints)
         ) from error

@@ -53,12 +53,20 @@ def _print_explanations(
         if use_json:
             session.print_line(format_compact_json(explanation))
         else:
+            _drop_repeated_causes(explanation)
             _add_mount_owners(session, explanation)
             session.print_advice(
                 format_page([*format_lines(explanation, max_node_lines=parsed.flags.value("nodes", 10))])
             )
     if errors:
         raise CliError("\n".join(errors))
+
+
+def _drop_repeated_causes(explanation: Json) -> None:
+    contexts = tuple(filter(None, (item.get("Meanwhile") for item in explanation.get("Troubles", ()))))
+    explanation["Reasons"] = [
+        text for text in explanation.get("Reasons") or () if not text.endswith(contexts)
+    ]
 
 
 def _add_mount_owners(session: Session, explanation: Json) -> None:
