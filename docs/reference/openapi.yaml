@@ -1161,7 +1161,7 @@ paths:
       summary: Plan the deployment of a manifest
       description: >-
         Writes nothing. A problem with the manifest is the plan's `Rejection`. Fails with `feature_unavailable`
-        until all managers support it, and with `manifest_too_large` above 32 MiB.
+        until all managers support it, and with `manifest_too_large` above 32 MiB or a million values.
       tags: [stacks]
       x-role: deploy
       requestBody:
