@@ -248,7 +248,7 @@ def test_paused_managers_follow_the_manager_that_was_recovered_without_them(clus
     leader = cluster.leader()
     follower, survivor = (daemon for daemon in three(cluster) if daemon is not leader)
     existing = list_configs(survivor)
-    logs = list_quarantined_logs(survivor.folder / "data")
+    before = [len(list_quarantined_logs(one.folder / "data")) for one in (survivor, leader, follower)]
     leader.pause()
     follower.pause()
     try:
@@ -261,7 +261,8 @@ def test_paused_managers_follow_the_manager_that_was_recovered_without_them(clus
     assert not survivor.problems("quarantined_changes")
     promote(survivor, leader.name, follower.name)
     assert list_configs(leader) == {*existing, "recovered"}
-    assert list_quarantined_logs(survivor.folder / "data") == logs
+    after = [len(list_quarantined_logs(one.folder / "data")) for one in (survivor, leader, follower)]
+    assert after == [before[0], before[1] + 1, before[2] + 1]
 
 
 def test_a_majority_with_its_own_changes_stays_until_the_user_ends_the_split(cluster: Cluster) -> None:

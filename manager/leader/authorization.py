@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from manager.leader.leader_watch import LeaderWatch
 from manager.raft.core.configuration import MemberId
 from manager.raft.driver import Raft
-from manager.recovery.recovery import is_fenced, should_fence
+from manager.recovery.recovery import is_fenced, should_fence, was_promoted_elsewhere
 from manager.store.store import Store
 from shoal_common.aio.clock import Clock
 from shoal_common.api.contracts import Caller
@@ -66,20 +66,20 @@ class NodeAuthorizer:
         raise NodeRemoved(caller.node_id, recovery=snapshot.recovered_at)
 
     def authorize_allowing_fenced(self, caller: Caller) -> Role | None:
-        """Like `authorize`, but allow a removed, fenced manager to request split-brain resolution."""
+        """Like `authorize`, but let every fenced manager ask whether it must step down."""
         snapshot = self._store.snapshot
         # This RPC is its only means of learning that the cluster was recovered without it.
         if caller.node_id not in snapshot.nodes and is_fenced(snapshot, caller.node_id):
             return None
-        return self.authorize(caller)
+        role = self.authorize(caller)
+        return None if was_promoted_elsewhere(snapshot, caller.node_id) else role
 
     def authorize_rejecting_fenced(self, caller: Caller) -> Role | None:
         """Like `authorize`, but deny fenced managers, which may only request a certificate and rejoin."""
         if caller.role is Role.MANAGER and self._is_caller_fenced(caller):
             raise Fenced(caller.node_id)
         role = self.authorize(caller)
-        # A manager that was promoted after the recovered state was written is a worker in that state.
-        if role is Role.WORKER and self._store.snapshot.recoveries:
+        if role is Role.WORKER and was_promoted_elsewhere(self._store.snapshot, caller.node_id):
             raise Fenced(caller.node_id)
         return role
 

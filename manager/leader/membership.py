@@ -15,7 +15,7 @@ from manager.loops.leader_loop import Proposal
 from manager.raft.core.configuration import MemberId
 from manager.raft.driver import Raft
 from manager.raft.errors import MembershipChangeRejected
-from manager.recovery.recovery import is_fenced, plan_unfence
+from manager.recovery.recovery import is_fenced, plan_unfence, was_promoted_elsewhere
 from manager.recovery.split_brain import should_claimant_continue
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
@@ -130,15 +130,18 @@ class MembershipController:
         node = self._store.snapshot.nodes.get(caller.node_id)
         if node is None:
             raise NodeRemoved(caller.node_id, recovery=self._store.snapshot.recovered_at)
+        # A fenced manager's log belongs to the old cluster, so it must rejoin with an empty log. This comes
+        # before the role, because a manager that learns of its demotion deletes its log.
+        if was_promoted_elsewhere(self._store.snapshot, node.id) or (
+            request.last_index and is_fenced(self._store.snapshot, node.id)
+        ):
+            raise Fenced(caller.node_id)
         if node.spec.role is not Role.MANAGER:
             raise Forbidden(
                 f"node {caller.node_id} does not have the manager role",
                 code="not_a_manager",
                 node=caller.node_id,
             )
-        # A fenced manager's log belongs to the old cluster, so it must rejoin with an empty log.
-        if request.last_index and is_fenced(self._store.snapshot, caller.node_id):
-            raise Fenced(caller.node_id)
         self._check_feature_level(caller, request)
         # Once this is committed, the cluster's feature level cannot rise above this manager's.
         await self._update_node(

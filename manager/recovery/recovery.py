@@ -176,6 +176,15 @@ def is_fenced(snapshot: Snapshot, node_id: Id) -> bool:
     return node is None or node.member is None
 
 
+def was_promoted_elsewhere(snapshot: Snapshot, node_id: Id) -> bool:
+    """Return True if a node that presents a manager's certificate is only a worker in this recovered state.
+
+    It was promoted after that state was written, so it is fenced too. Only the leader's state can show this.
+    """
+    node = snapshot.nodes.get(node_id)
+    return bool(snapshot.recoveries) and node is not None and node.certified_role is Role.WORKER
+
+
 def should_fence(snapshot: Snapshot, members: Configuration, node_id: Id, *, local_id: MemberId) -> bool:
     """Return True if this manager may notify the node that it is fenced, which makes it quarantine its log.
 

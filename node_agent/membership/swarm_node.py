@@ -147,10 +147,11 @@ class SwarmNode:
         """Remediation hint, set if the node may be unknown only because the cluster was recovered from older
         data.
         """
-        self._role_changed_while_expired = False
-        """True if an expired certificate was replaced by one with a different role.
+        self._is_demoted = False
+        """True once this manager's own cluster has announced its demotion, and therefore has all of its log.
 
-        The Raft log may still be needed in that case, so it is quarantined instead of deleted.
+        A certificate alone doesn't show that: a cluster that was recovered without this manager may have
+        issued it. The log is then quarantined instead of deleted.
         """
         self._is_leaving = False
         """Set before notifying the managers, so that their reaction (such as a role change) cannot interrupt
@@ -402,7 +403,7 @@ class SwarmNode:
                 pool=self._pool,
                 managers=self.managers,
                 rejoiner=self._rejoiner,
-                on_demoted=self._renewer.request_renewal,
+                on_demoted=self._on_demoted,
                 on_unknown_node=self._handle_node_removed,
             ) as manager:
                 # On a retry, the worker is already running.
@@ -630,23 +631,22 @@ class SwarmNode:
                 if self._deps.manager_loader.is_restart_requested:
                     # Keep the session until the shutdown cancels this task: it announces the absence.
                     await asyncio.get_running_loop().create_future()
-                self._request_exit(
-                    ExitReason.FENCED if self._role_changed_while_expired else ExitReason.ROLE_CHANGED
-                )
+                is_expected = self.role is Role.WORKER or self._is_demoted
+                self._request_exit(ExitReason.ROLE_CHANGED if is_expected else ExitReason.FENCED)
+
+    def _on_demoted(self) -> None:
+        self._is_demoted = True
+        self._renewer.request_renewal()
 
     async def _request_certificate(self) -> Identity:
         """Request a new certificate. See the `renew` module for the available methods."""
         if self._has_session() or not self._renewer.is_outside_validity:
             return await renew_via_leader(self._pool, self.managers())
         try:
-            identity = await renew_expired_certificate(
-                self._identity.value, self._other_managers(), self.manager
-            )
+            return await renew_expired_certificate(self._identity.value, self._other_managers(), self.manager)
         except NodeRemoved as error:
             self._handle_node_removed(error)
             raise
-        self._role_changed_while_expired = parse_certificate(identity.certificate).role is not self.role
-        return identity
 
     async def _rejoin(self, peer: ManagerAddr, still_member: bool) -> None:
         """Adopt the role assigned by the peer's cluster and exit. Implements `RejoinCallback`.
@@ -705,11 +705,11 @@ class SwarmNode:
         self.active.set(True)
         self.unknown_node_hint = ""
         self._diagnostics.reset()
-        self._save_managers(message.managers)
-        self._renewer.update_role_and_roots(role=message.role, roots=message.roots)
+        self.on_managers_changed(message)
 
-    def on_managers_changed(self, message: ManagersChanged) -> None:
+    def on_managers_changed(self, message: ManagersChanged | Welcome) -> None:
         self._save_managers(message.managers)
+        self._is_demoted |= message.role is Role.WORKER
         self._renewer.update_role_and_roots(role=message.role, roots=message.roots)
 
     def on_endpoints(self, message: Endpoints) -> None:

@@ -271,7 +271,7 @@ class Membership(Protocol):
     @allow(MANAGERS)
     async def join(self, caller: Caller, request: MemberRequest) -> MemberResponse: ...
 
-    @allow(NODES)  # the recovered state may know the caller only as a worker
+    @allow(MANAGERS)
     async def settle(self, caller: Caller, request: SplitBrainClaim) -> SplitBrainVerdict:
         """Decide whether a manager excluded by a forced recovery must step down. See
         `manager.recovery.split_brain`.

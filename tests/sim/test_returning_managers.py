@@ -10,7 +10,7 @@ CASES = {
     "back at once": Return(outage="kill_daemon", recovery="restore", seconds=0),
     "back before their link": Return(link_delay=8),
     "back long before their link": Return(link_delay=40),
-    "alone with one more write": Return(change="create", is_alone=True),
+    "alone with one more write": Return(outage="partition", change="create", is_alone=True),
     "promoted after the snapshot": Return(recovery="restore", were_workers=True),
     "alone and promoted after the snapshot": Return(recovery="restore", were_workers=True, is_alone=True),
     "overruled": Return(outage="partition", change="create", recovery="overrule"),

@@ -7,7 +7,7 @@ from manager.leader.membership import MembershipController, plan_membership
 from manager.store.store import Store
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.contracts import Ack, Caller, MemberRequest, SplitBrainClaim
-from shoal_common.api.errors import NodeRemoved
+from shoal_common.api.errors import Fenced, NodeRemoved
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Cluster, Node, RaftMember
 from shoal_common.api.operations.recoveries import LastChange, Recovery
@@ -65,7 +65,13 @@ def test_a_former_manager_gets_a_verdict_even_if_its_node_was_removed(is_removed
                 fenced=("b",),
                 recoveries=(Recovery(at=1, index=1, node_id="a", excluded_managers={"b": "b:1"}),),
             )
-            store = Store(snapshot_with(forced, manager(leader.id), *(() if is_removed else (Node(id="b"),))))
+            store = Store(
+                snapshot_with(
+                    forced,
+                    manager(leader.id),
+                    *(() if is_removed else (Node(id="b", certified_role=Role.MANAGER),)),
+                )
+            )
             proposer = MemoryProposer(store, ManualClock())
             keeper = MembershipController(
                 node_id=leader.id,
@@ -83,6 +89,9 @@ def test_a_former_manager_gets_a_verdict_even_if_its_node_was_removed(is_removed
                 ):
                     with pytest.raises(NodeRemoved):
                         await refused
+            else:  # it would delete its log if it heard that it is a worker
+                with pytest.raises(Fenced):
+                    await keeper.join(CALLER, MemberRequest(addr="b:1", last_index=5))
 
     run(main())
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from node_agent.dependencies import NodeDependencies
 from node_agent.manager_loader import ManagerLoader
 from node_agent.manager_role import ROLE
-from node_agent.membership.swarm_node import Enrollment, SwarmNode
+from node_agent.membership.swarm_node import Enrollment, ExitReason, SwarmNode
 from node_agent.membership.worker_component import WorkerSide
 from node_agent.state.directory import ADDRESS_HISTORY_FILE, NodeMetadata, StateDirectory
 from shoal_common.aio.clock import ManualClock
@@ -189,3 +189,18 @@ async def test_promoted_node_keeps_its_session_for_a_requested_restart(
         for _ in range(10):
             await asyncio.sleep(0)
         assert node._exit_requested.is_set() != is_supervised
+
+
+@pytest.mark.parametrize("is_announced", [False, True])
+async def test_a_manager_deletes_its_log_only_if_its_cluster_announced_the_demotion(state, is_announced):
+    """A cluster that was recovered without this manager also renews its certificate as a worker's."""
+    node = member(state, HERE, Role.MANAGER)
+    vars(node._deps)["manager_loader"] = SimpleNamespace(
+        load=lambda: asyncio.sleep(0), is_restart_requested=False
+    )
+    if is_announced:
+        node.on_welcome(Welcome(session="s", heartbeat_ms=1000, role=Role.WORKER, managers=MANAGERS))
+    node._identity.set(certified(Role.WORKER))
+    async with background(node._watch_role):
+        await node._exit_requested.wait()
+    assert node._exit_reason is (ExitReason.ROLE_CHANGED if is_announced else ExitReason.FENCED)
