@@ -635,7 +635,8 @@ class SwarmNode:
                 self._request_exit(ExitReason.ROLE_CHANGED if is_expected else ExitReason.FENCED)
 
     def _on_demoted(self) -> None:
-        self._is_demoted = True
+        # A recovered leader below feature level 18 gives the same answer to a manager that it has fenced.
+        self._is_demoted |= not self._rejoiner.is_fenced
         self._renewer.request_renewal()
 
     async def _request_certificate(self) -> Identity:
