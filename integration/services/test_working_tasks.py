@@ -12,6 +12,7 @@ from node_agent.inventory import ENGINE_UNAVAILABLE_MESSAGE
 from testkit.assertions import fails_with
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import run
+from testkit.engine_choice import skip_without_dockerd
 from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
@@ -180,3 +181,25 @@ def test_clone_leaves_without_affecting_the_original(cluster: Cluster, manager: 
     assert fetch(manager, 8005) == "w1"
     cluster.join(clone, manager, "worker")
     assert clone.get("/info")["Swarm"]["NodeID"] != node["ID"]
+
+
+def test_reserve_that_exits_is_not_restarted(cluster: Cluster, manager: Daemon) -> None:
+    skip_without_dockerd()
+    flags = ("--publish", "8006:80", "--update-order", "start-first", "--update-failure-action", "rollback")
+    # The long monitor period keeps the release on probation, however slow the machine is.
+    create(manager, "site", *flags, "--update-monitor", "10m")
+    wait_for_answer(manager, 8006, "w1")
+    manager.shoal("service", "update", "--detach", "--env-add", "V=2", "site")
+
+    def list_reserves(state: str) -> list[str]:
+        reserves = (task for task in manager.get("/tasks") if task["Shoal"].get("Reserve"))
+        return [task["ID"] for task in reserves if task["Status"]["State"] == state]
+
+    (reserve,) = wait_until(lambda: list_reserves("running"), what="the old task is in reserve")
+    container = manager.get(f"/tasks/{reserve}")["Status"]["ContainerStatus"]
+    # Its shell exits with 0 once the server has ended.
+    cluster.daemons["w1"].engine("exec", "-d", container["ContainerID"], "killall", "httpd")
+    wait_until(lambda: list_reserves("complete") == [reserve], what="the exited task stays the reserve")
+    wait_for_answer(manager, 8006, "2")
+    assert "never restarted" in manager.shoal("task", "why", reserve)
+    assert not list_reserves("running")
