@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 IMAGE = "shoal-lab"
+FUTURE = "?version=1000000000"
 Known = Mapping[str, Any]
 Body = Callable[[Known], object] | object
 
@@ -253,6 +254,9 @@ SERVICES = {
     "update with an old version": Row(
         "POST", UPDATE + "?version=1", service("known"), 500, "update out of sequence"
     ),
+    "update with a future version": Row(
+        "POST", UPDATE + FUTURE, service("known"), 500, "update out of sequence"
+    ),
     "renaming": Row(
         "POST", UPDATE + "?version=${version}", service("renamed"), 501, "renaming services is not supported"
     ),
@@ -360,6 +364,9 @@ FILES = {
     "update with an old version": Row(
         "POST", "/${kind}s/known/update?version=1", {"Name": "known"}, 500, "update out of sequence"
     ),
+    "update with a future version": Row(
+        "POST", "/${kind}s/known/update" + FUTURE, {"Name": "known"}, 500, "update out of sequence"
+    ),
     "other data": Row(
         "POST",
         "/${kind}s/known/update?version=${kind_version}",
@@ -444,6 +451,9 @@ NODES = {
     "update with an old version": Row(
         "POST", "/nodes/${manager}/update?version=1", MANAGER_ROLE, 500, "update out of sequence"
     ),
+    "update with a future version": Row(
+        "POST", "/nodes/${manager}/update" + FUTURE, MANAGER_ROLE, 500, "update out of sequence"
+    ),
     "update without version": Row(
         "POST", "/nodes/${manager}/update", MANAGER_ROLE, 400, "invalid node version ''"
     ),
@@ -483,6 +493,9 @@ SWARM = {
     "leave without force": Row("POST", "/swarm/leave", None, 503, "Use `--force` to"),
     "update with an old version": Row(
         "POST", "/swarm/update?version=1", lambda known: known["swarm"], 500, "update out of sequence"
+    ),
+    "update with a future version": Row(
+        "POST", "/swarm/update" + FUTURE, lambda known: known["swarm"], 500, "update out of sequence"
     ),
     "update without version": Row(
         "POST", "/swarm/update", lambda known: known["swarm"], 400, "invalid swarm version ''"

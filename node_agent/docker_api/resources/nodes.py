@@ -23,6 +23,7 @@ from node_agent.docker_api.resources.node_topology import (
 from node_agent.docker_api.resources.requests import (
     convert_json,
     parse_version_param,
+    reject_future_version,
     resolve_object,
     sort_by_creation,
 )
@@ -92,6 +93,7 @@ class NodeHandlers:
         version = parse_version_param(request, "node")
         spec = parse_node_spec(await request.json(dict[str, Any]))
         node = await self._resolve_node(request)
+        reject_future_version(version, node.version, f"node {node.id}")
         # The leader deduplicates retries by request ID.
         request_id = self._swarm.generate_id()
         await self._swarm.execute(UpdateNode(request_id=request_id, id=node.id, version=version, spec=spec))

@@ -16,7 +16,7 @@ from node_agent.docker_api.http.audit_context import AUDIT_ACTOR, parse_actor_na
 from node_agent.docker_api.http.listeners import format_peer_name
 from node_agent.docker_api.http.messages import MAX_BODY_BYTES, MAX_INTEGER, ApiRequest, parse_int64
 from node_agent.docker_api.manager_types import Snapshot, Task
-from shoal_common.api.errors import InvalidArgument, NotFound
+from shoal_common.api.errors import InvalidArgument, NotFound, OutOfSequence
 from shoal_common.api.ids import Id
 from shoal_common.api.states import Kind, TaskState
 
@@ -246,6 +246,15 @@ def parse_version_param(request: ApiRequest, kind: str) -> int:
             value=text,
         )
     return version
+
+
+def reject_future_version(version: int, current: int, subject: str) -> None:
+    """Raise OutOfSequence if `?version=` exceeds the object's, because no client can have read that one.
+
+    `current` must come from a linearizable read. The leader rejects a version that is too old.
+    """
+    if version > current:
+        raise OutOfSequence(subject)
 
 
 def sort_by_creation(objects: Iterable[Any]) -> list[Any]:

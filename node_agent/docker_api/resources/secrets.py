@@ -25,6 +25,7 @@ from node_agent.docker_api.resources.requests import (
     decode_body,
     objects_by_id,
     parse_version_param,
+    reject_future_version,
     resolve_object,
     sort_by_creation,
 )
@@ -110,6 +111,7 @@ class SecretConfigHandlers:
         """
         version, renewal = parse_version_param(request, self._kind.value), parse_renewal(request)
         item = resolve_object(await self._swarm.read(), self._kind, request.params["id"])
+        reject_future_version(version, item.version, f"{self._kind} {item.spec.name}")
         common = {
             "request_id": self._swarm.generate_id(),
             "id": item.id,

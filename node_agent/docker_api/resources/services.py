@@ -34,6 +34,7 @@ from node_agent.docker_api.resources.removal import remove_object
 from node_agent.docker_api.resources.requests import (
     convert_json,
     parse_version_param,
+    reject_future_version,
     resolve_object,
     sort_by_creation,
 )
@@ -185,6 +186,7 @@ class ServiceHandlers:
         spec = convert_json(raw_spec, ServiceSpec)
         snapshot = await self._swarm.read()
         service: Service = resolve_object(snapshot, Kind.SERVICE, request.params["id"])
+        reject_future_version(version, service.version, f"service {service.spec.name}")
         warnings = [*iter_shortage_warnings(snapshot, spec)]
         auth = _parse_registry_auth(request)
         header, whole = request.headers.get(EXTENSIONS_HEADER), REPLACE_ALL_HEADER in request.headers

@@ -16,7 +16,12 @@ from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources import views
 from node_agent.docker_api.resources.interfaces import AdminSwarm
 from node_agent.docker_api.resources.membership import log_membership_request
-from node_agent.docker_api.resources.requests import convert_json, normalize_field_names, parse_version_param
+from node_agent.docker_api.resources.requests import (
+    convert_json,
+    normalize_field_names,
+    parse_version_param,
+    reject_future_version,
+)
 from shoal_common.aio.clock import Clock
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.commands import UpdateCluster
@@ -87,6 +92,7 @@ class SwarmHandlers:
         """
         version = parse_version_param(request, "swarm")
         cluster = await self._read_cluster()
+        reject_future_version(version, cluster.version, "swarm")
         spec = merge_cluster_spec(await request.json(dict[str, Any]), cluster.spec)
         wall_seconds = self._clock.wall() / SECOND
         rotation = plan_root_rotation(
