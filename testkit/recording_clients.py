@@ -3,15 +3,14 @@
 Each client sends requests to random managers, retries on failure, and records the responses.
 
 Half of the operations create uniquely named configs and are retried until acknowledged. These writes must
-never be lost. The rest create, read and remove a few shared names, producing a history for `linearizability`
-to check.
+never be lost. The rest create, read, update and remove a few shared names, producing a history for
+`linearizability` to check. An update sends the version that its client last read, which is often outdated.
 """
 
 import http.client
 import threading
 import time
-from base64 import b64encode
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from itertools import pairwise
 from math import inf
 from random import Random
@@ -20,7 +19,7 @@ from types import TracebackType
 
 from testkit.api_client import ClientResponse, get, send_request
 from testkit.cluster_rig import Daemon
-from testkit.histories import CREATED, EXISTED, NOT_FOUND, REMOVED
+from testkit.histories import CREATED, EXISTED, NOT_FOUND, OUT_OF_SEQUENCE, REMOVED, UPDATED
 from testkit.linearizability import Operation
 
 SHARED_NAME_COUNT = 6
@@ -29,7 +28,8 @@ PAUSE = 0.1
 """Seconds between a client's requests. Shorter pauses saturate a CPU."""
 TIMEOUT = 1.5
 """Request timeout in seconds, after which the client tries another manager."""
-_OUTCOME_BY_STATUS = {201: CREATED, 409: EXISTED, 204: REMOVED, 404: NOT_FOUND}
+_VERBS = ("create", "create", "read", "read", "update", "update", "remove")
+_OUTCOME_BY_STATUS = {200: UPDATED, 201: CREATED, 409: EXISTED, 204: REMOVED, 404: NOT_FOUND}
 
 
 class Clients:
@@ -49,6 +49,8 @@ class Clients:
             threading.Thread(target=self._run_client, args=(number, Random(f"{seed}/{number}")))
             for number in range(count)
         ]
+        self._last_reads: dict[tuple[str, str], tuple[str, int]] = {}
+        """The value and its version, by client and name."""
         self.round = 0
         self.acknowledged: list[str] = []
         self.history: list[Operation] = []
@@ -118,17 +120,31 @@ class Clients:
             self._stop.wait(self._pause)
 
     def _access_shared(self, client: str, name: str, value: str, rng: Random) -> None:
-        manager, verb = rng.choice(self._managers), rng.choice(("create", "create", "read", "read", "remove"))
-        content = b64encode(value.encode()).decode() if verb == "create" else ""
+        verb = rng.choice(_VERBS)
+        if verb == "update" and ((client, name) not in self._last_reads or rng.random() < 0.5):
+            self._call(client, name, "read", value, rng.choice(self._managers))
+        if verb != "update" or (client, name) in self._last_reads:
+            self._call(client, name, verb, value, rng.choice(self._managers))
+
+    def _call(self, client: str, name: str, verb: str, value: str, manager: Daemon) -> None:
+        """Send one request for a shared name, and record it. The value is a label, which can be updated."""
+        spec = {"Name": name, "Data": "eA==", "Labels": {"value": value}}
+        content: Hashable = ""
         started_at = time.monotonic()
         match verb:
             case "create":
-                response = self._request(manager, "POST", "/configs/create", {"Name": name, "Data": content})
+                content, response = value, self._request(manager, "POST", "/configs/create", spec)
             case "read":
                 response = self._request(manager, "GET", f"/configs/{name}")
+            case "update":
+                old, version = self._last_reads[client, name]
+                content = old, value
+                response = self._request(manager, "POST", f"/configs/{name}/update?version={version}", spec)
             case _:
                 response = self._request(manager, "DELETE", f"/configs/{name}")
         is_known, outcome = _parse_outcome(response)
+        if verb == "read" and response is not None and response.status == 200:
+            self._last_reads[client, name] = str(outcome), response.body["Version"]["Index"]
         if is_known or verb != "read":
             finished_at = time.monotonic() if is_known else inf
             self.history.append(
@@ -148,7 +164,7 @@ class Clients:
             response = send_request(manager, method, path, body, timeout=TIMEOUT)
         except (OSError, http.client.HTTPException):
             return None
-        if response.status >= 500:
+        if response.status >= 500 and response.code != "out_of_sequence":
             self.refusals.append(f"{manager.name}: {response.status} {response.message}")
             return None
         self.response_times.append(time.monotonic())
@@ -158,8 +174,10 @@ class Clients:
 def _parse_outcome(response: ClientResponse | None) -> tuple[bool, str | None]:
     """Return (is the outcome known, outcome) for an operation on a shared name."""
     match response:
-        case ClientResponse(status=200, body=body):
-            return True, body["Spec"]["Data"]
+        case ClientResponse(status=200, body={"Spec": spec}):
+            return True, spec["Labels"]["value"]
+        case ClientResponse(code="out_of_sequence"):
+            return True, OUT_OF_SEQUENCE
         case ClientResponse(status=status) if status in _OUTCOME_BY_STATUS:
             return True, _OUTCOME_BY_STATUS[status]
         case _:
