@@ -148,20 +148,23 @@ def load_with_stored_values(
 ) -> Project:
     """Like `load_project_files`, with the project's stored variables if it has any.
 
-    If no manager can answer, that is the error. Unless the command `needs_manager`, it is only a warning.
+    If no manager can answer, that is the error. Unless the command `needs_manager`, or the files need the
+    variables, it is only a warning.
     """
 
-    def fetch(name: str) -> StoredValues | None:
+    def fetch(name: str, local_error: StackError | None = None) -> Mapping[str, bytes]:
         try:
-            return _fetch_stored_values(session, name)
+            return _fetch_stored_values(session, name).values
         except (ApiError, NotAManager) as error:
             if needs_manager or (isinstance(error, ApiError) and error.status != 503):
                 raise
+            cause = f"the stored variables of {name}, if any, cannot be read: {error.cause}"
+            if local_error is not None:  # its own text may call a stored value missing
+                place = ":".join(map(str, filter(None, (local_error.file, local_error.line))))
+                raise CliError(f"cannot load {place or 'the project'}, and {cause}") from error
             if not is_deployed:
-                session.warn_once(
-                    f"WARNING: continuing without the project's stored variables, if any: {error.cause}"
-                )
-            return None
+                session.warn_once(f"WARNING: {cause}")
+            return {}
 
     def read(options: ProjectOptions, *, files: _LocalFiles, env: Mapping[str, str], cwd: str) -> Project:
         local_env = chain_env(overrides, env)
@@ -170,17 +173,23 @@ def load_with_stored_values(
         except StackError as error:  # a fresh clone may be valid only with the stored values
             name = options.name or read_project_name(options, files=files, env=local_env, cwd=cwd)
             try:
-                stored = fetch(name)
+                values = fetch(name, error)
             except DaemonUnavailable as failure:
                 raise CliError(f"{error}\nStored variables were not checked: {failure.message}") from error
-            if stored is None or not stored.values:
+            if not values:
                 raise
         else:
             name = project.model.name
-            if (stored := fetch(name)) is None or not stored.values:
+            if not fetch(name):
                 return project
         view = create_stored_view(
-            stored, options, name=name, files=files, env=env, cwd=cwd, overrides=overrides
+            session.stored_values[name],
+            options,
+            name=name,
+            files=files,
+            env=env,
+            cwd=cwd,
+            overrides=overrides,
         )
         from shoal.cli.project import stored_checks  # noqa: PLC0415 - lazy import
 

@@ -224,7 +224,9 @@ def test_without_a_leader_no_stored_value_is_called_missing(shop, swarm, monkeyp
         assert "disk is full" in output, command
         assert "KEY" not in output, command
     for command in ("project build", "project push", "project pull --policy missing --ignore-pull-failures"):
-        assert "disk is full" in shop.run(command, code=int("?" in reference)).splitlines()[0]
+        output = shop.run(command, code=int("?" in reference))
+        assert "disk is full" in output.splitlines()[0], command
+        assert "missing" not in output, command
     assert "user: local" in shop.run("project config", KEY="local")
 
 
