@@ -17,7 +17,7 @@ from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.changes import Put
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument
-from shoal_common.api.objects import Service, Volume
+from shoal_common.api.objects import Service
 from shoal_common.api.services.stateful import replica_volume_name
 from shoal_common.api.services.stateful_mounts import has_varying_source, is_numbered_per_replica
 from shoal_common.api.specs import Mount, replica_count
@@ -54,22 +54,8 @@ def _adopt_volumes(snapshot: Snapshot, service: Service) -> Iterator[Put]:
                 for node_id, task in nodes.items()
                 if task.is_desired and task.service_id == service.id
             }
-        if len(nodes) != 1:
-            continue
-        ((node_id, task),) = nodes.items()
-        has_data = any(
-            other.node_id == node_id and other.status.container is not None
-            for other in users.find_tasks(name)
-        )
-        yield Put(
-            object=Volume(
-                id=name,
-                primary_node=node_id,
-                hostname=snapshot.hostname_of(node_id),
-                has_data=has_data,
-                placed_tasks=() if has_data else (task.id,),
-            )
-        )
+        if len(nodes) == 1:
+            yield Put(object=users.build_record(name, *nodes.values()))
 
 
 def _check_sticky_paths(snapshot: Snapshot, before: Service | None, after: Service) -> None:

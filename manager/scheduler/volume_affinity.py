@@ -279,8 +279,7 @@ class VolumeAffinityResolver:
         data_nodes = self._volume_users.find_data_nodes(name)
         if len(data_nodes) > 1:
             return None
-        primary_node_id = next(iter(data_nodes), "")
-        return Volume(id=name, primary_node=primary_node_id, has_data=bool(primary_node_id))
+        return self._volume_users.build_record(name, *data_nodes.values()) if data_nodes else Volume(id=name)
 
 
 # -- messages ------------------------------------------------------------------------------------------------

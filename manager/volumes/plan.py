@@ -67,10 +67,12 @@ def reconcile_volumes(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterator[Pu
             if volume is None:
                 # Built lazily because it scans all templates.
                 users = users or VolumeUsers(snapshot)
-                node_ids = users.find_data_nodes(name)
-                if len(node_ids) != 1:
+                data_nodes = users.find_data_nodes(name)
+                if len(data_nodes) != 1:
                     continue  # in-use data exists on several nodes; the user must choose
-                volume = Volume(id=name, primary_node=next(iter(node_ids)))
+                volume = users.build_record(name, *data_nodes.values())
+                if not volume.has_data:
+                    continue  # the task may yet be rejected
             node = snapshot.nodes.get(volume.primary_node)
             hostname = volume.hostname if node is None else node.description.hostname
             updated = replace(

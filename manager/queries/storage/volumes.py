@@ -612,6 +612,23 @@ class VolumeUsers:
         last = max(terminated, key=lambda task: (task.created_at, task.id))
         return {last.node_id: last}
 
+    def build_record(self, name: str, task: Task) -> Volume:
+        """Return a volume's first record, on the node of a task from `find_data_nodes`.
+
+        The node has data only if a container has mounted the volume there.
+        """
+        has_data = any(
+            other.node_id == task.node_id and other.status.container is not None
+            for other in self.find_tasks(name)
+        )
+        return Volume(
+            id=name,
+            primary_node=task.node_id,
+            hostname=self._snapshot.hostname_of(task.node_id),
+            has_data=has_data,
+            placed_tasks=() if has_data else (task.id,),
+        )
+
     def find_colocated(self, name: str) -> tuple[str, ...]:
         """Return the volume and all volumes that must be on the same node, because a slot mounts them
         together.

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.dispatcher.assign import allow_mountpoint_creation
-from manager.queries.storage.volumes import VolumeUsers, get_pinned_volumes
+from manager.queries.storage.volumes import VolumeUsers, get_pinned_volumes, has_fixed_primary
 from manager.volumes.listing import list_volumes
 from manager.volumes.monitor import plan_missing_updates
 from manager.volumes.moves import plan
@@ -303,3 +303,16 @@ def test_a_named_volume_that_is_used_on_several_nodes_cannot_become_sticky_even_
     world.settle()
     with raises_code(FailedPrecondition, "volume_on_multiple_nodes", volume="data"):
         request_update(world, database(replicas=2), Extensions())
+
+
+def test_a_path_is_not_tied_to_a_node_that_rejects_the_tasks_before_they_mount_it():
+    world = VolumeWorld()
+    world.script = lambda _: None
+    world.create(app())
+    world.settle()
+    world.update(scaled(app(), 2), extensions=STAYS)
+    world.settle()
+    assert [task.node_id for task in world.wanted()] == [world.home(DATA)] * 2
+    for task in world.wanted():
+        world.report(task.id, TaskState.REJECTED)
+    assert not has_fixed_primary(world.now, world.volume(DATA))
