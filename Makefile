@@ -40,7 +40,7 @@ setup-%:  # and, as root, install a group of system packages (packaging/packages
 	@packaging/setup.sh $*
 
 engines: setup  ## Tools: Unpack other container engines and nftables versions into .engines/
-	@packaging/engines.sh 26 28 podman nft-old nft-new
+	@packaging/engines.sh 26 28-containerd podman nft-old nft-new
 
 lint: setup  ## Everyday: Check formatting, lint rules, types and import contracts
 	.venv/bin/ruff format --check .
@@ -119,7 +119,7 @@ AREA_PATHS = $(foreach area,$(AREA),$(if $(filter $(area),$(AREAS)),integration/
 INTEGRATION = $(PYTEST) -n $(SIDE_BY_SIDE) --dist loadgroup --no-loadscope-reorder $(or $(AREA_PATHS),integration) -m "not soak"
 
 other-engines: setup-test  # that the tests want beside the installed one
-	@$(call OPTIONAL,28,The tests of Docker 28 will be skipped.)
+	@$(call OPTIONAL,28-containerd,The tests of Docker 28 will be skipped.)
 	@$(call OPTIONAL,cli-29,The test of Docker CLI 29 will be skipped.)
 	@$(call OPTIONAL,compose,The comparison with Docker Compose will be skipped.)
 	@$(call OPTIONAL,podman,The tests of Podman will be skipped.)
@@ -154,7 +154,7 @@ test-guides: setup-test setup-apps setup-postgres  ## Long suites: Follow the gu
 	$(PYTEST) -vvx integration/guides
 
 test-rollouts: setup-test  ## Long suites: Check every kind of rollout against an outside observer (root) [CELLS="git and good"]
-	@$(call OPTIONAL,28,The installed Docker will be used.)
+	@$(call OPTIONAL,28-containerd,The installed Docker will be used.)
 	@$(SEEDED) ROLLOUTS=all SHOAL_TEST_TMPFS=1 $(LONG_PYTEST) -vv integration/rollouts
 
 test-haproxy: setup-test  ## Long suites: Run the tests of HTTP ingress with HAProxy 3.2 or later (root)
@@ -165,7 +165,7 @@ RESTIC ?= $(if $(NIGHTLY),installed newest,installed)
 FAULTS_AT_ONCE ?= 4
 
 test-backup-faults: setup-test  ## Long suites: Cross backups and restores with faults of an S3 repository (root) [CELLS="verify and pack"] [RESTIC=installed|newest]
-	@packaging/engines.sh 28 rclone $(if $(filter newest,$(RESTIC)),restic)
+	@packaging/engines.sh 28-containerd rclone $(if $(filter newest,$(RESTIC)),restic)
 	@$(SEEDED) failed=0; for restic in $(RESTIC); do \
 		BACKUP_RESTIC=$$restic SHOAL_TEST_TMPFS=1 $(LONG_PYTEST) -vv -n $(FAULTS_AT_ONCE) --dist loadgroup integration/backup_faults || failed=1; \
 	done; exit $$failed
@@ -207,7 +207,7 @@ RUN_STAGES = $(SEEDED) SEED=$(SEED) NIGHTLY=$(NIGHTLY) $(PY) -m testkit.suites -
 	|| { echo "After a fix, run make check, and each failed stage with SEED=$(SEED)$(if $(NIGHTLY), NIGHTLY=1)."; exit 1; }
 
 release-check: tools-for-soak  ## Release: Run each long scenario once (root) [SEED=n]
-	@packaging/engines.sh 28-containerd compose buildx rclone sops haproxy-new  # before the stages that share them
+	@packaging/engines.sh compose buildx rclone sops haproxy-new  # before the stages that share them
 	@$(call RUN_STAGES,$(RELEASE_STAGES))
 
 nightly: NIGHTLY := 1
@@ -216,7 +216,7 @@ nightly: setup-test  ## Long suites: Run the long suites with further seeds, eng
 
 .PHONY: tools-for-soak
 tools-for-soak: other-engines setup-apps setup-postgres
-	@$(call OPTIONAL,$(if $(NIGHTLY),26) 28-containerd buildx,Some tests of builds will be skipped.)
+	@$(call OPTIONAL,$(if $(NIGHTLY),26) buildx,Some tests of builds will be skipped.)
 	@$(call OPTIONAL,traefik,The test of Traefik will be skipped.)
 
 SOAK = $(if $(NIGHTLY),-m "soak or hypothesis" --hypothesis-profile=random --hypothesis-seed=$(SEED),-m soak --hypothesis-profile=seeded)

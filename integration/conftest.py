@@ -36,15 +36,15 @@ LONGEST = (
 )  # fmt: skip
 """Groups of tests that one process runs, the longest first; the others take less than half a minute."""
 ON_INSTALLED_ENGINE = re.compile(
-    "cluster|planes|proxy|test_project_mounts|"
+    "cluster|planes|proxy|test_project_mounts|test_registry_failover|test_cluster_restore_obstacles|"
     "test_(adopt|cli|cluster_(cli|containerd|docker)|container|deb|docker|doctor|engine|network|worker)"
 )
-"""Groups whose tests are about the engine or its tables.
+"""Groups whose tests are about the engine or its tables, or that compare the two image stores.
 
-The others run on a newer Docker if `make engines` has unpacked one: most users have that, and it starts a
-container with less processor time.
+The others run on a newer Docker with the containerd image store, which new hosts have, if `make engines` has
+unpacked it.
 """
-_NEWER = REPOSITORY / ".engines" / "28" / "bin"
+_NEWER = REPOSITORY / ".engines" / "28-containerd" / "bin"
 _PATH = os.environ["PATH"]
 _GIVEN_UP = pytest.mark.filterwarnings("ignore:unclosed (transport|<socket):ResourceWarning")
 """Connections that were given up are found with the garbage of a later test, which would fail for them.

@@ -57,7 +57,7 @@ def _soak(*values, **options):
 
 
 @pytest.fixture(
-    scope="module", params=[*nightly_except(("installed", "26"), ()), "28", _soak("28-containerd")]
+    scope="module", params=[*nightly_except(("installed", "26"), ()), _soak("28"), "28-containerd"]
 )
 def site(request) -> Iterator[Site]:
     skip_without_dockerd()
@@ -72,7 +72,9 @@ def site(request) -> Iterator[Site]:
         authority.issue("server")
         authority.issue("cert")
         with pytest.MonkeyPatch.context() as patch:
-            path = [entry for entry in os.environ["PATH"].split(":") if entry != str(ENGINES / "28" / "bin")]
+            path = [
+                entry for entry in os.environ["PATH"].split(":") if not Path(entry).is_relative_to(ENGINES)
+            ]
             patch.setenv("PATH", ":".join([str(programs), *path]))
             patch.setenv("DOCKER_CONFIG", str(directory / "root-config"))
             node.start(

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import re
+import shutil
 import signal
 import tempfile
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from testkit.cluster_rig import Daemon
 from testkit.commands import run
 from testkit.containerd_rig import IMAGE as HOST_IMAGE
 from testkit.containerd_rig import Containerd, isolated_containerd, load_image
-from testkit.engine_choice import VARIABLE, skip_without_dockerd
+from testkit.engine_choice import skip_without_dockerd
 from testkit.images import FOREVER
 from testkit.leftovers import find_processes
 from testkit.netlab import Host, Lab
@@ -57,7 +58,7 @@ def service(host: Host) -> Iterator[Containerd]:
 def node(host: Host, service: Containerd) -> Iterator[Daemon]:
     daemon = Daemon(host, "one", Path(tempfile.mkdtemp(prefix="hc-")))
     daemon.forks = False
-    if os.environ.get(VARIABLE) != "28-containerd":  # which has the flag
+    if "28-containerd" not in shutil.which("dockerd"):  # which has the flag
         daemon.flags = ("--engine-option", 'features={"containerd-snapshotter": true}')
     yield daemon
     daemon.destroy()
