@@ -1,0 +1,74 @@
+"""The README's path on a real SSH server: `cluster create`, `up`, and then `cluster upgrade` from the laptop.
+
+This is the short form that CI runs. test_provision.py and integration/upgrades/ cover failures and more nodes.
+"""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from testkit.commands import run
+from testkit.images import busybox_archive
+from testkit.laptop import Laptop, install_client
+from testkit.netlab import Lab
+from testkit.ssh_host import SshHost
+from testkit.waits import wait_until
+
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.engine,
+    pytest.mark.timeout(1800),
+    pytest.mark.skipif(
+        not all(map(shutil.which, ("/usr/sbin/sshd", "sudo", "haproxy", "restic"))),
+        reason="needs sshd, sudo, haproxy and restic",
+    ),
+]
+SERVER = "10.99.0.1"
+DOCKERFILE = """\
+FROM scratch
+ADD root.tar /
+CMD ["sh", "-c", "cat /proc/sys/kernel/random/uuid >/started; exec httpd -f -h /"]
+"""
+
+
+@pytest.fixture
+def site(tmp_path):
+    venv, wheels = install_client(tmp_path)
+    key = tmp_path / "key"
+    run(("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)))
+    with Lab("first") as lab:
+        laptop = Laptop(lab.host("laptop", "10.99.0.9/24"), tmp_path, venv, key)
+        laptop.trust(SERVER, host_key=Path(f"{key}.pub").read_text())
+        server = SshHost(lab.host("one", f"{SERVER}/24"), "one", tmp_path / "one", wheels=wheels, key=key)
+        try:
+            yield laptop, server
+        finally:
+            server.power_off()
+
+
+def test_application_keeps_serving_after_the_upgrade(site):
+    shoal, server = site
+    app = shoal.directory / "app"
+
+    def fetch_start_id():
+        return wait_until(
+            lambda: shoal.fetch(f"http://{SERVER}:8080/started"), what="the application responds"
+        )
+
+    shoal("cluster", "create", f"root@{SERVER}")
+    shutil.copy(busybox_archive(shoal.directory), app / "root.tar")
+    (app / "Dockerfile").write_text(DOCKERFILE)
+    (app / "compose.yaml").write_text("services: {web: {build: ., ports: ['8080:80'], init: true}}\n")
+    shoal("up", "-d")
+    first = fetch_start_id()
+
+    # The next version logs a line when its daemon starts.
+    with next(shoal.venv.glob("lib/*/site-packages/node_agent/daemon.py")).open("a") as source:
+        source.write('\nprint("the next version", flush=True)\n')
+    shoal("cluster", "upgrade")
+    assert "the next version" in server.run("cat /var/log/shoald.log")
+    assert fetch_start_id() == first
+
+    shoal("up", "-d", "--force-recreate")
+    wait_until(lambda: fetch_start_id() != first, what="the upgraded cluster replaces the task")
