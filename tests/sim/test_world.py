@@ -180,6 +180,8 @@ def test_status_names_the_services_that_wait_for_a_held_release():
         ("restart-during-scheduled-run", "1 dependent restarts"),
         ("removed-before-its-restart", "PendingRestart(service='shop_api'"),
         ("members-rollback-needs-a-network", "shoal network create"),
+        ("kept-service-needs-an-added-one", "leaves out shop_api"),
+        ("sidecar-volume-moves-elsewhere", "main task is on another node"),
         ("failed-prune", "advisory backup_prune_failed"),
     ],
 )

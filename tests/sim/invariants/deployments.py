@@ -80,7 +80,9 @@ class DeploymentChecker:
         if (deploy := commands.get(DeployStack)) is None:
             expected = self._revisions[revision.options.rollback_to]
             upgraded = () if RollbackStack in commands else _list_upgraded(before, expected)
-            expected = expected | {name: old[name] for name in upgraded if new.get(name) == old[name]}
+            kept = [name for name in upgraded if new.get(name) == old[name]]
+            kept += _list_added_dependencies(before, kept, expected)
+            expected = expected | {name: old[name] for name in kept}
         else:
             expected = {
                 part.spec.name: get_definition(part) for part in deploy.parts if hasattr(part, "spec")
@@ -247,6 +249,16 @@ def _list_upgraded(snapshot, target):
         if (template := snapshot.template_of(task)).stateful or template.spec.container.mounts
         if template.spec.container.short_image != target[name]["image"]
     ]
+
+
+def _list_added_dependencies(snapshot, names, target):
+    """A service that a rollback keeps still needs its dependencies, also those that `target` lacks."""
+    services, found = get_services(snapshot), list(names)
+    for name in found:  # the list grows
+        extensions = services[name].extensions
+        needed = {extensions.companion_of, *(item.service for item in extensions.depends_on)}
+        found += sorted((needed & services.keys()) - {*target, *found})
+    return found[len(names) :]
 
 
 def _is_idle(snapshot, service):

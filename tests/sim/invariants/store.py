@@ -19,6 +19,8 @@ class StoreChecker:
         """For each node, the snapshot in which its latest outage was recorded."""
         self.became_sidecar = {}
         """For each sidecar, the snapshot before it was bound to its main service."""
+        self.joined_mains = set()
+        """The sidecars that have since had a task on the node of a main task."""
         self._seen = set()
         self._runs = {}
 
@@ -33,12 +35,15 @@ class StoreChecker:
         for old, new in tasks:
             if new is not None:
                 self._check_task(entry.after, old or new, new)
+                if new.main_task_id and new.node_id and not (old and old.node_id):
+                    self.joined_mains.add(new.service_id)
         for old, new in entry.get_changed(Kind.NODE):
             if old and new and new.status.outage and not old.status.outage:
                 self.outage_snapshots[new.id] = entry.after
         for old, service in services:
             if service and service.extensions.companion_of != (old.extensions.companion_of if old else ""):
                 self.became_sidecar[service.id] = entry.before
+                self.joined_mains.discard(service.id)
             if service is not None and service.runs is not None:
                 self._check_runs(service)
         if tasks or services:
