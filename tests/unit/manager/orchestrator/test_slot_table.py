@@ -32,6 +32,7 @@ from shoal_common.api.specs import (
     UpdateConfig,
 )
 from shoal_common.api.states import Availability, NodeState, TaskState
+from tests.soak import seeds, soak_except
 from tests.unit.manager.orchestrator.conftest import World, breaks, web
 
 NODES = 7
@@ -197,7 +198,7 @@ class Scenario:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", seeds(24, quick=6))
 def test_selected_slots_give_the_same_changes_as_all_slots(seed: int) -> None:
     scenario = Scenario(seed)
     for _ in range(60):
@@ -205,7 +206,7 @@ def test_selected_slots_give_the_same_changes_as_all_slots(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 2, 3, 4, 5, 8])
+@pytest.mark.parametrize("seed", soak_except([0, 2, 3, 4, 5, 8], [0, 2]))
 @pytest.mark.parametrize(("budget", "has_sidecar"), [(2, False), (0, True), (4, True)])
 def test_selected_slots_match_all_slots_with_budgets_and_sidecars(
     seed: int, budget: int, has_sidecar: bool
