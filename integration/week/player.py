@@ -90,7 +90,7 @@ def play_week(site: Site, seed: int) -> list[str]:
                 player.play(step)
         except Exception as error:
             error.add_note(
-                "\n".join(("", *player.history, f"\nRepeat with: make test-week APP_SEEDS={seed}"))
+                "\n".join(("", *player.history, f"\nRepeat with: make test-week SEED={seed} CELLS={seed}"))
             )
             raise
         finally:
