@@ -245,12 +245,14 @@ test-ansible: setup-demo  ## Long suites: Check that an Ansible playbook is idem
 	$(ALONE) integration.third_party
 
 bench: setup-test setup-bench setup-postgres  ## Tools: Run all benchmarks (root, takes hours)
-	@for file in $$(grep -l __main__ bench/*.py); do name=$$(basename $$file .py); echo "== $$name"; $(ALONE) bench.$$name || exit 1; done
+	@for name in $$(grep -l __main__ bench/*/*.py | sed 's/.py$$//' | tr / .); do echo "== $$name"; $(ALONE) $$name || exit 1; done
 
 bench-volumes: setup-postgres
 
+BENCHMARK = $(subst /,.,$(basename $(wildcard bench/*/$*.py)))
+
 bench-%: setup-test setup-bench  # ENGINE=28: on another Docker, and beside it, where Docker is compared with
-	$(ALONE) bench.$* $(if $(ENGINE),--engine $(ENGINE))
+	$(ALONE) $(or $(BENCHMARK),$(error There is no benchmark named $*. See bench/__init__.py)) $(if $(ENGINE),--engine $(ENGINE))
 
 deb: setup  ## Release: Build packages for Debian 12, 13 and Ubuntu 24.04 in dist/ [RELEASE=debian13] [ARCH=arm64]
 	$(PY) packaging/deb/build.py $(if $(ARCH),--arch $(ARCH)) $(RELEASE)

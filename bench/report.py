@@ -199,7 +199,7 @@ def run_benchmark_cli(
     if missing := [package for tool, package in tools.items() if shutil.which(tool) is None]:
         print(
             (
-                f"bench.{name} needs {', '.join(missing)}: apt-get install -y --no-install-recommends "
+                f"bench-{name} needs {', '.join(missing)}: apt-get install -y --no-install-recommends "
                 f"{' '.join(missing)}"
             ),
             file=sys.stderr,

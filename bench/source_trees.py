@@ -1,6 +1,7 @@
 """Source trees of other versions, for benchmarks that compare the working tree with one of them."""
 
 import re
+import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ _PACKAGES_OF_RELEASE = (
     (r"worker\.data_plane", "data_plane"),
     (r"worker\.engines", "engine"),
 )
-"""The names that the packages which `bench.costs` imports have in release 1.1.0."""
+"""The names that the packages which `bench.resources.costs` imports have in release 1.1.0."""
 
 
 def translate_imports(source: str) -> str:
@@ -32,3 +33,9 @@ def export_commit(commit: str) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="shoal-bench-") as directory:
         subprocess.run(("tar", "-x", "-C", directory), input=archive, check=True)
         yield Path(directory)
+
+
+def copy_benchmarks(tree: Path) -> None:
+    """Replace the benchmarks of an exported tree with those of the working tree."""
+    shutil.rmtree(tree / "bench")
+    shutil.copytree(REPOSITORY / "bench", tree / "bench")

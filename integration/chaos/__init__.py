@@ -13,7 +13,7 @@
     leaks         checks containers, addresses, mounts and processes
     checkpoints   measures the daemons at rest, with the help of measured_daemon
     growth        checks those measurements (pure)
-    memory_daemon measured_daemon with the in-memory engine, for bench/leaks.py
+    memory_daemon measured_daemon with the in-memory engine, for bench/resources/leaks.py
     history       the record of a run
 
 docs/design/testing.md lists the invariants.

@@ -1,4 +1,4 @@
-"""Runs a measured `shoald` whose containers, images and networks exist only in memory, for `bench.leaks`.
+"""Runs a measured `shoald` whose containers, images and networks exist only in memory, for `bench.resources.leaks`.
 
 Everything else is real, including the kernel datapath. An idle engine serves the remaining engine requests,
 such as volume lists. A container's arguments select its behavior: `fail` exits at once, `crash` exits after

@@ -9,7 +9,7 @@ Growth therefore only counts if it:
 - clearly exceeds every rise in the last two weeks that ended without reaching the limit.
 
 The rules are applied to hourly levels, to catch exhaustion within hours, and to daily peaks, to catch slower
-trends despite daily cycles. `bench/forecasts.py` measures false and late forecasts.
+trends despite daily cycles. `bench/resources/forecasts.py` measures false and late forecasts.
 """
 
 from collections.abc import Sequence

@@ -18,7 +18,7 @@ from worker.engines.cgroups import CgroupMount, CgroupUsageReader, open_usage_re
 log = logging.getLogger(__name__)
 
 SAMPLE_INTERVAL = 5.0
-"""Seconds. `bench/usage.py` measures the overhead."""
+"""Seconds. `bench/resources/usage.py` measures the overhead."""
 RELAY_IDLE_TIMEOUT = 600.0
 """Seconds without traffic after which a relayed pair is no longer reported."""
 BATCH_SIZE = 50

@@ -1,6 +1,6 @@
 """A forecast is said early enough, with about the right time, and hardly ever of what never comes.
 
-`bench/forecasts.py` counts both over many more series.
+`bench/resources/forecasts.py` counts both over many more series.
 """
 
 from random import Random

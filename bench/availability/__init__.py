@@ -1,0 +1,1 @@
+"""Benchmarks of what clients notice during failures, pauses, updates and drains."""

@@ -1,0 +1,1 @@
+"""Benchmarks of the CLI, the Docker CLI, Compose projects and the console."""

@@ -1,0 +1,227 @@
+"""Benchmark `shoal up` against `docker compose up`, with the same file and engine.
+
+    make bench-compose ENGINE=28
+    .venv/bin/python -m bench.clients.compose --engine 28 --no-op
+
+A single Shoal node and Docker Compose alternate on the node's engine. Times entire commands (an initial `up
+-d` of ten services and a no-op `up -d`), and the delay until a saved file is synced into the container.
+`--no-op` times only the no-op `up -d` of a typical project, in alternating pairs.
+"""
+
+import argparse
+import os
+import resource
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from bench.engines import ComparedVersions, add_engine_option, fetch_version_label, use_engine
+from bench.report import Measurement, publish_partial_results, wait_for_idle_cpu
+from testkit.cluster_rig import Cluster
+from testkit.images import busybox_archive
+from testkit.waits import wait_until
+
+SERVICES = 10
+IMAGE = "shoal-lab"
+SAVES_PER_ROUND = 5
+NO_OP_PAIRS = 40
+BUNDLED_COMPOSE = Path(__file__).parents[2] / ".engines" / "compose" / "bin" / "docker-compose"
+TYPICAL_PROJECT = f"""\
+x-service: &service {{image: {IMAGE}, init: true, command: sleep 100000, stop_grace_period: 1s}}
+services:
+  db:
+    <<: *service
+    environment: {{PASSWORD: "${{DB_PASSWORD}}"}}
+    volumes: ["data:/data"]
+  cache: *service
+  app:
+    <<: *service
+    depends_on: [db, cache]
+    environment: {{DATABASE_URL: "postgres://app:${{DB_PASSWORD}}@db/app", LOG_LEVEL: "${{LOG_LEVEL:-info}}"}}
+  proxy:
+    <<: *service
+    depends_on: [app]
+    volumes: ["./proxy.conf:/etc/proxy.conf:ro"]
+volumes:
+  data:
+"""
+
+
+class ComposeTool(NamedTuple):
+    """A CLI that runs Compose projects."""
+
+    name: str
+    command: tuple[str, ...]
+    environment: Mapping[str, str]
+
+    def run(self, file: Path, *args: str) -> tuple[float, float]:
+        """Run a command to completion and return its wall-clock and CPU seconds."""
+        cpu_start, start = _children_cpu_seconds(), time.perf_counter()
+        subprocess.run(
+            self.build_command(file, *args), check=True, capture_output=True, env=self._full_environment()
+        )
+        return time.perf_counter() - start, _children_cpu_seconds() - cpu_start
+
+    def build_command(self, file: Path, *args: str) -> tuple[str, ...]:
+        return (*self.command, "--file", str(file), *args)
+
+    def _full_environment(self) -> dict[str, str]:
+        return {**os.environ, **self.environment}
+
+    @contextmanager
+    def watching(self, file: Path) -> Iterator[None]:
+        command = self.build_command(file, "watch", "--no-up")
+        process = subprocess.Popen(
+            command, env=self._full_environment(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        )
+        try:
+            yield
+        finally:
+            process.terminate()
+            process.wait()
+
+
+def _children_cpu_seconds() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def write_project(directory: Path) -> Path:
+    """Write a project with ten services, one of which watches a directory."""
+    (directory / "src").mkdir(parents=True)
+    (directory / "src" / "file").write_text("0")
+    service = f"{{image: {IMAGE}, init: true, command: sleep 100000, stop_grace_period: 1s}}"
+    services = [f"  s{number}: {service}\n" for number in range(1, SERVICES)]
+    watch = "develop: {watch: [{path: ./src, target: /src, action: sync}]}"
+    watched = f"  watched: {service.replace('}', f', {watch}}}', 1)}\n"
+    file = directory / "compose.yaml"
+    file.write_text(f"name: {directory.name}\nservices:\n{''.join(services)}{watched}")
+    return file
+
+
+def measure_file_sync(file: Path, engine: Path, project: str) -> float:
+    """Modify the watched file and return the seconds until the change reaches the container."""
+    query = (
+        "docker",
+        "-H",
+        f"unix://{engine}",
+        "ps",
+        "-q",
+        "--no-trunc",
+        "--filter",
+        f"name={project}.watched",
+    )
+    container = subprocess.run(query, check=True, capture_output=True, text=True).stdout.strip()
+    inspect = ("docker", "-H", f"unix://{engine}", "inspect", "-f", "{{.State.Pid}}", container)
+    pid = subprocess.run(inspect, check=True, capture_output=True, text=True).stdout.strip()
+    synced_path, text = Path(f"/proc/{pid}/root/src/file"), str(time.time_ns())
+    start = time.perf_counter()
+    (file.parent / "src" / "file").write_text(text)
+    wait_until(
+        lambda: synced_path.exists() and synced_path.read_text() == text,
+        what="the file is there",
+        every=0.002,
+    )
+    return time.perf_counter() - start
+
+
+def measure(
+    tools: Sequence[ComposeTool], engine: Path, directory: Path, rounds: int
+) -> dict[str, dict[str, list[float]]]:
+    """Return the durations in seconds, keyed by step and tool name."""
+    samples: dict[str, dict[str, list[float]]] = {}
+
+    def add(metric: str, tool: ComposeTool, elapsed: float) -> None:
+        samples.setdefault(metric, {}).setdefault(tool.name, []).append(elapsed)
+
+    files = {tool.name: write_project(directory / tool.name) for tool in tools}
+    for number in range(rounds):
+        # Alternate the order between rounds.
+        for tool in tools if number % 2 else tools[::-1]:
+            file = files[tool.name]
+            wait_for_idle_cpu(timeout=6.0, window=0.2)
+            add(f"first `up -d` of {SERVICES} services", tool, tool.run(file, "up", "-d")[0])
+            wait_for_idle_cpu(timeout=6.0, window=0.2)
+            elapsed, cpu_seconds = tool.run(file, "up", "-d")
+            add("`up -d` without a change", tool, elapsed)
+            add("the same, processor time of the command", tool, cpu_seconds)
+            with tool.watching(file):
+                time.sleep(3)  # neither tool signals when its watcher is ready
+                for _ in range(SAVES_PER_ROUND):
+                    add(
+                        "from a saved file to the container", tool, measure_file_sync(file, engine, tool.name)
+                    )
+            add("`down`", tool, tool.run(file, "down")[0])
+    return samples
+
+
+def measure_no_op(tools: Sequence[ComposeTool], directory: Path) -> dict[str, dict[str, list[float]]]:
+    """Time the no-op `up -d` of a project with a volume, an `.env` file and a mounted file. See `measure`."""
+    files = {}
+    for tool in tools:
+        project = directory / f"typical-{tool.name}"
+        project.mkdir()
+        (project / ".env").write_text("DB_PASSWORD=correct-horse\n")
+        (project / "proxy.conf").write_text("upstream app:8080\n")
+        files[tool.name] = project / "compose.yaml"
+        files[tool.name].write_text(TYPICAL_PROJECT)
+        tool.run(files[tool.name], "up", "-d")
+    wait_for_idle_cpu(timeout=6.0, window=0.2)
+    elapsed: dict[str, list[float]] = {tool.name: [] for tool in tools}
+    for number in range(NO_OP_PAIRS):
+        for tool in tools if number % 2 else tools[::-1]:
+            elapsed[tool.name].append(tool.run(files[tool.name], "up", "-d")[0])
+    for tool in tools:
+        tool.run(files[tool.name], "down")
+    ratios = [ours / theirs for ours, theirs in zip(elapsed["shoal"], elapsed["compose"], strict=True)]
+    low, median, high = statistics.quantiles(ratios, n=4)
+    print(f"No-op ratio over {NO_OP_PAIRS} pairs: median {median:.2f}, quartiles {low:.2f} and {high:.2f}")
+    return {"`up -d` of a typical project without a change": elapsed}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--no-op", action="store_true", help="time only a typical project's no-op `up -d`")
+    installed = shutil.which(BUNDLED_COMPOSE) or shutil.which("docker-compose")
+    parser.add_argument("--compose", default=installed, help="Docker's Compose")
+    add_engine_option(parser)
+    args = parser.parse_args()
+    if not args.compose:
+        sys.exit("docker-compose is not installed; name it with --compose")
+    use_engine(args.engine)
+    load = os.getloadavg()[0]
+    with tempfile.TemporaryDirectory(prefix="bc-") as name, Cluster("bcomp", Path(name)) as cluster:
+        node = cluster.bring_up(managers=1, workers=0, archive=busybox_archive(Path(name)))
+        engine = node.folder / "run" / "engine" / "docker.sock"
+        shoal = (str(Path(sys.executable).with_name("shoal")), "-H", node.url, "project")
+        tools = (
+            ComposeTool("shoal", shoal, {"XDG_CACHE_HOME": name}),
+            ComposeTool("compose", (args.compose,), {"DOCKER_HOST": f"unix://{engine}"}),
+        )
+        samples = {} if args.no_op else measure(tools, engine, Path(name), args.rounds)
+        samples |= measure_no_op(tools, Path(name))
+        version = subprocess.run(
+            (args.compose, "version", "--short"), capture_output=True, text=True, check=True
+        )
+        versions = ComparedVersions(fetch_version_label(node), f"Compose {version.stdout.strip()}")
+    publish_partial_results(
+        "compose",
+        [
+            Measurement(metric, "s", by_tool["shoal"], by_tool["compose"])
+            for metric, by_tool in samples.items()
+        ],
+        versions,
+    )
+    print(f"\nLoad average before and after: {load:.1f}, {os.getloadavg()[0]:.1f}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Benchmarks of Raft, its storage, and the transports between nodes."""

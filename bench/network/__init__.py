@@ -1,0 +1,1 @@
+"""Benchmarks of the data plane: load balancing, DNS, encryption and HTTP ingress."""

@@ -1,0 +1,337 @@
+"""Benchmark the HTTP ingress proxy: CPU cost versus Traefik and nginx, and failed requests during changes.
+
+    make bench-web
+
+Each proxy runs in a network namespace without a route out, and forwards to an identical local backend. The
+cost is the CPU time of all proxy processes divided by wrk's request count. Shoal runs on the installed
+HAProxy and on HAProxy 3, with metrics and the request log. Traefik and nginx run without either. Failures are
+counted while tasks, hostnames and the leader change. Writes bench/results/web.json.
+"""
+
+import argparse
+import asyncio
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+from unittest.mock import patch
+
+from bench.report import Measurement, measure_interleaved, publish_partial_results, publish_results
+from shoal_common.api.ingress.web import (
+    FORWARD_AUTH_COOKIE,
+    WebCertificate,
+    WebLogin,
+    WebProxyConfig,
+    WebRoute,
+    WebRules,
+    WebSite,
+    encode_route_fail_closed,
+)
+from testkit.certificates import self_signed
+from testkit.drain_rig import Drill
+from testkit.netlab import Host, Lab
+from testkit.waits import wait_until
+from testkit.wrk import parse_wrk_output
+from worker.data_plane.web.driver import PROXY_SOCKET, WebProxy, lookup_proxy_owner
+
+HOSTNAME, APP_PORT, HOSTNAME_COUNT = "app.example.org", 30001, 1000
+_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+_NGINX_CONFIG = """worker_processes 1; pid {folder}/{name}.pid; error_log {folder}/{name}.log;
+events {{ worker_connections 4096; }}
+http {{ access_log off; keepalive_requests 1000000; {sites} }}"""
+_APP_CONFIG = f'server {{ listen 127.0.0.1:{APP_PORT}; location / {{ return 200 "hello"; }} }}'
+_PROXY_CONFIG = f"""upstream app {{ server 127.0.0.1:{APP_PORT}; keepalive 64; }}
+ssl_certificate FOLDER/cert.pem; ssl_certificate_key FOLDER/cert.pem; ssl_ecdh_curve X25519:P-256; ssl_protocols TLSv1.2 TLSv1.3;
+server {{ listen 80; listen 443 ssl; server_name {HOSTNAME}; location / {{ proxy_pass http://app; proxy_http_version 1.1;
+proxy_set_header Connection ""; proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr; }} }}"""
+
+_ENGINES = Path(__file__).resolve().parents[2] / ".engines"
+AUTH_HOSTNAME, ACCOUNTS_HOSTNAME, NO_REUSE_HOSTNAME = (
+    f"{name}.example.org" for name in ("private", "accounts", "once")
+)
+_HOSTNAMES = HOSTNAME, AUTH_HOSTNAME, ACCOUNTS_HOSTNAME, NO_REUSE_HOSTNAME
+_POST_SCRIPT = 'wrk.method, wrk.body = "POST", string.rep("x", 500)\n'
+
+
+class Workload(NamedTuple):
+    hostname: str
+    peers: tuple[str, ...]
+    flags: str = ""
+    goal: str = ""
+    """The ratio to Traefik."""
+
+
+WORKLOADS = {
+    "GET": Workload(HOSTNAME, ("Traefik", "nginx"), goal="0.45"),
+    "POST": Workload(HOSTNAME, ("Traefik", "nginx"), "-s post.lua", goal="0.7"),
+    # Here Traefik also opens a backend connection for each request, as Shoal does for every POST.
+    "POST without reuse": Workload(NO_REUSE_HOSTNAME, ("Traefik",), "-s post.lua"),
+    "forward auth": Workload(AUTH_HOSTNAME, ("Traefik",), goal="0.8"),
+    "console accounts": Workload(ACCOUNTS_HOSTNAME, (), f"-H 'Cookie: {FORWARD_AUTH_COOKIE}=p'"),
+    "new TLS connection": Workload(HOSTNAME, ("Traefik", "nginx"), "-H 'Connection: close'"),
+}
+
+
+def start_traefik(host: Host, directory: Path) -> int:
+    """Start Traefik, which ends with its host, and return its PID."""
+    backend, pem = f"http://127.0.0.1:{APP_PORT}", str(directory / "cert.pem")
+    routers = {
+        "app": {"rule": f"Host(`{HOSTNAME}`)", "service": "app", "tls": {}},
+        "once": {"rule": f"Host(`{NO_REUSE_HOSTNAME}`)", "service": "once", "tls": {}},
+        "private": {"rule": f"Host(`{AUTH_HOSTNAME}`)", "service": "app", "tls": {}, "middlewares": ["auth"]},
+    }
+    http = {
+        "routers": routers,
+        "services": {
+            "app": {"loadBalancer": {"servers": [{"url": backend}]}},
+            "once": {"loadBalancer": {"servers": [{"url": backend}], "serversTransport": "once"}},
+        },
+        "serversTransports": {"once": {"maxIdleConnsPerHost": -1}},
+        "middlewares": {
+            "auth": {"forwardAuth": {"address": backend, "authResponseHeaders": ["Remote-User"]}}
+        },
+    }
+    tls = {"stores": {"default": {"defaultCertificate": {"certFile": pem, "keyFile": pem}}}}
+    (directory / "routes.yml").write_text(json.dumps({"http": http, "tls": tls}))
+    process = host.start(
+        str(_ENGINES / "traefik/bin/traefik"),
+        "--global.checkNewVersion=false",
+        "--global.sendAnonymousUsage=false",
+        "--entryPoints.web.address=:443",
+        f"--providers.file.filename={directory / 'routes.yml'}",
+        log=directory / "traefik.out",
+    )
+    retry = ("--retry", "30", "--retry-delay", "1", "--retry-all-errors")
+    host.run("curl", "-fsk", *retry, "--connect-to", "::127.0.0.1:", f"https://{HOSTNAME}/")
+    return process.pid
+
+
+@asynccontextmanager
+async def run_shoal(host: Host, directory: Path, certificate: bytes) -> AsyncIterator[tuple[WebProxy, int]]:
+    """Run HTTP ingress with a route for each workload, and yield it with its PID."""
+    routes = (
+        WebRoute(host=HOSTNAME, port=80),
+        WebRoute(host=NO_REUSE_HOSTNAME, port=80),
+        WebRoute(host=AUTH_HOSTNAME, port=80, rules=WebRules(login=WebLogin(service="app", port=80))),
+        WebRoute(host=ACCOUNTS_HOSTNAME, port=80, rules=WebRules(login=WebLogin(accounts=True))),
+    )
+    site = WebSite(service="app", routes=tuple(map(encode_route_fail_closed, routes)), ports={80: APP_PORT})
+    certificates = (WebCertificate(names=_HOSTNAMES, pem=certificate),)
+    proxy = WebProxy(control=directory / PROXY_SOCKET, directory=directory / "web", namespace=host.namespace)
+    await proxy.ensure_running()
+    try:
+        await proxy.configure(
+            [site], WebProxyConfig(certificates=certificates, console="console.example.org")
+        )
+        async with await asyncio.start_unix_server(_serve_fake_auth, proxy.console_socket):
+            if (owner := lookup_proxy_owner()) is not None:
+                os.chown(proxy.console_socket, *owner)
+            counters = await proxy.fetch_counters()
+            if counters is None:
+                raise RuntimeError("HAProxy is not responding")
+            yield proxy, counters.pid
+    finally:
+        await proxy.stop()
+
+
+@contextmanager
+def run_nginx(host: Host, directory: Path, name: str, sites: str) -> Iterator[int]:
+    """Run nginx and yield its PID."""
+    (directory / f"{name}.conf").write_text(_NGINX_CONFIG.format(folder=directory, name=name, sites=sites))
+    process = host.start(
+        "nginx", "-c", str(directory / f"{name}.conf"), "-g", "daemon off;", log=directory / f"{name}.out"
+    )
+    wait_until((directory / f"{name}.pid").exists, what="nginx runs")
+    yield int((directory / f"{name}.pid").read_text())
+    process.terminate()
+    process.wait()
+
+
+def list_process_and_children(pid: int) -> list[int]:
+    return [pid, *map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())]
+
+
+def read_cpu_seconds(pid: int) -> float:
+    return (
+        sum(
+            sum(map(int, Path(f"/proc/{process_id}/stat").read_text().rpartition(")")[2].split()[11:13]))
+            for process_id in list_process_and_children(pid)
+        )
+        / _TICKS_PER_SECOND
+    )
+
+
+def read_rss_mib(pid: int) -> float:
+    line = next(
+        line for line in Path(f"/proc/{pid}/status").read_text().splitlines() if line.startswith("VmRSS:")
+    )
+    return int(line.split()[1]) / 1024
+
+
+def measure_cpu_per_request(
+    client: Host, directory: Path, workload: Workload, server: Host, pid: int, *, duration: int
+) -> float:
+    """Run wrk against `server`, and return the proxy's CPU microseconds per request."""
+    (directory / "hosts").write_text(f"{server.address} {workload.hostname}\n")
+    before = read_cpu_seconds(pid)
+    wrk = f"wrk -t1 -c50 -d{duration}s {workload.flags} https://{workload.hostname}/"
+    command = f"cd {directory} && mount --bind hosts /etc/hosts && exec {wrk}"
+    output = client.run("unshare", "--mount", "sh", "-c", command)
+    count = parse_wrk_output(output)
+    if count.failed:
+        raise RuntimeError(output)
+    return (read_cpu_seconds(pid) - before) / count.requests * 1e6
+
+
+async def compare_proxies(duration: int, rounds: int) -> list[Measurement]:
+    ours = "installed HAProxy", "HAProxy 3"
+    certificate, measurements = self_signed(HOSTNAME), list[Measurement]()
+    async with AsyncExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="shoal-web-")))
+        (directory / "cert.pem").write_bytes(certificate)
+        (directory / "post.lua").write_text(_POST_SCRIPT)
+        lab = stack.enter_context(Lab("benchweb"))
+        client, hosts = lab.host("client", "10.97.2.1/24"), dict[str, Host]()
+        for number, name in enumerate((*ours, "Traefik", "nginx"), 2):
+            hosts[name] = lab.host(f"p{number}", f"10.97.2.{number}/24")
+            stack.enter_context(run_nginx(hosts[name], directory, f"app{number}", _APP_CONFIG))
+        nginx = run_nginx(hosts["nginx"], directory, "proxy", _PROXY_CONFIG.replace("FOLDER", str(directory)))
+        pids = {"nginx": stack.enter_context(nginx), "Traefik": start_traefik(hosts["Traefik"], directory)}
+        installed, newer = (
+            run_shoal(hosts[name], directory / hosts[name].address, certificate) for name in ours
+        )
+        proxy, pids[ours[0]] = await stack.enter_async_context(installed)
+        with patch.dict(os.environ, PATH=f"{_ENGINES}/haproxy-3/bin:{os.environ['PATH']}"):
+            _, pids[ours[1]] = await stack.enter_async_context(newer)
+
+        def measure(workload: Workload, name: str) -> float:
+            return measure_cpu_per_request(
+                client, directory, workload, hosts[name], pids[name], duration=duration
+            )
+
+        for title, workload in WORKLOADS.items():
+            samples = await asyncio.to_thread(
+                measure_interleaved, (*ours, *workload.peers), {title: workload}, measure, rounds=rounds
+            )
+            measurements += (
+                Measurement(
+                    f"web.cpu {title}, {name}" + (f" against {peer}" if peer else ""),
+                    "µs/request",
+                    samples[title, name],
+                    samples.get((title, peer), ()),
+                    workload.goal if peer == "Traefik" else "",
+                )
+                for peer in workload.peers or ("",)
+                for name in ours
+            )
+        return [*measurements, *await measure_many_hostnames(proxy, pids[ours[0]], certificate)]
+
+
+async def measure_many_hostnames(proxy: WebProxy, pid: int, certificate: bytes) -> list[Measurement]:
+    names = [f"app{number}.example.org" for number in range(HOSTNAME_COUNT + 1)]
+    sites = [WebSite(routes=(WebRoute(host=name, port=80),), ports={80: APP_PORT}) for name in names]
+    config = WebProxyConfig(
+        certificates=tuple(WebCertificate(names=(name,), pem=certificate) for name in names[:-1])
+    )
+    start = time.monotonic()
+    problems = await proxy.configure(sites[:-1], config)
+    load_time, memory = time.monotonic() - start, read_rss_mib(pid)
+    if problems:
+        raise RuntimeError(problems[0])
+    start = time.monotonic()
+    await proxy.configure(sites, config)
+    return [
+        Measurement(f"web.memory {HOSTNAME_COUNT} names", "MiB", [memory], target="60"),
+        Measurement(f"web.seconds {HOSTNAME_COUNT} names", "s", [load_time]),
+        Measurement("web.seconds one more name", "s", [time.monotonic() - start]),
+    ]
+
+
+async def _serve_fake_auth(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Respond to a console auth request with an authenticated user."""
+    await reader.readuntil(b"\r\n\r\n")
+    writer.write(b"HTTP/1.1 200 OK\r\nRemote-User: ann\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+    writer.close()
+
+
+def measure_disruptions(seconds: int) -> list[Measurement]:
+    """Count failed external requests to a three-node cluster.
+
+    Uses maximum load during one rolling update, then steady load during each kind of disruption.
+    """
+    directory = Path(tempfile.mkdtemp(prefix="shoal-webdrill-"))
+    with Drill(directory, tag="webdrill", network="10.94.9", by_name=True) as drill:
+
+        def add_names() -> None:
+            for number in range(100):
+                drill.name(f"app{number}.example.org")
+
+        drill.deploy("polite")
+        with drill.wrk(seconds) as load:
+            drill.update()
+            wrk_counts = load.finish()
+        with drill.traffic():
+            phases = [
+                drill.phase("rolling update, stop first", drill.update),
+                drill.phase("rolling update, start first", lambda: drill.update("start-first")),
+                drill.phase("node drained", lambda: drill.drain("m3")),
+                drill.phase("100 new names", add_names),
+                drill.phase("leader killed", drill.kill_leader, after=10),
+            ]
+    shutil.rmtree(directory, ignore_errors=True)
+    for phase in phases:
+        print(phase)
+    names = {True: "kept", False: "new"}
+    return [
+        *(
+            Measurement(
+                f"web.failed {phase.name}", f"of {len(phase.samples)}", [len(phase.failures)], target="0"
+            )
+            for phase in phases
+        ),
+        *(
+            Measurement(
+                f"web.failed wrk {names[keep_alive]}", f"of {count.requests}", [count.failed], target="0"
+            )
+            for keep_alive, count in wrk_counts.items()
+        ),
+    ]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument(
+        "--seconds", type=int, default=2, help="of wrk for each figure and round (default %(default)s)"
+    )
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument(
+        "--changing",
+        type=int,
+        default=60,
+        help="seconds of wrk while tasks change (default %(default)s); 0: only compare CPU time",
+    )
+    args = parser.parse_args()
+    if missing := [tool for tool in ("wrk", "nginx", "haproxy") if shutil.which(tool) is None]:
+        print(
+            f"bench.network.web needs more programs: apt-get install -y --no-install-recommends {' '.join(missing)}",
+            file=sys.stderr,
+        )
+        return 1
+    subprocess.run((_ENGINES.parent / "packaging/engines.sh", "traefik", "haproxy-3"), check=True)
+    measurements = asyncio.run(compare_proxies(args.seconds, args.rounds))
+    if args.changing:
+        publish_results("web", [*measurements, *measure_disruptions(args.changing)])
+    else:
+        publish_partial_results("web", measurements)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,1 @@
+"""Benchmarks of managers with many nodes, tasks or requests."""

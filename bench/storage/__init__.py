@@ -1,0 +1,1 @@
+"""Benchmarks of volumes, restores, image distribution and logs."""

@@ -1,0 +1,1 @@
+"""Benchmarks of starting, replacing and adopting tasks, compared with other orchestrators."""
