@@ -58,10 +58,10 @@ docs: setup  ## Parts of make check: Build the manual in build/docs, and check i
 	$(PY) -m mkdocs build --site-dir $(SITE)
 	$(PY) packaging/docs/check_site.py $(SITE)
 
-# testkit/suites.py runs these parts in order, and those that are joined by + side by side. It sets REPORT.
+# testkit/runner/suites.py runs these parts in order, and those that are joined by + side by side. It sets REPORT.
 TEST_PARTS := test-fast+test-smoke
 REST_PARTS := test-integration+test-slow+check-static test-unprivileged
-PYTEST = $(PY) -m pytest -q -p testkit.pytest_failures $(if $(REPORT),-rN --junitxml=$(REPORT))
+PYTEST = $(PY) -m pytest -q -p testkit.runner.pytest_failures $(if $(REPORT),-rN --junitxml=$(REPORT))
 LONG_PYTEST = $(PYTEST) $(if $(NIGHTLY)$(CELLS),--nightly) $(if $(CELLS),-k "$(CELLS)")
 NO_SKIPS := $(if $(CI),--require-tools)
 QUICK := not soak and not slow
@@ -69,16 +69,16 @@ QUICK := not soak and not slow
 NICE := nice -n 19
 
 test: setup-smoke  ## Everyday: Run the quick unit tests and simulations, and the smoke tests on a real cluster
-	@$(PY) -m testkit.suites $(TEST_PARTS)
+	@$(PY) -m testkit.runner.suites $(TEST_PARTS)
 
 check: check-tools  ## Everyday: Run everything that CI runs: `make test`, lint, types, the manual and the other tests
-	@$(PY) -m testkit.suites $(TEST_PARTS) $(REST_PARTS)
+	@$(PY) -m testkit.runner.suites $(TEST_PARTS) $(REST_PARTS)
 
 check-rest: check-tools  ## Parts of make check: Run the part of `make check` that `make test` leaves out
-	@$(PY) -m testkit.suites $(REST_PARTS)
+	@$(PY) -m testkit.runner.suites $(REST_PARTS)
 
 check-tools: other-engines  # Tests need these too. If one can't be installed, check-static reports it.
-	@$(PY) -m testkit.newest_python --install >/dev/null 2>&1 || true
+	@$(PY) -m testkit.runner.newest_python --install >/dev/null 2>&1 || true
 	@$(PY) packaging/lint_js.py --install 2>/dev/null || true
 
 check-static: setup  # the manual isn't built in build/, because the tests of install.sh remove that directory
@@ -99,14 +99,14 @@ test-unprivileged: setup-smoke  ## Parts of make check: Check that tests pass or
 	packaging/unprivileged.sh user $(PY) -m pytest -q -rfE -n 2 --dist loadgroup integration/smoke
 
 test-newest-python: setup  ## Parts of make check: Run the socket, TLS and venv tests on the newest supported Python, if available
-	$(PY) -m testkit.newest_python
+	$(PY) -m testkit.runner.newest_python
 
 test-pythons: setup  ## Long suites: Run the fast tests on other Python versions [PYTHONS="3.12 3.13 3.14"]
-	for version in $(PYTHONS); do $(PY) -m testkit.newest_python --all --version $$version || exit 1; done
+	for version in $(PYTHONS); do $(PY) -m testkit.runner.newest_python --all --version $$version || exit 1; done
 
 .PHONY: test-lowest
 test-lowest: setup-smoke  ## Long suites: Test with the lowest version of each dependency that pyproject.toml allows
-	$(PY) -m testkit.lowest_dependencies
+	$(PY) -m testkit.runner.lowest_dependencies
 
 AREAS = $(sort $(patsubst integration/%/,%,$(dir $(wildcard integration/*/test_*.py))))
 # The areas that have no target of their own, and their division among parallel CI jobs.
@@ -203,7 +203,7 @@ RELEASE_STAGES = soak+test-apps+test-guides test-week+test-backup-faults+test-ha
 	test-rollouts sim test-used-machine test-lowest $(addprefix test-vm-,$(VM_TESTS))
 NIGHTLY_STAGES = soak test-apps test-week test-backup-faults chaos test-rollouts sim \
 	$(addprefix test-engine-,20 26 28-containerd containerd)
-RUN_STAGES = $(SEEDED) SEED=$(SEED) NIGHTLY=$(NIGHTLY) $(PY) -m testkit.suites --need-engine $(or $(STAGES),$(1)) \
+RUN_STAGES = $(SEEDED) SEED=$(SEED) NIGHTLY=$(NIGHTLY) $(PY) -m testkit.runner.suites --need-engine $(or $(STAGES),$(1)) \
 	|| { echo "After a fix, run make check, and each failed stage with SEED=$(SEED)$(if $(NIGHTLY), NIGHTLY=1)."; exit 1; }
 
 release-check: tools-for-soak  ## Release: Run each long scenario once (root) [SEED=n]
@@ -236,7 +236,7 @@ console-demo: setup setup-demo  ## Tools: Start a local five-node cluster, and o
 console-picture: setup-browser  ## Tools: Regenerate the screenshot in README.md
 	@dpkg -s fonts-inter >/dev/null 2>&1 || { apt-get update -qq && apt-get install -y -qq --no-install-recommends fonts-inter >/dev/null; } \
 		|| { echo "The screenshot needs the Inter font. As root, run: apt-get install fonts-inter"; exit 1; }
-	$(PY) -m testkit.console_pictures --readme docs/console.png
+	$(PY) -m testkit.console.console_pictures --readme docs/console.png
 
 console-pages: setup-test  ## Tools: Save console screenshots in build/pages, and report low contrast and clipped text (root)
 	$(ALONE) integration.console.pictures build/pages

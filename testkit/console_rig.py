@@ -47,9 +47,9 @@ class FakeSwarmConsole(NamedTuple):
 def fake_swarm_console(*nodes: str) -> Iterator[FakeSwarmConsole]:
     """Run a fake swarm and its console in a subprocess for the duration of the block.
 
-    See `testkit.fake_swarm` for how its tasks behave.
+    See `testkit.fakes.fake_swarm` for how its tasks behave.
     """
-    command = (sys.executable, "-m", "testkit.fake_swarm", "0", *nodes)
+    command = (sys.executable, "-m", "testkit.fakes.fake_swarm", "0", *nodes)
     with subprocess.Popen(command, cwd=REPOSITORY, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:

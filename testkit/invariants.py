@@ -19,8 +19,8 @@ from shoal_common.api.storage.snapshot_archive import ArchiveReader
 from shoal_common.api.storage.volumes import MovePhase, RestorePhase
 from testkit.api_client import stream_response
 from testkit.cluster_rig import Daemon
-from testkit.histories import NamedObjectModel
-from testkit.linearizability import check_linearizability
+from testkit.consensus.histories import NamedObjectModel
+from testkit.consensus.linearizability import check_linearizability
 from testkit.recording_clients import Clients
 from testkit.waits import wait_until
 

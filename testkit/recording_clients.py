@@ -19,8 +19,8 @@ from types import TracebackType
 
 from testkit.api_client import ClientResponse, get, send_request
 from testkit.cluster_rig import Daemon
-from testkit.histories import CREATED, EXISTED, NOT_FOUND, OUT_OF_SEQUENCE, REMOVED, UPDATED
-from testkit.linearizability import Operation
+from testkit.consensus.histories import CREATED, EXISTED, NOT_FOUND, OUT_OF_SEQUENCE, REMOVED, UPDATED
+from testkit.consensus.linearizability import Operation
 
 SHARED_NAME_COUNT = 6
 """Number of names shared by all clients. Each round uses new names."""

@@ -21,10 +21,10 @@ from typing import Any
 
 from playwright.sync_api import CDPSession, Page, sync_playwright
 
+from testkit.console.fake_api_data import large
+from testkit.console.scripted_console import ScriptedConsole, scripted_console
+from testkit.console.scripted_daemon import ScriptedDaemon
 from testkit.console_rig import BROWSER_FLAGS, CHROMIUM
-from testkit.fake_api_data import large
-from testkit.scripted_console import ScriptedConsole, scripted_console
-from testkit.scripted_daemon import ScriptedDaemon
 
 RESULTS = Path(__file__).parents[1] / "results" / "console.json"
 TASKS, CHANGES, PAGE_LOADS = 5000, 30, 8

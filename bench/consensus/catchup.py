@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.report import Measurement, publish_results
-from testkit.raft_rig import MemberGroup, MemberProcess, members
+from testkit.consensus.raft_rig import MemberGroup, MemberProcess, members
 
 PROPOSERS, ENTRY_SIZE = 8, 256
 BASELINE_DURATION = 4.0

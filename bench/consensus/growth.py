@@ -28,7 +28,7 @@ from shoal_common.api.changes import Put, RecordRequest
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import ContainerSpec, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec
-from testkit.memory_raft import MemoryNetwork
+from testkit.fakes.memory_raft import MemoryNetwork
 from testkit.virtual_nodes import read_rss_bytes
 
 SERVICES, WRITERS = 500, 64

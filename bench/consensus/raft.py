@@ -21,7 +21,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from testkit.raft_rig import members
+from testkit.consensus.raft_rig import members
 
 RESULTS = Path(__file__).parents[1] / "results" / "raft.json"
 LINKS = {

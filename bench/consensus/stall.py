@@ -46,8 +46,8 @@ from shoal_common.api.objects import Cluster, Service
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import ContainerSpec, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec
 from shoal_common.api.states import TaskState
-from testkit.memory_raft import MemoryNetwork
-from testkit.scale_rig import StandaloneLeader
+from testkit.fakes.memory_raft import MemoryNetwork
+from testkit.scale.scale_rig import StandaloneLeader
 from testkit.virtual_nodes import generate_id, propose_in_batches, ready_node_changes
 
 NODES, SERVICES = 1_000, 100

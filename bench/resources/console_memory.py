@@ -16,8 +16,8 @@ from pathlib import Path
 from shoal.console.auth.cookies import SESSION_COOKIE
 from shoal_common.api.access.teams import TeamRole
 from testkit.api_client import send_request
+from testkit.console.sign_in_rig import CONSOLE_NAME, sign_in_rig
 from testkit.netlab import terminate_process
-from testkit.sign_in_rig import CONSOLE_NAME, sign_in_rig
 from testkit.waits import wait_until
 
 USERS = ("ann", "bob", "eve")

@@ -3,7 +3,7 @@
     .venv/bin/python -m bench.resources.forecasts             100 synthetic series of each kind, two minutes
     .venv/bin/python -m bench.resources.forecasts 10
 
-Each series covers three weeks (`testkit/synthetic_usage.py`) and is evaluated hourly over a two-week window.
+Each series covers three weeks (`testkit/samples/synthetic_usage.py`) and is evaluated hourly over a two-week window.
 A forecast is a false positive if the limit is never reached, and late if it gives less than two hours of
 warning.
 """
@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from manager.load.forecasts import CONFIRMATION_HOURS, HIGH_DISK_LEVEL, HIGH_MEMORY_LEVEL, predict_exhaustion
 from manager.load.utilization_history import RETENTION_HOURS
-from testkit.synthetic_usage import DISKS, GROWING, HARMLESS
+from testkit.samples.synthetic_usage import DISKS, GROWING, HARMLESS
 
 MIN_LEAD_HOURS = 2
 

@@ -1,7 +1,7 @@
 """Subprocess of `bench.scalability.leader_load` that measures one leader with many workers and prints the result as JSON.
 
 The leader runs in this process. The workers run in a subprocess with real TLS sessions
-(testkit/scale_rig.py), or in this process with `--in-memory` (testkit/scale_memory.py).
+(testkit/scale/scale_rig.py), or in this process with `--in-memory` (testkit/scale/scale_memory.py).
 """
 
 import argparse
@@ -21,9 +21,9 @@ from node_agent.process.system import generate_id, tune_gc
 from shoal_common.api.states import NodeState, TaskState
 from shoal_common.rpc import loop
 from shoal_common.rpc.environment import configure_grpc_environment
-from testkit.scale_memory import MemoryWorkers, memory_workers
-from testkit.scale_process import SessionStats
-from testkit.scale_rig import StandaloneLeader, WorkerPoolProcess, run_worker_pool
+from testkit.scale.scale_memory import MemoryWorkers, memory_workers
+from testkit.scale.scale_process import SessionStats
+from testkit.scale.scale_rig import StandaloneLeader, WorkerPoolProcess, run_worker_pool
 from testkit.virtual_nodes import propose_in_batches, read_rss_bytes, ready_node_changes, service_changes
 
 SERVICE_BATCH_SIZE = 5

@@ -21,7 +21,7 @@ from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.states import TaskState
 from shoal_common.rpc import loop
 from shoal_common.rpc.identity import Identity
-from testkit.scale_process import CONNECT_BATCH_SIZE, SessionStats, SimulatedNode, SimulatedTasks, rng
+from testkit.scale.scale_process import CONNECT_BATCH_SIZE, SessionStats, SimulatedNode, SimulatedTasks, rng
 from testkit.virtual_nodes import make_node_description
 from worker.reporter import StatusReporter
 

@@ -31,7 +31,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.objects import Cluster
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.states import TaskState
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from testkit.virtual_nodes import (
     generate_id,
     propose_in_batches,

@@ -28,7 +28,7 @@ from shoal_common.api.objects import Cluster, Service, Task
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import ContainerSpec, Reservations, Resources, ServiceSpec, TaskSpec
 from shoal_common.api.states import TaskState
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from testkit.virtual_nodes import generate_id, propose_in_batches, ready_node_changes
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from testkit.api_client import ClientResponse, send_request
 from testkit.cluster_rig import Daemon
+from testkit.engines.image_archives import digest, pack, pack_image
 from testkit.forked_cli import shoal
-from testkit.image_archives import digest, pack, pack_image
 
 COMPOSE = """
 services:

@@ -10,8 +10,8 @@ import pytest
 
 from integration.conftest import IMAGE
 from testkit.assertions import mentions
-from testkit.browsers import curl_flags
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.console.browsers import curl_flags
 from testkit.netlab import Host
 from testkit.pebble import pebble
 from testkit.waits import wait_until

@@ -27,11 +27,11 @@ from shoal_common.api.ingress.web import (
     WebSite,
     encode_route_fail_closed,
 )
-from testkit.browsers import COOKIES
 from testkit.certificates import self_signed
+from testkit.console.browsers import COOKIES
+from testkit.console.sign_in_rig import CONSOLE_NAME, PASSWORD, sign_in_rig
 from testkit.console_rig import BROWSER_FLAGS, CHROMIUM
 from testkit.netlab import Host, lab_skip_reason
-from testkit.sign_in_rig import CONSOLE_NAME, PASSWORD, sign_in_rig
 from testkit.waits import WAIT_TIMEOUT
 from tests.unit.shoal.console.auth.test_forward_auth import WIKI, guarded
 from worker.data_plane.web.driver import WebProxy, lookup_proxy_owner

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from testkit.browsers import curl_flags
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.console.browsers import curl_flags
 from testkit.netlab import Host
 from testkit.pebble import pebble
 from testkit.waits import wait_until

@@ -8,8 +8,8 @@ from shoal_common.api.access.oidc_settings import OIDC_PROVIDER_LABEL
 from shoal_common.api.access.teams import TeamRole
 from shoal_common.api.objects import Secret
 from shoal_common.api.specs import Labels, SecretSpec
-from testkit.identity_provider import CLIENT, PASSWORD, IdentityProvider, identity_provider
-from testkit.sign_in_rig import CONSOLE_NAME, SignInRig, sign_in_rig
+from testkit.console.sign_in_rig import CONSOLE_NAME, SignInRig, sign_in_rig
+from testkit.servers.identity_provider import CLIENT, PASSWORD, IdentityProvider, identity_provider
 
 BACK = f"https://{CONSOLE_NAME}/enter/company/back"
 SIGN_IN = "/shoal/sign-in/provider"

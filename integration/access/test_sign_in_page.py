@@ -22,9 +22,9 @@ from shoal_common.api.access.teams import TeamRole
 from shoal_common.api.objects import Secret
 from shoal_common.api.specs import SecretSpec
 from testkit.certificates import self_signed
+from testkit.console.sign_in_rig import CONSOLE_NAME, SignInRig, sign_in_rig
 from testkit.console_rig import BROWSER_FLAGS, CHROMIUM
-from testkit.identity_provider import CLIENT, PASSWORD, identity_provider
-from testkit.sign_in_rig import CONSOLE_NAME, SignInRig, sign_in_rig
+from testkit.servers.identity_provider import CLIENT, PASSWORD, identity_provider
 from testkit.waits import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="needs chromium-headless-shell")

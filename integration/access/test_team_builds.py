@@ -15,7 +15,7 @@ from integration.access.source_checks import (
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.engine_choice import VARIABLE
-from testkit.image_archives import pack, pack_image
+from testkit.engines.image_archives import pack, pack_image
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak, pytest.mark.timeout(900)]

@@ -34,8 +34,8 @@ from testkit.commands import CommandFailed, output, run
 from testkit.engine_choice import skip_without_dockerd
 from testkit.forked_cli import shoal
 from testkit.git_server import Repository, serve_repository
+from testkit.inventory.team_routes import REQUIRED_ROLES
 from testkit.restic_repository import make_repository
-from testkit.team_routes import REQUIRED_ROLES
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]

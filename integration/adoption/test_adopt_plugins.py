@@ -9,7 +9,7 @@ import pytest
 from testkit.adoption_rig import AdoptionLab
 from testkit.api_client import get
 from testkit.assertions import fails_with
-from testkit.managed_plugin import build_plugin, created_plugin
+from testkit.engines.managed_plugin import build_plugin, created_plugin
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]

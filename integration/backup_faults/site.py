@@ -89,7 +89,14 @@ class Server:
         environment = {"PATH": os.environ["PATH"], "HOME": str(self._folder), "PYTHONPATH": str(REPOSITORY)}
         # The faults change the files behind the server. With no cache at all, rclone spins.
         flags = ("--addr", "127.0.0.1:9001", "--auth-key", f"ann,{key}", "--dir-cache-time", "200ms")
-        proxy = ("-m", "testkit.faulty_s3", self._host.address, "9000", "9001", str(self._folder / "mode"))
+        proxy = (
+            "-m",
+            "testkit.servers.faulty_s3",
+            self._host.address,
+            "9000",
+            "9001",
+            str(self._folder / "mode"),
+        )
         self._processes = [
             self._host.start(*command, log=self._folder / "s3.log", env=environment)
             for command in (

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from shoal_common.kernel.netns import enter_netns
-from testkit.plane_oracle import compute_plan, find_drift
+from testkit.data_plane.plane_oracle import compute_plan, find_drift
 from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.data_plane.plan.object_names import derive_mac
 from worker.data_plane.runtime_files import STATE_FILE, StateFile

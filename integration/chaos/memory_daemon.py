@@ -20,9 +20,9 @@ from node_agent.engine_setup import factory
 from node_agent.engine_setup.components import EngineComponents
 from node_agent.engine_setup.factory import open_engine_components
 from shoal_common.aio.clock import Clock
-from testkit.memory_engine import ContainerBehavior, MemoryEngine
-from testkit.memory_images import MemoryImageStore
-from testkit.memory_networks import MemoryNetworks
+from testkit.fakes.memory_engine import ContainerBehavior, MemoryEngine
+from testkit.fakes.memory_images import MemoryImageStore
+from testkit.fakes.memory_networks import MemoryNetworks
 from worker.interfaces import ContainerPlan, LocalImage, Process
 
 IMAGE = "localhost/app:1"

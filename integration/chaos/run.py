@@ -23,10 +23,10 @@ from integration.chaos.operations import OPERATIONS, Operations
 from integration.chaos.plan import Features, Round, RoundKind, Target, draw_rounds
 from integration.chaos.world import World
 from testkit.api_client import send_request
-from testkit.histories import NamedObjectModel
+from testkit.consensus.histories import NamedObjectModel
+from testkit.consensus.linearizability import check_linearizability
 from testkit.host_state import TaskContainer, containers
 from testkit.invariants import read_tracebacks, wait_equal
-from testkit.linearizability import check_linearizability
 from testkit.recording_clients import Clients
 
 _DISCONNECT_SECONDS = 10

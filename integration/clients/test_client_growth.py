@@ -10,7 +10,7 @@ import pytest
 
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import output
-from testkit.fake_swarm import run_fake_swarm
+from testkit.fakes.fake_swarm import run_fake_swarm
 
 SMALL, LARGE = 6, 48
 COMMANDS = {
@@ -49,7 +49,7 @@ def build_project(size, *, is_compose):
 
 def count_lines(socket, directory, command):
     result = directory.with_name("lines.json")
-    arguments = ("-P", "-m", "testkit.work_counter", str(result), "-H", f"unix://{socket}")
+    arguments = ("-P", "-m", "testkit.scale.work_counter", str(result), "-H", f"unix://{socket}")
     environment = {**os.environ, "PYTHONPATH": str(REPOSITORY), "HOME": str(directory.parent)}
     argv = (sys.executable, *arguments, *command.format(name=directory.name).split())
     output(

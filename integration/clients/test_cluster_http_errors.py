@@ -29,9 +29,9 @@ from integration.clients.bad_requests import (
     ports,
     service,
 )
-from testkit import mutations
 from testkit.api_client import VERSION, ClientResponse, send_request
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.samples import mutations
 
 ROOT = Path(__file__).parents[2]
 pytestmark = [pytest.mark.root, pytest.mark.engine]

@@ -17,9 +17,9 @@ import pytest
 from shoal.cli.framework.examples import NOTES
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Cluster
-from testkit.examples import example
 from testkit.forked_cli import shoal
 from testkit.images import busybox_archive
+from testkit.inventory.examples import example
 from testkit.pseudo_terminal import Terminal
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until

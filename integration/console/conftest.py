@@ -21,10 +21,10 @@ from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_play
 from shoal.console.undo import MAX_UNDO_ENTRIES
 from testkit.api_client import send_request
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.console.fake_api_data import FakeApiData
+from testkit.console.scripted_console import ScriptedConsole, scripted_console
 from testkit.console_rig import BROWSER_FLAGS, CHROMIUM, RunningConsole, console
-from testkit.fake_api_data import FakeApiData
 from testkit.netlab import engine_skip_reason
-from testkit.scripted_console import ScriptedConsole, scripted_console
 from testkit.waits import wait_until
 
 

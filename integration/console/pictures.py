@@ -19,7 +19,7 @@ from pathlib import Path
 from playwright.sync_api import Browser, BrowserContext, Page, sync_playwright
 
 from testkit.cluster_rig import Cluster, Daemon
-from testkit.console_pictures import FONTS
+from testkit.console.console_pictures import FONTS
 from testkit.console_rig import BROWSER_FLAGS, CHROMIUM
 from testkit.git_server import Repository, serve_repository
 from testkit.images import busybox_archive

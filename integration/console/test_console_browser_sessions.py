@@ -9,7 +9,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from integration.console.conftest import Show
 from integration.console.tables import table_entries
-from testkit.fake_api_data import shop
+from testkit.console.fake_api_data import shop
 
 PHONE = (
     "Mozilla/5.0 (Linux; Android 14; Pixel 8) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/130.0 Mobile "

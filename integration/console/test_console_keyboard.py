@@ -6,8 +6,8 @@ import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from integration.console.conftest import Show, follow
-from testkit.fake_api_data import shop
-from testkit.scripted_console import ScriptedConsole
+from testkit.console.fake_api_data import shop
+from testkit.console.scripted_console import ScriptedConsole
 from testkit.waits import wait_until
 
 

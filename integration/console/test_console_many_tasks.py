@@ -19,7 +19,7 @@ from testkit.netlab import terminate_process
 @pytest.fixture
 def many(browser: Browser) -> Iterator[Page]:
     """The page of `web`: 40 tasks. An update has renewed the first 10, and waits."""
-    command = (sys.executable, "-m", "testkit.fake_swarm", "0", "m1", "w1", "w2")
+    command = (sys.executable, "-m", "testkit.fakes.fake_swarm", "0", "m1", "w1", "w2")
     process = subprocess.Popen(command, cwd=REPOSITORY, stdout=subprocess.PIPE, text=True)
     context = browser.new_context(viewport={"width": 1280, "height": 900})
     try:

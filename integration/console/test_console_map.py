@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from integration.console.conftest import Show
-from testkit.fake_api_data import FakeApiData, Json, large, shop
+from testkit.console.fake_api_data import FakeApiData, Json, large, shop
 from testkit.waits import wait_until
 
 

@@ -8,8 +8,8 @@ import pytest
 from playwright.sync_api import Browser, Page
 
 from integration.console.conftest import sign_in
-from testkit.fake_api_data import shop
-from testkit.scripted_console import scripted_console
+from testkit.console.fake_api_data import shop
+from testkit.console.scripted_console import scripted_console
 
 LISTS = {
     "nodes": [{"ID": "n1", "Description": {"Hostname": "m1"}, "ManagerStatus": {"Leader": True}}],

@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from integration.console.conftest import Show
-from testkit.fake_api_data import shop
+from testkit.console.fake_api_data import shop
 
 
 def find(page: Page, words: str, key: str = "Control+k") -> None:

@@ -12,8 +12,8 @@ from playwright.sync_api import Browser, BrowserContext, Locator, Page, expect
 from integration.console.conftest import PATIENCE, Show, follow, sign_in
 from integration.console.tables import table_entries, table_rows
 from testkit.cluster_rig import Daemon
+from testkit.console.fake_api_data import shop
 from testkit.console_rig import FakeSwarmConsole, fake_swarm_console
-from testkit.fake_api_data import shop
 
 STACK = """\
 services:

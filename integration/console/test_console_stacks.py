@@ -13,9 +13,9 @@ from playwright.sync_api import Browser, Page, Route, expect
 from integration.console.conftest import sign_in
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import run
-from testkit.fake_api_data import shop
+from testkit.console.fake_api_data import shop
+from testkit.console.scripted_console import scripted_console
 from testkit.git_server import Repository, serve_repository
-from testkit.scripted_console import scripted_console
 from testkit.waits import wait_until
 
 FILE = """services:

@@ -9,7 +9,7 @@ from playwright.sync_api import Locator, Page, expect
 
 from integration.console.conftest import Show, follow
 from integration.console.tables import table_rows
-from testkit.fake_api_data import shop
+from testkit.console.fake_api_data import shop
 
 
 def first_cells(page: Page, table: str) -> Locator:

@@ -10,8 +10,8 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from integration.console.conftest import follow
-from testkit.fake_api_data import shop
-from testkit.scripted_console import ScriptedConsole, scripted_console
+from testkit.console.fake_api_data import shop
+from testkit.console.scripted_console import ScriptedConsole, scripted_console
 
 LEAST = 44
 PAGES = (

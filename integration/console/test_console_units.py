@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page
 
-from testkit.fake_api_data import shop
-from testkit.scripted_console import scripted_console
+from testkit.console.fake_api_data import shop
+from testkit.console.scripted_console import scripted_console
 
 UNITS = Path(__file__).parent / "units"
 FOUND = [

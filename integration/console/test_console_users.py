@@ -21,7 +21,7 @@ from shoal.console.auth.session import WebSocketRegistry
 from shoal.console.server import Console
 from shoal_common.api.access.teams import TeamRole
 from testkit.certificates import Authority
-from testkit.sign_in_rig import PASSWORD, sign_in_rig
+from testkit.console.sign_in_rig import PASSWORD, sign_in_rig
 
 
 @asynccontextmanager

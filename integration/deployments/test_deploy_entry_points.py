@@ -20,7 +20,7 @@ STACK = "services: {%s: {image: 'nginx:%s', configs: [motd]}}\nconfigs: {motd: {
 
 @pytest.fixture(scope="module")
 def host():
-    command = (sys.executable, "-m", "testkit.fake_swarm", "0", "m1")
+    command = (sys.executable, "-m", "testkit.fakes.fake_swarm", "0", "m1")
     process = subprocess.Popen(
         command, cwd=REPOSITORY, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
     )

@@ -21,8 +21,8 @@ from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY
 from testkit.forked_cli import shoal
 from testkit.git_server import Repository, serve_repository
+from testkit.inventory.team_routes import REQUIRED_ROLES
 from testkit.netlab import terminate_process
-from testkit.team_routes import REQUIRED_ROLES
 from testkit.waits import wait_until
 
 Shoal = Callable[..., str]
@@ -41,7 +41,7 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> Repository:
 @pytest.fixture(scope="module")
 def ask() -> Iterator[Shoal]:
     """What `shoal` says, on standard output and, where it fails, on standard error."""
-    command = (sys.executable, "-m", "testkit.fake_swarm", "0", "m1")
+    command = (sys.executable, "-m", "testkit.fakes.fake_swarm", "0", "m1")
     process = subprocess.Popen(
         command, cwd=REPOSITORY, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
     )

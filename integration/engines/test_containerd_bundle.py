@@ -26,8 +26,8 @@ from shoal_common.api.services.run_options import RunOptions
 from shoal_common.api.specs import ContainerSpec, DNSConfig, Limits, Mount, Resources, TmpfsOptions, Ulimit
 from testkit.cluster_rig import REPOSITORY
 from testkit.containerd_rig import isolated_containerd
+from testkit.engines.oci_permissions import find_extra_permissions, find_missing_denials
 from testkit.images import busybox_archive
-from testkit.oci_permissions import find_extra_permissions, find_missing_denials
 from testkit.waits import WAIT_TIMEOUT
 from testkit.worker_rig import IMAGE, DockerdRig, dockerd
 from worker.engines.containerd.bundle.container_files import render_container_files

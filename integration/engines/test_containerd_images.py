@@ -11,9 +11,9 @@ import pytest
 
 from shoal_common.http.registry import Credentials, RegistryEndpoint
 from testkit.containerd_rig import Containerd, generate_id, isolated_containerd, load_image, needs_containerd
-from testkit.fake_registry import FakeRegistry, fake_registry
-from testkit.image_conformance import ImageStoreConformance
+from testkit.engines.image_conformance import ImageStoreConformance
 from testkit.images import saved_image
+from testkit.servers.fake_registry import FakeRegistry, fake_registry
 from worker.engines.containerd.client import ContainerdClient, ObjectExists
 from worker.engines.containerd.downloads import ImageDownloader
 from worker.engines.containerd.image_store import ContainerdImageStore

@@ -22,7 +22,7 @@ from testkit.containerd_rig import (
     load_image,
     needs_containerd,
 )
-from testkit.engine_conformance import (
+from testkit.engines.engine_conformance import (
     LABELS,
     EngineConformance,
     assert_canceled_exec_leaves_no_processes,
@@ -32,8 +32,8 @@ from testkit.engine_conformance import (
     state_of,
     wait_down,
 )
+from testkit.fakes.memory_engine import ContainerBehavior
 from testkit.images import saved_image
-from testkit.memory_engine import ContainerBehavior
 from testkit.waits import eventually, wait_until
 from worker.engines.containerd.client import ContainerdClient, ObjectNotFound
 from worker.engines.containerd.engine import ContainerdConfig, ContainerdEngine

@@ -24,7 +24,7 @@ from shoal_common.api.specs import (
     Ulimit,
     VolumeOptions,
 )
-from testkit.engine_conformance import (
+from testkit.engines.engine_conformance import (
     LABELS,
     OUT_OF_MEMORY,
     EngineConformance,
@@ -34,8 +34,8 @@ from testkit.engine_conformance import (
     state_of,
     wait_down,
 )
-from testkit.image_conformance import ImageStoreConformance
-from testkit.memory_engine import ContainerBehavior
+from testkit.engines.image_conformance import ImageStoreConformance
+from testkit.fakes.memory_engine import ContainerBehavior
 from testkit.waits import WAIT_TIMEOUT, eventually
 from testkit.worker_rig import IMAGE, DockerdRig, dockerd
 from worker.engines.docker.address import parse_engine_address

@@ -24,8 +24,8 @@ from testkit.api_client import send_request
 from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.doctor import assert_doctor_is_clean
-from testkit.engine_conformance import assert_canceled_exec_leaves_no_processes
-from testkit.image_archives import pack, pack_image
+from testkit.engines.engine_conformance import assert_canceled_exec_leaves_no_processes
+from testkit.engines.image_archives import pack, pack_image
 from testkit.images import saved_image
 from testkit.netlab import engine_skip_reason, run_parallel
 from testkit.podman import Podman, podman_skip_reason

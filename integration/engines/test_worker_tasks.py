@@ -29,7 +29,7 @@ from shoal_common.api.reports import TaskStatus
 from shoal_common.api.secret_references import ConfigReference, FileTarget, SecretReference
 from shoal_common.api.specs import SECOND, ContainerSpec, HealthConfig, Limits, Resources, TaskSpec
 from shoal_common.api.states import TaskState
-from testkit.engine_conformance import OUT_OF_MEMORY
+from testkit.engines.engine_conformance import OUT_OF_MEMORY
 from testkit.waits import WAIT_TIMEOUT, wait_until
 from testkit.worker_rig import IMAGE, DockerdRig, dockerd, start_engine
 from worker.engines.cgroups import open_usage_reader, parse_cgroup_mounts
@@ -43,7 +43,7 @@ class Daemon:
 
     def __init__(self, rig: DockerdRig, folder: Path) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "testkit.worker_process", rig.address, str(folder)],
+            [sys.executable, "-m", "testkit.engines.worker_process", rig.address, str(folder)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

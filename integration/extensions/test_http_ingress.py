@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from testkit.assertions import fails_with
-from testkit.browsers import curl_flags
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.console.browsers import curl_flags
 from testkit.netlab import Host
 from testkit.waits import wait_until
 

@@ -26,9 +26,9 @@ from testkit.guides import Block, find_block, substitute
 from testkit.images import saved_image
 from testkit.netlab import Lab
 from testkit.pebble import Pebble
-from testkit.powerdns import ZONE, PowerDns
 from testkit.registry import REGISTRY, push, serve_registry
 from testkit.restic_repository import make_repository
+from testkit.servers.powerdns import ZONE, PowerDns
 from testkit.waits import wait_until
 
 OLD, NEW, SPARE = ("m1", "m2", "m3"), ("new1", "new2", "new3"), "spare"

@@ -28,7 +28,7 @@ from shoal_common.api.ingress.dns_providers import parse_dns_credentials
 from testkit.assertions import fails_with
 from testkit.netlab import Lab
 from testkit.pebble import Pebble
-from testkit.powerdns import API_KEY, TSIG_SECRET, ZONE, PowerDns
+from testkit.servers.powerdns import API_KEY, TSIG_SECRET, ZONE, PowerDns
 from testkit.waits import wait_until
 
 pytestmark = pytest.mark.root

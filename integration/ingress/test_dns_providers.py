@@ -21,9 +21,9 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.ingress.dns_providers import RFC2136, TESTED_PROVIDERS, parse_dns_credentials
 from shoal_common.api.specs import NodeSpec, SecretSpec
 from shoal_common.api.states import NodeState
-from testkit.dns_provider_mocks import MOCKS, TOKEN, MockProvider, serve_mock
 from testkit.netlab import Lab
-from testkit.powerdns import API_KEY, TSIG_SECRET, ZONE, PowerDns
+from testkit.servers.dns_provider_mocks import MOCKS, TOKEN, MockProvider, serve_mock
+from testkit.servers.powerdns import API_KEY, TSIG_SECRET, ZONE, PowerDns
 from testkit.waits import WAIT_TIMEOUT
 from tests.unit.manager.web.dns_records.test_failover import APP, FOREIGN, ONE, THREE, TWO, world  # noqa: F401
 

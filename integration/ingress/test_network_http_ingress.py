@@ -19,7 +19,7 @@ from integration.ingress.test_web_proxy import Echo, Server
 from shoal_common.aio.supervise import background
 from shoal_common.api.ingress.web import WebProxyConfig, WebRoute, WebSite
 from shoal_common.api.specs import PortConfig
-from testkit.browsers import curl_flags, with_cookies
+from testkit.console.browsers import curl_flags, with_cookies
 from testkit.netlab import Host, engine_skip_reason
 from testkit.plane_rig import Machines, Rig, network, rig
 from testkit.plane_tasks import Task

@@ -11,7 +11,7 @@ from testkit.assertions import fails_with
 from testkit.cluster_rig import shoal
 from testkit.commands import output
 from testkit.pebble import pebble
-from testkit.tls_proxy import Mode, TlsProxy
+from testkit.servers.tls_proxy import Mode, TlsProxy
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]

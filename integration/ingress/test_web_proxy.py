@@ -36,8 +36,8 @@ from shoal_common.api.ingress.web import (
 )
 from shoal_common.api.network.endpoint import ServiceEndpoint
 from testkit.assertions import mentions
-from testkit.browsers import CHROME, COOKIES, FIREFOX, curl_flags, with_cookies
 from testkit.certificates import self_signed
+from testkit.console.browsers import CHROME, COOKIES, FIREFOX, curl_flags, with_cookies
 from testkit.netlab import Host, Lab, lab_skip_reason
 from testkit.waits import WAIT_TIMEOUT, wait_until
 from worker.data_plane.plan.published_ports import PublishedPort

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from testkit import newest_python
 from testkit.assertions import assert_lines, mentions
 from testkit.cluster_rig import REPOSITORY
+from testkit.runner import newest_python
 
 pytestmark = [pytest.mark.root]
 

@@ -17,8 +17,8 @@ from shoal.client.provision.wheel import HOST_FILES, HOST_FILES_DIR
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
-from testkit.examples import example
 from testkit.images import busybox_archive
+from testkit.inventory.examples import example
 from testkit.laptop import Laptop, install_client
 from testkit.netlab import Lab, engine_skip_reason, terminate_process
 from testkit.pebble import pebble

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.memory_networks import MemoryNetworks
+from testkit.fakes.memory_networks import MemoryNetworks
 from testkit.netlab import Lab
 from worker.engines.docker.address import parse_engine_address
 from worker.engines.docker.client import EngineClient

@@ -11,7 +11,7 @@ import pytest
 
 from shoal_common.aio.supervise import background, wait_first
 from shoal_common.api.specs import PortConfig
-from testkit.docker_tables import TABLE, docker_table
+from testkit.data_plane.docker_tables import TABLE, docker_table
 from testkit.plane_nodes import Node
 from testkit.plane_rig import Machines, Rig, network, rig
 from testkit.plane_traffic import PORT, fetch_greeting

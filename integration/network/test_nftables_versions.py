@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from node_agent.process.memory import trim_heap
 from shoal_common.api.network.addresses import derive_ipv6
 from shoal_common.kernel.netns import enter_new_netns
-from testkit.plane_histories import NODE_ID, generate_history
-from testkit.plane_oracle import list_kernel_elements, list_planned_elements
+from testkit.data_plane.plane_histories import NODE_ID, generate_history
+from testkit.data_plane.plane_oracle import list_kernel_elements, list_planned_elements
 from testkit.sampling import SEED
 from worker.data_plane.kernel.elements import NFNL_SUBSYS_NFTABLES
 from worker.data_plane.kernel.nft import open_ruleset

@@ -23,8 +23,8 @@ from shoal_common.api.ids import Id
 from shoal_common.api.states import NodeState, Role, TaskState
 from shoal_common.rpc.client import RpcClient, RpcError
 from shoal_common.rpc.server import RpcServer
-from testkit.scale_process import SessionStats
-from testkit.scale_rig import CLUSTER_ID, StandaloneLeader, WorkerPoolProcess, run_worker_pool
+from testkit.scale.scale_process import SessionStats
+from testkit.scale.scale_rig import CLUSTER_ID, StandaloneLeader, WorkerPoolProcess, run_worker_pool
 from testkit.virtual_nodes import propose_in_batches, ready_node_changes, service_changes
 from testkit.waits import WAIT_TIMEOUT
 

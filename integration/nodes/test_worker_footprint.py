@@ -12,7 +12,7 @@ from node_agent.manager_loader import DAEMON_PACKAGES
 from shoal_common.aio.clock import ManualClock
 from testkit.api_client import RequestFailed, send_request
 from testkit.cluster_rig import REPOSITORY, Cluster
-from testkit.daemon_routes import daemon_routes
+from testkit.inventory.daemon_routes import daemon_routes
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]

@@ -20,7 +20,7 @@ from node_agent.docker_api.resources.events import EventsResource
 from node_agent.docker_api.resources.system import ProductInfo, SystemHandlers
 from node_agent.listeners.sockets import load_api_tls_context
 from shoal_common.aio.clock import SystemClock
-from testkit.no_cluster_networks import NoClusterNetworks
+from testkit.fakes.no_cluster_networks import NoClusterNetworks
 from worker.engines.docker.address import parse_engine_address
 from worker.engines.docker.client import EngineClient
 

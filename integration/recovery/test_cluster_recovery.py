@@ -29,11 +29,11 @@ from testkit.api_client import send_request
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon, start_all
 from testkit.commands import CommandFailed, output, run
-from testkit.external_ca import make_ca
 from testkit.forked_daemon import run_forked
 from testkit.host_state import TaskContainer, containers
 from testkit.images import FOREVER
 from testkit.netlab import run_parallel
+from testkit.servers.external_ca import make_ca
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -730,7 +730,7 @@ def external_ca(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> P
     m1, directory = cluster.daemons["m1"], tmp_path_factory.mktemp("ca")
     outside = cluster.client("ca")
     make_ca(directory)
-    command = (sys.executable, "-m", "testkit.external_ca", str(directory), outside.address, "8888")
+    command = (sys.executable, "-m", "testkit.servers.external_ca", str(directory), outside.address, "8888")
     outside.start(*command, log=directory / "log", env={**os.environ, "PYTHONPATH": str(REPOSITORY)})
     url = f"https://{outside.address}:8888/api/v1/cfssl/sign"
     wait_until(

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.raft_rig import MemberCommandError, MemberGroup, MemberProcess, members
+from testkit.consensus.raft_rig import MemberCommandError, MemberGroup, MemberProcess, members
 from testkit.waits import WAIT_TIMEOUT, scale_for_load
 
 pytestmark = [pytest.mark.root]

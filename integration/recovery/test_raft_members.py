@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 
 from manager.raft.config import RaftConfig
-from testkit.raft_rig import MemberCommandError, MemberGroup, members
+from testkit.consensus.raft_rig import MemberCommandError, MemberGroup, members
 from testkit.waits import WAIT_TIMEOUT, scale_for_load
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -14,7 +14,7 @@ from testkit.cloud_lab import Cloud
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.debian_roots import ensure_unstable_root
-from testkit.newest_python import CLIENT_VERSION, SKIP_REASON, ensure_interpreter
+from testkit.runner.newest_python import CLIENT_VERSION, SKIP_REASON, ensure_interpreter
 from testkit.ssh_host import SUDO_USER, SshHost
 
 FINAL_REJECT = """

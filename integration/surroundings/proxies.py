@@ -1,7 +1,7 @@
 """Rows of the table for a proxy that terminates TLS in front of the server."""
 
 from integration.surroundings.site import HOSTNAME, Site, Surrounding
-from testkit.tls_proxy import Mode, TlsProxy
+from testkit.servers.tls_proxy import Mode, TlsProxy
 from testkit.waits import wait_until
 
 

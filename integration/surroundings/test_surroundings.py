@@ -13,7 +13,7 @@ from integration.surroundings.site import Site
 from testkit.cloud_lab import Cloud
 from testkit.netlab import Lab
 from testkit.pebble import pebble
-from testkit.tls_proxy import Mode
+from testkit.servers.tls_proxy import Mode
 
 __all__ = ["pytestmark"]
 SURROUNDINGS = {

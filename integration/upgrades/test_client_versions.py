@@ -16,8 +16,8 @@ from integration.upgrades.test_cluster_upgrade import level
 from integration.upgrades.test_cluster_upgrade_from import RELEASES, extract_commit
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster
-from testkit.command_tree import iter_commands
 from testkit.commands import run
+from testkit.inventory.command_tree import iter_commands
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 

@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from testkit.command_tree import CommandHelp, describe_shoal, describe_shoald
+from testkit.inventory.command_tree import CommandHelp, describe_shoal, describe_shoald
 
 
 def write_manual(directory: Path) -> None:

@@ -8,7 +8,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
-from testkit.command_tree import CommandHelp, describe_shoal, describe_shoald
+from testkit.inventory.command_tree import CommandHelp, describe_shoal, describe_shoald
 
 COMMANDS_DIRECTORY = "reference/commands/"
 SEARCH_BOOSTS = {"guides/": 2, "design/": 0.1, "adr/": 0.1, COMMANDS_DIRECTORY: 0.1}

@@ -26,10 +26,10 @@ from shoal_common.aio.clock import Clock
 from shoal_common.aio.helper_process import HelperProcess
 from shoal_common.aio.supervise import background
 from shoal_common.rpc.environment import configure_grpc_environment
+from testkit.fakes.memory_images import MemoryImageStore
+from testkit.fakes.memory_networks import MemoryNetworks
 from testkit.loopback import ADDRESS_VARIABLE, IMAGE
 from testkit.loopback.engine import ProcessEngine
-from testkit.memory_images import MemoryImageStore
-from testkit.memory_networks import MemoryNetworks
 from worker.engines.docker.address import parse_engine_address
 from worker.engines.docker.client import EngineClient
 from worker.interfaces import LocalImage

@@ -6,7 +6,7 @@ Each host has 10.0.0.1 on eth0. Docker has made the bridges docker0, sb-net10000
 there, tasks run on containerd. None has a rule of ours yet.
 
 The rules were written by Debian's Docker 20.10.24, 26.1.5 and 28.5.2, ufw 0.36.2 and firewalld 1.3.3, in
-network namespaces. Those of Docker 29 with `firewall-backend: nftables` come from `testkit/docker_tables.py`.
+network namespaces. Those of Docker 29 with `firewall-backend: nftables` come from `testkit/data_plane/docker_tables.py`.
 """
 
 from collections.abc import Sequence

@@ -27,7 +27,7 @@ from shoal.client.errors import CliError
 from shoal.client.services import extensions as stack_keys
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.errors import InvalidArgument
-from testkit.daemon_routes import daemon_routes
+from testkit.inventory.daemon_routes import daemon_routes
 
 FLAG = re.compile(r"^\s+(?:(-\w), )?\s*(--[\w-]+)(?: / (--[\w-]+))?")
 COMMAND = re.compile(r"^  ([a-z][\w-]*)  ")

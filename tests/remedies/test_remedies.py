@@ -57,7 +57,7 @@ def test_tests_use_the_checked_status_and_why():
 @cache
 def _integration_words():
     """Return the path and the literal words of each top-level definition of the integration tests and rigs."""
-    paths = (*(ROOT / "integration").rglob("*.py"), *(ROOT / "testkit").glob("*.py"))
+    paths = (*(ROOT / "integration").rglob("*.py"), *(ROOT / "testkit").rglob("*.py"))
     return [
         (str(path.relative_to(ROOT)), f" {' '.join(iter_typed_strings(definition))} ")
         for path in paths

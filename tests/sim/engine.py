@@ -11,9 +11,9 @@ from contextlib import suppress
 from types import SimpleNamespace
 
 from node_agent.fencing.process import POLL_INTERVAL, find_expired
-from testkit.memory_engine import ContainerBehavior, MemoryEngine
-from testkit.memory_images import MemoryImageStore
-from testkit.memory_sandbox import MemorySandbox
+from testkit.fakes.memory_engine import ContainerBehavior, MemoryEngine
+from testkit.fakes.memory_images import MemoryImageStore
+from testkit.fakes.memory_sandbox import MemorySandbox
 from tests.sim.invariants.violation import Violation
 from worker.engines.docker.engine import DockerEngine
 from worker.interfaces import (

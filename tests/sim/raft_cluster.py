@@ -13,7 +13,7 @@ from manager.raft.core.configuration import Member, MemberId
 from manager.raft.core.state import Settings
 from manager.raft.driver import Raft
 from manager.raft.writer import LoopWriter
-from testkit.memory_raft import MemoryNetwork, MemoryStorage
+from testkit.fakes.memory_raft import MemoryNetwork, MemoryStorage
 
 CONFIG = RaftConfig(core=Settings(), snapshot_entries=50, keep_entries=10)
 

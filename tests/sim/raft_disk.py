@@ -2,7 +2,7 @@
 
 from manager.raft.errors import StorageFull
 from manager.raft.writer import LoopWriter
-from testkit.memory_raft import MemoryStorage
+from testkit.fakes.memory_raft import MemoryStorage
 
 
 class RaftDisk(MemoryStorage):

@@ -26,7 +26,7 @@ from manager.raft.core.events import (
 )
 from manager.raft.core.messages import Message
 from manager.raft.core.state import Leader
-from testkit.memory_raft import MemoryStorage
+from testkit.fakes.memory_raft import MemoryStorage
 from tests.sim.raft_checks import Broken, Checks
 from tests.sim.raft_member import SimMember
 

@@ -5,7 +5,7 @@ Values are never used twice, so a value is its version.
 
 from collections.abc import Hashable
 
-from testkit.linearizability import IMPOSSIBLE, Operation
+from testkit.consensus.linearizability import IMPOSSIBLE, Operation
 
 Call = tuple[str, ...]
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 from shoal_common.api.commands import RemoveService
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.features import FEATURE_LEVEL
-from testkit.linearizability import check_linearizability
+from testkit.consensus.linearizability import check_linearizability
 from tests.sim.invariants.convergence import CONVERGENCE_BOUND, explain_divergence, find_leak
 from tests.sim.invariants.failover import FailoverChecker
 from tests.sim.invariants.status import StatusChecker

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from testkit.linearizability import IMPOSSIBLE, Operation, check_linearizability
+from testkit.consensus.linearizability import IMPOSSIBLE, Operation, check_linearizability
 from tests.sim.registers import Register, cas, create, read, remove
 
 

@@ -36,7 +36,7 @@ from shoal_common.api.specs import (
     TaskSpec,
 )
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.sim.virtual_time import SkippingClock
 
 ALIVE = range(TaskState.ASSIGNED, TaskState.RUNNING + 1)

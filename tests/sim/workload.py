@@ -7,7 +7,7 @@ from shoal_common.api.commands import CreateConfig, RemoveConfig, UpdateConfigOb
 from shoal_common.api.errors import Conflict, NotFound, OutOfSequence, ShoalError, Unavailable
 from shoal_common.api.specs import ConfigSpec
 from shoal_common.api.states import Kind
-from testkit.linearizability import Operation
+from testkit.consensus.linearizability import Operation
 from tests.sim import registers
 
 KEYS = ("c0", "c1")

@@ -4,5 +4,5 @@
   containerd/     containerd without dockerd
 
 `discovery.py` selects a node's engine, `launcher.py` starts one if none is running, and `lock.py` prevents
-other daemons from using it. Tests use a fake engine (`testkit/memory_engine.py`).
+other daemons from using it. Tests use a fake engine (`testkit/fakes/memory_engine.py`).
 """

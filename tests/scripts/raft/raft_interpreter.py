@@ -40,7 +40,7 @@ from manager.raft.core.events import (
     TransferLeadership,
 )
 from manager.raft.core.messages import Append, Message
-from testkit.memory_raft import MemoryStorage
+from testkit.fakes.memory_raft import MemoryStorage
 from tests.sim.raft_checks import Broken, Checks
 from tests.sim.raft_member import SETTINGS, SimMember
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from shoal_common.api.changes import Change
 from shoal_common.api.errors import ShoalError, TooLarge
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 
 
 class RefusingProposer:

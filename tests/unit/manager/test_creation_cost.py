@@ -4,8 +4,8 @@ import asyncio
 import json
 import re
 
-from testkit.fake_swarm import run_fake_swarm
-from testkit.work_counter import count_calls
+from testkit.fakes.fake_swarm import run_fake_swarm
+from testkit.scale.work_counter import count_calls
 
 MAX_CALLS = 1050
 """About 10% above the count. Raise it only for work that every creation needs."""

@@ -11,7 +11,7 @@ from shoal_common.api.changes import Put
 from shoal_common.api.errors import StaleSnapshot
 from shoal_common.api.storage.cluster_backups import ClusterRestore
 from shoal_common.api.storage.volumes import VolumeBackup
-from testkit.scale_rig import StandaloneLeader
+from testkit.scale.scale_rig import StandaloneLeader
 from testkit.waits import eventually
 
 

@@ -21,7 +21,7 @@ from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.network.endpoint import EndpointUpdate, Peer
 from shoal_common.api.objects import Cluster, Network
 from shoal_common.api.specs import NetworkSpec
-from testkit.memory_networks import MemoryNetworks
+from testkit.fakes.memory_networks import MemoryNetworks
 from tests.unit.worker.data_plane.fake_datapath import FakeDatapath
 from worker.data_plane.plan.object_names import engine_network_name_for
 from worker.data_plane.plane import DataPlane

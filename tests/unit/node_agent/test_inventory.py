@@ -18,7 +18,7 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.specs import DriverConfig
 from testkit.assertions import mentions, raises_code
-from testkit.memory_engine import MemoryEngine
+from testkit.fakes.memory_engine import MemoryEngine
 from worker.interfaces import EngineInfo, LocalVolume
 
 

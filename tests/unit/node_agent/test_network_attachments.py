@@ -12,7 +12,7 @@ from node_agent.network_attachments.plan import get_local_attachments, match_con
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.network.endpoint import EndpointUpdate, NetworkAttachment, OverlayNetwork, Peer
-from testkit.memory_networks import MemoryNetworks
+from testkit.fakes.memory_networks import MemoryNetworks
 from tests.unit.worker.data_plane.fake_datapath import FakeDatapath
 from worker.data_plane.plan.node_state import EndpointView, EngineDnsMode, LocalTask, NodeNetworkState
 from worker.data_plane.plan.object_names import engine_network_name_for

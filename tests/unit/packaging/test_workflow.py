@@ -23,7 +23,7 @@ def test_jobs_cover_every_part_and_every_area_once() -> None:
     commands = "".join(plan(*job) for job in jobs)
 
     def find_parts(text: str) -> set[str]:
-        return set(re.split("[ +]", re.findall("testkit.suites (.*)", text)[0]))
+        return set(re.split("[ +]", re.findall("testkit.runner.suites (.*)", text)[0]))
 
     assert find_parts(plan("check")) <= find_parts(commands).union(*jobs)
     ignored = re.findall("collect_ignore = (.*)", (ROOT / "integration/conftest.py").read_text())[0]

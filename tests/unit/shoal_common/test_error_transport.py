@@ -24,7 +24,7 @@ from shoal_common.rpc.client import RpcClient, translate_grpc_error
 from shoal_common.rpc.framed_transport import Reply
 from shoal_common.rpc.identity import MANAGER_NAME
 from shoal_common.rpc.methods import describe_method
-from testkit.https_rig import manager_address, manager_identity, serve_bootstrap
+from testkit.servers.https_rig import manager_address, manager_identity, serve_bootstrap
 from testkit.waits import WAIT_TIMEOUT
 from tests.unit.shoal_common.rpc.test_framed_transport import Manager, identity, manager
 

@@ -4,8 +4,16 @@ from math import inf
 
 import pytest
 
-from testkit.histories import CREATED, EXISTED, NOT_FOUND, OUT_OF_SEQUENCE, REMOVED, UPDATED, NamedObjectModel
-from testkit.linearizability import Operation, check_linearizability
+from testkit.consensus.histories import (
+    CREATED,
+    EXISTED,
+    NOT_FOUND,
+    OUT_OF_SEQUENCE,
+    REMOVED,
+    UPDATED,
+    NamedObjectModel,
+)
+from testkit.consensus.linearizability import Operation, check_linearizability
 
 
 def op(call: tuple[str, object], answer: str | None, began: float, ended: float = inf) -> Operation:

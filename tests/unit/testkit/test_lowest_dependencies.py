@@ -1,6 +1,6 @@
 """Every dependency has a lower bound, and tests that `make test-lowest` runs with that version."""
 
-from testkit.lowest_dependencies import REPOSITORY, TESTS, list_test_paths, read_lowest_versions
+from testkit.runner.lowest_dependencies import REPOSITORY, TESTS, list_test_paths, read_lowest_versions
 
 
 def test_each_dependency_has_tests():

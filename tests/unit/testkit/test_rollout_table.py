@@ -3,7 +3,7 @@
 from integration.rollouts.releases import RELEASES
 from integration.rollouts.table import ENTRY_POINTS, EXCUSED
 from shoal.cli.framework.command import Waits
-from testkit.command_tree import iter_commands
+from testkit.inventory.command_tree import iter_commands
 
 
 def test_each_command_that_waits_for_services_has_a_row_or_an_excuse():

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.suite_summary import Outcomes, Part, iter_summary
+from testkit.runner.suite_summary import Outcomes, Part, iter_summary
 
 ROOT = Path(__file__).parents[3]
 MAKEFILE = f"""\
@@ -16,7 +16,7 @@ good other:
 breakable:
 \t@echo $@ >> ran; test ! -e broken
 unit:
-\t@'{sys.executable}' -m pytest -q -p testkit.pytest_failures --junitxml=$(REPORT) test_sample.py
+\t@'{sys.executable}' -m pytest -q -p testkit.runner.pytest_failures --junitxml=$(REPORT) test_sample.py
 """
 SAMPLE = """\
 import pathlib, pytest
@@ -35,7 +35,7 @@ def run(tmp_path):
         (tmp_path / "ran").write_text("")
         env = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **variables}
         with (tmp_path / "output").open("w") as output:
-            command = (sys.executable, "-m", f"testkit.{module}", *arguments)
+            command = (sys.executable, "-m", f"testkit.runner.{module}", *arguments)
             code = subprocess.call(command, cwd=tmp_path, env=env, stdout=output)
         return code, (tmp_path / "output").read_text(), (tmp_path / "ran").read_text().split()
 

@@ -1,7 +1,7 @@
 """The team's week covers the command table of the CLI."""
 
 from integration.week.steps import CYCLE, EXCUSED, SHORT_SEED, generate_week, list_commands
-from testkit.command_tree import describe_shoal
+from testkit.inventory.command_tree import describe_shoal
 
 
 def list_played(*seeds):

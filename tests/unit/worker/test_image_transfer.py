@@ -33,9 +33,9 @@ from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
 from shoal_common.api.states import NodeState, Role, TaskState
 from testkit.assertions import GoldenTable
-from testkit.memory_engine import MemoryEngine
-from testkit.memory_images import MemoryImageStore
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_engine import MemoryEngine
+from testkit.fakes.memory_images import MemoryImageStore
+from testkit.fakes.memory_proposer import MemoryProposer
 from testkit.snapshots import apply_changes
 from worker.engine_proxy import StreamRequestHandler
 from worker.images import ImageFetcher, ImageRequestHandler, TaskImageProvider

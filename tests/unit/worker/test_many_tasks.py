@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.memory_engine import MemoryEngine
+from testkit.fakes.memory_engine import MemoryEngine
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.interfaces import ContainerPlan

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.specs import SECOND, STACK_LABEL, ContainerSpec, HealthConfig, Mount, RestartPolicy
 from shoal_common.api.states import TaskState
-from testkit.memory_engine import ContainerBehavior
+from testkit.fakes.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 

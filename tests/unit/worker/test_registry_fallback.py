@@ -14,7 +14,7 @@ from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import STACK_LABEL, ContainerSpec, Mount, Placement, Platform, TaskSpec
 from shoal_common.api.states import TaskState
 from shoal_common.text.registries import is_access_denied, is_rate_limited, summarize_html
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
 from tests.unit.manager.deployments.test_image_copies import Rig
 from tests.unit.worker.test_image_transfer import NAME, SERVICE, WEB

@@ -17,7 +17,7 @@ from shoal_common.api.specs import SECOND, ContainerSpec
 from shoal_common.api.states import TaskState
 from shoal_common.api.storage.volumes import TASK_ENDED_BEFORE_RECOVERY
 from testkit.assertions import GoldenTable
-from testkit.memory_engine import ContainerBehavior
+from testkit.fakes.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import HOST, assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.tasks.lifecycle import is_exclusive

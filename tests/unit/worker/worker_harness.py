@@ -10,9 +10,9 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.assignment import AssignedConfig, AssignedSecret, AssignedTask, Assignments
 from shoal_common.api.ids import Id
 from shoal_common.api.reports import TaskStatus
-from testkit.local_images import local_images
-from testkit.memory_engine import ContainerBehavior, MemoryEngine
-from testkit.memory_sandbox import MemorySandbox
+from testkit.fakes.local_images import local_images
+from testkit.fakes.memory_engine import ContainerBehavior, MemoryEngine
+from testkit.fakes.memory_sandbox import MemorySandbox
 from tests.unit.worker.worker_fixtures import HOST
 from worker.interfaces import ContainerPlan, Process
 from worker.logs.retention import RetainedLogs

@@ -17,7 +17,7 @@ from shoal_common.api.specs import (
     TaskSpec,
 )
 from shoal_common.api.states import TaskState
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 
 SMALL = IPAM(config=(IPAMConfig(subnet="10.9.0.0/29"),))
 

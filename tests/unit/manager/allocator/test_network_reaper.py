@@ -18,7 +18,7 @@ from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import ContainerSpec, NetworkAttachmentConfig, NetworkSpec, ServiceSpec, TaskSpec
 from shoal_common.api.states import Kind, TaskState
 from testkit.assertions import raises_code
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from testkit.snapshots import apply_changes
 from tests.unit.manager.rejecting_proposer import RefusingProposer
 

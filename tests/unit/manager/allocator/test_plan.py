@@ -24,8 +24,8 @@ from shoal_common.api.specs import (
     TaskSpec,
 )
 from shoal_common.api.states import Kind, NodeState, TaskState
+from testkit.scale.work_counter import count_calls
 from testkit.snapshots import apply_changes
-from testkit.work_counter import count_calls
 from tests.unit.manager.assertions import assert_wording
 
 

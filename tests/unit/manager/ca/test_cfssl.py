@@ -21,8 +21,8 @@ from shoal_common.http.protocol import encode_chunk
 from shoal_common.http.urls import parse_url, strip_url_credentials
 from shoal_common.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
 from testkit.assertions import GoldenTable, mentions, raises_code
-from testkit.external_ca import Authority, make_ca
-from testkit.https_rig import HOST, manager_identity, serve_responses
+from testkit.servers.external_ca import Authority, make_ca
+from testkit.servers.https_rig import HOST, manager_identity, serve_responses
 
 GOLDEN = GoldenTable("external_ca_errors")
 CLUSTER, NODE = id_from_bytes(b"cluster-id-bytes"), id_from_bytes(b"a-node's-id-byte")

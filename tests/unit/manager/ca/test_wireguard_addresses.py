@@ -24,7 +24,7 @@ from shoal_common.api.states import Role
 from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
 from shoal_common.rpc.wireguard_rejoin import WireGuardRejoinRequest, sign_rejoin_request
 from testkit.assertions import raises_code
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 
 NOW = 1_700_000_000.0
 CLUSTER, MANAGER = id_from_bytes(b"cluster-id-bytes"), id_from_bytes(b"manager-id-bytes")

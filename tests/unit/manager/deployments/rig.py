@@ -51,7 +51,7 @@ from shoal_common.api.specs import (
 from shoal_common.api.stacks.deployments import DeploymentOptions
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
 from shoal_common.api.states import Kind, NodeState, TaskState
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.sim import virtual_time
 from tests.sim.virtual_time import LoopClock
 

@@ -15,7 +15,7 @@ from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, NodeSpec, Placement, TaskSpec
 from shoal_common.api.states import Availability, NodeState, TaskState
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
 from tests.unit.worker.test_image_transfer import BASE, INCOMPLETE, REFERENCE, WEB, Swarm
 from worker.interfaces import EngineError

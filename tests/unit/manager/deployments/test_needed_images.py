@@ -12,8 +12,8 @@ from shoal_common.api.objects import Cluster, Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.hooks import Hook
 from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
+from testkit.samples.swarm_flags import labels_after
 from testkit.snapshots import apply_changes
-from testkit.swarm_flags import labels_after
 
 
 def spec(image):

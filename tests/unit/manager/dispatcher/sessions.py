@@ -24,7 +24,7 @@ from shoal_common.api.errors import ShoalError
 from shoal_common.api.objects import Attachment, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.states import NodeState, Role, TaskState
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 
 Message = TypeVar("Message")
 MANAGERS = (ManagerAddr(node_id="m1", addr="10.0.0.1:2377", leader=True),)

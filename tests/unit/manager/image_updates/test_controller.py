@@ -16,7 +16,7 @@ from shoal_common.api.images.image_updates import AUTO_UPDATE_AT
 from shoal_common.api.objects import Cluster, Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, Platform, ServiceSpec, TaskSpec
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from testkit.waits import eventually
 
 ALWAYS = ClusterSpec(labels={AUTO_UPDATE_AT: "@every 1s"})

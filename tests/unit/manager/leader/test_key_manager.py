@@ -14,7 +14,7 @@ from shoal_common.api.changes import Put, Remove
 from shoal_common.api.objects import Cluster, Network
 from shoal_common.api.specs import NetworkSpec
 from shoal_common.api.states import Kind
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 
 PERIOD = 100.0
 SECRET = Put(object=Network(id="secret", spec=NetworkSpec(name="secret", options={"encrypted": ""})))

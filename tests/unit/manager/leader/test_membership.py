@@ -13,7 +13,7 @@ from shoal_common.api.objects import Cluster, Node, RaftMember
 from shoal_common.api.operations.recoveries import LastChange, Recovery
 from shoal_common.api.specs import NodeSpec
 from shoal_common.api.states import Role
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from testkit.snapshots import snapshot_with
 from tests.sim.raft_cluster import cluster
 from tests.sim.virtual_time import run

@@ -16,7 +16,7 @@ from shoal_common.api.objects import Network
 from shoal_common.api.specs import NetworkSpec
 from shoal_common.api.states import Role
 from testkit.assertions import GoldenTable, mentions
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from testkit.snapshots import snapshot_with
 
 GOLDEN = GoldenTable("network_attachment_errors")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from manager.load.forecasts import CONFIRMATION_HOURS, HIGH_MEMORY_LEVEL, HOURS_PER_DAY, predict_exhaustion
 from manager.load.utilization_history import RETENTION_HOURS
-from testkit.synthetic_usage import GROWING, HARMLESS
+from testkit.samples.synthetic_usage import GROWING, HARMLESS
 
 LEVELS = st.lists(st.floats(0, 1), min_size=1, max_size=3 * HOURS_PER_DAY)
 

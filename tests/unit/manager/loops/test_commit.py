@@ -10,7 +10,7 @@ from shoal_common.api.changes import Put
 from shoal_common.api.errors import StaleSnapshot, TooLarge, Unavailable
 from shoal_common.api.objects import Node
 from testkit.assertions import mentions, raises_code
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.unit.manager.rejecting_proposer import NarrowProposer, RefusingProposer
 
 

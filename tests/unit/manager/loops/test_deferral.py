@@ -19,7 +19,7 @@ from shoal_common.api.services.autoscale import AUTOSCALER_LABEL, AUTOSCALER_MAX
 from shoal_common.api.services.secret_versions import DataVersions
 from shoal_common.api.specs import ServiceSpec
 from shoal_common.api.states import Kind
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from testkit.snapshots import apply_changes
 from tests.sim.services import _REFERENCE_STATE, KEYS, add_setting, build_service
 

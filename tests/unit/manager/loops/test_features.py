@@ -108,7 +108,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.states import Availability, NodeState, Role
 from testkit.assertions import mentions, raises_code
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from testkit.snapshots import snapshot_with
 from tests.unit.manager.rejecting_proposer import RefusingProposer
 

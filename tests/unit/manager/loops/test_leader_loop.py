@@ -27,7 +27,7 @@ from shoal_common.api.errors import FeatureLevelTooLow, ShoalError, StaleSnapsho
 from shoal_common.api.objects import Config, Node, Secret
 from shoal_common.api.specs import ConfigSpec, SecretSpec
 from testkit.assertions import mentions
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.unit.manager.rejecting_proposer import NarrowProposer, RefusingProposer
 
 

@@ -27,7 +27,7 @@ from shoal_common.aio.supervise import LoopReturned
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import Cluster, Node
 from testkit.assertions import mentions
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 
 
 class Scripted:

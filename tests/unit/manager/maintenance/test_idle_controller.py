@@ -8,7 +8,7 @@ from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import Node
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 
 
 async def test_snapshot_from_the_start_of_the_term_is_released():

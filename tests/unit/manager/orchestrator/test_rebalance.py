@@ -12,7 +12,7 @@ from shoal_common.api.objects import Rebalance
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import Mount, Reservations, Resources, UpdateConfig
 from shoal_common.api.states import Availability, NodeState, TaskState
-from testkit.swarm_flags import labels_after
+from testkit.samples.swarm_flags import labels_after
 from tests.unit.manager.orchestrator.conftest import runs
 
 ORDER = {"io.shoal.drain-order": "start-first"}

@@ -9,7 +9,7 @@ from shoal_common.api.changes import Put, Remove
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.specs import ServiceSpec
 from shoal_common.api.states import Kind, TaskState
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 
 SERVICES = 25
 

@@ -31,7 +31,7 @@ from shoal_common.api.specs import (
     replica_count,
 )
 from shoal_common.api.states import TaskState, UpdateState
-from testkit.work_counter import count_calls
+from testkit.scale.work_counter import count_calls
 from tests.unit.manager.orchestrator.conftest import World, web
 
 pytestmark = pytest.mark.slow

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from manager.raft.applier import Applier
 from manager.raft.core.entries import Command, Entry, SnapshotMeta
-from testkit.memory_raft import MemoryReader
+from testkit.fakes.memory_raft import MemoryReader
 from tests.sim.raft_cluster import Ledger, LedgerCapture
 
 BEFORE, HELD = [b"before"], [b"%d" % number for number in range(100)]

@@ -9,7 +9,7 @@ from manager.raft.core.configuration import Suffrage
 from manager.raft.core.entries import SnapshotMeta
 from manager.raft.errors import MembershipChangeRejected, NotLeader, StorageFull
 from testkit.assertions import raises_code
-from testkit.memory_raft import MemorySink, MemoryStorage
+from testkit.fakes.memory_raft import MemorySink, MemoryStorage
 from tests.sim.raft_cluster import Node, cluster
 from tests.sim.virtual_time import run
 

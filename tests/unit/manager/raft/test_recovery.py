@@ -17,7 +17,7 @@ from manager.raft.core.entries import (
 from manager.raft.core.events import Persisted, Tick
 from manager.raft.core.state import Leader
 from manager.raft.recovery import build_recovery_batch, next_index
-from testkit.memory_raft import MemoryStorage
+from testkit.fakes.memory_raft import MemoryStorage
 
 ME, ONE, TWO = MemberId("me"), MemberId("one"), MemberId("two")
 THREE = Configuration(members=tuple(Member(id=one, address=f"{one}:1") for one in (ME, ONE, TWO)))

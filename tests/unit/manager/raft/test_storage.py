@@ -14,7 +14,7 @@ from manager.raft.snapshot_files import FileSink
 from manager.raft.storage import LmdbStorage
 from shoal_common.system.raft_storage import StorageCorrupted
 from testkit.assertions import mentions, raises_code
-from testkit.memory_raft import MemoryStorage
+from testkit.fakes.memory_raft import MemoryStorage
 
 KEY = bytes(range(32))
 MEMBERS = Configuration(members=(Member(id=MemberId("a"), address="a:1"),))

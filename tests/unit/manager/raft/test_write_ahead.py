@@ -16,7 +16,7 @@ from manager.raft.storage import LmdbStorage
 from manager.raft.write_ahead import WAL_SIZE, WriteAheadFile
 from shoal_common.system.raft_storage import StorageCorrupted
 from testkit.assertions import mentions, raises_code
-from testkit.memory_raft import MemoryStorage
+from testkit.fakes.memory_raft import MemoryStorage
 from tests.soak import seeds
 
 KEY = bytes(range(32))

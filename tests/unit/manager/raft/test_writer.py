@@ -11,7 +11,7 @@ from manager.raft.core.entries import Command, HardState, SnapshotMeta
 from manager.raft.errors import StorageFull
 from manager.raft.interfaces import Storage
 from manager.raft.writer import LoopWriter, ThreadWriter, Writer
-from testkit.memory_raft import MemoryStorage
+from testkit.fakes.memory_raft import MemoryStorage
 from testkit.waits import WAIT_TIMEOUT
 
 MAKERS: list[Callable[[Storage], Writer]] = [ThreadWriter, LoopWriter]

@@ -33,7 +33,7 @@ from shoal_common.api.specs import NodeSpec, SecretSpec
 from shoal_common.api.states import Availability, Kind, NodeState, Role
 from shoal_common.api.storage.volumes import StaleCopy, VolumeMove
 from testkit.assertions import GoldenTable, mentions, raises_code
-from testkit.memory_raft import MemoryStorage
+from testkit.fakes.memory_raft import MemoryStorage
 from testkit.snapshots import apply_changes
 
 GOLDEN = GoldenTable("quorum_messages")

@@ -11,7 +11,7 @@ from shoal_common.api.objects import Node, NodeStatus, Service, Task
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import Placement, ServiceSpec, TaskSpec
 from shoal_common.api.states import Kind, NodeState, TaskState
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 
 READY = NodeStatus(state=NodeState.READY)
 

@@ -12,7 +12,7 @@ from shoal_common.api.changes import ChangeSet, Put, RecordRequest, TaskChange, 
 from shoal_common.api.errors import StaleSnapshot
 from shoal_common.api.objects import Cluster, Config, Node, Secret
 from shoal_common.api.specs import ConfigSpec, SecretSpec
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 
 
 def secret(number: int, size: int = 0) -> Put:

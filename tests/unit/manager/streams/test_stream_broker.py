@@ -30,7 +30,7 @@ from shoal_common.api.specs import ServiceSpec
 from shoal_common.api.states import NodeState, Role, TaskState
 from shoal_common.api.storage.volume_transfer import OP_RECEIVE, OP_SEND, VolumeRequest
 from testkit.assertions import GoldenTable, mentions, raises_code
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from testkit.snapshots import apply_changes
 
 GOLDEN = GoldenTable("log_stream_errors")

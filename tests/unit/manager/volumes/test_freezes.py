@@ -17,7 +17,7 @@ from shoal_common.api.commands import BackUpVolume, ReplicateVolume
 from shoal_common.api.errors import Unavailable
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import SECOND
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.unit.manager.volumes.backups.test_restores import Restoring
 from tests.unit.manager.volumes.volume_world import database
 

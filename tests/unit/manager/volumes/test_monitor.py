@@ -18,7 +18,7 @@ from shoal_common.api.states import Kind
 from shoal_common.api.storage.volume_replicas import VolumeReplica
 from shoal_common.api.storage.volumes import StaleCopy
 from testkit.assertions import mentions
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
 from tests.unit.manager.volumes.moves.test_plan import Moving
 

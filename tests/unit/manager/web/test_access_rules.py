@@ -9,7 +9,7 @@ from shoal_common.api.cluster_spec import TRAEFIK_LABELS, ClusterSpec
 from shoal_common.api.ingress.web import Web, WebLogin, WebRoute
 from shoal_common.api.objects import Cluster, DeployedService, Service
 from shoal_common.api.specs import EndpointSpec, PortConfig
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.sim.virtual_time import LoopClock
 from tests.unit.manager.deployments.rig import service
 

@@ -25,10 +25,10 @@ from shoal_common.api.access.teams import TeamRole
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import Volume
 from shoal_common.api.specs import Placement
-from testkit.daemon_routes import daemon_routes
-from testkit.populated_objects import filled
-from testkit.sign_in_rig import PASSWORD, SignInRig, sign_in_rig
-from testkit.team_routes import REQUIRED_ROLES
+from testkit.console.sign_in_rig import PASSWORD, SignInRig, sign_in_rig
+from testkit.inventory.daemon_routes import daemon_routes
+from testkit.inventory.team_routes import REQUIRED_ROLES
+from testkit.samples.populated_objects import filled
 from tests.unit.manager.orchestrator.conftest import World, web
 
 SPEC = yaml.load((Path(__file__).parents[4] / "docs/reference/openapi.yaml").read_text(), yaml.CSafeLoader)

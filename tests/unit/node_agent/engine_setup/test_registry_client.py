@@ -11,7 +11,7 @@ from node_agent.engine_setup.registry_client import ImageRegistries
 from shoal_common.api.errors import NotFound, Unavailable
 from shoal_common.api.specs import SECOND, Platform
 from shoal_common.http.protocol import Headers
-from testkit.fake_registry import OCI, CannedResponse, FakeRegistry, fake_registry
+from testkit.servers.fake_registry import OCI, CannedResponse, FakeRegistry, fake_registry
 from worker.engines.docker.responses import EngineResponse
 
 AMD64 = Platform(architecture="amd64", os="linux")

@@ -16,7 +16,7 @@ from stack_specs import loader
 from stack_specs.errors import StackError
 from stack_specs.limits import MAX_DATA_BYTES, MAX_FILE_BYTES
 from testkit.assertions import mentions
-from testkit.work_counter import count_calls
+from testkit.scale.work_counter import count_calls
 from tests.unit.stack_specs.compose.compose_projects import project
 from tests.unit.stack_specs.stack_files import loaded, planned
 

@@ -13,8 +13,8 @@ from shoal.cli.main import FIRST_SECTIONS, SUBCOMMAND_HELP, RootCommand
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import parse_args
-from testkit.command_tree import describe_shoal, iter_commands
-from testkit.examples import split_example
+from testkit.inventory.command_tree import describe_shoal, iter_commands
+from testkit.inventory.examples import split_example
 
 ROOT = Path(__file__).parents[4]
 COMMANDS = dict(iter_commands())

@@ -17,7 +17,7 @@ from shoal.client.connection.contexts import Context, ContextStore
 from shoal.client.flags.parser import Flags
 from stack_specs import x_shoal
 from stack_specs.compose import files
-from testkit.command_tree import iter_commands
+from testkit.inventory.command_tree import iter_commands
 
 SERVICES = "services:\n  web:\n    build: {context: .}\n    x-shoal: {rebalance: 1}\n"
 PROD = f"x-shoal: {{context: prod}}\n{SERVICES}"

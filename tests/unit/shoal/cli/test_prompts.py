@@ -14,8 +14,8 @@ from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import parse_args
 from shoal.deploy.plan import UNREACHABLE_DATA, Confirmation, Plan
-from testkit.call_graph import MODULES, find_reachable
-from testkit.command_tree import iter_commands
+from testkit.inventory.call_graph import MODULES, find_reachable
+from testkit.inventory.command_tree import iter_commands
 
 COMMANDS = dict(iter_commands())
 READS_A_VALUE = {

@@ -17,8 +17,8 @@ from node_agent.docker_api.http.routing import Route
 from shoal.cli import main
 from shoal.client.connection.contexts import Context, ContextStore
 from shoal_common.rpc import loop
-from testkit import fake_swarm
 from testkit.api_client import send_request
+from testkit.fakes import fake_swarm
 
 PASSWORD, DIGEST = "correct-horse-battery", "sha256:" + "a" * 64
 FILES = {

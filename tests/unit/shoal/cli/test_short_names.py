@@ -13,7 +13,7 @@ from shoal.cli.framework.command import Command, resolve_command
 from shoal.client.connection.client import Client
 from shoal.client.errors import ApiError
 from testkit.api_client import send_request
-from testkit.command_tree import iter_commands
+from testkit.inventory.command_tree import iter_commands
 from tests.remedies.commands import commands_in, parse
 from tests.unit.shoal.cli.test_repeated_up import swarm  # noqa: F401 - a fixture
 

@@ -8,7 +8,7 @@ from shoal.cli.session import Session
 from shoal.client.errors import ConvergenceError, UsageError
 from shoal.client.flags.parser import parse_args
 from shoal.client.waiting import Pace, Poller, Waiter, WaitLimit
-from testkit.command_tree import iter_commands
+from testkit.inventory.command_tree import iter_commands
 
 COMMANDS = dict(iter_commands())
 DURATION_NAME = re.compile(r"(timeout|interval|period|delay|deadline|every|after|expir.*|monitor|^time)$")

@@ -11,7 +11,7 @@ from shoal.client.errors import ApiError, CliError, ConvergenceError, SilentExit
 from shoal.client.flags.parser import Flags, ParsedArguments
 from shoal_common.api.states import NODE_LEFT_MESSAGE
 from testkit.assertions import GoldenTable
-from testkit.command_tree import iter_commands
+from testkit.inventory.command_tree import iter_commands
 
 COMMANDS = dict(iter_commands())
 GOLDEN = GoldenTable("unreachable_nodes")

@@ -5,8 +5,8 @@ import ast
 import pytest
 
 from shoal.cli.framework.command import Command, Waits
-from testkit.call_graph import MODULES, find_reachable, parse
-from testkit.command_tree import iter_commands
+from testkit.inventory.call_graph import MODULES, find_reachable, parse
+from testkit.inventory.command_tree import iter_commands
 
 WAITER = ("shoal.client.waiting", "Waiter")
 VERDICTS = {("shoal.deploy.wait", "wait_for_services"), ("shoal.deploy.wait", "wait_for_deployment")}

@@ -10,7 +10,7 @@ import pytest
 from shoal.console.auth.cookies import SESSION_COOKIE
 from shoal_common.api.access.teams import TeamRole
 from testkit.api_client import send_request
-from testkit.sign_in_rig import CONSOLE_NAME, sign_in_rig
+from testkit.console.sign_in_rig import CONSOLE_NAME, sign_in_rig
 from testkit.waits import wait_until
 
 

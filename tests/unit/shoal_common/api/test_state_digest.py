@@ -10,7 +10,7 @@ from manager.store.tables import Map, TableDraft
 from shoal_common.api.objects import Config, Node, Object
 from shoal_common.api.specs import ConfigSpec, NodeSpec
 from shoal_common.api.state_digest import StateDigest
-from testkit.populated_objects import one_of_everything
+from testkit.samples.populated_objects import one_of_everything
 
 
 def snapshot(*names: str, node: Node) -> Snapshot:

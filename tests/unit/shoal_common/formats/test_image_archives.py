@@ -5,8 +5,8 @@ import json
 import pytest
 
 from shoal_common.formats.image_archives import IncompleteArchive, check_archive
-from testkit.image_archives import pack, pack_image
-from testkit.image_conformance import stream_chunks
+from testkit.engines.image_archives import pack, pack_image
+from testkit.engines.image_conformance import stream_chunks
 
 LONG_NAME = f"blobs/sha512/{'a' * 128}"
 

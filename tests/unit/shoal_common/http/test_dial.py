@@ -12,8 +12,8 @@ import pytest
 from shoal_common.http.client import send_request
 from shoal_common.http.dial import connect, resolve_host
 from shoal_common.rpc.identity import MANAGER_NAME, Identity
-from testkit.https_rig import HOST, manager_identity, serve_responses, server_context
 from testkit.ports import free_port
+from testkit.servers.https_rig import HOST, manager_identity, serve_responses, server_context
 
 ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi"
 

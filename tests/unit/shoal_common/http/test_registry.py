@@ -22,7 +22,13 @@ from shoal_common.http.registry import (
     RegistryUnreachable,
 )
 from testkit.assertions import GoldenTable
-from testkit.fake_registry import CannedResponse, FakeRegistry, RegistryRequest, bare_registry, fake_registry
+from testkit.servers.fake_registry import (
+    CannedResponse,
+    FakeRegistry,
+    RegistryRequest,
+    bare_registry,
+    fake_registry,
+)
 
 GOLDEN = GoldenTable("registry_errors")
 ME = Credentials("me", "secret")

@@ -19,7 +19,7 @@ from shoal_common.rpc.bootstrap_client import (
 from shoal_common.rpc.identity import Identity
 from shoal_common.rpc.tokens import JoinToken, ca_digest
 from testkit.assertions import mentions, raises_code
-from testkit.https_rig import HOST, manager_address, manager_identity, serve_responses, server_context
+from testkit.servers.https_rig import HOST, manager_address, manager_identity, serve_responses, server_context
 
 WITHIN = 60.0
 ASKED = NodeJoinRequest(node_id="n", secret="s", csr="")

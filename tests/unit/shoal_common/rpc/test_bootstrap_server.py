@@ -15,7 +15,7 @@ from shoal_common.http.protocol import ResponseHead, consume_head, encode_chunk,
 from shoal_common.rpc.bootstrap_server import MAX_BODY, MAX_HEAD
 from shoal_common.rpc.identity import Identity
 from testkit.assertions import mentions
-from testkit.https_rig import connect_tls, exchange_raw, manager_identity, serve_bootstrap
+from testkit.servers.https_rig import connect_tls, exchange_raw, manager_identity, serve_bootstrap
 
 JOIN = b'{"node_id":"n","secret":"s","csr":""}'
 OLDER_CLIENT = (

@@ -10,7 +10,7 @@ from shoal_common.rpc import pending_connections
 from shoal_common.rpc.bootstrap_client import fetch_roots, request_join
 from shoal_common.rpc.identity import Identity
 from shoal_common.rpc.tokens import JoinToken, ca_digest
-from testkit.https_rig import HOST, manager_address, manager_identity, serve_bootstrap
+from testkit.servers.https_rig import HOST, manager_address, manager_identity, serve_bootstrap
 
 WITHIN = 60.0
 """Seconds; how soon is not what is promised here, and other tests use the processors too."""

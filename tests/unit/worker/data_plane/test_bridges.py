@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from shoal_common.api.network.endpoint import OverlayNetwork
 from shoal_common.kernel.routes import Route
 from testkit.assertions import GoldenTable
-from testkit.memory_networks import MemoryNetworks
+from testkit.fakes.memory_networks import MemoryNetworks
 from worker.data_plane.bridges import BridgeManager
 from worker.interfaces import BridgeNetwork, SandboxError
 

@@ -19,7 +19,7 @@ from shoal_common.api.network.endpoint import (
 )
 from shoal_common.api.services.roles import PRIMARY, REPLICA
 from shoal_common.api.specs import PortConfig
-from testkit.memory_networks import MemoryNetworks
+from testkit.fakes.memory_networks import MemoryNetworks
 from tests.unit.worker.data_plane.fake_datapath import FakeDatapath
 from worker.data_plane.datapath import ReconcileResult
 from worker.data_plane.dns.resolver import Resolver

@@ -2,8 +2,8 @@
 
 from unittest.mock import Mock
 
-from testkit.plane_histories import NODE_ID, generate_history
-from testkit.plane_oracle import compute_plan, describe, list_planned_elements
+from testkit.data_plane.plane_histories import NODE_ID, generate_history
+from testkit.data_plane.plane_oracle import compute_plan, describe, list_planned_elements
 from worker.data_plane.kernel_datapath import KernelDatapath
 from worker.data_plane.plan.full_check import FULL_CHECK_INTERVAL, FullCheckSchedule, list_differences
 from worker.data_plane.plan.published_ports import PortConflicts

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from testkit.memory_networks import MemoryNetworks
+from testkit.fakes.memory_networks import MemoryNetworks
 from worker.data_plane.bridges import BridgeManager
 from worker.interfaces import BridgeNetwork, ContainerState, EngineNetwork
 

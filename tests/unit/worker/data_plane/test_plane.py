@@ -22,7 +22,7 @@ from shoal_common.api.network.endpoint import (
 )
 from shoal_common.api.specs import ContainerSpec, DNSConfig, PortConfig, TaskSpec
 from shoal_common.api.states import TaskState
-from testkit.memory_networks import MemoryNetworks
+from testkit.fakes.memory_networks import MemoryNetworks
 from tests.unit.worker.data_plane.fake_datapath import FakeDatapath
 from worker.data_plane.datapath import DNS_UNAVAILABLE_PREFIX, ReconcileResult
 from worker.data_plane.plan.node_state import LocalTask, NodeNetworkState

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal_common.api.network.endpoint import Backend, ServiceEndpoint
-from testkit.plane_histories import generate_history
+from testkit.data_plane.plane_histories import generate_history
 from tests.soak import seeds
 from worker.data_plane.plan.node_state import EndpointView, LocalTask, NodeNetworkState
 from worker.data_plane.plan.service_changes import diff_services

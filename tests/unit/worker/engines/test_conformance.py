@@ -6,10 +6,10 @@ import pytest
 
 from shoal_common.aio.clock import SystemClock
 from shoal_common.api.specs import ContainerSpec
-from testkit.engine_conformance import EngineConformance
-from testkit.image_conformance import ImageStoreConformance
-from testkit.memory_engine import ContainerBehavior, MemoryEngine
-from testkit.memory_images import MemoryImageStore
+from testkit.engines.engine_conformance import EngineConformance
+from testkit.engines.image_conformance import ImageStoreConformance
+from testkit.fakes.memory_engine import ContainerBehavior, MemoryEngine
+from testkit.fakes.memory_images import MemoryImageStore
 from worker.interfaces import ContainerPlan, ContainerState, LocalImage
 
 

@@ -14,7 +14,7 @@ from shoal_common.api.errors import Unavailable
 from shoal_common.api.states import TaskState
 from shoal_common.formats.docker_logs import encode_log_frame
 from testkit.assertions import GoldenTable
-from testkit.memory_engine import ContainerBehavior
+from testkit.fakes.memory_engine import ContainerBehavior
 from testkit.waits import WAIT_TIMEOUT
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Daemon, Stage

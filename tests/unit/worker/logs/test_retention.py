@@ -12,7 +12,7 @@ from shoal_common.aio.clock import ManualClock
 from shoal_common.api.assignment import AssignedTask, LogRange
 from shoal_common.api.services.log_retention import UNKNOWN_FILE, LogLimits, LogOrigin
 from shoal_common.api.specs import STACK_LABEL, ContainerSpec, SecretReference, TaskSpec
-from testkit.memory_engine import ContainerBehavior
+from testkit.fakes.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.logs.retention import RetainedLogs, build_log_origin

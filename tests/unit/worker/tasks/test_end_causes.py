@@ -19,7 +19,7 @@ from shoal_common.api.services.exit_reasons import (
 )
 from shoal_common.api.specs import SECOND, RestartPolicy
 from shoal_common.api.states import TaskState
-from testkit.memory_engine import ContainerBehavior
+from testkit.fakes.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.engines.docker.missed_stops import EngineHistory

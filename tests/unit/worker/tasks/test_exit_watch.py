@@ -11,7 +11,7 @@ from shoal_common.api.secret_references import FileTarget, SecretReference
 from shoal_common.api.specs import ContainerSpec, RestartPolicy
 from shoal_common.api.states import TaskState
 from testkit.assertions import GoldenTable
-from testkit.memory_engine import ContainerBehavior
+from testkit.fakes.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.tasks.status_messages import EXIT_CODE_UNKNOWN_ERROR

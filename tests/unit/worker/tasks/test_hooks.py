@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.services.hooks import Hook
 from shoal_common.api.states import TaskState
-from testkit.memory_engine import ContainerBehavior
+from testkit.fakes.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.interfaces import ExecResult

@@ -10,7 +10,7 @@ from shoal_common.api.assignment import AssignedSecret, AssignedTask
 from shoal_common.api.secret_references import FileTarget, SecretReference
 from shoal_common.api.specs import ContainerSpec
 from shoal_common.api.states import TaskState
-from testkit.memory_engine import ContainerBehavior
+from testkit.fakes.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 

@@ -12,8 +12,8 @@ from shoal_common.api.services.autoscale import MetricsRequest
 from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.probes import PortProbe
 from testkit.assertions import GoldenTable
-from testkit.memory_engine import ContainerBehavior, MemoryEngine
-from testkit.memory_sandbox import MemorySandbox
+from testkit.fakes.memory_engine import ContainerBehavior, MemoryEngine
+from testkit.fakes.memory_sandbox import MemorySandbox
 from tests.unit.worker.worker_fixtures import HOST, assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.interfaces import SandboxPlan

@@ -13,7 +13,7 @@ from shoal_common.api.services.run_options import RunOptions
 from shoal_common.api.specs import SECOND, Limits, PortConfig, Resources
 from shoal_common.api.states import TaskState
 from testkit.assertions import mentions
-from testkit.memory_engine import ContainerBehavior
+from testkit.fakes.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Daemon, Stage
 from worker.engines.docker.states import parse_container_inspect

@@ -20,7 +20,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.states import TaskState
 from testkit.assertions import GoldenTable
-from testkit.memory_engine import ContainerBehavior
+from testkit.fakes.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import HOST, assigned
 from tests.unit.worker.worker_harness import Stage
 from worker.engines.docker.create import build_create_body

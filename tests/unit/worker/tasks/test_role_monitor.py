@@ -7,7 +7,7 @@ from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.hooks import Hook
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import TaskState
-from testkit.memory_engine import ContainerBehavior
+from testkit.fakes.memory_engine import ContainerBehavior
 from tests.unit.worker.worker_fixtures import assigned
 from tests.unit.worker.worker_harness import Stage
 

@@ -19,7 +19,7 @@ from shoal_common.api.specs import UpdateConfig
 from shoal_common.api.states import Kind, UpdateState
 from shoal_common.api.storage.volumes import VolumeOwner
 from testkit.assertions import raises_code
-from testkit.populated_objects import filled
+from testkit.samples.populated_objects import filled
 from tests.unit.node_agent.docker_api.teams.access_rig import (
     BANK,
     DATA_NODE,

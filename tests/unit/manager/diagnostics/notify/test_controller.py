@@ -25,7 +25,7 @@ from shoal_common.api.operations.notifications import NOTIFY_LABEL, Notification
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.specs import NetworkSpec, SecretSpec, ServiceSpec
 from shoal_common.api.states import Kind, NodeState
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
 from tests.sim.virtual_time import SkippingClock
 from tests.unit.manager.assertions import assert_problem, assert_wording

@@ -16,7 +16,7 @@ from shoal_common.api.errors import ShoalError
 from shoal_common.api.objects import Node, NodeStatus, Task
 from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
 from shoal_common.api.states import NodeState, Role, TaskState
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 
 
 class Publisher:

@@ -32,7 +32,7 @@ from shoal_common.api.storage.volume_backups import (
 from shoal_common.api.storage.volume_transfer import VolumeInfo, VolumeRequest
 from shoal_common.api.storage.volumes import RestorePhase, VolumeBackup
 from testkit.assertions import mentions
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.unit.manager.volumes.backups.test_restores import DUMP, Restoring
 
 MADE = BackupProgress(ended=True, backup=VolumeBackup(id="b1", size=10))

@@ -54,7 +54,7 @@ from shoal_common.api.storage.volume_transfer import (
     VolumeRequest,
 )
 from testkit.assertions import GoldenTable, mentions, raises_code
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
 from tests.unit.manager.volumes.moves.test_plan import Moving, database
 

@@ -45,7 +45,7 @@ from shoal_common.api.ingress.web import Web, WebRoute, WebSite
 from shoal_common.api.objects import Certificate, Cluster, Endpoint, Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ServiceSpec
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.sim.virtual_time import SkippingClock
 from tests.unit.manager.rejecting_proposer import RefusingProposer
 

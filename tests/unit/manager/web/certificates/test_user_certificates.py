@@ -21,7 +21,7 @@ from shoal_common.api.specs import SECOND, ContainerSpec, NetworkSpec, SecretSpe
 from shoal_common.api.states import Role
 from testkit.assertions import mentions
 from testkit.certificates import NOW, self_signed
-from testkit.memory_proposer import MemoryProposer
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.remedies.admission import of_service, status
 
 DAY = 24 * 3600 * SECOND

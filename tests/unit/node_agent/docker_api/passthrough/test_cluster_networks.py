@@ -21,7 +21,7 @@ from node_agent.docker_api.passthrough.cluster_networks import (
 from node_agent.docker_api.passthrough.engine_compat import apply_compat_rules, find_compat_rules
 from node_agent.docker_api.passthrough.engine_request import EngineRequest
 from shoal_common.api.errors import Forbidden
-from testkit.no_cluster_networks import NoClusterNetworks
+from testkit.fakes.no_cluster_networks import NoClusterNetworks
 from worker.data_plane.plan.attachment_records import ContainerRecord, EndpointRecord, Records
 from worker.engines.docker.responses import EngineResponse
 from worker.engines.docker.versions import MAX_API_VERSION, ApiVersion, EngineVersions

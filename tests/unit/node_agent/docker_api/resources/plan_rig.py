@@ -51,8 +51,8 @@ from shoal_common.api.states import Kind
 from stack_specs import convert, loader
 from stack_specs.compose.swarm.project import ConversionContext, convert_project
 from testkit.api_client import send_request
-from testkit.memory_proposer import MemoryProposer
-from testkit.sign_in_rig import InMemorySwarm
+from testkit.console.sign_in_rig import InMemorySwarm
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.unit.stack_specs.compose.compose_projects import project
 from worker.engines.docker.address import EngineAddress
 from worker.engines.docker.client import EngineClient

@@ -18,7 +18,7 @@ from shoal_common.api.commands import Command, CreateConfig, CreateNetwork, Crea
 from shoal_common.api.errors import Conflict, Forbidden, InvalidArgument, NotFound, NotSupported
 from shoal_common.api.objects import Network, Secret
 from shoal_common.api.specs import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
-from testkit import mutations
+from testkit.samples import mutations
 from testkit.snapshots import apply_changes
 
 USED = (

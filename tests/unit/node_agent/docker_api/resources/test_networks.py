@@ -23,7 +23,7 @@ from shoal_common.api.operations.membership import LocalState
 from shoal_common.api.specs import NetworkSpec
 from shoal_common.http.protocol import Headers
 from testkit.assertions import raises_code
-from testkit.no_cluster_networks import NoClusterNetworks
+from testkit.fakes.no_cluster_networks import NoClusterNetworks
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.responses import EngineResponse
 from worker.engines.docker.versions import MAX_API_VERSION

@@ -8,7 +8,7 @@ import pytest
 from node_agent.docker_api.resources.requests import needs_rewrite, normalize_field_names, strip_nulls
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.specs import NetworkSpec, ServiceSpec
-from testkit.populated_objects import filled
+from testkit.samples.populated_objects import filled
 
 ODD_VALUES = (None, [None], 2**63, -(2**63) - 1, '{"', ',"name":', "\\", {"name": 1})
 ODD_SPELLINGS = (str.lower, str.upper, str.title, lambda key: key.replace("k", "\N{KELVIN SIGN}"))

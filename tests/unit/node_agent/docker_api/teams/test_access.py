@@ -23,9 +23,9 @@ from shoal_common.api import commands
 from shoal_common.api.access.teams import TeamRole
 from shoal_common.api.errors import Forbidden, ShoalError
 from shoal_common.api.states import Kind
-from testkit.daemon_routes import daemon_routes
-from testkit.populated_objects import filled
-from testkit.team_routes import REQUIRED_ROLES
+from testkit.inventory.daemon_routes import daemon_routes
+from testkit.inventory.team_routes import REQUIRED_ROLES
+from testkit.samples.populated_objects import filled
 from tests.unit.node_agent.docker_api.teams.access_cases import (
     CLOSED_ROUTES,
     MEMBER_COMMANDS,

@@ -12,8 +12,8 @@ from node_agent.docker_api.teams.gateway import ACCESS_RECHECK_INTERVAL, ACCESS_
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.access.teams import Team, TeamRole, Token, hash_token
 from shoal_common.api.errors import NoLeader
-from testkit.daemon_routes import daemon_routes
-from testkit.sign_in_rig import sign_in_rig
+from testkit.console.sign_in_rig import sign_in_rig
+from testkit.inventory.daemon_routes import daemon_routes
 from tests.unit.node_agent.docker_api.teams.access_rig import SHOP, USERS, User, access_rig, update
 from tests.unit.shoal.console.auth.test_forward_auth import WIKI, guarded
 

@@ -13,7 +13,7 @@ from node_agent.docker_api.teams.routes import DeployRoleRequired, filter_allowe
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.objects import Cluster
-from testkit.team_routes import REQUIRED_ROLES
+from testkit.inventory.team_routes import REQUIRED_ROLES
 
 DENIED = {
     ("DELETE", "/nodes/{id}"): "nodes belong to administrators",

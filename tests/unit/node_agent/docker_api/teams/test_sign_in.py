@@ -10,7 +10,7 @@ from node_agent.docker_api.teams.sign_in import _SignInBody
 from shoal_common.api.access.accounts import DAY, MAX_SESSION_LIFETIME, Session
 from shoal_common.api.access.teams import PutToken, RevokeCredential, TeamRole, Token, hash_token
 from shoal_common.api.commands import ChangeTeams
-from testkit.sign_in_rig import PASSWORD, sign_in_rig
+from testkit.console.sign_in_rig import PASSWORD, sign_in_rig
 
 SESSION, SESSIONS = "/shoal/session", "/shoal/sessions"
 WHOAMI = "/shoal/whoami"

@@ -7,7 +7,7 @@ import pytest
 
 from node_agent.docker_api.teams.reauthentication import REAUTH_WINDOW
 from shoal_common.api.access.teams import TeamRole
-from testkit.sign_in_rig import sign_in_rig
+from testkit.console.sign_in_rig import sign_in_rig
 from tests.unit.manager.access.accounts.test_passkeys import Device
 
 OWN, SIGN_IN = "/shoal/account/passkeys", "/shoal/sign-in/passkey"

@@ -22,8 +22,8 @@ from shoal_common.api.images.uploads import format_upload_repository
 from shoal_common.api.specs import SECOND, STACK_LABEL
 from stack_specs.images import validate_image
 from testkit.assertions import raises_code
-from testkit.image_archives import digest, pack, pack_image
-from testkit.memory_images import MemoryImageStore
+from testkit.engines.image_archives import digest, pack, pack_image
+from testkit.fakes.memory_images import MemoryImageStore
 from worker.images import ImageFetcher
 from worker.interfaces import EngineError, LocalImage
 

@@ -40,7 +40,7 @@ from shoal_common.formats import age
 from shoal_common.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
 from shoal_common.rpc.tokens import ca_digest, parse_join_token
 from testkit.assertions import raises_code
-from testkit.memory_raft import MemoryStorage
+from testkit.fakes.memory_raft import MemoryStorage
 from testkit.snapshots import apply_changes
 
 CLUSTER, MANAGER, INGRESS, SECRET, NEW = (id_from_bytes(bytes([number]) * 16) for number in range(1, 6))

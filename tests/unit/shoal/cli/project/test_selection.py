@@ -7,7 +7,7 @@ import pytest
 
 from shoal.cli.commands.projects import project_backup, project_logs
 from shoal.deploy.project import lifecycle
-from testkit.command_tree import iter_commands
+from testkit.inventory.command_tree import iter_commands
 from tests.unit.shoal.cli import test_redeploy
 
 pytestmark = pytest.mark.slow

@@ -22,8 +22,8 @@ from shoal_common.api.commands import ChangeTeams
 from shoal_common.api.ingress.web import FORWARD_AUTH_HOST, WebLogin, WebRoute, WebRules, WebSite
 from shoal_common.api.objects import Endpoint, Service
 from shoal_common.api.specs import ServiceSpec
-from testkit.browsers import CHROME, with_cookies
-from testkit.sign_in_rig import CONSOLE_NAME, PASSWORD, SignInRig, sign_in_rig
+from testkit.console.browsers import CHROME, with_cookies
+from testkit.console.sign_in_rig import CONSOLE_NAME, PASSWORD, SignInRig, sign_in_rig
 from tests.unit.manager.assertions import assert_wording
 
 WIKI, MAIL = "wiki.example.org", "mail.example.net"

@@ -17,8 +17,8 @@ from shoal.console.auth.hosted import HostedAuthenticator
 from shoal.console.auth.session import WebSocketRegistry
 from shoal.console.server import Console
 from shoal_common.api.access.teams import TeamRole
-from testkit.browsers import FIREFOX, with_cookies
-from testkit.sign_in_rig import PASSWORD, SignInRig, sign_in_rig
+from testkit.console.browsers import FIREFOX, with_cookies
+from testkit.console.sign_in_rig import PASSWORD, SignInRig, sign_in_rig
 
 HOST = "console.example.org"
 PAGE = FIREFOX

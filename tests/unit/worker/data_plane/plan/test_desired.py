@@ -15,7 +15,7 @@ from shoal_common.api.network.endpoint import (
     ServiceNetwork,
 )
 from shoal_common.api.specs import DNSConfig, PortConfig
-from testkit.plane_oracle import list_destinations
+from testkit.data_plane.plane_oracle import list_destinations
 from tests.unit.worker.data_plane.dns.test_resolver import addresses, decide
 from worker.data_plane.plan.desired import EMPTY_KERNEL_PLAN, KernelPlan, build_kernel_plan
 from worker.data_plane.plan.dns_names import build_zone

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from testkit.plane_oracle import list_destinations
+from testkit.data_plane.plane_oracle import list_destinations
 from worker.data_plane.plan.desired import NodeRules
 from worker.data_plane.plan.published_ports import Port, PublishedPort, Topology
 from worker.data_plane.plan.tables import Table, collect_elements

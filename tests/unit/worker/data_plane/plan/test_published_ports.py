@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from testkit.plane_oracle import list_destinations
+from testkit.data_plane.plane_oracle import list_destinations
 from worker.data_plane.plan.balancing import index_key
 from worker.data_plane.plan.desired import NodeRules
 from worker.data_plane.plan.isolation import build_isolation_chains, build_isolation_sets

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from testkit.plane_histories import GATEWAYS, NODE_ID, generate_history
-from testkit.plane_oracle import compute_plan, describe, list_planned_elements
+from testkit.data_plane.plane_histories import GATEWAYS, NODE_ID, generate_history
+from testkit.data_plane.plane_oracle import compute_plan, describe, list_planned_elements
 from tests.soak import seeds
 from worker.data_plane.dns import wire
 from worker.data_plane.dns.resolver import Answer, Resolver

@@ -12,7 +12,7 @@ import pytest
 
 from shoal_common.http.registry import Credentials, RegistryEndpoint
 from testkit.assertions import raises_code
-from testkit.fake_registry import CannedResponse, FakeRegistry, fake_registry
+from testkit.servers.fake_registry import CannedResponse, FakeRegistry, fake_registry
 from worker.engines.containerd.client import ContainerdClient, ContainerdError, ObjectExists, ObjectNotFound
 from worker.engines.containerd.downloads import ImageDownloader
 from worker.engines.containerd.images import ImageService

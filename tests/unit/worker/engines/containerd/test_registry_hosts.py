@@ -13,7 +13,7 @@ from shoal_common.http.registry import (
     RegistryEndpoint,
     RegistryUnreachable,
 )
-from testkit.fake_registry import CannedResponse, FakeRegistry, bare_registry
+from testkit.servers.fake_registry import CannedResponse, FakeRegistry, bare_registry
 from worker.engines.containerd.registry_hosts import (
     RegistryEndpoints,
     RegistrySettings,

@@ -16,7 +16,7 @@ from shoal.client.errors import ApiError, SilentExit
 from shoal.client.util.humanize import utc_now
 from shoal.deploy.summary import build_services_request, list_requests
 from shoal_common.api.access.teams import TeamRole
-from testkit.team_routes import REQUIRED_ROLES
+from testkit.inventory.team_routes import REQUIRED_ROLES
 
 HEALTHY = "Cluster is healthy: 2 nodes, 2 services, 2 tasks ready"
 

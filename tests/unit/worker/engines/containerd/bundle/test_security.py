@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal_common.api.specs import ContainerSpec
-from testkit.oci_permissions import find_extra_permissions, find_missing_denials
+from testkit.engines.oci_permissions import find_extra_permissions, find_missing_denials
 from worker.engines.containerd.bundle.apparmor import render_profile
 from worker.engines.containerd.bundle.context import BundleContext, HostProperties
 from worker.engines.containerd.bundle.image_config import ImageConfig

@@ -1,0 +1,1 @@
+"""The console without a cluster: scripted daemons and their data, browsers' requests, sign-in and screenshots."""

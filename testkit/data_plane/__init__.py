@@ -1,0 +1,1 @@
+"""Generated network states and reference tables, to check what the data plane computes."""

@@ -1,0 +1,1 @@
+"""Conformance tests for real and fake engines, and what else the tests of an engine need."""

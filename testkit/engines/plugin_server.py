@@ -1,0 +1,56 @@
+"""A volume and log driver that runs as a managed Docker plugin. See `testkit.engines.managed_plugin`."""
+
+import json
+import signal
+import socketserver
+import threading
+from pathlib import Path
+from typing import Any
+
+VOLUMES: set[str] = set()
+LOGS: dict[str, bytearray] = {}
+
+
+def collect(fifo: str, entries: bytearray) -> None:
+    with Path(fifo).open("rb", buffering=0) as stream:
+        while data := stream.read(65536):
+            entries += data
+
+
+def respond(method: str, request: Any) -> object:
+    match method:
+        case "/VolumeDriver.Create":
+            VOLUMES.add(request["Name"])
+        case "/VolumeDriver.Get":
+            return {"Volume": request} if request["Name"] in VOLUMES else {"Err": "no such volume"}
+        case "/VolumeDriver.List":
+            return {"Volumes": [{"Name": name} for name in VOLUMES]}
+        case "/VolumeDriver.Mount" | "/VolumeDriver.Path":
+            return {"Mountpoint": "/storage"}
+        case "/LogDriver.Capabilities":
+            return {"Cap": {"ReadLogs": True}}
+        case "/LogDriver.StartLogging":
+            entries = LOGS.setdefault(request["Info"]["ContainerID"], bytearray())
+            threading.Thread(target=collect, args=(request["File"], entries), daemon=True).start()
+        case "/LogDriver.ReadLogs":
+            return bytes(LOGS.get(request["Info"]["ContainerID"], b""))
+        case _:
+            pass
+    return {}
+
+
+class Handler(socketserver.StreamRequestHandler):
+    def handle(self) -> None:
+        if not (start := self.rfile.readline()):  # the engine checks that the socket is open
+            return
+        headers = dict(line.lower().split(b":", 1) for line in iter(self.rfile.readline, b"\r\n"))
+        request = json.loads(self.rfile.read(int(headers.get(b"content-length", 0))) or "{}")
+        response = respond(start.split()[1].decode(), request)
+        body = response if isinstance(response, bytes) else json.dumps(response).encode()
+        self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + body)
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    Path("/run/docker/plugins/driver.sock").unlink(missing_ok=True)
+    socketserver.ThreadingUnixStreamServer("/run/docker/plugins/driver.sock", Handler).serve_forever()

@@ -1,0 +1,1 @@
+"""In-memory fakes of the engine, its images and networks, Raft, and a whole swarm."""

@@ -1,0 +1,1 @@
+"""Generated test data: specs, store objects, cluster settings and usage series."""

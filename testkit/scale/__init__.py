@@ -1,0 +1,1 @@
+"""One manager with a thousand simulated workers, and a counter of the work that code does."""
