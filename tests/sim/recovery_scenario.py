@@ -208,6 +208,15 @@ class RecoveryWorld(World):
         if len(leaders) != 1:
             return f"the leaders are {[host.name for host in leaders]}"
         nodes = leaders[0].manager.local_snapshot().nodes
+        # Managers with a full disk keep their leader, which then can't record that other nodes are down.
+        voters = {node.id for node in nodes.values() if node.member is not None}
+        writers = {
+            host.id
+            for host in self.present()
+            if host.manager and host.daemon.is_running and not host.is_disk_full
+        }
+        if 2 * len(voters & writers) <= len(voters):
+            return "no majority of the managers can write"
         statuses = {host.name: nodes[host.id].status if host.id in nodes else None for host in self.present()}
         return ", ".join(
             f"{name} is {status or 'not a node'}"

@@ -7,6 +7,9 @@ from collections.abc import Iterable
 import pytest
 
 from shoal_common.api.assignment import ManagerAddr
+from shoal_common.api.commands import CreateConfig
+from shoal_common.api.specs import ConfigSpec
+from tests.sim.recovery_operator import Operator
 from tests.sim.recovery_scenario import DISASTERS, RecoveryWorld, simulate_recovery
 from tests.sim.run import format_replay_hint
 
@@ -58,6 +61,25 @@ class Exchanged(RecoveryWorld):
 def test_a_manager_is_written_to_where_it_was_found_although_it_names_its_former_address(seed: int) -> None:
     """Only the other one knows where the managers are. What the first says of itself is out of date."""
     simulate_recovery(seed, world_class=Exchanged)
+
+
+class FullDisk(RecoveryWorld):
+    """A minority of the managers is destroyed, and the disk of another follower is full."""
+
+    async def run_scenario(self):
+        full, *others = (host for host in self.hosts if host.manager and host not in self.leaders())
+        full.is_disk_full = True
+        for host in others[: (len(others) + 1) // 2]:
+            host.power_off()
+            self.gone.add(host)
+        await Operator(self, self.rng).recover()
+        command = CreateConfig(id=self.generate_id(), spec=ConfigSpec(name="after", data=b"x"))
+        await self.call(lambda manager: manager.execute(command))
+
+
+@pytest.mark.slow
+def test_the_operator_continues_while_a_leader_cannot_write() -> None:
+    simulate_recovery(0, world_class=FullDisk)
 
 
 class Renumbered(RecoveryWorld):
