@@ -211,9 +211,13 @@ class Worker:
                 self._verify_files()
                 self._remove_orphans()
         if message.complete:
-            # A previous leader running an older version may have dropped these volumes from the status.
-            for runner in self._runners.values():
-                if runner.record.status.anonymous_volumes:
+            for task_id, runner in self._runners.items():
+                # A previous leader running an older version may have dropped anonymous volumes from the
+                # status, and `resend_status` holds back some exits until the first assignments.
+                is_due = runner.record.status.anonymous_volumes or (
+                    runner.task.pinned_volumes and runner.record.state.is_terminal
+                )
+                if is_due and task_id not in self._revived_tasks:
                     runner.resend_status()
 
     def mark_endpoints_settled(self, version: int) -> None:

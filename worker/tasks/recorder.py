@@ -40,6 +40,9 @@ class TaskRecorder:
 
     def resend_status(self) -> None:
         """Resend the current status, because the managers' copy may be stale after a recovery."""
+        has_ended = self.task.desired_state >= TaskState.SHUTDOWN and self.record.state.is_terminal
+        if has_ended and self.task.pinned_volumes and not self._context.has_synced():
+            return  # a recovered cluster would take it for a new exit, and start a successor on old data
         if self.record.state > TaskState.ASSIGNED:
             self._context.reporter.report(self.task.id, self.record.status)
 

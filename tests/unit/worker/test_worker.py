@@ -102,12 +102,27 @@ async def test_a_task_with_a_volume_that_had_ended_before_the_recovery_says_so(s
         await daemon.complete(database)
         await daemon.complete(replace(database, desired_state=SHUTDOWN), settle=10)
         assert stage.last("t1").state is SHUTDOWN
+    stage.told.clear()
     async with stage.daemon() as daemon:
+        await stage.clock.advance(1)
         await daemon.complete(replace(database, state=TaskState.RUNNING), recovery=5)
+        assert stage.states("t1") == ["failed"], "an ordinary exit would let the scheduler start a successor"
         assert (stage.last("t1").state, stage.last("t1").err) == (
             TaskState.FAILED,
             TASK_ENDED_BEFORE_RECOVERY,
         )
+
+
+async def test_the_exit_of_a_task_with_a_volume_is_reported_again_after_a_restart(stage: Stage) -> None:
+    database = replace(assigned("t1"), pinned_volumes={"data": True})
+    stopping = replace(database, desired_state=SHUTDOWN, state=TaskState.RUNNING)
+    async with stage.daemon() as daemon:
+        await daemon.complete(database)
+        await daemon.complete(stopping, settle=10)
+    stage.told.clear()
+    async with stage.daemon() as daemon:
+        await daemon.complete(stopping)
+        assert stage.states("t1") == ["shutdown"]
 
 
 async def test_a_recovered_swarm_hears_again_what_had_ended(stage: Stage) -> None:
