@@ -290,7 +290,7 @@ def test_a_majority_with_its_own_changes_stays_until_the_user_ends_the_split(clu
     assert mentions(str(problem), log.name, "m1")
     wait_managers(m2, *MANAGERS)
     wait_until(
-        lambda: re.search("config ours.*config theirs", m1.offline("recover")),
+        lambda: re.search("config ours.*`config create ours`.*config theirs", m1.offline("recover")),
         what="it has read the swarm's state, and says what it has alone",
     )
     for daemon in (m1, m2, m3):

@@ -59,17 +59,15 @@ def find_unshared_recoveries(recoveries: Sequence[Recovery], others: Sequence[Re
     return [recovery for recovery in recoveries if recovery not in others]
 
 
-def has_changed_since_fork(
-    recoveries: Sequence[Recovery], last_change: LastChange, others: Sequence[Recovery]
-) -> bool:
-    """Return True if a log has changed after the recovery that separated it from the history `others`."""
+def is_after_fork(index: int, recoveries: Sequence[Recovery], others: Sequence[Recovery]) -> bool:
+    """Return True if a log entry follows the recovery that separated its history from `others`."""
     forks = (*find_unshared_recoveries(others, recoveries), *find_unshared_recoveries(recoveries, others))
-    return any(last_change.index > fork.index for fork in forks)
+    return any(index > fork.index for fork in forks)
 
 
 def has_own_changes(recoveries: tuple[Recovery, ...], last_change: LastChange, snapshot: Snapshot) -> bool:
     """Return True if another log, which a recovery has separated from this state, has changes of its own."""
-    return has_changed_since_fork(recoveries, last_change, snapshot.recoveries) or (
+    return is_after_fork(last_change.index, recoveries, snapshot.recoveries) or (
         recoveries != snapshot.recoveries and _lacks_request(snapshot, last_change)
     )
 

@@ -327,7 +327,8 @@ class ManagerReport(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
     problem: str = ""
     """Error that prevents writes to the Raft log, if any."""
     last_change: LastChange = LastChange()
-    """Only in the report of a stored log."""
+    requests: tuple[tuple[int, str], ...] = ()
+    """The index and action of each audit record. Like `last_change`, only in the report of a stored log."""
     claim: SplitBrainClaim | None = None
     rival: RivalCluster | None = field(default=None, name="twin")
 

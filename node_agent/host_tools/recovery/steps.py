@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from shlex import quote
 
 from manager.recovery.log_comparison import format_unique_objects, includes_log
-from manager.recovery.split_brain import has_changed_since_fork
+from manager.recovery.split_brain import find_unshared_recoveries, is_after_fork
 from node_agent.host_tools.recovery.advice_model import (
     START_COMMAND,
     STOP_COMMAND,
@@ -17,6 +17,8 @@ from node_agent.host_tools.recovery.advice_model import (
 from node_agent.host_tools.recovery.inventory import LocalLog, RecoveryInventory
 from shoal_common.api.contracts import ManagerReport
 from shoal_common.rpc.client import unreachable_reason
+from shoal_common.text.escape import escape_control_chars
+from shoal_common.text.humanize import join_names
 
 
 def is_local_manager_unresponsive(inventory: RecoveryInventory) -> bool:
@@ -149,13 +151,26 @@ def missing_changes_steps(
     for log in inventory.quarantined_logs:
         if log.report is None or includes_log(current_report, log.report):
             continue
-        only_in_log = format_unique_objects(log.report, current_report)
-        if has_changed_since_fork(log.report.recoveries, log.report.last_change, current_report.recoveries):
-            only_in_log = only_in_log or "updates or removals"
+        only_in_log = _format_own_changes(log.report, current_report)
         if only_in_log:
             yield _quarantined_changes_step(
                 inventory, log, only_in_log, format_unique_objects(current_report, log.report)
             )
+
+
+def _format_own_changes(report: ManagerReport, current: ManagerReport) -> str:
+    """Format the objects that only a quarantined log has, and the requests that it accepted on its own."""
+    objects = format_unique_objects(report, current)
+    if not is_after_fork(report.last_change.index, report.recoveries, current.recoveries):
+        # A log that was recovered and then left unchanged has only objects that the cluster has removed.
+        return "" if find_unshared_recoveries(report.recoveries, current.recoveries) else objects
+    requests = [
+        f"`{escape_control_chars(action)}`"
+        for index, action in report.requests
+        if is_after_fork(index, report.recoveries, current.recoveries)
+    ]
+    listed = f". Its own requests were {join_names(requests)}" if requests else ""
+    return f"{objects or 'updates or removals'}{listed}"
 
 
 def _quarantined_changes_step(
