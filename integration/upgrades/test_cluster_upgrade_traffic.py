@@ -37,7 +37,7 @@ def replace_files(daemon: Daemon) -> None:
     for package in (path.parent for path in daemon.source.glob("*/__init__.py")):
         shutil.rmtree(package)
     for package in (path.parent for path in REPOSITORY.glob("*/__init__.py")):
-        shutil.copytree(package, daemon.source / package.name)
+        shutil.copytree(package, daemon.source / package.name, dirs_exist_ok=True)
 
 
 def client_output(daemon: Daemon) -> list[str]:
