@@ -21,7 +21,12 @@ from shoal_common.formats.tar_filter import TarFilter
 from shoal_common.http.connection import AsyncConnection, PeerDisconnected
 from shoal_common.http.protocol import encode_chunk, encode_head
 from worker.engines.docker.client import EngineClient, quote_path_segment
-from worker.engines.docker.images import has_all_layers, inspect_image, parse_progress_error
+from worker.engines.docker.images import (
+    fetch_image_config,
+    has_all_layers,
+    inspect_image,
+    parse_progress_error,
+)
 from worker.engines.docker.responses import StreamingResponse
 from worker.interfaces import EngineError, LocalImage
 
@@ -52,18 +57,24 @@ class DockerImageStore:
     async def find(self, reference: str, *, allow_incomplete: bool = False) -> LocalImage | None:
         """Look up an image by digest, falling back to its name."""
         for name in dict.fromkeys((image_digest(reference) or reference, reference)):
-            if (image := await self._inspect(name)) is not None:
+            if (details := await inspect_image(self._client, name)) is None:
+                continue
+            if details["RootFS"].get("Layers"):
+                image = self._describe(details)
                 return image if image.is_complete or allow_incomplete else None
+            # Before 29.1.2, Docker lists an incomplete image without details, even if it can run it.
+            if allow_incomplete and await fetch_image_config(self._client, name) is not None:
+                host = (await self._client.request_checked("GET", "/version")).json()
+                return LocalImage(
+                    id=details["Id"], os=host["Os"], architecture=host["Arch"], is_complete=False
+                )
         return None
 
-    async def _inspect(self, reference: str) -> LocalImage | None:
-        """Return the local image, or None if it is missing or the engine doesn't describe it."""
-        details = await inspect_image(self._client, reference)
-        if details is None or not (layers := details["RootFS"].get("Layers")):
-            return None
+    @staticmethod
+    def _describe(details: Mapping[str, Any]) -> LocalImage:
         return LocalImage(
             id=details["Id"],
-            layers=tuple(layers),
+            layers=tuple(details["RootFS"]["Layers"]),
             created=details.get("Created") or "",
             size=details.get("Size") or 0,
             os=details.get("Os") or "",

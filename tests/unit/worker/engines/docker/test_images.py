@@ -95,6 +95,29 @@ async def test_image_without_its_layers_is_found_only_to_run_it():
     assert not (await store.find("app:1", allow_incomplete=True)).is_complete
 
 
+class Docker28:
+    """Lists an image without layers, but not its details. It can create a container if they are unpacked."""
+
+    def __init__(self, is_unpacked):
+        self.is_unpacked = is_unpacked
+
+    async def request(self, method, _path, **_):
+        status = 404 if method == "POST" and not self.is_unpacked else 200
+        return EngineResponse(status=status, headers=Headers(), body=b'{"Id": "probe"}')
+
+    async def request_checked(self, _method, path, **_):
+        body = {"Os": "linux", "Arch": "amd64"} if path == "/version" else {"Id": "image", "RootFS": {}}
+        return EngineResponse(status=200, headers=Headers(), body=json.dumps(body).encode())
+
+
+async def test_image_without_details_is_found_only_if_it_can_run():
+    store = DockerImageStore(Docker28(is_unpacked=True))
+    assert await store.find("app:1") is None
+    image = await store.find("app:1", allow_incomplete=True)
+    assert (image.id, image.architecture, image.is_complete) == ("image", "amd64", False)
+    assert await DockerImageStore(Docker28(is_unpacked=False)).find("app:1", allow_incomplete=True) is None
+
+
 class Docker26:
     """Has the containerd image store, and never tells that an image is incomplete."""
 
