@@ -142,16 +142,18 @@ def test_nodes_remove_only_their_own_unused_images_and_cache(nodes, tmp_path, mo
     assert list_images(m1) == set(NAMES)
 
     wait_until(lambda: time.time() > cache_idle_at, what="the cache is idle", seconds=150, every=1)
-    for disk in nodes.values():
-        fill(disk, 0.99)
 
     def list_reporters():
         problems = [item for item in m1.problems("node_error") if "garbage collection" in json.dumps(item)]
         return {name for name in ("m1", "w1") if f'"{name}"' in json.dumps(problems)}
 
-    wait_until(
-        lambda: list_reporters() == {"m1", "w1"}, what="status reports both disks", seconds=90, every=1
-    )
+    def are_both_full():
+        # How much a removed image frees depends on the image store, so that space is filled again.
+        for disk in nodes.values():
+            fill(disk, 0.99)
+        return list_reporters() == {"m1", "w1"}
+
+    wait_until(are_both_full, what="status reports both disks", seconds=90, every=1)
     for node in nodes:
         assert list_images(node) == {"had", "needed", "running"}
         assert "unused" in node.shoal("volume", "ls", "-q").split()
