@@ -67,7 +67,7 @@ def reconcile_versions(
 
 
 def _has_release_taken_over(service: Service, context: ReconcileContext) -> bool:
-    """Return True if the update goes on, and its tasks serve with the data that an old one would open."""
+    """Return True if the update is in progress, and a new task already serves from the shared data."""
     stored = context.snapshot.services[service.id]
     return (
         stored.template_version == service.template_version

@@ -4,10 +4,10 @@ The recovered manager never steps down by itself. A returning manager quarantine
 one exception: its side has a leader and has made changes of its own, and the user neither restored nor passed
 `--overrule`. Both sides then keep running and report the split, and the user ends it.
 
-No clock takes part. Paused hosts and corrected clocks make it impossible to tell when a side had a leader,
-but the two states show what it changed. Statuses don't count, because two managers that return before their
-link does elect a leader and reschedule tasks at once. A side without a leader can't stay, because a single
-former manager would otherwise run its old tasks forever.
+Paused hosts and corrected clocks make it impossible to tell when a side had a leader, so the rule compares
+the two states instead. Statuses don't count, because two managers that start before the network recovers
+elect a leader and reschedule tasks at once. A side without a leader can't stay, because a single former
+manager would otherwise run its old tasks forever.
 """
 
 from collections.abc import Sequence
