@@ -87,7 +87,8 @@ class World:
         self._seen = EMPTY_SNAPSHOT
         self._alarms: list[tuple[float, ReconcileKey]] = []
         orchestration = OrchestrationConfig(task_history_retention_limit=history)
-        self.do(Put(object=Cluster(id="c1", spec=ClusterSpec(orchestration=orchestration))))
+        spec = ClusterSpec(orchestration=orchestration)
+        self.do(Put(object=Cluster(id="c1", spec=spec, feature_level=FEATURE_LEVEL)))
         for number in range(1, nodes + 1):
             self.add_node(f"n{number}")
 
