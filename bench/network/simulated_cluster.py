@@ -171,7 +171,7 @@ class SimulatedLeader:
         assert changed is not None
         scope = self._cache.advance(self.snapshot, find_affected_objects(previous, self.snapshot, changed))
         self._sent, update = build_incremental_update(
-            self._cache, _LOCAL_NODE, self._sent, scope.services, networks_changed=False, supports_deltas=True
+            self._cache, _LOCAL_NODE, self._sent, scope.services, networks_changed=False
         )
         assert update is not None, "the change does not concern the node"
         return [*map(msgspec.msgpack.encode, self._cache.to_messages(update))]

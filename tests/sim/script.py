@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.features import MIN_FEATURE_LEVEL
 from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
 from shoal_common.api.storage.volumes import DRAIN_VOLUMES
 from stack_specs.options.service_options import RUN_OPTIONS
@@ -183,12 +183,7 @@ class Generator:
             steps.append(Step(0, "set_availability", {"node": "h0", "availability": "pause"}))
         count = rng.choice((1, 1, 2) if self.is_slow else (1, 2, 2, 3))
         setup = ["deploy"] if "stacks" in self.themes else ["create_service"] * count
-        # The first services must be accepted. Later steps may try features that an old manager lacks.
-        self.level = min(
-            settings.feature_levels.get(f"h{n}", FEATURE_LEVEL) for n in range(settings.managers)
-        )
         steps += [self._draw_step(name, 0.5) for name in setup]
-        self.level = FEATURE_LEVEL
         if "restores" in self.themes and (first := next(iter(self.definitions), None)):
             steps += [Step(6, name, {"service": first}) for name in ("back_up_service", "restore_service")]
         names = [name for name in sorted(STEP_TYPES) if name in self.enabled or name == "update_service"]
@@ -256,11 +251,7 @@ class Generator:
             workers=workers,
             tick=0.5 if self.is_slow else 0.1 if is_consensus else 0.3,
             heartbeat=3 if self.is_slow else 1,
-            feature_levels={
-                f"h{n}": rng.randint(FEATURE_LEVEL - 4, FEATURE_LEVEL - 1)
-                for n in old_hosts
-                if rng.random() < 0.6
-            },
+            feature_levels={f"h{n}": MIN_FEATURE_LEVEL for n in old_hosts if rng.random() < 0.6},
         )
 
     def _draw_step(self, name, delay, **fixed):
@@ -299,7 +290,7 @@ class Generator:
 
     def _add_setting(self, definition, key):
         peers = [name for name in self.definitions if name != self.subject]
-        return services.add_setting(self.subject, definition, key, self.rng, peers, level=self.level)
+        return services.add_setting(self.subject, definition, key, self.rng, peers)
 
     def draw_definition(self):
         definition = {"image": self._draw_image(), "replicas": self.rng.choice((1, 1, 2, 3))}

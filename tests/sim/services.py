@@ -12,7 +12,6 @@ from manager.controlapi.control import admit
 from node_agent.docker_api.resources.extensions import parse_extension_labels
 from shoal_common.api.commands import CreateService
 from shoal_common.api.errors import ShoalError
-from shoal_common.api.feature_gates import feature_for_command
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Cluster, Config, Network, Secret
 from shoal_common.api.secret_references import ConfigReference, FileTarget, SecretReference
@@ -204,7 +203,7 @@ def get_samples(key):
 KEYS = tuple(key for key in (*TRAITS, *LABELS) if get_samples(key))
 
 
-def add_setting(name, definition, key, rng, peers, *, level=FEATURE_LEVEL):
+def add_setting(name, definition, key, rng, peers):
     """Return the definition with a random value for the key, or unchanged if the control API would reject it."""
     value = rng.choice(get_samples(key))
     if "{peer}" in str(value):
@@ -213,18 +212,17 @@ def add_setting(name, definition, key, rng, peers, *, level=FEATURE_LEVEL):
         value = value.replace("{peer}", rng.choice(peers))
     required = PREREQUISITES.get(key) or PREREQUISITES.get(key.partition(".")[0], {})
     candidates = ({**required, **definition, key: value}, {**definition, key: value})
-    return next((candidate for candidate in candidates if is_valid(name, candidate, level)), definition)
+    return next((candidate for candidate in candidates if is_valid(name, candidate)), definition)
 
 
-def is_valid(name, definition, level=FEATURE_LEVEL):
+def is_valid(name, definition):
     try:
         spec, extensions = build_service(name, definition)
         command = CreateService(id="new", spec=spec, extensions=extensions)
         admit(_REFERENCE_STATE, command)
     except ShoalError:
         return False
-    feature = feature_for_command(command, None)
-    return feature is None or feature.level <= level
+    return True
 
 
 def get_definition(service):

@@ -72,9 +72,6 @@ class LoadedCloud(Cloud):
 async def loaded(*, nodes: int) -> LoadedCloud:
     cloud = LoadedCloud(nodes=nodes)
     await cloud.build()
-    cluster = cloud.store.snapshot.cluster
-    assert cluster is not None
-    await cloud.proposer.propose([Put(object=replace(cluster, feature_level=3), base=cluster.version)])
     update = UpdateConfig(parallelism=2, monitor=SECOND, failure_action="continue")
     spec = spec_of("web", replicas=2, update_config=update)
     await cloud.proposer.propose(

@@ -44,9 +44,6 @@ async def crowded(*, nodes: int) -> LoadedCloud:
     """A service `s` that is scaled by its load, and `app`, which depends on it."""
     cloud = LoadedCloud(nodes=nodes)
     await cloud.build()
-    cluster = cloud.store.snapshot.cluster
-    assert cluster is not None
-    await cloud.proposer.propose([Put(object=replace(cluster, feature_level=3), base=cluster.version)])
     for node in cloud.store.snapshot.nodes.values():
         description = NodeDescription(hostname=node.id, resources=Reservations(memory_bytes=ROOM << 30))
         await cloud.proposer.propose([Put(object=replace(node, description=description), base=node.version)])

@@ -12,7 +12,6 @@ from node_agent.manager_client import make_image_dialer, make_session_dialer, ma
 from shoal_common.aio.supervise import background
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import NodeUsage, TaskLoad, TaskUsage
-from shoal_common.api.features import FENCING, NODE_REBOOTS
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.specs import GenericResource, NamedResource, Platform, Reservations
 from tests.sim.engine import Sandbox
@@ -79,7 +78,7 @@ class WorkerComponent:
                 feature_level=host.feature_level,
                 platform=Platform(architecture="x86_64", os="linux"),
                 resources=RESOURCES,
-                boot_id=f"boot-{host.boot_count}" if host.feature_level >= NODE_REBOOTS.level else "",
+                boot_id=f"boot-{host.boot_count}",
             )
         )
         runtime_was_empty = not host.secrets_directory.exists()
@@ -112,7 +111,7 @@ class WorkerComponent:
                 rng=host.rng,
                 standstills=FreezeTracker(clock),
                 kept_logs=RetainedLogs(host.directory / "logs", engine, clock),
-                watchdog=host.watchdog if host.feature_level >= FENCING.level else None,
+                watchdog=host.watchdog,
             ),
             cores=2,
         )

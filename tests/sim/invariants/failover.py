@@ -1,7 +1,6 @@
 """Checks that an automatic failover is not withheld once its documented conditions hold."""
 
 from manager.queries.nodes.maintenance import is_rebooting
-from shoal_common.api.features import FENCING
 from shoal_common.api.specs import SECOND, replica_count
 from shoal_common.api.states import NodeState, TaskState
 from tests.sim.invariants.convergence import list_services
@@ -67,8 +66,7 @@ class FailoverChecker:
             other for other in world.hosts if other.manager and world.network.is_linked(leader.id, other.id)
         ]
         if (
-            snapshot.feature_level < FENCING.level
-            or is_rebooting(snapshot, host.id)
+            is_rebooting(snapshot, host.id)
             or world.counts["step jump_clock"]
             or not all(other.daemon.is_running and not other.is_disk_full for other in managers)
             or (host.has_power and world.network.is_linked(leader.id, host.id))

@@ -9,7 +9,6 @@ task has no `--on-disconnect stop` deadline.
 """
 
 from shoal_common.api.commands import RebuildReplica, SetVolumePrimary
-from shoal_common.api.features import CONFIRMED_STOPS
 from shoal_common.api.states import Kind, NodeState
 from shoal_common.api.storage.volumes import EMPTY_BACKUP, RestorePhase, find_previous_files
 from tests.sim.invariants.violation import Violation
@@ -120,7 +119,7 @@ class Ledger:
                 self._was_lost[name] = node is None or node.status.state is NodeState.DOWN
             if has_moved and is_restoring:
                 self._check_restore_leaves_no_writer(old, entry.before)
-            if has_moved and (is_chosen or (is_restoring and self._may_abandon(old, entry.before))):
+            if has_moved and (is_chosen or (is_restoring and self._may_abandon(old))):
                 self._abandoned.setdefault(name, []).append((entry.after.version, primary))
             if old and new and new.last_failover != old.last_failover:
                 self._check_failover(new, is_chosen=is_chosen)
@@ -133,10 +132,9 @@ class Ledger:
             if new is not None:
                 self.check_primary(new)
 
-    def _may_abandon(self, volume, snapshot):
+    def _may_abandon(self, volume):
         """Return True if a restore may leave tasks behind, including one that was loading a failed dump."""
-        is_old_cluster = snapshot.feature_level < CONFIRMED_STOPS.level
-        return self._was_lost[volume.id] or bool(volume.restore.previous_primary) or is_old_cluster
+        return self._was_lost[volume.id] or bool(volume.restore.previous_primary)
 
     def _check_restore_leaves_no_writer(self, volume, snapshot):
         for writer in self._writers.get(volume.id, ()):
@@ -144,7 +142,7 @@ class Ledger:
                 continue
             task = snapshot.tasks.get(writer.task_id)
             has_deadline = task is not None and task.status.fence_timeout and task.node_id in snapshot.nodes
-            if has_deadline or not self._may_abandon(volume, snapshot):
+            if has_deadline or not self._may_abandon(volume):
                 raise Violation("single-writer", f"{volume.id} was restored elsewhere while {writer} writes")
 
     def _record_restore(self, volume, after):

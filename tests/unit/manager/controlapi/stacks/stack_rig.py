@@ -5,7 +5,7 @@ import itertools
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
-from manager.loops.features import check_changes, check_command
+from manager.loops.features import check_changes
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import (
     AsUser,
@@ -71,7 +71,6 @@ class StackRig:
         if user:
             command = AsUser(person=user, command=command)
         command = AttributedCommand(by=f"{user or 'root'} on m1", command=command)
-        check_command(self.now, command)
         admission = admit(self.now, command)
         check_changes(self.now, admission.changes)
         if admission.changes:
