@@ -11,11 +11,11 @@ ROOT = Path(__file__).parent
 sys.path[:0] = [str(ROOT / "packaging"), str(ROOT)]
 from vendor import WITHOUT, fetch  # noqa: E402 - needs the path
 
-from shoal.client.provision.wheel import FORWARDING_MODULE, FORWARDING_SOURCE, HOST_FILES, HOST_FILES_DIR  # noqa: E402
+from shoal.client.provision.wheel import HOST_FILES, HOST_FILES_DIR  # noqa: E402
 
 
 class BuildWithVendored(build_py):
-    """Adds the vendored JavaScript files, the forwarding module and the host files to the build."""
+    """Adds the vendored JavaScript files and the host files to the build."""
 
     def run(self) -> None:
         if not self.editable_mode:
@@ -26,8 +26,6 @@ class BuildWithVendored(build_py):
             return
         if problem := fetch(Path(self.build_lib) / "shoal" / "console" / "vendor"):
             self.warn(f"{WITHOUT}: {problem}")
-        (Path(self.build_lib) / FORWARDING_MODULE).parent.mkdir()
-        shutil.copy(ROOT / FORWARDING_SOURCE, Path(self.build_lib) / FORWARDING_MODULE)
         target = Path(self.build_lib) / HOST_FILES_DIR
         for name in HOST_FILES:
             (target / name).parent.mkdir(parents=True, exist_ok=True)

@@ -62,7 +62,7 @@ install_files() {
         rm -rf build # pip would reuse stale files from another version
         pip_install .
     fi
-    "$prefix/bin/python" -P -c 'import node_agent.daemon, node_agent.manager_role, cli.main, worker.data_plane.dns.__main__' ||
+    "$prefix/bin/python" -P -c 'import node_agent.daemon, node_agent.manager_role, shoal.cli.main, worker.data_plane.dns.__main__' ||
         fail "cannot import the daemon with $python: see the error above. Set PYTHON to another interpreter"
     # The previous version could not be restored after a migration.
     [ -z "${STATE_FORMAT:-}" ] ||

@@ -83,7 +83,7 @@ inspect() {
     if has_program shoal && [ -S /run/shoal/shoal.sock ]; then report socket yes; fi
     if program=$(readlink /usr/local/bin/shoald); then
         prefix=${program%/bin/shoald}
-        if [ ! -e "$prefix/lib/incomplete" ] && "$prefix/bin/python" -P -c 'import node_agent.daemon, cli.main' 2>/dev/null; then
+        if [ ! -e "$prefix/lib/incomplete" ] && "$prefix/bin/python" -P -c 'import node_agent.daemon, shoal.cli.main' 2>/dev/null; then
             report build_id "$(cat "$prefix/lib/shoal-build-id" 2>/dev/null)"
         else
             report broken yes

@@ -62,8 +62,6 @@ if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$wanted" ]; then
         .venv/bin/python -m pip install --quiet --only-binary :all: -c constraints.txt uv >/dev/null 2>&1 || true
     fi
     install_extras test
-    # For `python -m cli.main`, which a wheel gets from setup.py.
-    .venv/bin/python -c 'import shutil, site; shutil.copytree("packaging/forwarding/cli", site.getsitepackages()[0] + "/cli")'
     .venv/bin/python -c 'import grpc, msgspec, lmdb, uvloop, pytest'
     echo "$wanted" > "$stamp"
 fi

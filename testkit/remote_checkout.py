@@ -63,8 +63,15 @@ class RemoteCluster:
     def checkout(self, path: str, source: Path = REPOSITORY, connection: Sequence[str] = ()) -> Checkout:
         """`path` starts with the user's name. `source` is the client's source tree."""
         variables = (f"HOME={self.home / Path(path).parts[0]}", f"PYTHONPATH={source}")
-        # Every release has this module.
-        shoal = ("env", *variables, sys.executable, "-P", "-m", "cli.main", *(connection or self.connection))
+        shoal = (
+            "env",
+            *variables,
+            sys.executable,
+            "-P",
+            "-m",
+            "shoal.cli.main",
+            *(connection or self.connection),
+        )
         return Checkout(self.home / path, self.client.command(*shoal, "project"))
 
 

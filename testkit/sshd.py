@@ -66,7 +66,7 @@ class SshClient:
     def start(self, *args: str) -> subprocess.Popen[str]:
         """Start `shoal`, with both output streams in one pipe."""
         return subprocess.Popen(
-            self.host.command(sys.executable, "-m", "cli.main", *args),
+            self.host.command(sys.executable, "-m", "shoal.cli.main", *args),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -86,7 +86,7 @@ class Sshd:
         self._log = self.home / "sshd.log"
         _write_script(
             self.home / "shoal",
-            f'cd "{daemon.source}" && exec {shlex.quote(sys.executable)} -m cli.main "$@"',
+            f'cd "{daemon.source}" && exec {shlex.quote(sys.executable)} -m shoal.cli.main "$@"',
         )
         path = f"/run/home:{Path(shutil.which('docker') or '/bin/docker').parent}:/usr/bin:/bin"
         daemon.host.start(

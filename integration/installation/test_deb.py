@@ -94,8 +94,8 @@ def test_it_installs_runs_and_goes_without_a_trace(host: Callable[[str], list[st
     output = host("""
         install
         shoal --version
-        cd /tmp && /usr/lib/shoal/bin/python -c 'import node_agent.daemon, cli.main; print(node_agent.__file__[:15])'; cd /
-        for module in shoal cli.main node_agent.main; do /usr/lib/shoal/bin/python -m $module --version; done
+        cd /tmp && /usr/lib/shoal/bin/python -c 'import node_agent.daemon, shoal.cli.main; print(node_agent.__file__[:15])'; cd /
+        for module in shoal node_agent.main; do /usr/lib/shoal/bin/python -m $module --version; done
         find /usr/lib/shoal -path '*/node_agent/__pycache__/daemon.*' | wc -l
         dpkg --verify shoal
         dpkg --purge shoal >/dev/null
@@ -106,7 +106,7 @@ def test_it_installs_runs_and_goes_without_a_trace(host: Callable[[str], list[st
         ["shoald &"],
         f"Shoal version {VERSION}",
         "/usr/lib/shoal/",
-        *[[VERSION]] * 3,
+        *[[VERSION]] * 2,
         "1",
     )
 

@@ -119,11 +119,10 @@ def test_the_wheel_has_every_file_of_the_six_packages_and_no_other_module(site):
     installed = {
         path for path in paths if not path.startswith(("..", "shoal-")) and "__pycache__" not in path
     }
-    assert {path for path in installed if path.partition("/")[0] not in packages} == {"cli/main.py"}
+    assert {path for path in installed if path.partition("/")[0] not in packages} == set()
     host_files = (f"{HOST_FILES_DIR}/{path}" for path in list_tracked(*HOST_FILES))
     assert {*list_tracked(*packages), *host_files} - installed == set()
-    for module in ("cli.main", "shoal"):
-        assert site.shoal("-m", module, "--version", program="python") == site.shoal("--version")
+    assert site.shoal("-m", "shoal", "--version", program="python") == site.shoal("--version")
 
 
 def test_a_dry_run_and_a_rejected_host_change_nothing(site):

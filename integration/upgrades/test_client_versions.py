@@ -50,7 +50,7 @@ class Site:
 
     def attempt(self, client, line):
         return subprocess.run(
-            (sys.executable, "-P", "-m", "cli.main", "-H", self.node.url, *shlex.split(line)),
+            (sys.executable, "-P", "-m", "shoal.cli.main", "-H", self.node.url, *shlex.split(line)),
             cwd=self.directory,
             env={**os.environ, "PYTHONPATH": str(self.sources[client])},
             stdin=subprocess.DEVNULL,

@@ -94,7 +94,7 @@ def create_venv(venv, wheel):
             run(("cp", "-a", str(installed.locate_file(top)), str(packages)), timeout=600)
     pip = (str(venv / "bin/python"), "-m", "pip", "install", "--no-index", "--no-compile", str(wheel))
     run(pip, timeout=600)
-    run((str(venv / "bin/python"), "-P", "-c", "import node_agent.daemon, cli.main"), timeout=600)
+    run((str(venv / "bin/python"), "-P", "-c", "import node_agent.daemon, shoal.cli.main"), timeout=600)
 
 
 def install(server, venv, build_id, archive):

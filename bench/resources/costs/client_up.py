@@ -32,7 +32,8 @@ def measure_up(manager: Daemon, directory: Path, size: int) -> float:
     file.write_text(json.dumps({"services": services, "networks": networks}, indent=1))
     before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
     run(
-        (sys.executable, "-P", "-m", "cli.main", "-H", manager.url, "up", "-d", "-f", str(file)), timeout=1800
+        (sys.executable, "-P", "-m", "shoal.cli.main", "-H", manager.url, "up", "-d", "-f", str(file)),
+        timeout=1800,
     )
     return sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
 

@@ -23,11 +23,8 @@ from shoal.client.errors import CliError
 from shoal_common.version import VERSION
 
 HOST_FILES_DIR = "shoal/client/provision/host_files"
-FORWARDING_MODULE, FORWARDING_SOURCE = "cli/main.py", "packaging/forwarding/cli/main.py"
-"""The path of `cli.main` in the wheel, and in the checkout."""
 HOST_FILES = (
     "constraints.txt",
-    FORWARDING_SOURCE,
     "packaging/install.sh",
     "packaging/needrestart.conf",
     "packaging/packages.sh",
@@ -137,7 +134,6 @@ def _read_files(installed: Distribution) -> dict[str, bytes]:
     try:
         files = dict(file for package in packages for file in _iter_files(_ROOT, package))
         files |= {f"{HOST_FILES_DIR}/{path}": content for path, content in _iter_host_files()}
-        files[FORWARDING_MODULE] = read_host_file(FORWARDING_SOURCE)
     except OSError as error:
         raise CliError(
             f"cannot build Shoal's wheel: {error.filename}: {error.strerror}. Reinstall this client"

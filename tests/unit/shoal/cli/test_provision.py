@@ -267,7 +267,7 @@ def test_a_wheel_rebuilt_from_its_installed_files_is_identical(tmp_path, monkeyp
         for path, digest, _ in (record.split(",") for record in records):
             assert base64.urlsafe_b64decode(digest[7:] + "=") == hashlib.sha256(archive.read(path)).digest()
         modules = {name for name in archive.namelist() if name.endswith((".py", ".pyc"))}
-        assert {"cli/main.py", "shoal/main.py"} <= modules
+        assert "shoal/main.py" in modules
         assert not any(name.endswith(".pyc") for name in modules)
     monkeypatch.setattr(wheel, "_ROOT", tmp_path / "site-packages")
     installed = Distribution.at(next(tmp_path.glob("site-packages/*.dist-info")))
