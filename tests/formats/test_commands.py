@@ -9,9 +9,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from shoal_common.api.feature_gates import EXTENSION_FEATURES, feature_for_command
 
 from shoal_common.api.commands import Command
-from shoal_common.api.feature_gates import EXTENSION_FEATURES, feature_for_command
 from shoal_common.api.features import (
     ACCOUNTS,
     BACKUP_MAINTENANCE,

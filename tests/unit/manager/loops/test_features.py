@@ -4,6 +4,7 @@ manager, and never falls.
 
 import pytest
 from msgspec.structs import replace
+from shoal_common.api.feature_gates import feature_for_changes, feature_for_command
 
 from manager.ca.join import admit_join
 from manager.controlapi.cluster.nodes import update
@@ -39,7 +40,6 @@ from shoal_common.api.commands import (
 )
 from shoal_common.api.contracts import NodeJoinRequest
 from shoal_common.api.errors import FailedPrecondition, FeatureLevelTooLow, NotFound, ShoalError, Unavailable
-from shoal_common.api.feature_gates import feature_for_changes, feature_for_command
 from shoal_common.api.features import (
     ACCOUNTS,
     AFFINITY,

@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from shoal_common.api.feature_gates import feature_for_changes
 
 from manager.controlapi.control import admit
 from manager.deployments.progress import get_service_progress
@@ -24,7 +25,6 @@ from shoal_common.api.commands import (
     UpdateService,
 )
 from shoal_common.api.errors import InvalidArgument, ShoalError
-from shoal_common.api.feature_gates import feature_for_changes
 from shoal_common.api.features import DATA_VERSIONS, FEATURE_LEVEL
 from shoal_common.api.objects import Config, Secret, Task, TaskStatus
 from shoal_common.api.secret_references import ConfigReference, FileTarget, SecretReference

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from shoal_common.api.feature_gates import feature_for_changes, feature_for_command
 
 from manager.controlapi.control import admit
 from manager.queries.storage.volumes import get_stale_cutoff, has_copy_on
@@ -32,7 +33,6 @@ from shoal_common.api.commands import (
     SetVolumePrimary,
 )
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, ShoalError
-from shoal_common.api.feature_gates import feature_for_changes, feature_for_command
 from shoal_common.api.features import VOLUME_REPLICATION
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Stack, StaleCopy, Volume

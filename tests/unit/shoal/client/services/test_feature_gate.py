@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from shoal_common.api.feature_gates import EXTENSION_FEATURES
 
 from shoal.client.connection.client import Client
 from shoal.client.errors import ApiError, CliError
@@ -19,7 +20,6 @@ from shoal.client.services.feature_gate import (
     require_feature_level,
 )
 from shoal_common.api.cluster_settings import CLUSTER_SETTINGS, SettingKind
-from shoal_common.api.feature_gates import EXTENSION_FEATURES
 from shoal_common.api.features import PROBE_HOSTS
 from shoal_common.api.values import wire_name
 from testkit.assertions import GoldenTable

@@ -1,9 +1,9 @@
 """The plan of a Compose project considers the whole file, and what earlier versions deployed."""
 
 import pytest
+from shoal_common.api.feature_gates import feature_for_changes
 
 from shoal_common.api.changes import Put
-from shoal_common.api.feature_gates import feature_for_changes
 from shoal_common.api.features import COMPOSE_NAMES
 from tests.unit.node_agent.docker_api.resources.stacks.plan_rig import plan_rig, project_manifest, with_file
 
