@@ -116,7 +116,9 @@ class RaftProposer:
         Raises StaleSnapshot on a conflicting update, or NoLeader if the outcome is unknown.
         """
         entry = ChangeSet(at=self._clock.wall(), changes=tuple(changes))
-        *chunks, last = split_change_set(entry, self._store.snapshot.feature_level)
+        *chunks, last = split_change_set(
+            entry,
+        )
         if not chunks:
             return await self._commit(last)
         async with self._staging_lock:

@@ -13,7 +13,6 @@ from typing import Any, Protocol, TypeVar
 
 from manager.loops.commit import commit_with_retry, try_commit
 from manager.loops.leader_loop import Proposal
-from manager.queries.storage.volumes import downgrade_volume_changes
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
@@ -214,18 +213,17 @@ class VolumeJobRunner:
     async def propose(self, changes: Sequence[Change]) -> None:
         """Commit changes. Raises StaleSnapshot on a write conflict."""
         if changes:
-            await self._proposer.propose(downgrade_volume_changes(self._store.snapshot, changes))
+            await self._proposer.propose(changes)
 
     async def try_propose(self, changes: Sequence[Change]) -> bool:
         """Commit changes. Return False if they must be replanned later."""
-        return await try_commit(downgrade_volume_changes(self._store.snapshot, changes), self._proposer)
+        return await try_commit(changes, self._proposer)
 
     async def commit(self, build_changes: Callable[[Snapshot], Sequence[Change]]) -> None:
         """Commit a job's result, retrying if the volume is modified concurrently."""
 
         def build_proposal() -> Proposal:
-            snapshot = self._store.snapshot
-            return Proposal(downgrade_volume_changes(snapshot, build_changes(snapshot)))
+            return Proposal(build_changes(self._store.snapshot))
 
         await commit_with_retry(
             build_proposal, self._proposer, conflict_message="too many concurrent updates to the volume"

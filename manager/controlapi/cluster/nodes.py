@@ -42,7 +42,7 @@ def update(snapshot: Snapshot, command: UpdateNode) -> Admission:
         except ValueError as error:
             raise InvalidValue(str(error), WEB_ADDRESS_LABEL) from error
     _check_public_address(node, command.spec.labels)
-    check_wireguard_port(snapshot, node, command.spec.labels)
+    check_wireguard_port(node, command.spec.labels)
     preconditions: tuple[Expect, ...] = ()
     if command.spec.role is Role.MANAGER:
         _check_feature_level(snapshot, node)

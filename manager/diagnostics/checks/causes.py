@@ -79,7 +79,7 @@ def merge_findings(snapshot: Snapshot, findings: Sequence[Problem], now: int) ->
         if revision is not None:
             problem = _add_revision(_mark_as_deployment_problem(problem), revision)
         elif (release := _find_release(snapshot, problem)) is not None:
-            problem = add_origin(snapshot, _mark_as_deployment_problem(problem), release)
+            problem = add_origin(_mark_as_deployment_problem(problem), release)
         problems[index] = _add_discovery_deadlock(snapshot, problem)
     problems = [_replace_service_rollback(snapshot, problem, suggest_rollback) for problem in problems]
     return explain_rollbacks(snapshot, problems, _SYMPTOMS)

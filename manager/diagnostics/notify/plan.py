@@ -314,7 +314,7 @@ def find_completed_updates(snapshot: Snapshot, at: int) -> dict[str, Alert]:
             ids=(service.id,),
             since=status.completed_at,
             title=_sanitize(title),
-            origin="" if revision is None else _sanitize(describe_origin(snapshot, revision)),
+            origin="" if revision is None else _sanitize(describe_origin(revision)),
         )
     return alerts
 

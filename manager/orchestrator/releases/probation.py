@@ -240,7 +240,7 @@ def _observe_slots(snapshot: Snapshot, service: Service, probation: Probation, n
             probation.serving.setdefault(slot, now)
         last = tasks[-1]
         is_new = len(tasks) == 1 and last.state < TaskState.RUNNING and not last.restarts
-        if not is_new and (last.id not in ready or is_recovering(snapshot, last)):
+        if not is_new and (last.id not in ready or is_recovering(last)):
             probation.suspects[slot] = tasks
     probation.seen = snapshot
     return crashed
@@ -320,7 +320,7 @@ def _follows_crash(snapshot: Snapshot, tasks: Sequence[Task]) -> bool:
 def _is_crashing(snapshot: Snapshot, tasks: Sequence[Task]) -> bool:
     """Return True if the slot has not recovered from a crash."""
     last = tasks[-1]
-    is_restarting = is_recovering(snapshot, last) or (last.restarts > 0 and not last.is_ready)
+    is_restarting = is_recovering(last) or (last.restarts > 0 and not last.is_ready)
     return has_crashed(snapshot, last) or (
         last.is_desired and is_restarting and _follows_crash(snapshot, tasks)
     )

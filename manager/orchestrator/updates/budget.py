@@ -312,7 +312,7 @@ def grant_volume_stops(context: ReconcileContext) -> None:
         )
         if verdict is _Verdict.ALLOWED:
             context.disruptions.volume_users += request.tasks
-            context.changes += plan_stop_tasks(snapshot, request.volumes)
+            context.changes += plan_stop_tasks(request.volumes)
 
 
 def list_preconditions(context: ReconcileContext) -> list[Expect]:

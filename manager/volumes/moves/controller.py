@@ -176,7 +176,7 @@ class MoveController:
             case RequestStop():
                 await self._jobs.propose(plan_stop_request(volumes))
             case StopTasks():
-                await self._jobs.propose(plan_stop_tasks(snapshot, volumes))
+                await self._jobs.propose(plan_stop_tasks(volumes))
             case Switch():
                 source_time = self._final_pass_times.get(require_move(volumes[0]).id, 0)
                 await self._jobs.propose(

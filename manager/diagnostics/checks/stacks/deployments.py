@@ -77,9 +77,9 @@ def check_deployments(
             yield problem, list(deployment.services.values())
 
 
-def add_origin(snapshot: Snapshot, problem: Problem, revision: Revision) -> Problem:
+def add_origin(problem: Problem, revision: Revision) -> Problem:
     """Name the commit and the user of the revision that a problem is about."""
-    origin = describe_origin(snapshot, revision)
+    origin = describe_origin(revision)
     return replace(problem, details={**problem.details, "origin": origin}) if origin else problem
 
 
@@ -96,7 +96,7 @@ def _failure_problem(
         is_note=is_note,
         details={"stack": deployment.stack, "revision": deployment.number, "reason": deployment.code},
     )
-    return add_origin(snapshot, problem, snapshot.revisions[deployment.id])
+    return add_origin(problem, snapshot.revisions[deployment.id])
 
 
 def _get_failing_sites(snapshot: Snapshot, failed: Deployment) -> dict[str, Id]:

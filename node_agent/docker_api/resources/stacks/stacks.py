@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from manager.access.teams.git_syncs import assign_sync
 from manager.queries.stacks.stack_compression import decompress_services
 from node_agent.docker_api.http.audit_context import TEAM_USER
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
@@ -87,7 +86,7 @@ class StackFileHandlers:
             # The body must not decide whose rights the sync has.
             is_same = stored is not None and stored.repository == following.repository
             user = stored.administrator if stored is not None and is_same else TEAM_USER.get()
-            following = assign_sync(snapshot, following, user)
+            following = replace(following, administrator=user)
         command = DeployStack(
             request_id=self._swarm.generate_id(),
             spec=StackSpec(name=name, text=body.text, variables=body.variables, author=author),

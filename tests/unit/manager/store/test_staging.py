@@ -18,7 +18,9 @@ def config(name, size=900_000, fill=b"x"):
 
 
 def chunks(*changes, level=STAGED_CHANGES.level):
-    return split_change_set(ChangeSet(at=1, changes=changes), level)
+    return split_change_set(
+        ChangeSet(at=1, changes=changes),
+    )
 
 
 def small(name, at=1):

@@ -40,7 +40,7 @@ def test_main_task_follows_a_volume_that_only_its_sidecar_mounts(sidecars):
     world.wait(10)
     target = "n1" if world.home() != "n1" else "n2"
     world.ask(MoveVolume(request_id="m", name="data", target=target))
-    world.do(*plan_stop_tasks(world.now, [world.volume()]))
+    world.do(*plan_stop_tasks([world.volume()]))
     world.settle()
     world.do(*plan_switch(world.now, [world.volume()], at=1))
     world.scale(1, "s2")

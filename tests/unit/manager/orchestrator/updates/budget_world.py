@@ -149,7 +149,7 @@ class BudgetWorld(VolumeWorld):
             case RequestStop():
                 changes = plan_stop_request(volumes)
             case moves.StopTasks():
-                changes = plan_stop_tasks(self.now, volumes)
+                changes = plan_stop_tasks(volumes)
             case moves.Switch():
                 changes = moves.plan_switch(self.now, volumes, at=self.at.wall)
             case moves.Abort(reason=reason):

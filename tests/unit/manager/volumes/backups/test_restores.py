@@ -160,7 +160,7 @@ class Restoring(VolumeWorld):
                         [] if restore.backup.is_dump else [NEW]
                     )
             case StopTasks():
-                changes = [*plan_stop_tasks(self.now, self.restored)]
+                changes = [*plan_stop_tasks(self.restored)]
             case Switch():
                 changes = [*restores.plan_switch(self.now, self.restored, at=5)]
             case LoadDumps():

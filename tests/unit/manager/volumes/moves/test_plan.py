@@ -106,7 +106,7 @@ class Moving(World):
         self.do(*plan.plan_prepare(self.now, [(one, facts, facts) for one in self.volumes], at=1))
 
     def stop(self) -> None:
-        self.do(*plan_stop_tasks(self.now, self.volumes))
+        self.do(*plan_stop_tasks(self.volumes))
 
 
 @pytest.mark.parametrize(
