@@ -42,12 +42,13 @@ from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Change, Put, TaskChange
 from shoal_common.api.cluster_spec import ClusterSpec, DispatcherConfig
-from shoal_common.api.objects import Cluster, Service
+from shoal_common.api.objects import Service
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import ContainerSpec, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec
 from shoal_common.api.states import TaskState
 from testkit.fakes.memory_raft import MemoryNetwork
 from testkit.scale.scale_rig import StandaloneLeader
+from testkit.snapshots import new_cluster
 from testkit.virtual_nodes import generate_id, propose_in_batches, ready_node_changes
 
 NODES, SERVICES = 1_000, 100
@@ -129,7 +130,7 @@ async def record_stalls(phase: str, stalls_by_phase: dict[str, list[float]]) -> 
 def build_nodes() -> list[Change]:
     cluster_spec = ClusterSpec(dispatcher=DispatcherConfig(heartbeat_period=HOUR))
     return [
-        Put(object=Cluster(id=generate_id(), spec=cluster_spec)),
+        Put(object=new_cluster(id=generate_id(), spec=cluster_spec)),
         *ready_node_changes(generate_id() for _ in range(NODES)),
     ]
 

@@ -30,7 +30,7 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.assignment import Endpoints, ToNode
 from shoal_common.api.changes import Change, Put, TaskChange
 from shoal_common.api.ingress.web import Web, WebRoute
-from shoal_common.api.objects import Attachment, Cluster, Network, Node, NodeStatus, Service, Task
+from shoal_common.api.objects import Attachment, Network, Node, NodeStatus, Service, Task
 from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
 from shoal_common.api.services.extensions import Extensions, Readiness
 from shoal_common.api.specs import (
@@ -45,7 +45,7 @@ from shoal_common.api.specs import (
 from shoal_common.api.states import NodeState, TaskState
 from testkit import plane_tasks
 from testkit.plane_rig import Machines, Rig, data_key, machines, rig
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 from worker.data_plane.kernel_datapath import EXTERNAL_CHANGE_INTERVAL
 
 KINDS = ("affinity", "sticky", "roles", "ipv6", "prefer-local", "encrypted", "one-address", "hostname")
@@ -120,7 +120,7 @@ class SimulatedLeader:
             options={"encrypted": ""} if "encrypted" in shape.kinds else {},
         )
         self.snapshot = snapshot_with(
-            Cluster(
+            new_cluster(
                 id="cluster", default_addr_pool=("10.64.0.0/12",), subnet_size=16, data_keys=(data_key(1),)
             ),
             Network(id="ingress", spec=NetworkSpec(name="ingress", driver="overlay", ingress=True)),

@@ -28,10 +28,10 @@ from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Change, ChangeSet, Put, TaskChange, encode_entry
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Cluster
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.states import TaskState
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 from testkit.virtual_nodes import (
     generate_id,
     propose_in_batches,
@@ -77,7 +77,7 @@ class ByteCountingProposer:
 async def measure(count: int, *, tasks: int, nodes: int) -> list[Measurement]:
     store = Store()
     proposer = ByteCountingProposer(MemoryProposer(store, clock))
-    await proposer.propose([Put(object=Cluster(id=generate_id()))])
+    await proposer.propose([Put(object=new_cluster(id=generate_id()))])
     await propose_in_batches(proposer, ready_node_changes(generate_id() for _ in range(nodes)))
     await propose_in_batches(proposer, service_changes(count, tasks=tasks))
     tune_gc()

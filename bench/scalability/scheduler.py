@@ -24,11 +24,12 @@ from manager.store.store import Store
 from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Change, Put
-from shoal_common.api.objects import Cluster, Service, Task
+from shoal_common.api.objects import Service, Task
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import ContainerSpec, Reservations, Resources, ServiceSpec, TaskSpec
 from shoal_common.api.states import TaskState
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 from testkit.virtual_nodes import generate_id, propose_in_batches, ready_node_changes
 
 
@@ -42,7 +43,7 @@ class Scenario:
         self._reserve = reserve
 
     def generate_cluster(self) -> Iterator[Change]:
-        yield Put(object=Cluster(id=generate_id()))
+        yield Put(object=new_cluster(id=generate_id()))
         yield from ready_node_changes(generate_id() for _ in range(self.nodes))
         reserved = (
             Resources(reservations=Reservations(nano_cpus=self._reserve, memory_bytes=self._reserve))

@@ -3,17 +3,20 @@
 from collections.abc import Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from manager.ca.authority import CAKeyPair
 from shoal_common.api.access.root_ca import JoinTokens, RootCA
 from shoal_common.api.changes import Change, Put
-from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.cluster_spec import WEB_DEFAULTS_LABEL, ClusterSpec
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ids import Id
+from shoal_common.api.images.image_gc import IMAGE_GC_LABEL
 from shoal_common.api.network.wireguard import WireGuardStatus
 from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, RaftMember
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.specs import NetworkSpec, NodeSpec
+from shoal_common.api.stacks.deployments import PROTECT_REVISIONS_LABEL
 from shoal_common.api.states import Availability, Role
 from shoal_common.rpc.tokens import JoinToken, ca_digest
 
@@ -47,6 +50,12 @@ class BootstrapConfig(Struct, frozen=True, kw_only=True):
     """WireGuard mesh subnet, or empty if disabled. `addr` is node 1's address in this subnet."""
     tunnel: WireGuardStatus | None = None
     """WireGuard interface of the first node."""
+
+
+def with_initial_settings(spec: ClusterSpec) -> ClusterSpec:
+    """Add the settings that are on in a new cluster, but not in an upgraded, adopted or restored one."""
+    defaults = dict.fromkeys((IMAGE_GC_LABEL, PROTECT_REVISIONS_LABEL, WEB_DEFAULTS_LABEL), "true")
+    return replace(spec, labels={**defaults, **spec.labels})
 
 
 def build_bootstrap_changes(config: BootstrapConfig) -> Sequence[Change]:

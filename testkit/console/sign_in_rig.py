@@ -38,13 +38,13 @@ from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.commands import AttributedCommand, Outcome, UnattributedCommand
 from shoal_common.api.contracts import Caller
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ingress.web import CONSOLE_LABEL
-from shoal_common.api.objects import Cluster, Object
+from shoal_common.api.objects import Object
 from shoal_common.api.specs import Labels
 from shoal_common.api.states import Role
 from testkit.api_client import ClientResponse, send_request
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 
 CONSOLE_NAME = "console.example.org"
 PASSWORD = "purple lamp under seven trees"
@@ -125,7 +125,7 @@ async def sign_in_rig(
         ClusterSpec(labels={CONSOLE_LABEL: CONSOLE_NAME, **(settings or {})}),
         JoinTokens(manager="SWMTKN-1-a-b"),
     )
-    cluster = Cluster(id="c", feature_level=FEATURE_LEVEL, spec=spec, teams=teams, join_tokens=tokens)
+    cluster = new_cluster(spec=spec, teams=teams, join_tokens=tokens)
     await MemoryProposer(store, clock).propose([Put(object=stored) for stored in (cluster, *objects)])
 
     swarm = InMemorySwarm(store, clock)

@@ -61,10 +61,10 @@ from shoal_common.api.changes import ChangeSet, Put
 from shoal_common.api.errors import Conflict
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.images.images import ImageOffer
-from shoal_common.api.objects import Cluster
 from shoal_common.api.operations.membership import LocalState
 from shoal_common.api.states import Kind
 from testkit.certificates import Authority
+from testkit.snapshots import new_cluster
 from tests.remedies.commands import commands_in, parse
 from worker.engines.docker.address import EngineAddress
 from worker.engines.docker.client import EngineClient
@@ -184,7 +184,7 @@ def _serve():
 
 def _with_root_ca(snapshot, certificate):
     """Most scenarios omit the cluster's CA, which the API shows with every node."""
-    cluster = snapshot.cluster or Cluster(id="c")
+    cluster = snapshot.cluster or new_cluster()
     if cluster.root_ca.cert:
         return snapshot
     change = Put(object=replace(cluster, root_ca=RootCA(cert=certificate)), base=cluster.version)

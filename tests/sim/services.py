@@ -12,8 +12,7 @@ from manager.controlapi.control import admit
 from node_agent.docker_api.resources.extensions import parse_extension_labels
 from shoal_common.api.commands import CreateService
 from shoal_common.api.errors import ShoalError
-from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster, Config, Network, Secret
+from shoal_common.api.objects import Config, Network, Secret
 from shoal_common.api.secret_references import ConfigReference, FileTarget, SecretReference
 from shoal_common.api.services import service_options
 from shoal_common.api.services.service_options import ValueSyntax
@@ -54,7 +53,7 @@ from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
 from shoal_common.api.storage.volume_replicas import FAILOVER_AFTER_LABEL, SYNC_INTERVAL_LABEL
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from stack_specs.options.service_options import LABELS
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 from tests.sim.engine import FAILING_COMMAND, JOB_COMMAND, PRIMARY_COMMAND, PRIMARY_PORT
 
 DEFINITION_LABEL = "sim.definition"
@@ -79,7 +78,7 @@ SHARED_OBJECTS = (
     Secret(id="backup-keys", spec=SecretSpec(name="backup-keys", data=b"RESTIC_PASSWORD=password")),
     Config(id="settings", spec=ConfigSpec(name="settings", data=b"0")),
 )
-_REFERENCE_STATE = snapshot_with(Cluster(id="cluster", feature_level=FEATURE_LEVEL), *SHARED_OBJECTS)
+_REFERENCE_STATE = snapshot_with(new_cluster(id="cluster"), *SHARED_OBJECTS)
 
 TRAITS = {
     "mode": ("global", "job", "global-job"),

@@ -19,7 +19,7 @@ from manager.store.store import Store
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put, Remove, TaskChange
 from shoal_common.api.errors import StaleSnapshot
-from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, Service, Task
+from shoal_common.api.objects import Network, Node, NodeStatus, Service, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import (
@@ -37,6 +37,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 from tests.sim.virtual_time import SkippingClock
 
 ALIVE = range(TaskState.ASSIGNED, TaskState.RUNNING + 1)
@@ -98,7 +99,7 @@ class Cloud:
             yield
 
     async def build(self) -> None:
-        await self.proposer.propose([Put(object=Cluster(id="c"))])
+        await self.proposer.propose([Put(object=new_cluster())])
         for number in range(1, self._size + 1):
             node = Node(
                 id=f"n{number}",

@@ -26,9 +26,10 @@ from shoal_common.api.cluster_spec import CAConfig, ClusterSpec, DispatcherConfi
 from shoal_common.api.errors import ShoalError, Unavailable
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ids import id_from_bytes
-from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
+from shoal_common.api.objects import Node, NodeStatus, RaftMember
 from shoal_common.api.specs import SECOND, NodeSpec
 from shoal_common.api.states import Role
+from testkit.snapshots import new_cluster
 from tests.sim.hosts import Host
 from tests.sim.invariants.blips import BlipChecker
 from tests.sim.invariants.consensus import ConsensusChecker, ManagerObserver
@@ -130,7 +131,7 @@ class World:
                     member=RaftMember(addr=host.address) if host in managers else None,
                 )
             )
-        cluster = Cluster(
+        cluster = new_cluster(
             id=CLUSTER_ID,
             join_tokens=JoinTokens(worker=Role.WORKER.value, manager=Role.MANAGER.value),
             feature_level=min(host.feature_level for host in managers),

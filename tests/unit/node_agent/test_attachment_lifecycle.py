@@ -17,11 +17,11 @@ from shoal_common.api.changes import ChangeSet, Put
 from shoal_common.api.commands import AttachContainer, DetachContainer
 from shoal_common.api.contracts import AttachRequest, AttachResponse, DetachRequest
 from shoal_common.api.errors import Unavailable
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.network.endpoint import EndpointUpdate, Peer
-from shoal_common.api.objects import Cluster, Network
+from shoal_common.api.objects import Network
 from shoal_common.api.specs import NetworkSpec
 from testkit.fakes.memory_networks import MemoryNetworks
+from testkit.snapshots import new_cluster
 from tests.unit.worker.data_plane.fake_datapath import FakeDatapath
 from worker.data_plane.plan.object_names import engine_network_name_for
 from worker.data_plane.plane import DataPlane
@@ -44,7 +44,7 @@ class Node:
         )
         self.snapshot, self.ids = EMPTY_SNAPSHOT, map(str, count())
         self.is_cut_off = self.is_on_trial = False
-        self.commit((Put(object=Cluster(id="c", feature_level=FEATURE_LEVEL)), Put(object=NETWORK)))
+        self.commit((Put(object=new_cluster()), Put(object=NETWORK)))
         self.restart()
 
     def restart(self):

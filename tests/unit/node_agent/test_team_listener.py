@@ -18,10 +18,10 @@ from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.access.teams import Teams
 from shoal_common.api.network.wireguard import WireGuardStatus
-from shoal_common.api.objects import Cluster, Node
+from shoal_common.api.objects import Node
 from shoal_common.api.reports import NodeDescription
 from testkit.ports import free_port
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 
 
 async def test_certificate_is_issued_and_renewed_for_the_next_connection(monkeypatch):
@@ -44,7 +44,7 @@ async def test_certificate_is_issued_and_renewed_for_the_next_connection(monkeyp
         with pytest.raises(ssl.SSLError):
             await fetch_serial()
         teams = Teams(certificate=authority.certificate, key=authority.key)
-        snapshot = snapshot_with(Cluster(id="c", teams=teams))
+        snapshot = snapshot_with(new_cluster(teams=teams))
         assert [await fetch_serial(), await fetch_serial()] == [2, 2]
         await clock.advance(RENEW_AFTER)
         assert await fetch_serial() == 3

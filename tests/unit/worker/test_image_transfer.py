@@ -29,7 +29,7 @@ from shoal_common.api.images.images import (
     ImageProgress,
     ImageRequest,
 )
-from shoal_common.api.objects import Cluster, Node, NodeStatus, Service, Task
+from shoal_common.api.objects import Node, NodeStatus, Service, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
@@ -38,7 +38,7 @@ from testkit.assertions import GoldenTable
 from testkit.fakes.memory_engine import MemoryEngine
 from testkit.fakes.memory_images import MemoryImageStore
 from testkit.fakes.memory_proposer import MemoryProposer
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 from worker.engine_proxy import StreamRequestHandler
 from worker.images import ImageFetcher, ImageRequestHandler, TaskImageProvider
 from worker.interfaces import LocalImage, NoSuchImage
@@ -136,9 +136,7 @@ class Swarm:
             for at, name in enumerate(machines, 1)
         ]
         service = replace(SERVICE, extensions=Extensions(image_from=image_from))
-        known = [
-            Put(object=one) for one in (Cluster(id="c", feature_level=FEATURE_LEVEL), service, *nodes, *tasks)
-        ]
+        known = [Put(object=one) for one in (new_cluster(), service, *nodes, *tasks)]
         snapshot = apply_changes(EMPTY_SNAPSHOT, *known)
         self.store = Store(snapshot)
         self.drawn: Iterator[int] = iter(range(1000))

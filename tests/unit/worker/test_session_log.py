@@ -3,7 +3,7 @@
 from shoal_common.api.assignment import ManagerAddr
 from shoal_common.api.errors import NodeRemoved, NoLeader, Unauthorized, Unavailable
 from testkit.assertions import GoldenTable
-from worker.session import LEGACY_ELECTING, SessionLog
+from worker.session import SessionLog
 
 GOLDEN = GoldenTable("session_log")
 
@@ -55,10 +55,9 @@ def test_a_day_without_a_leader_is_one_line_with_the_reason_and_its_end_another(
 
 
 def test_an_election_is_logged_only_if_it_takes_long() -> None:
-    for error in (NoLeader("no votes", electing=True), NoLeader(f"2 managers {LEGACY_ELECTING}")):
-        log = SessionLog(now=0.0)
-        assert not log.record_failure(error, now=14.0)
-        assert log.record_failure(error, now=16.0)
+    log, error = SessionLog(now=0.0), NoLeader("no votes", electing=True)
+    assert not log.record_failure(error, now=14.0)
+    assert log.record_failure(error, now=16.0)
     assert SessionLog(now=0.0).record_failure(NoLeader("no quorum", electing=False), now=4.0)
 
 

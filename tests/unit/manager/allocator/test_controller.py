@@ -6,7 +6,7 @@ from manager.store.store import Store
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put, TaskChange
-from shoal_common.api.objects import Cluster, Network, Node, Service, Task
+from shoal_common.api.objects import Network, Node, Service, Task
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import (
     IPAM,
@@ -18,6 +18,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.states import TaskState
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 
 SMALL = IPAM(config=(IPAMConfig(subnet="10.9.0.0/29"),))
 
@@ -27,7 +28,7 @@ async def test_new_objects_are_allocated_and_a_waiting_task_gets_a_released_addr
     store = Store()
     proposer = MemoryProposer(store, clock)
     async with background(LeaderLoop(Allocator(), store, proposer, clock).run):
-        await proposer.propose([Put(object=Cluster(id="c")), Put(object=Node(id="n"))])
+        await proposer.propose([Put(object=new_cluster()), Put(object=Node(id="n"))])
         await clock.advance(0.1)
         assert store.snapshot.nodes["n"].number == 1
         await proposer.propose([Put(object=Network(id="net", spec=NetworkSpec(name="net", ipam=SMALL)))])

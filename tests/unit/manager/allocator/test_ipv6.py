@@ -7,15 +7,14 @@ from manager.allocator.plan import plan
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.changes import Change, ChangeSet, Put
-from shoal_common.api.features import FEATURE_LEVEL, IPV6
-from shoal_common.api.objects import Cluster, Network, Node
-from shoal_common.api.reports import NodeDescription
+from shoal_common.api.objects import Network
 from shoal_common.api.specs import IPAM, IPAMConfig, NetworkSpec
+from testkit.snapshots import new_cluster
 from tests.unit.manager.assertions import assert_wording
 
 
 def put(*changes: Change) -> Snapshot:
-    cluster = Put(object=Cluster(id="c", feature_level=FEATURE_LEVEL))
+    cluster = Put(object=new_cluster())
     snapshot, refusal = apply_change_set(EMPTY_SNAPSHOT, 1, ChangeSet(at=1, changes=(cluster, *changes)))
     assert refusal is None
     return snapshot
@@ -46,10 +45,8 @@ def test_the_range_is_private_and_differs_between_swarms() -> None:
     assert one.supernet(new_prefix=48) != other.supernet(new_prefix=48)
 
 
-def test_ipv6_is_blocked_by_an_outdated_node_or_an_overlapping_subnet() -> None:
-    old = Node(id="n", description=NodeDescription(hostname="w3", feature_level=IPV6.level - 1))
+def test_ipv6_is_blocked_by_an_overlapping_subnet() -> None:
     assert find_ipv6_blocker(put(), wanted()) == ""
-    assert_wording("allocation", "ipv6, node too old", find_ipv6_blocker(put(Put(object=old)), wanted()))
     there = Network(id="a", spec=wanted("a"), subnet="10.0.1.0/24", ipv6_subnet="fd00:7::/64")
     assert_wording(
         "allocation",

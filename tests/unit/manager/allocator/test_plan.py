@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from manager.allocator.plan import AllocationResult, plan
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.changes import Change, Put, Remove, TaskChange
-from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, Service, Task
+from shoal_common.api.objects import Network, Node, NodeStatus, Service, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import (
@@ -25,7 +25,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.states import Kind, NodeState, TaskState
 from testkit.scale.work_counter import count_calls
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 from tests.unit.manager.assertions import assert_wording
 
 
@@ -48,7 +48,7 @@ def equipped(snapshot: Snapshot, **fields: object) -> Snapshot:
 
 
 def cluster(**fields: object) -> Put:
-    return Put(object=Cluster(id="c", **fields))
+    return Put(object=new_cluster(**fields))
 
 
 def network(

@@ -15,7 +15,6 @@ from shoal_common.api.access.root_ca import RootCA
 from shoal_common.api.cluster_spec import CAConfig, ClusterSpec, ExternalCA
 from shoal_common.api.errors import InvalidArgument, Unavailable
 from shoal_common.api.ids import id_from_bytes
-from shoal_common.api.objects import Cluster
 from shoal_common.api.states import Role
 from shoal_common.http.protocol import encode_chunk
 from shoal_common.http.urls import parse_url, strip_url_credentials
@@ -23,6 +22,7 @@ from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.servers.external_ca import Authority, make_ca
 from testkit.servers.https_rig import HOST, manager_identity, serve_responses
+from testkit.snapshots import new_cluster
 
 GOLDEN = GoldenTable("external_ca_errors")
 CLUSTER, NODE = id_from_bytes(b"cluster-id-bytes"), id_from_bytes(b"a-node's-id-byte")
@@ -97,7 +97,7 @@ class Asker:
 
     async def sign(self, *urls: str, within: float = 60.0) -> str:
         externals = tuple(ExternalCA(url=url) for url in urls)
-        cluster = Cluster(
+        cluster = new_cluster(
             id=CLUSTER,
             root_ca=RootCA(cert=self._root),
             spec=ClusterSpec(ca_config=CAConfig(external_cas=externals)),

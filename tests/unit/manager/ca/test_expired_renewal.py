@@ -24,7 +24,7 @@ from shoal_common.api.errors import (
     Unauthorized,
 )
 from shoal_common.api.ids import id_from_bytes
-from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
+from shoal_common.api.objects import Node, NodeStatus, RaftMember
 from shoal_common.api.operations.recoveries import Recovery
 from shoal_common.api.specs import SECOND, NodeSpec
 from shoal_common.api.states import NodeState, Role
@@ -37,7 +37,7 @@ from shoal_common.rpc.identity import (
     parse_certificate,
 )
 from testkit.assertions import mentions, raises_code
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 
 CLUSTER, WORKER, MANAGER, HERE, REMOVED = (id_from_bytes(bytes([number]) * 16) for number in range(1, 6))
 THEN = 1_700_000_000.0
@@ -60,7 +60,7 @@ def root() -> CAKeyPair:
 def state(root: CAKeyPair) -> Snapshot:
     down = NodeStatus(state=NodeState.DOWN)
     objects = (
-        Cluster(id=CLUSTER, root_ca=RootCA(cert=root.certificate, key=root.key.encode())),
+        new_cluster(id=CLUSTER, root_ca=RootCA(cert=root.certificate, key=root.key.encode())),
         Node(id=WORKER, status=down, certified_role=Role.WORKER),
         Node(
             id=MANAGER,
@@ -149,7 +149,7 @@ async def test_a_recovered_swarm_takes_back_a_node_that_it_lacks_for_a_join_toke
     As the node that it was, it keeps its containers.
     """
     tokens = JoinTokens(worker="SWMTKN-1-a-b")
-    cluster = Cluster(
+    cluster = new_cluster(
         id=CLUSTER, root_ca=RootCA(cert=root.certificate, key=root.key.encode()), join_tokens=tokens
     )
     shown = sign_renewal_request(

@@ -14,6 +14,7 @@ from shoal_common.api.objects import Cluster
 from shoal_common.api.states import Role
 from shoal_common.rpc.identity import create_csr, generate_private_key
 from testkit.assertions import raises_code
+from testkit.snapshots import new_cluster
 
 CLUSTER, NODE, OTHER = (id_from_bytes(bytes([number]) * 16) for number in range(1, 4))
 NOW = 1_700_000_000.0
@@ -30,7 +31,7 @@ def ours() -> CAKeyPair:
 
 def cluster(ours: CAKeyPair, *externals: ExternalCA, rotation: RootRotation | None = None) -> Cluster:
     spec = ClusterSpec(ca_config=CAConfig(external_cas=externals))
-    return Cluster(id=CLUSTER, root_ca=RootCA(cert=ours.certificate), spec=spec, root_rotation=rotation)
+    return new_cluster(id=CLUSTER, root_ca=RootCA(cert=ours.certificate), spec=spec, root_rotation=rotation)
 
 
 def signed(

@@ -29,7 +29,7 @@ from shoal_common.api.states import Role
 from shoal_common.rpc.identity import Identity, create_csr, find_issuer, generate_private_key, parse_issuer
 from shoal_common.rpc.tokens import JoinToken, ca_digest, find_token_root, parse_join_token
 from testkit.assertions import raises_code
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 
 CLUSTER, HERE, AWAY = (id_from_bytes(bytes([number]) * 16) for number in range(1, 4))
 NOW = 1_700_000_000.0
@@ -51,7 +51,7 @@ def founded(old: CAKeyPair) -> Snapshot:
         worker=str(JoinToken(ca_digest(old.certificate), "w" * 25)),
         manager=str(JoinToken(ca_digest(old.certificate), "m" * 25)),
     )
-    cluster = Cluster(
+    cluster = new_cluster(
         id=CLUSTER, root_ca=RootCA(cert=old.certificate, key=old.key.encode()), join_tokens=tokens
     )
     nodes = [Node(id=node_id) for node_id in (HERE, AWAY)]

@@ -17,6 +17,7 @@ from shoal_common.api.assignment import ManagerAddr
 from shoal_common.api.changes import Put
 from shoal_common.api.contracts import Ack, Caller, NodeJoinRequest, WireGuardReport
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, Unauthorized
+from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ids import id_from_bytes
 from shoal_common.api.network.wireguard import WireGuardStatus
 from shoal_common.api.specs import SECOND
@@ -72,7 +73,7 @@ class Swarm:
             node_id=node_id(number),
             secret="w" * 25,
             csr=create_csr(generate_private_key()),
-            feature_level=10,
+            feature_level=FEATURE_LEVEL,
             wireguard=tunnel,
         )
 

@@ -32,7 +32,7 @@ from shoal_common.api.cluster_spec import ClusterSpec, OrchestrationConfig
 from shoal_common.api.commands import AsUser, AttributedCommand, CreateService, DeployStack, UpdateService
 from shoal_common.api.errors import StaleSnapshot
 from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster, Node, NodeStatus
+from shoal_common.api.objects import Node, NodeStatus
 from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
 from shoal_common.api.services.exit_reasons import UNHEALTHY
 from shoal_common.api.services.extensions import Dependency, Extensions
@@ -52,6 +52,7 @@ from shoal_common.api.stacks.deployments import DeploymentOptions
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
 from shoal_common.api.states import Kind, NodeState, TaskState
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 from tests.sim import virtual_time
 from tests.sim.virtual_time import LoopClock
 
@@ -208,7 +209,7 @@ class Rig:
             )
             for name in ("n1", "n2")
         ]
-        cluster = Cluster(id="c", feature_level=FEATURE_LEVEL)
+        cluster = new_cluster()
         await self.proposer.propose([Put(object=item) for item in (cluster, *nodes)])
         async with background(self._run_nodes, self._lead):
             yield self

@@ -4,7 +4,6 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
-from msgspec.structs import replace
 
 from manager.controlapi.stacks.rollback_files import preview_files
 from manager.volumes.deliveries import DeliveryController
@@ -77,16 +76,6 @@ async def test_failed_delivery_is_rolled_back(rig, case):
         assert (node.version, rig.serving("web")) == (V1, ["v1"])
         assert rig.states == ["successful", "failed", "successful"]
         assert mentions(rig.snapshot.deployments["shop/2"].message, VOLUME, "n1", str(case))
-
-
-@with_rig
-async def test_older_node_fails_the_delivery_instead_of_holding_its_tasks(rig):
-    async with deployed(rig):
-        node = rig.snapshot.nodes["n1"]
-        await rig.put(node, description=replace(node.description, feature_level=14))
-        await rig.deploy(mounting("web", "v2"), trees=(EDIT,), rollback_on_failure=True)
-        await asyncio.sleep(100)
-        assert (rig.states[1], rig.serving("web")) == ("failed", ["v1"])
 
 
 @with_rig

@@ -8,12 +8,12 @@ from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.images.image_gc import NodeImage, RetentionRequest
 from shoal_common.api.images.images import FROM_NODES
-from shoal_common.api.objects import Cluster, Service
+from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.hooks import Hook
 from shoal_common.api.specs import ContainerSpec, ServiceSpec, TaskSpec
 from testkit.samples.swarm_flags import labels_after
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 
 
 def spec(image):
@@ -21,7 +21,7 @@ def spec(image):
 
 
 async def check(service, *, from_registry=True, setting="--image-gc"):
-    cluster = Cluster(id="c", spec=ClusterSpec(labels=labels_after(f"swarm update {setting}")))
+    cluster = new_cluster(spec=ClusterSpec(labels=labels_after(f"swarm update {setting}")))
 
     async def read():
         return apply_changes(EMPTY_SNAPSHOT, Put(object=cluster), Put(object=service))

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from manager.diagnostics.notify.plan import _build_alert, find_completed_updates
 from shoal_common.api.commands import RollbackStack
-from shoal_common.api.features import REVISION_ORIGINS
 from shoal_common.api.stacks.deployments import DeploymentOptions
 from shoal_common.api.stacks.origins import MAX_SUBJECT_LENGTH, Origin
 from testkit.assertions import mentions
@@ -29,10 +28,6 @@ def test_manager_limits_an_origin_and_keeps_the_authenticated_author():
     assert len(revision.origin.subject) == MAX_SUBJECT_LENGTH
     assert revision.origin.subject.isprintable()
     assert (revision.origin.user, revision.author) == ("ann", "root on m1")
-
-
-def test_origin_is_dropped_while_an_older_manager_remains():
-    assert deploy(StackRig(REVISION_ORIGINS.level - 1), "app:1", LOGIN).origin == Origin()
 
 
 def test_new_origin_alone_creates_no_revision():

@@ -229,13 +229,3 @@ async def test_tasks_stopped_from_outside_leave_the_revision_successful(rig, cas
         await rig.report("app", state, err="", end_cause=cause)
     await sleep(100)
     assert (rig.states[-1], rig.deployment.probation) == ("successful", ())
-
-
-@with_rig
-async def test_cluster_with_older_managers_stores_no_probation(rig):
-    await rig.put(rig.snapshot.cluster, feature_level=13)
-    await release(rig, service("app", "v2"))
-    await rig.report("app")
-    await sleep(15)
-    assert not rig.deployment.probation
-    assert not any(task.has_recovered for task in rig.snapshot.tasks.values())

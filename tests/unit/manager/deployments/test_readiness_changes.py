@@ -9,7 +9,6 @@ from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.service_endpoints import task_to_backend
 from shoal_common.api.changes import TaskChange
 from shoal_common.api.commands import CreateNetwork
-from shoal_common.api.features import KEPT_CHECKS
 from shoal_common.api.ingress.web import Web, WebRoute
 from shoal_common.api.reports import Standby, TrialResult
 from shoal_common.api.services.extensions import Readiness
@@ -124,17 +123,11 @@ async def test_check_that_only_some_replicas_pass_takes_effect_but_is_no_success
     assert (rig.states[-1], list_checks(rig)) == ("running", [(NEW, None)] * 2)
 
 
-@pytest.mark.parametrize("case", ["removed", "older workers", "older managers"])
 @with_rig
-async def test_change_without_a_trial_applies_at_once(rig, case):
-    level, check = KEPT_CHECKS.level - 1, None if case == "removed" else NEW
-    if case == "older managers":
-        await rig.put(rig.snapshot.cluster, feature_level=level)
-    for node in rig.snapshot.nodes.values() if case == "older workers" else ():
-        await rig.put(node, description=replace(node.description, feature_level=level))
+async def test_removal_of_a_check_applies_at_once(rig):
     await deploy(rig, "v1", OLD)
-    await deploy(rig, "v1", check)
-    assert (rig.states[-1], list_checks(rig)) == ("successful", [(check, None)])
+    await deploy(rig, "v1", None)
+    assert (rig.states[-1], list_checks(rig)) == ("successful", [(None, None)])
 
 
 @pytest.mark.parametrize("case", [0, 100])

@@ -157,18 +157,6 @@ async def test_other_services_have_no_reserve(rig, case):
     assert list_running(rig) == ["v2"]
 
 
-@pytest.mark.parametrize("case", ["cluster", "node"])
-@with_rig
-async def test_older_feature_level_has_no_reserve(rig, case):
-    node = rig.snapshot.nodes["n2"]
-    if case == "node":
-        await rig.put(node, description=replace(node.description, feature_level=16))
-    else:
-        await rig.put(rig.snapshot.cluster, feature_level=16)
-    await release(rig)
-    assert list_running(rig) == ["v2"]
-
-
 @pytest.mark.parametrize("case", ["restart", "secret", "option", "zero", "drain"])
 @with_rig
 async def test_reserve_ends_early(rig, case):
@@ -355,7 +343,7 @@ async def test_held_service_keeps_its_reserve_when_it_is_scaled_down(rig):
 
 @pytest.mark.parametrize("case", [("v2", "v2"), ("crash-20", "v1"), ("close-20", "v1")], ids=str)
 @with_rig
-async def test_trial_task_of_an_older_leader_stands_behind_the_release(rig, case):
+async def test_stored_trial_task_stands_behind_the_release(rig, case):
     image, expected = case
     await release(rig, web("v1"), web(image))
     await sleep(11)
@@ -366,12 +354,9 @@ async def test_trial_task_of_an_older_leader_stands_behind_the_release(rig, case
         [
             TaskChange(id=old.id, desired_state=TaskState.REMOVE),
             Put(object=trial),
-            Put(object=replace(rig.snapshot.cluster, feature_level=16), base=rig.snapshot.cluster.version),
             Put(object=replace(live, rollback_decision=decision), base=live.version),
         ]
     )
-    await sleep(5)
-    await rig.put(rig.snapshot.cluster, feature_level=17)
     for second in range(100):
         await sleep(1)
         assert rig.serving("web")

@@ -4,9 +4,7 @@ from asyncio import sleep
 from itertools import groupby
 
 import pytest
-from msgspec.structs import replace
 
-from manager.controlapi.specs.service_warnings import warn_http_ingress
 from manager.diagnostics.checks.ingress.requests import check_requests
 from manager.load.load_history import UsagePoint
 from manager.web.traffic import TrafficHistory
@@ -378,17 +376,6 @@ async def test_resumed_update_is_evaluated_again(rig, case):
     status = rig.get("app").update_status
     assert status.state == expected
     assert "not evaluated" not in status.message
-
-
-@with_rig
-async def test_rate_limit_warns_about_nodes_that_ignore_it(rig):
-    spec, options = app()
-    await start(rig, (spec, replace(options, web=replace(options.web, rate_limit="20/s"))))
-    assert not list(warn_http_ingress(rig.snapshot, rig.get("app")))
-    node = rig.snapshot.nodes["n2"]
-    await rig.put(node, description=replace(node.description, feature_level=13))
-    (warning,) = warn_http_ingress(rig.snapshot, rig.get("app"))
-    assert "n2" in warning
 
 
 @with_rig

@@ -9,7 +9,6 @@ import pytest
 
 from manager.controlapi.stacks.rollback import find_rollback_target
 from manager.orchestrator.releases.requests import list_sites
-from manager.web.traffic import TrafficHistory
 from node_agent.docker_api.resources.views.revision_outcomes import (
     assess_site,
     get_outcome,
@@ -18,7 +17,6 @@ from node_agent.docker_api.resources.views.revision_outcomes import (
 from node_agent.host.traffic_meter import TrafficMeter
 from shoal_common.aio.supervise import background
 from shoal_common.api.commands import RollbackStack
-from shoal_common.api.features import RESERVE_FAILURES as VERDICTS
 from shoal_common.api.objects import Volume
 from shoal_common.api.services.extensions import Dependency
 from shoal_common.api.specs import (
@@ -145,15 +143,11 @@ async def test_dead_release_stays_without_the_flag_but_is_no_way_back(rig):
     assert rig.get("app").previous_spec.task_template.container.image == "v1"
 
 
-@pytest.mark.parametrize(
-    "case", [*product(["deployment", "update", "older managers"], ["recovery", "fix"])], ids=str
-)
+@pytest.mark.parametrize("case", [*product(["deployment", "update"], ["recovery", "fix"])], ids=str)
 @with_rig
 async def test_dead_release_keeps_its_reserve_until_it_recovers_or_is_replaced(rig, case):
     entry_point, end = case
     apply = (lambda version: rig.update(*version)) if entry_point == "update" else rig.deploy
-    if entry_point == "older managers":
-        await rig.put(rig.snapshot.cluster, feature_level=VERDICTS.level - 1)
     async with visited(rig) as site:
         for image in ("500", "501"):
             await apply(web(image))
@@ -161,9 +155,6 @@ async def test_dead_release_keeps_its_reserve_until_it_recovers_or_is_replaced(r
             await rig.change_leader()
             await sleep(400)
             assert list_running(rig) == [image, "v1"]
-            if entry_point == "older managers":
-                await rig.put(rig.snapshot.cluster, feature_level=VERDICTS.level)
-                await sleep(5)
         if end == "fix":
             await apply(web("v4"))
         else:
@@ -447,18 +438,6 @@ async def test_failure_of_the_requests_ends_after_a_restart_of_the_ingress_node(
             await rig.deploy(web("v3"))
         await sleep(100)
     assert (rig.deployment.state, list_running(rig)) == ("successful", [rig.image("app")])
-
-
-@with_rig
-async def test_dead_release_stays_failed_when_its_managers_are_upgraded(rig):
-    await rig.put(rig.snapshot.cluster, feature_level=VERDICTS.level - 1)
-    async with visited(rig):
-        await rig.deploy(web("500"))
-        await sleep(100)
-    rig.traffic = TrafficHistory()
-    await rig.change_leader()
-    await sleep(100)
-    assert (rig.deployment.state, list_running(rig)) == ("failed", ["500", "v1"])
 
 
 @with_rig

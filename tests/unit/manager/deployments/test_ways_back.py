@@ -10,7 +10,6 @@ from manager.controlapi.stacks.rollback import find_rollback_target
 from manager.queries.services.rollback_decisions import get_hold
 from manager.queries.services.verdicts import is_proven
 from shoal_common.api.changes import TaskChange
-from shoal_common.api.features import RESERVE_FAILURES as VERDICTS
 from shoal_common.api.objects import NodeStatus
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.exit_reasons import ENDED_BY_NODE
@@ -174,25 +173,6 @@ async def test_verdict_is_written_once_and_is_no_visible_update(rig):
     await rig.change_leader()
     await sleep(400)
     assert rig.get("app") == after
-
-
-@with_rig
-async def test_verdict_waits_for_the_feature_level(rig):
-    await rig.put(rig.snapshot.cluster, feature_level=VERDICTS.level - 1)
-    await rig.deploy(service("app"), service("db"))
-    await sleep(70)
-    await rig.deploy(service("app", "crash-20"))
-    await sleep(70)
-    assert (rig.states, rig.get("app").verdict, rig.get("db").verdict) == (
-        ["successful", "failed"],
-        None,
-        None,
-    )
-    await rig.put(rig.snapshot.cluster, feature_level=VERDICTS.level)
-    await sleep(35)
-    assert is_proven(rig.get("db"))
-    await rig.deploy(service("app", "v3"))
-    assert get_way_back(rig) == "v1"
 
 
 @pytest.mark.parametrize("case", ["crash-20", "v2"])

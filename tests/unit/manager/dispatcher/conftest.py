@@ -3,9 +3,9 @@
 import pytest
 
 from shoal_common.api.changes import Put
-from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster, Network, Node, Service
+from shoal_common.api.objects import Network, Node, Service
 from shoal_common.api.specs import NetworkSpec, ServiceSpec
+from testkit.snapshots import new_cluster
 from tests.unit.manager.dispatcher.sessions import Swarm
 
 
@@ -13,7 +13,7 @@ from tests.unit.manager.dispatcher.sessions import Swarm
 async def swarm() -> Swarm:
     swarm = Swarm()
     await swarm.put(
-        Put(object=Cluster(id="c1", feature_level=FEATURE_LEVEL)),
+        Put(object=new_cluster(id="c1")),
         Put(object=Node(id="n1")),
         Put(object=Node(id="n2")),
         Put(

@@ -21,6 +21,7 @@ from shoal_common.api.assignment import (
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.contracts import Caller
 from shoal_common.api.errors import ShoalError
+from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Attachment, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.states import NodeState, Role, TaskState
@@ -119,7 +120,7 @@ class Swarm:
         return NodeState.DISCONNECTED if node.is_silent else node.status.state
 
 
-HELLO = Hello(description=NodeDescription(hostname="host"), addr="10.0.0.9")
+HELLO = Hello(description=NodeDescription(hostname="host", feature_level=FEATURE_LEVEL), addr="10.0.0.9")
 
 
 def task(task_id: str, node_id: str = "n1", *, address: str = "") -> Put:

@@ -17,12 +17,11 @@ from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.assignment import AssignedTask, Assignments, Endpoints, Hello, ToNode
 from shoal_common.api.changes import Change, ChangeSet, Put, Remove, TaskChange
 from shoal_common.api.cluster_spec import WEB_NODES_LABEL, ClusterSpec
-from shoal_common.api.features import ENDPOINT_DELTAS, FEATURE_LEVEL
+from shoal_common.api.features import FEATURE_LEVEL, MIN_FEATURE_LEVEL
 from shoal_common.api.ingress.web import Web, WebProxyConfig, WebRoute, WebSite
 from shoal_common.api.network.endpoint import NetworkAttachment, ServiceEndpoint
 from shoal_common.api.objects import (
     Attachment,
-    Cluster,
     Endpoint,
     Network,
     Node,
@@ -47,6 +46,7 @@ from shoal_common.api.specs import (
     TaskSpec,
 )
 from shoal_common.api.states import Kind, NodeState, Role, TaskState
+from testkit.snapshots import new_cluster
 from tests.soak import seeds
 from worker.assignments import AssignmentSet
 from worker.assignments import apply_assignments as assigned_after
@@ -180,7 +180,7 @@ def applied(snapshot: Snapshot, *changes: Change) -> Snapshot:
 
 BEGIN = applied(
     EMPTY_SNAPSHOT,
-    Put(object=Cluster(id="c")),
+    Put(object=new_cluster()),
     Put(object=Secret(id="u", spec=SecretSpec(name="users", data=b"a:b"))),
     *(
         Put(object=Node(id=one, number=number, data_path_addr=one))
@@ -319,7 +319,7 @@ def plain(services: Mapping[str, ServiceEndpoint]) -> dict[str, ServiceEndpoint]
 def test_nodes_converge_to_the_full_state_despite_disconnects(seed: int) -> None:
     rng, snapshot = Random(seed), BEGIN
     sessions = SessionRegistry(snapshot)
-    hosts = [Host("n1", sessions, FEATURE_LEVEL), Host("n2", sessions, ENDPOINT_DELTAS.level - 1)]
+    hosts = [Host("n1", sessions, FEATURE_LEVEL), Host("n2", sessions, MIN_FEATURE_LEVEL)]
     for _ in range(150):
         host = rng.choice(hosts)
         happens = rng.randrange(20)

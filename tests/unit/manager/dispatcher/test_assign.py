@@ -19,7 +19,7 @@ from shoal_common.api.assignment import AssignedTask, Assignments
 from shoal_common.api.changes import Change, Put, Remove, TaskChange
 from shoal_common.api.cluster_spec import SHARE_IMAGES_LABEL, ClusterSpec
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Attachment, Cluster, Config, Network, Secret, Service, Task
+from shoal_common.api.objects import Attachment, Config, Network, Secret, Service, Task
 from shoal_common.api.operations.recoveries import Recovery
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.secret_references import ConfigReference, SecretReference
@@ -37,7 +37,7 @@ from shoal_common.api.specs import (
     TaskSpec,
 )
 from shoal_common.api.states import Kind, TaskState
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 
 
 def reference(config: str, data_version: int = 1) -> ConfigReference:
@@ -138,8 +138,7 @@ def test_assignments_include_the_latest_recovery() -> None:
     """So it keeps the containers of tasks that may be newer than the data that the swarm went on from."""
     recoveries = tuple(Recovery(at=at, index=1, node_id="n1") for at in (5, 9))
     assert (
-        first(apply_changes(EMPTY_SNAPSHOT, Put(object=Cluster(id="c", recoveries=recoveries))))[1].recovery
-        == 9
+        first(apply_changes(EMPTY_SNAPSHOT, Put(object=new_cluster(recoveries=recoveries))))[1].recovery == 9
     )
     assert first(EMPTY_SNAPSHOT)[1].recovery == 0
 
@@ -352,7 +351,7 @@ def test_tasks_of_a_removed_service_keep_its_settings() -> None:
 def test_image_source_follows_the_service_option_or_cluster_default(
     wished: str, shares: str, told: str
 ) -> None:
-    cluster = Cluster(id="c", spec=ClusterSpec(labels={SHARE_IMAGES_LABEL: shares} if shares else {}))
+    cluster = new_cluster(spec=ClusterSpec(labels={SHARE_IMAGES_LABEL: shares} if shares else {}))
     service = Service(id="s1", spec=spec(), extensions=Extensions(image_from=wished))
     snapshot = apply_changes(BASE, Put(object=service), task("t1", version=2))
     snapshot = apply_changes(snapshot, Put(object=cluster))

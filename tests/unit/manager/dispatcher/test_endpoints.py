@@ -14,7 +14,6 @@ from shoal_common.api.ingress.web import Web, WebRoute, WebSite
 from shoal_common.api.network.endpoint import DataKey, EndpointUpdate, ServiceNetwork
 from shoal_common.api.objects import (
     Attachment,
-    Cluster,
     Endpoint,
     Network,
     Node,
@@ -34,7 +33,7 @@ from shoal_common.api.specs import (
     TaskSpec,
 )
 from shoal_common.api.states import Kind, NodeState, TaskState
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 
 PORT = PortConfig(protocol="tcp", target_port=80, published_port=8080, publish_mode="ingress")
 HOST_PORT = PortConfig(protocol="tcp", target_port=80, published_port=8081, publish_mode="host")
@@ -90,7 +89,7 @@ def task(
 
 BASE = apply_changes(
     EMPTY_SNAPSHOT,
-    Put(object=Cluster(id="c", data_path_port=4790, mark_base=12)),
+    Put(object=new_cluster(data_path_port=4790, mark_base=12)),
     node("n1", 1), node("n2", 2), node("n3", 0),
     Put(object=Network(id="net1", spec=NetworkSpec(name="front"), subnet="10.0.1.0/24", gateway="10.0.1.1", vni=4097)),
     Put(object=Network(id="net2", spec=NetworkSpec(name="back"), subnet="10.0.2.0/24", gateway="10.0.2.1", vni=4098)),

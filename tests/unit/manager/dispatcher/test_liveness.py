@@ -19,12 +19,13 @@ from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec, DispatcherConfig, EncryptionConfig
 from shoal_common.api.errors import Unavailable
 from shoal_common.api.node_timeouts import NODE_DOWN_AFTER_LABEL, parse_down_after
-from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
+from shoal_common.api.objects import Node, NodeStatus, RaftMember
 from shoal_common.api.operations.maintenance import Maintenance, Upgrade
 from shoal_common.api.operations.upgrades import Package
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import NodeState, TaskState
+from testkit.snapshots import new_cluster
 from tests.unit.manager.dispatcher.sessions import HELLO, Line, Swarm, task
 from tests.unit.manager.rejecting_proposer import NarrowProposer
 
@@ -207,7 +208,7 @@ async def test_restart_grace_period_has_a_minimum_and_is_longer_for_locked_manag
     )
     for is_locked, wait_for_manager in ((False, MIN_RESTART_GRACE), (True, MAX_RESTART_GRACE)):
         spec = ClusterSpec(encryption_config=EncryptionConfig(auto_lock_managers=is_locked))
-        snapshot = replace(swarm.store.snapshot, cluster=Cluster(id="c", spec=spec))
+        snapshot = replace(swarm.store.snapshot, cluster=new_cluster(spec=spec))
         assert restart_grace_period(snapshot, "n1", announced_downtime_ms=30_000) == wait_for_manager
         assert restart_grace_period(snapshot, "n2", announced_downtime_ms=30_000) == MIN_RESTART_GRACE
         assert (
@@ -283,7 +284,6 @@ async def test_isolated_leader_waits_longer_before_marking_nodes_silent(
         ({"spec": ClusterSpec(labels={NODE_DOWN_AFTER_LABEL: "1m5s"})}, 65),
         ({"spec": ClusterSpec(labels={NODE_DOWN_AFTER_LABEL: "1s"})}, 3),
         ({"spec": ClusterSpec(dispatcher=DispatcherConfig(heartbeat_period=10 * SECOND))}, 30),
-        ({"feature_level": 15}, 3),
     ],
 )
 async def test_node_is_down_after_the_longer_of_the_two_timeouts(swarm, fields, seconds):

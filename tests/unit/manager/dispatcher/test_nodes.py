@@ -20,13 +20,12 @@ from manager.dispatcher.statuses import (
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.assignment import Hello
 from shoal_common.api.changes import Change, Put, TaskChange
-from shoal_common.api.features import ANNOUNCED_DOWNTIME
-from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember, Service, Task
+from shoal_common.api.objects import Node, NodeStatus, RaftMember, Service, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.specs import NodeSpec, ServiceSpec
 from shoal_common.api.states import Availability, NodeState, Role, TaskState
 from testkit.assertions import mentions
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 
 
 def put(snapshot: Snapshot, *changes: Change) -> Snapshot:
@@ -164,7 +163,7 @@ def test_isolation_grace_does_not_apply_with_only_one_other_node() -> None:
 def test_announced_absence_is_stored_until_the_node_reconnects_or_is_down() -> None:
     snapshot = put(
         EMPTY_SNAPSHOT,
-        Put(object=Cluster(id="c", feature_level=ANNOUNCED_DOWNTIME.level)),
+        Put(object=new_cluster()),
         Put(object=Node(id="n1")),
     )
     assert announced_absences(snapshot) == {}
@@ -194,15 +193,6 @@ def test_node_transitions_are_logged_and_summarized_if_there_are_many() -> None:
     crowd = describe_node_transitions(snapshot, plan_node_updates(snapshot, {}, sorted(snapshot.nodes)))
     assert len(crowd) == 11
     assert mentions(crowd[-1], 20)
-
-
-def test_absence_is_not_stored_until_all_managers_support_it() -> None:
-    snapshot = put(
-        EMPTY_SNAPSHOT,
-        Put(object=Cluster(id="c", feature_level=ANNOUNCED_DOWNTIME.level - 1)),
-        Put(object=Node(id="n1")),
-    )
-    assert plan_absence(snapshot, "n1", seconds=30.0) == []
 
 
 def test_hello_marks_the_node_ready_and_stores_its_description() -> None:

@@ -3,20 +3,14 @@
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 from manager.dispatcher.dispatcher import PING_TIMEOUT
-from shoal_common.api.assignment import Assignments, DescriptionChanged, Ping
+from shoal_common.api.assignment import Assignments, Ping
 from shoal_common.api.errors import NoLeader
-from shoal_common.api.features import NODE_PINGS
-from tests.unit.manager.dispatcher.sessions import HELLO, Line, Swarm, task
-
-CURRENT = DescriptionChanged(description=replace(HELLO.description, feature_level=NODE_PINGS.level))
+from tests.unit.manager.dispatcher.sessions import Swarm, task
 
 
-async def start_ping(swarm: Swarm, *current: Line) -> asyncio.Task[tuple[str, ...]]:
-    for line in current:
-        line.say(CURRENT)
+async def start_ping(swarm: Swarm) -> asyncio.Task[tuple[str, ...]]:
     await swarm.clock.advance(0.1)
     asking = asyncio.create_task(swarm.dispatcher.ping_nodes())
     await swarm.clock.advance(0)
@@ -25,8 +19,6 @@ async def start_ping(swarm: Swarm, *current: Line) -> asyncio.Task[tuple[str, ..
 
 async def test_ping_follows_the_changes_and_ends_with_the_last_answer(swarm: Swarm) -> None:
     async with swarm.dispatching("n1", "n2") as lines:
-        for line in lines:
-            line.say(CURRENT)
         await swarm.clock.advance(0.1)
         lines[0].heard.clear()
         await swarm.put(task("t1"))
@@ -42,7 +34,7 @@ async def test_ping_follows_the_changes_and_ends_with_the_last_answer(swarm: Swa
 
 async def test_neither_heartbeats_nor_an_earlier_answer_prove_that_a_node_receives(swarm: Swarm) -> None:
     async with swarm.dispatching("n1", "n2") as [first, deaf]:
-        earlier = await start_ping(swarm, first, deaf)
+        earlier = await start_ping(swarm)
         late_answer = deaf.pop_usage(Ping)
         asking = await start_ping(swarm)
         first.say(*first.pop_usage(Ping))
@@ -51,25 +43,18 @@ async def test_neither_heartbeats_nor_an_earlier_answer_prove_that_a_node_receiv
         assert (earlier.result(), asking.result()) == ((), ("n2",))
 
 
-async def test_older_node_gets_no_ping_and_is_judged_by_its_heartbeats(swarm: Swarm) -> None:
-    async with swarm.dispatching("n1", "n2") as [first, _]:
-        asking = await start_ping(swarm)
-        await swarm.pass_time(PING_TIMEOUT + 0.5, first)
-        assert (asking.result(), first.pop_usage(Ping)) == (("n2",), [])
-
-
 async def test_node_that_is_known_to_be_away_causes_no_wait(swarm: Swarm) -> None:
     async with swarm.dispatching("n1", "n2") as [first, _]:
         await swarm.pass_time(6, first)
-        asking = await start_ping(swarm, first)
+        asking = await start_ping(swarm)
         first.say(*first.pop_usage(Ping))
         await swarm.clock.advance(0.02)
         assert asking.result() == ()
 
 
 async def test_former_leader_blames_no_node(swarm: Swarm) -> None:
-    async with swarm.dispatching("n1", "n2") as lines:
-        asking = await start_ping(swarm, *lines)
+    async with swarm.dispatching("n1", "n2"):
+        asking = await start_ping(swarm)
     await swarm.clock.advance(PING_TIMEOUT + 0.5)
     with pytest.raises(NoLeader):
         asking.result()

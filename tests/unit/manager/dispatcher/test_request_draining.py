@@ -5,28 +5,25 @@ from msgspec.structs import replace
 
 from manager.dispatcher.request_draining import get_request_timeout, route_message
 from shoal_common.api.assignment import AwaitRequests, RequestsEnded
-from shoal_common.api.features import REQUEST_DRAINING
-from shoal_common.api.objects import Cluster, Node, NodeStatus, Service, Task
-from shoal_common.api.reports import NodeDescription
+from shoal_common.api.objects import Node, NodeStatus, Service, Task
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import SECOND, START_FIRST, ServiceSpec, UpdateConfig
 from shoal_common.api.states import NodeState, TaskState
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 
-LEVEL = REQUEST_DRAINING.level
 QUESTION, ANSWER = (
     AwaitRequests(node_id="n2", task_id="t", ports=(80,)),
     RequestsEnded(node_id="n2", task_id="t"),
 )
 
 
-def build(*, order=START_FIRST, level=LEVEL, desired=TaskState.SHUTDOWN, state=NodeState.READY, **options):
+def build(*, order=START_FIRST, desired=TaskState.SHUTDOWN, state=NodeState.READY, **options):
     spec = ServiceSpec(name="web", update_config=UpdateConfig(order=order))
     service = Service(id="s", spec=spec, extensions=Extensions(**options))
     return snapshot_with(
-        Cluster(id="c", feature_level=level),
+        new_cluster(),
         Node(id="n1"),
-        Node(id="n2", description=NodeDescription(feature_level=level), status=NodeStatus(state=state)),
+        Node(id="n2", status=NodeStatus(state=state)),
         service,
         Task(id="t", service_id="s", template_version=1, slot=1, node_id="n1", desired_state=desired),
     )
@@ -39,7 +36,6 @@ def build(*, order=START_FIRST, level=LEVEL, desired=TaskState.SHUTDOWN, state=N
         {"order": "stop-first"},
         {"drain_timeout": 0},
         {"on_disconnect": "stop"},
-        {"level": LEVEL - 1},
         {"desired": TaskState.RUNNING},
     ],
     ids=str,
@@ -60,6 +56,5 @@ def test_node_may_ask_only_for_its_own_stopping_task():
     assert route_message(build(desired=TaskState.RUNNING), "n1", QUESTION) is None
 
 
-@pytest.mark.parametrize("change", [{"level": LEVEL - 1}, {"state": NodeState.DOWN}], ids=["older", "down"])
-def test_leader_answers_for_a_node_that_never_would(change):
-    assert route_message(build(**change), "n1", QUESTION) == ("n1", ANSWER)
+def test_leader_answers_for_a_node_that_never_would():
+    assert route_message(build(state=NodeState.DOWN), "n1", QUESTION) == ("n1", ANSWER)

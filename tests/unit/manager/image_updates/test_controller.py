@@ -11,12 +11,12 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.errors import Unavailable
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.images.image_updates import AUTO_UPDATE_AT
-from shoal_common.api.objects import Cluster, Service
+from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, Platform, ServiceSpec, TaskSpec
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 from testkit.waits import eventually
 
 ALWAYS = ClusterSpec(labels={AUTO_UPDATE_AT: "@every 1s"})
@@ -46,7 +46,7 @@ class Registry:
 async def test_the_newest_version_is_found_and_taken() -> None:
     clock, store, registry = ManualClock(), Store(), Registry()
     proposer = MemoryProposer(store, clock)
-    await proposer.propose([Put(object=Cluster(id="c", feature_level=FEATURE_LEVEL, spec=ALWAYS))])
+    await proposer.propose([Put(object=new_cluster(spec=ALWAYS))])
     for name, image in (("a", "app:1.0"), ("b", "app:1.0"), ("c", "private:1.0")):
         spec = ServiceSpec(name=name, task_template=TaskSpec(container_spec=ContainerSpec(image=image)))
         service = Service(id=name, spec=spec, extensions=Extensions(auto_update="minor"))

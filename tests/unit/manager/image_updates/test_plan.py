@@ -14,7 +14,6 @@ from manager.queries.services.image_versions import get_spec_image
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.commands import UpdateService
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.images.image_updates import AUTO_UPDATE_AT, ImageUpdateState
 from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
@@ -38,7 +37,7 @@ def swarm() -> World:
     cluster = world.now.cluster
     assert cluster is not None
     spec = ClusterSpec(labels={AUTO_UPDATE_AT: "0 4 * * *"})
-    world.do(Put(object=replace(cluster, feature_level=FEATURE_LEVEL, spec=spec), base=cluster.version))
+    world.do(Put(object=replace(cluster, spec=spec), base=cluster.version))
     world.create(web(OLD), extensions=Extensions(auto_update="minor"))
     world.settle()
     look(world, OLD)

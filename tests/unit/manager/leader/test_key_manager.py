@@ -11,10 +11,11 @@ from manager.store.store import Store
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put, Remove
-from shoal_common.api.objects import Cluster, Network
+from shoal_common.api.objects import Network
 from shoal_common.api.specs import NetworkSpec
 from shoal_common.api.states import Kind
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 
 PERIOD = 100.0
 SECRET = Put(object=Network(id="secret", spec=NetworkSpec(name="secret", options={"encrypted": ""})))
@@ -47,7 +48,7 @@ async def led(rig: Rig) -> AsyncIterator[Rig]:
 
 async def founded() -> Rig:
     rig = Rig()
-    await rig.proposer.propose([Put(object=Cluster(id="c")), PLAIN])
+    await rig.proposer.propose([Put(object=new_cluster()), PLAIN])
     return rig
 
 

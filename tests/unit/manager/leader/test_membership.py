@@ -8,13 +8,12 @@ from manager.store.store import Store
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.contracts import Ack, Caller, MemberRequest, SplitBrainClaim
 from shoal_common.api.errors import Fenced, NodeRemoved
-from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster, Node, RaftMember
+from shoal_common.api.objects import Node, RaftMember
 from shoal_common.api.operations.recoveries import LastChange, Recovery
 from shoal_common.api.specs import NodeSpec
 from shoal_common.api.states import Role
 from testkit.fakes.memory_proposer import MemoryProposer
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 from tests.sim.raft_cluster import cluster
 from tests.sim.virtual_time import run
 
@@ -59,9 +58,7 @@ def test_a_former_manager_gets_a_verdict_even_if_its_node_was_removed(is_removed
     async def main() -> None:
         async with cluster("a") as group:
             leader = await group.leader()
-            forced = Cluster(
-                id="c",
-                feature_level=FEATURE_LEVEL,
+            forced = new_cluster(
                 fenced=("b",),
                 recoveries=(Recovery(at=1, index=1, node_id="a", excluded_managers={"b": "b:1"}),),
             )

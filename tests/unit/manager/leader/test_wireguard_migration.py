@@ -16,6 +16,7 @@ from shoal_common.api.changes import Put
 from shoal_common.api.commands import UpdateCluster
 from shoal_common.api.contracts import WireGuardAssignment
 from shoal_common.api.errors import Conflict, InvalidArgument
+from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.network.wireguard import (
     WIREGUARD_LABEL,
     WireGuardPhase,
@@ -28,20 +29,20 @@ from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.states import NodeState
 from testkit.assertions import mentions, raises_code
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 from tests.remedies.admission import status
 
 NAMES = {1: "m1", 2: "m2", 3: "m3", 4: "w1"}
 ON, OFF = {WIREGUARD_LABEL: "true"}, {WIREGUARD_LABEL: "false"}
 
 
-def host(number: int, *, level: int = 10, state: NodeState = NodeState.READY) -> Node:
+def host(number: int, *, state: NodeState = NodeState.READY) -> Node:
     address = f"192.168.0.{number}"
     is_manager = number < 4
     return Node(
         id=f"node{number}",
         number=number,
-        description=NodeDescription(hostname=NAMES[number], feature_level=level),
+        description=NodeDescription(hostname=NAMES[number], feature_level=FEATURE_LEVEL),
         status=NodeStatus(state=state, addr=address),
         data_path_addr=address,
         member=RaftMember(addr=f"{address}:2377") if is_manager else None,
@@ -59,7 +60,7 @@ class Hosts:
     """The hosts follow the plan as their daemons do. The test says when."""
 
     def __init__(self, *nodes: Node) -> None:
-        self.now = snapshot_with(Cluster(id="c", feature_level=10), *nodes)
+        self.now = snapshot_with(new_cluster(), *nodes)
         self.facts = {
             node.id: NodeMetadata(
                 node_id=node.id,
@@ -216,16 +217,6 @@ def test_a_node_that_was_down_follows_when_it_is_back() -> None:
     )
 
 
-def test_an_older_node_that_was_down_is_named_as_it_stays_in_the_tunnel() -> None:
-    """Otherwise all would look well, and its tasks could not be reached."""
-    inside = replace(host(4), description=replace(host(4).description, wireguard=WireGuardStatus(key="k")))
-    [trouble] = status(snapshot_with(Cluster(id="c", feature_level=10), host(1), inside), at=0).problems
-    assert trouble.code == "wireguard_address_stale"
-    assert mentions(trouble.title, "w1")
-    newer = replace(inside, description=replace(inside.description, feature_level=11))
-    assert not status(snapshot_with(Cluster(id="c", feature_level=10), host(1), newer), at=0).problems
-
-
 def test_a_node_that_was_down_enters_the_tunnel_that_the_swarm_has_made_meanwhile() -> None:
     inside = NodeMetadata(
         node_id="n",
@@ -257,14 +248,9 @@ def test_a_node_that_was_down_enters_the_tunnel_that_the_swarm_has_made_meanwhil
         )
 
 
-def test_older_nodes_are_named_workers_too() -> None:
-    with raises_code(InvalidArgument, "node_too_old", node="w1", nodes=["w1"]):
-        asked(Hosts(host(1), host(4, level=9)).now, ON)
-
-
 def test_a_host_without_an_address_outside_keeps_the_tunnel() -> None:
     home = replace(host(4), description=NodeDescription(hostname="w1", wireguard=WireGuardStatus(key="k")))
-    snapshot = snapshot_with(Cluster(id="c", feature_level=10, wireguard="10.9.0.0/20"), host(1), home)
+    snapshot = snapshot_with(new_cluster(wireguard="10.9.0.0/20"), host(1), home)
     assert snapshot.cluster is not None
     on = replace(snapshot.cluster, spec=replace(snapshot.cluster.spec, labels=ON))
     snapshot = apply_changes(snapshot, Put(object=on, base=snapshot.cluster.version), at=snapshot.version + 1)

@@ -25,9 +25,10 @@ from shoal_common.aio.loop_supervisor import (
 from shoal_common.aio.stall_detector import StallDetector
 from shoal_common.aio.supervise import LoopReturned
 from shoal_common.api.changes import Put
-from shoal_common.api.objects import Cluster, Node
+from shoal_common.api.objects import Node
 from testkit.assertions import mentions
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 
 
 class Scripted:
@@ -130,7 +131,7 @@ async def test_a_loop_may_wait_for_work_and_its_short_rounds_are_told_apart() ->
 
 async def test_a_stage_whose_proposal_is_never_answered_hangs() -> None:
     store, clock = Store(), ManualClock()
-    await MemoryProposer(store, clock).propose([Put(object=Cluster(id="c")), Put(object=Node(id="n"))])
+    await MemoryProposer(store, clock).propose([Put(object=new_cluster()), Put(object=Node(id="n"))])
 
     class Silent:
         async def propose(self, changes: object) -> int:

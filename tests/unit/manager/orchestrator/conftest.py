@@ -22,7 +22,7 @@ from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.changes import Change, ChangeSet, Put, Remove, TaskChange, decode_entry, encode_entry
 from shoal_common.api.cluster_spec import ClusterSpec, OrchestrationConfig
 from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, Service, Task
+from shoal_common.api.objects import Network, Node, NodeStatus, Service, Task
 from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
 from shoal_common.api.specs import (
     SECOND,
@@ -40,6 +40,7 @@ from shoal_common.api.specs import (
     TaskSpec,
 )
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
+from testkit.snapshots import new_cluster
 
 Script = Callable[[Task], TaskState | None]
 """What a node makes of a task next: a later state, or None for nothing."""
@@ -88,7 +89,7 @@ class World:
         self._alarms: list[tuple[float, ReconcileKey]] = []
         orchestration = OrchestrationConfig(task_history_retention_limit=history)
         spec = ClusterSpec(orchestration=orchestration)
-        self.do(Put(object=Cluster(id="c1", spec=spec, feature_level=FEATURE_LEVEL)))
+        self.do(Put(object=new_cluster(id="c1", spec=spec)))
         for number in range(1, nodes + 1):
             self.add_node(f"n{number}")
 

@@ -3,12 +3,9 @@
 from datetime import UTC, datetime
 
 import pytest
-from msgspec.structs import replace
 
 from manager.jobs.cron import parse_schedule_or_never
 from manager.jobs.cronjob import CronJob, parse_cronjob_labels, to_crontab
-from shoal_common.api.changes import Put
-from shoal_common.api.features import SCHEDULES
 from shoal_common.api.services.schedules import Schedule
 from shoal_common.api.specs import SECOND, GlobalMode, ReplicatedJobMode, RestartPolicy, ServiceMode
 from shoal_common.api.states import TaskState
@@ -84,14 +81,8 @@ def completes(task):
 def world(make_world):
     world = make_world()
     world.time = datetime(2026, 1, 1, 12, 0, 30, tzinfo=UTC).timestamp()
-    set_level(world, SCHEDULES.level)
     world.script = completes
     return world
-
-
-def set_level(world, level: int) -> None:
-    cluster = world.now.cluster
-    world.do(Put(object=replace(cluster, feature_level=level), base=cluster.version))
 
 
 def states(world) -> list[tuple[int, str]]:
@@ -169,10 +160,3 @@ def test_removing_the_labels_restores_a_regular_service(world, make_web) -> None
     world.wait(6)  # the restart delay: a task that completed is followed by another now
     assert world.now.services["s1"].runs is None
     assert len(world.running()) == 2
-
-
-def test_labels_are_ignored_until_all_managers_support_schedules(world, make_web) -> None:
-    set_level(world, SCHEDULES.level - 1)
-    world.create(make_web(labels=LABELS, replicas=0))
-    world.wait(90, step=5)
-    assert world.now.services["s1"].runs is None

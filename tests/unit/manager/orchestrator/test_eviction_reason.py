@@ -1,26 +1,20 @@
 """A task that a changed node label evicts says why, as on Swarm."""
 
 import pytest
-from msgspec.structs import replace
 
 from node_agent.docker_api.resources.views.task_views import get_task_error
-from shoal_common.api.changes import Put
-from shoal_common.api.features import EVICTION_REASONS
 from shoal_common.api.specs import Placement
 from shoal_common.api.states import Availability, TaskState
 
 
 @pytest.mark.parametrize(
-    ("level", "change", "has_error"),
+    ("change", "has_error"),
     [
-        (EVICTION_REASONS.level, {"disk": "hdd"}, True),
-        (EVICTION_REASONS.level - 1, {"disk": "hdd"}, False),
-        (EVICTION_REASONS.level, {"availability": Availability.DRAIN}, False),
+        ({"disk": "hdd"}, True),
+        ({"availability": Availability.DRAIN}, False),
     ],
 )
-def test_eviction_by_a_constraint_is_recorded(world, make_web, level, change, has_error) -> None:
-    cluster = world.now.cluster
-    world.do(Put(object=replace(cluster, feature_level=level), base=cluster.version))
+def test_eviction_by_a_constraint_is_recorded(world, make_web, change, has_error) -> None:
     world.create(make_web(placement=Placement(constraints=("node.labels.disk!=hdd",))))
     world.settle()
     (task,) = world.running()

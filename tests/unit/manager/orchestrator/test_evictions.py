@@ -9,7 +9,6 @@ from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.diagnostics.explain_budget import list_pending_evictions
 from manager.volumes.moves.plan import must_wait_for_dependents
 from shoal_common.api.changes import Put
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
 from shoal_common.api.objects import JobStatus
 from shoal_common.api.services.extensions import Dependency, Extensions
@@ -50,8 +49,6 @@ class Site(BudgetWorld):
         self.stuck = set()
         """Services whose tasks don't start on another node."""
         super().__init__(1)
-        cluster = self.now.cluster
-        self.do(Put(object=replace(cluster, feature_level=FEATURE_LEVEL), base=cluster.version))
         self.script = self._run
 
     def _run(self, task):

@@ -17,7 +17,6 @@ from manager.orchestrator.volatile_state import VolatileState
 from manager.scheduler.explain import explain_permanent_rejections
 from manager.store.snapshot import EMPTY_SNAPSHOT
 from shoal_common.api.changes import Put, TaskChange
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import JobStatus, Rebalance, Task
 from shoal_common.api.services.extensions import Dependency, Extensions
 from shoal_common.api.specs import (
@@ -90,11 +89,6 @@ class Scenario:
     def __init__(self, seed: int, *, budget: int = 0, has_sidecar: bool = False) -> None:
         self.random = random = Random(seed)
         self.world = world = CheckedWorld(NODES, history=random.choice([1, 3]))
-        world.do(
-            Put(
-                object=replace(world.now.cluster, feature_level=FEATURE_LEVEL), base=world.now.cluster.version
-            )
-        )
         mode = [
             ServiceMode(global_=GlobalMode()),
             ServiceMode(replicated_job=ReplicatedJobMode(max_concurrent=6, total_completions=20)),

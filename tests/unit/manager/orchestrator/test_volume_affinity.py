@@ -5,8 +5,6 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from shoal_common.api.changes import Put
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Task
 from shoal_common.api.reports import ContainerStatus
 from shoal_common.api.specs import SECOND, ContainerSpec, Mount, RestartPolicy, ServiceSpec, VolumeOptions
@@ -70,8 +68,6 @@ def test_repeatedly_failing_task_restarts_on_the_same_node(world, running) -> No
 def test_task_restarts_on_the_same_node_if_another_service_has_a_sticky_volume(
     world, make_web, running
 ) -> None:
-    cluster = world.now.cluster
-    world.do(Put(object=replace(cluster, feature_level=FEATURE_LEVEL), base=cluster.version))
     sticky = VolumeOptions(labels={STICKY_LABEL: "true"})
     world.create(replace(database(make_web, "a", sticky, source="shop"), name="shop"), "s3")
     world.settle()

@@ -25,16 +25,15 @@ from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.changes import ChangeSet, Put, encode_entry
 from shoal_common.api.contracts import ManagerReport, ObjectSummary
 from shoal_common.api.errors import FailedPrecondition
-from shoal_common.api.features import EXCLUDED_MANAGERS
 from shoal_common.api.ids import Id, id_from_bytes
-from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember, Secret, Volume
+from shoal_common.api.objects import Node, NodeStatus, RaftMember, Secret, Volume
 from shoal_common.api.operations.recoveries import LastChange
 from shoal_common.api.specs import NodeSpec, SecretSpec
 from shoal_common.api.states import Availability, Kind, NodeState, Role
 from shoal_common.api.storage.volumes import StaleCopy, VolumeMove
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.fakes.memory_raft import MemoryStorage
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 
 GOLDEN = GoldenTable("quorum_messages")
 CLUSTER, ME, LOST, DEMOTED, WORKER, NEW = (id_from_bytes(bytes([number]) * 16) for number in range(1, 7))
@@ -53,7 +52,7 @@ def node(
 
 
 OBJECTS = (
-    Cluster(id=CLUSTER),
+    new_cluster(id=CLUSTER),
     node(ME, Role.MANAGER, addr="10.0.0.1:2377", availability=Availability.DRAIN),
     node(LOST, Role.MANAGER, addr="10.0.0.2:2377"),
     node(DEMOTED, Role.WORKER, addr="10.0.0.3:2377"),
@@ -117,23 +116,10 @@ def test_no_volume_is_copied_or_removed_until_somebody_says_so() -> None:
     assert then.last_move.error
 
 
-@pytest.mark.parametrize(
-    ("level", "known"),
-    [
-        (EXCLUDED_MANAGERS.level - 1, {}),
-        (EXCLUDED_MANAGERS.level, {LOST: "10.0.0.2:2377", DEMOTED: "10.0.0.3:2377"}),
-    ],
-)
-def test_it_is_remembered_where_the_others_were(level: int, known: dict[Id, str]) -> None:
-    """Also once their nodes are removed. A manager that does not know that would drop it."""
-    snapshot = replay_log(storage())
-    assert snapshot.cluster is not None
-    snapshot = apply_changes(
-        snapshot, Put(object=replace(snapshot.cluster, feature_level=level), base=snapshot.cluster.version)
-    )
-    cluster = after(snapshot, ME, "10.0.0.1:2377").cluster
+def test_the_addresses_of_the_lost_managers_are_stored() -> None:
+    cluster = after(replay_log(storage()), ME, "10.0.0.1:2377").cluster
     assert cluster is not None
-    assert cluster.recoveries[0].excluded_managers == known
+    assert cluster.recoveries[0].excluded_managers == {LOST: "10.0.0.2:2377", DEMOTED: "10.0.0.3:2377"}
 
 
 def test_workers_secrets_and_our_own_settings_stay_as_they_are() -> None:

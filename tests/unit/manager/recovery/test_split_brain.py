@@ -15,14 +15,14 @@ from manager.store.kinds import TABLES
 from manager.store.snapshot import MAX_AUDIT_RECORDS
 from shoal_common.api.changes import AuditEntry, ChangeSet, Put, Remove
 from shoal_common.api.contracts import SplitBrainClaim
-from shoal_common.api.objects import Cluster, Config, Node, NodeStatus, Service, UpdateStatus, Volume
+from shoal_common.api.objects import Config, Node, NodeStatus, Service, UpdateStatus, Volume
 from shoal_common.api.operations.recoveries import Recovery
 from shoal_common.api.specs import ConfigSpec, NodeSpec, ServiceSpec
 from shoal_common.api.states import Kind, NodeState
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 
 SHARED = snapshot_with(
-    Cluster(id="c", feature_level=18),
+    new_cluster(),
     Node(id="m2"),
     Service(id="web", spec=ServiceSpec(name="web")),
     Config(id="old", spec=ConfigSpec(name="old")),

@@ -7,11 +7,8 @@ from manager.scheduler.explain import explain_rejections
 from manager.scheduler.filters import has_port_conflict
 from manager.scheduler.requirements import NO_REQUIREMENTS, build_requirements
 from shoal_common.api.changes import Put, TaskChange
-from shoal_common.api.features import RUN_OPTIONS
 from shoal_common.api.objects import Template
 from shoal_common.api.reports import NodeDescription, TaskStatus
-from shoal_common.api.services.extensions import Extensions
-from shoal_common.api.services.run_options import RunOptions
 from shoal_common.api.specs import (
     ContainerSpec,
     DiscreteResource,
@@ -86,20 +83,6 @@ def test_constraints_choose_nodes(constraint: str, expected: str) -> None:
     )
     snapshot = placed(waiting(after(one, other, service(constraints=(constraint,))), 1))
     assert places(snapshot) == {expected: 1}
-
-
-@pytest.mark.parametrize(
-    "wishes", [Extensions(run=RunOptions(privileged=True)), Extensions(image_from="nodes")]
-)
-def test_task_is_not_assigned_to_a_node_too_old_for_its_options(wishes: Extensions) -> None:
-    wanted = replace(service().object, extensions=wishes)
-    newer = replace(node("b").object, description=NodeDescription(feature_level=RUN_OPTIONS.level))
-    snapshot = placed(waiting(after(node("a"), Put(object=wanted)), 1))
-    assert why(snapshot) == "no suitable node (outdated Shoal version on 1 node)"
-    (task,) = snapshot.tasks.values()
-    (refusal,) = explain_rejections(snapshot, task)
-    assert_wording("explanations", f"node too old, image_from={wishes.image_from}", refusal.reasons)
-    assert places(placed(after(Put(object=newer), snapshot=snapshot))) == {"b": 1}
 
 
 def test_rejection_reasons_are_ordered_by_node_count() -> None:

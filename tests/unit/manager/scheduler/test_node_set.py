@@ -3,11 +3,11 @@
 from msgspec.structs import replace
 
 from shoal_common.api.changes import Put
-from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster, Service, Volume
+from shoal_common.api.objects import Service, Volume
 from shoal_common.api.specs import Mount, VolumeOptions
 from shoal_common.api.states import Availability
 from shoal_common.api.storage.volumes import DRAIN_VOLUMES, STICKY_LABEL
+from testkit.snapshots import new_cluster
 from tests.unit.manager.scheduler.scheduler_helpers import after, node, placed, places, service, waiting
 
 
@@ -21,7 +21,7 @@ def test_pinned_task_is_assigned_to_its_drained_node_in_a_pass_with_other_tasks(
     spec = replace(follows.object.spec, task_template=replace(template, container_spec=container))
 
     snapshot = after(
-        Put(object=Cluster(id="c", feature_level=FEATURE_LEVEL)),
+        Put(object=new_cluster()),
         *(node("open"), node("drained", **{DRAIN_VOLUMES: "move"})),
         *(service("busy", constraints=("node.id==drained",)), service("first")),
         Put(object=replace(follows.object, spec=spec)),

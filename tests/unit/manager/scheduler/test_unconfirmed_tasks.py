@@ -5,13 +5,12 @@ from msgspec.structs import replace
 from manager.recovery.recovery import plan_forced_recovery
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Put
-from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster, NodeStatus, Service, Task
+from shoal_common.api.objects import NodeStatus, Service, Task
 from shoal_common.api.operations.recoveries import Recovery
 from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.specs import ContainerSpec, Mount, Placement, ServiceSpec, TaskSpec
 from shoal_common.api.states import NodeState, TaskState
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 from tests.unit.manager.scheduler.scheduler_helpers import after, node, placed, places, waiting, why
 
 DATA = Mount(type="volume", source="data", target="/data")
@@ -27,9 +26,7 @@ def recovered(*, mount: Mount = DATA, constraint: str = "") -> Snapshot:
         placement=Placement(constraints=(constraint,) if constraint else ()),
     )
     service = Service(id="s1", spec=ServiceSpec(name="s1", task_template=template))
-    snapshot = after(
-        Put(object=Cluster(id="c", feature_level=FEATURE_LEVEL)), node("m"), node("w"), Put(object=service)
-    )
+    snapshot = after(Put(object=new_cluster()), node("m"), node("w"), Put(object=service))
     snapshot = after(Put(object=task(snapshot, "before", TaskState.RUNNING, "m")), snapshot=snapshot)
     snapshot = apply_changes(
         snapshot, *plan_forced_recovery(snapshot, local_id="m", addr="m:2377", data_path_addr="", at=5), at=5

@@ -28,6 +28,7 @@ from shoal_common.api.stacks.gitops import GitOpsState, Repository
 from shoal_common.api.states import Kind
 from testkit.assertions import raises_code
 from testkit.certificates import Authority
+from testkit.snapshots import new_cluster
 from tests.remedies.admission import status
 
 AGE_KEY = b"# created: 2026\nAGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX\n"
@@ -35,8 +36,7 @@ SSH_KEY = Ed25519PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat
 
 
 def setting(**labels: str) -> Cluster:
-    return Cluster(
-        id="c",
+    return new_cluster(
         spec=ClusterSpec(
             labels={f"io.shoal.{name.replace('_', '-')}": value for name, value in labels.items()}
         ),

@@ -7,9 +7,9 @@ from manager.store.snapshot import EMPTY_SNAPSHOT, MAX_AUDIT_RECORDS
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.changes import AuditEntry, ChangeSet
 from shoal_common.api.commands import AsUser, AttributedCommand, CreateSecret, RemoveSecret
-from shoal_common.api.objects import Cluster, Node, Secret
+from shoal_common.api.objects import Node, Secret
 from shoal_common.api.specs import SecretSpec
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 
 
 def test_audit_log_keeps_the_latest_entries_and_survives_a_snapshot() -> None:
@@ -38,7 +38,7 @@ def test_audit_log_keeps_the_latest_entries_and_survives_a_snapshot() -> None:
 def test_attributed_command_adds_one_audit_entry_to_its_change_set() -> None:
     team = Team(name="shop", stacks=("shop",), members={"ann": TeamRole.DEPLOY})
     snapshot = snapshot_with(
-        Cluster(id="c", teams=Teams(teams=(team,))),
+        new_cluster(teams=Teams(teams=(team,))),
         Node(id="n"),
         Secret(id="old", spec=SecretSpec(name="shop_old")),
     )

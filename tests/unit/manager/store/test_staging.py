@@ -8,16 +8,17 @@ from manager.store.store import Store
 from shoal_common.api.changes import ChangeSet, Put, encode_entry
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.errors import TooLarge
-from shoal_common.api.features import SLOW_STAGING, STAGED_CHANGES
-from shoal_common.api.objects import Cluster, Config
+from shoal_common.api.features import SLOW_STAGING
+from shoal_common.api.objects import Config
 from shoal_common.api.specs import ConfigSpec
+from testkit.snapshots import new_cluster
 
 
 def config(name, size=900_000, fill=b"x"):
     return Put(object=Config(id=name, spec=ConfigSpec(name=name, data=fill * size)))
 
 
-def chunks(*changes, level=STAGED_CHANGES.level):
+def chunks(*changes):
     return split_change_set(
         ChangeSet(at=1, changes=changes),
     )
@@ -74,7 +75,7 @@ def test_chunks_of_different_change_sets_never_mix():
 
 def test_each_chunk_extends_the_time_for_a_slow_change_set():
     store = Store()
-    cluster = Cluster(id="c", spec=ClusterSpec(), feature_level=SLOW_STAGING.level)
+    cluster = new_cluster(spec=ClusterSpec(), feature_level=SLOW_STAGING)
     commit(store, encode_entry(ChangeSet(at=1, changes=(Put(object=cluster),))))
     assert not any(commit(store, *LARGE[:-1], small("later", at=2 * STAGING_TIMEOUT), LARGE[-1]))
 
@@ -88,15 +89,14 @@ def test_an_abandoned_change_set_expires():
 
 
 @pytest.mark.parametrize(
-    ("sizes", "level", "limit"),
+    ("sizes", "limit"),
     [
-        ([900_000] * 3, STAGED_CHANGES.level - 1, MAX_ENTRY_BYTES),
-        ([MAX_ENTRY_BYTES], STAGED_CHANGES.level, MAX_ENTRY_BYTES),
-        ([1_000_000] * 68, STAGED_CHANGES.level, MAX_CHANGE_SET_BYTES),
+        ([MAX_ENTRY_BYTES], MAX_ENTRY_BYTES),
+        ([1_000_000] * 68, MAX_CHANGE_SET_BYTES),
     ],
-    ids=["older managers", "one object", "total"],
+    ids=["one object", "total"],
 )
-def test_oversized_change_set_is_rejected_with_the_applicable_limit(sizes, level, limit):
+def test_oversized_change_set_is_rejected_with_the_applicable_limit(sizes, limit):
     with pytest.raises(TooLarge) as error:
-        chunks(*(config(f"c{number}", size) for number, size in enumerate(sizes)), level=level)
+        chunks(*(config(f"c{number}", size) for number, size in enumerate(sizes)))
     assert error.value.details["limit"] == limit

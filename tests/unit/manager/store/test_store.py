@@ -10,9 +10,10 @@ from manager.store.store import Store
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.changes import ChangeSet, Put, RecordRequest, TaskChange, encode_entry
 from shoal_common.api.errors import StaleSnapshot
-from shoal_common.api.objects import Cluster, Config, Node, Secret
+from shoal_common.api.objects import Config, Node, Secret
 from shoal_common.api.specs import ConfigSpec, SecretSpec
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 
 
 def secret(number: int, size: int = 0) -> Put:
@@ -73,7 +74,7 @@ async def test_rejected_change_set_raises_stale_snapshot_and_advances_the_versio
 
 async def test_restored_store_equals_the_captured_store(store: Store, proposer: MemoryProposer) -> None:
     await proposer.propose(
-        [Put(object=Cluster(id="c")), Put(object=Node(id="n")), RecordRequest(request_id="r", object_id="o")]
+        [Put(object=new_cluster()), Put(object=Node(id="n")), RecordRequest(request_id="r", object_id="o")]
     )
     await proposer.propose([secret(1, 1000), Put(object=Config(id="k", spec=ConfigSpec(name="k")))])
     other = Store()

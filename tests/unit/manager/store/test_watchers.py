@@ -4,7 +4,7 @@ import asyncio
 
 from manager.store.store import Store
 from shoal_common.api.changes import ChangeSet, Put, encode_entry
-from shoal_common.api.objects import Cluster
+from testkit.snapshots import new_cluster
 
 
 async def test_closing_one_watcher_leaves_the_other() -> None:
@@ -13,6 +13,6 @@ async def test_closing_one_watcher_leaves_the_other() -> None:
     await anext(first)
     await anext(second)
     await second.aclose()
-    store.apply(1, encode_entry(ChangeSet(at=1, changes=(Put(object=Cluster(id="c1")),))))
+    store.apply(1, encode_entry(ChangeSet(at=1, changes=(Put(object=new_cluster(id="c1")),))))
     assert await asyncio.wait_for(anext(first), 30) is store.snapshot
     await first.aclose()

@@ -8,12 +8,11 @@ from manager.streams.image_sources import (
     list_image_sharing_nodes,
     rank_image_sources,
 )
-from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember, Service, Task
+from shoal_common.api.objects import Node, NodeStatus, RaftMember, Service, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.specs import ContainerSpec, Mount, ServiceSpec, TaskSpec
 from shoal_common.api.states import NodeState, TaskState
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 
 IMAGE, FOLDER = "web:latest@sha256:1", "shoal-folder/web:abc"
 S = TaskState
@@ -22,12 +21,11 @@ S = TaskState
 def node(
     name: str,
     *,
-    level: int = FEATURE_LEVEL,
     state: NodeState = NodeState.READY,
     manages: bool = False,
     away: bool = False,
 ) -> Node:
-    description = NodeDescription(hostname=name, feature_level=level, engine_unavailable=away)
+    description = NodeDescription(hostname=name, engine_unavailable=away)
     return Node(
         id=name,
         description=description,
@@ -51,7 +49,7 @@ def swarm(*nodes: Node, **tasks: TaskState) -> Snapshot:
         )
         for at, (name, state) in enumerate(tasks.items(), 1)
     ]
-    known = (Cluster(id="c", feature_level=FEATURE_LEVEL), Service(id="s", spec=spec), *nodes, *made)
+    known = (new_cluster(), Service(id="s", spec=spec), *nodes, *made)
     return snapshot_with(*known)
 
 
@@ -96,9 +94,7 @@ def test_this_manager_comes_first_then_others_then_workers_in_turns() -> None:
     }
 
 
-@pytest.mark.parametrize(
-    "unable", [node("w2", level=2), node("w2", state=NodeState.DOWN), node("w2", away=True)]
-)
+@pytest.mark.parametrize("unable", [node("w2", state=NodeState.DOWN), node("w2", away=True)])
 def test_who_cannot_give_it_is_not_asked(unable: Node) -> None:
     snapshot = swarm(node("w1"), unable, w2=S.RUNNING, w1=S.PREPARING)
     assert list_image_sharing_nodes(snapshot) == ["w1"]

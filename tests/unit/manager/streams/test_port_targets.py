@@ -12,13 +12,13 @@ from shoal_common.api.assignment import PORT_CONNECTED, StreamChunk
 from shoal_common.api.changes import Put
 from shoal_common.api.contracts import Caller
 from shoal_common.api.errors import ShoalError
-from shoal_common.api.objects import Cluster, Node, NodeStatus, Service, Task
-from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
+from shoal_common.api.objects import Node, NodeStatus, Service, Task
+from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.services.extensions import Extensions, Readiness
 from shoal_common.api.specs import ServiceSpec
 from shoal_common.api.states import NodeState, Role, TaskState
 from testkit.assertions import raises_code
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 from tests.unit.manager.streams.test_stream_broker import Room
 
 SERVICE = Service(
@@ -43,7 +43,7 @@ def build(*tasks, service=SERVICE):
         Node(id=name, status=NodeStatus(state=state))
         for name, state in (("up", NodeState.READY), ("down", NodeState.DOWN))
     ]
-    objects = (Cluster(id="c", feature_level=13), service, *nodes, *tasks)
+    objects = (new_cluster(), service, *nodes, *tasks)
     return apply_changes(EMPTY_SNAPSHOT, *(Put(object=item) for item in objects))
 
 
@@ -77,17 +77,9 @@ def test_roles_select_the_single_primary_or_the_replicas():
         select(*tasks, service=replace(SERVICE, extensions=Extensions()), role="primary")
 
 
-async def test_an_older_node_is_reported_before_connecting():
-    room = Room(level=13)
-    with raises_code(ShoalError, "node_too_old"):
-        await room.broker.connect("t1", room.here, port=80)
-
-
 @pytest.mark.parametrize("code", ["", PORT_CONNECTED])
 async def test_a_node_that_ignores_the_port_does_not_expose_its_engine_api(code):
-    room = Room(level=13)
-    node = replace(room.store.snapshot.nodes["n1"], description=NodeDescription(feature_level=13))
-    await room.proposer.propose([Put(object=node, base=1)])
+    room = Room()
     connecting = asyncio.ensure_future(room.broker.connect("t1", room.here, port=80))
     await room.clock.advance(0)
     [request] = room.attempts

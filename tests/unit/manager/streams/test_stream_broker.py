@@ -22,23 +22,21 @@ from shoal_common.aio.memory_stream import memory_stream_pair
 from shoal_common.api.assignment import OpenStreamRequest, StreamChunk
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.contracts import Ack, Caller, NodePair
-from shoal_common.api.errors import FailedPrecondition, Forbidden, NoLeader, NotFound, ShoalError, Unavailable
-from shoal_common.api.features import REMOTE_CONTAINERS, REMOTE_ENGINES
-from shoal_common.api.objects import Cluster, Node, NodeStatus, Service, Task
+from shoal_common.api.errors import Forbidden, NoLeader, NotFound, ShoalError, Unavailable
+from shoal_common.api.objects import Node, NodeStatus, Service, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.specs import ServiceSpec
 from shoal_common.api.states import NodeState, Role, TaskState
 from shoal_common.api.storage.volume_transfer import OP_RECEIVE, OP_SEND, VolumeRequest
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.fakes.memory_proposer import MemoryProposer
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 
 GOLDEN = GoldenTable("log_stream_errors")
-LEVEL = REMOTE_ENGINES.level
 NODE = Node(
     id="n1",
     status=NodeStatus(state=NodeState.READY),
-    description=NodeDescription(hostname="w1", feature_level=LEVEL),
+    description=NodeDescription(hostname="w1"),
 )
 SERVICE = Service(id="s1", spec=ServiceSpec(name="web"))
 TASK = Task(
@@ -54,8 +52,8 @@ TASK = Task(
 class Room:
     """A manager with one node, which opens a stream when the test says so."""
 
-    def __init__(self, *changes: Change, level: int = LEVEL) -> None:
-        swarm = Put(object=Cluster(id="c", feature_level=level))
+    def __init__(self, *changes: Change) -> None:
+        swarm = Put(object=new_cluster())
         known = [Put(object=one) for one in (SERVICE, NODE, TASK)]
         snapshot = apply_changes(EMPTY_SNAPSHOT, swarm, *known, *changes)
         self.store, self.clock = Store(snapshot), ManualClock()
@@ -205,20 +203,6 @@ async def test_a_node_that_breaks_off_is_named() -> None:
         piece async for piece in room.open(StreamChunk(stream="x1"), StreamChunk(content=b"half"), hold=False)
     ] != []
     GOLDEN.check("exec stream interrupted", (await connecting).failure)
-
-
-async def test_versions_that_cannot_do_it_are_named_and_not_asked() -> None:
-    old = replace(NODE, description=replace(NODE.description, feature_level=REMOTE_CONTAINERS.level - 1))
-    room = Room(Put(object=replace(old, id="n2")), Put(object=replace(TASK, id="t2", node_id="n2")))
-    with raises_code(FailedPrecondition, "node_too_old", node="w1", level=1, required_level=2):
-        await room.broker.connect("t2", room.here)
-    with raises_code(FailedPrecondition, "node_too_old", node="w1", level=1, required_level=3):
-        await room.broker.connect("", room.here, node_id="n2")
-    assert room.attempts == []
-    with raises_code(FailedPrecondition, "feature_level_too_low", level=1, required_level=2):
-        await Room(level=REMOTE_CONTAINERS.level - 1).broker.connect("t1", room.here)
-    with raises_code(FailedPrecondition, "feature_level_too_low", level=2, required_level=3):
-        await Room(level=REMOTE_CONTAINERS.level).broker.connect("", room.here, node_id="n1")
 
 
 async def test_a_task_that_is_nowhere_has_no_node_to_reach() -> None:

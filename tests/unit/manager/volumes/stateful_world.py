@@ -6,9 +6,8 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.dispatcher.assign import build_assigned_task
-from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.changes import TaskChange
 from shoal_common.api.commands import CreateService, UpdateService
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.states import NodeState, TaskState
@@ -36,9 +35,6 @@ class StatefulWorld(VolumeWorld):
 
     def __init__(self, nodes=3):
         super().__init__(nodes)
-        for node in self.now.nodes.values():
-            description = replace(node.description, feature_level=FEATURE_LEVEL)
-            self.do(Put(object=replace(node, description=description), base=node.version))
         self.mounted = {}
         self.request_ids = (f"r{number}" for number in count())
 

@@ -3,7 +3,6 @@
 import shutil
 
 import pytest
-from msgspec.structs import replace
 
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.volumes.cluster_backups.images import ImageSaver
@@ -15,7 +14,6 @@ from shoal_common.aio.supervise import scoped_task
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.storage.cluster_backups import image_entry_name
 from shoal_common.api.storage.volume_backups import (
-    OP_CHECK_IMAGE,
     OP_LOAD_IMAGE,
     OP_SAVE_IMAGE,
     OP_VERIFY,
@@ -134,14 +132,3 @@ async def test_intact_entry_of_an_earlier_version_outlives_the_last_complete_cop
     await site.verify(intact.id)
     site["n1"].store.images[WEB.id] = INCOMPLETE
     assert await site.back_up() == intact.id
-
-
-async def test_archive_from_an_older_node_is_read_back(tmp_path):
-    site = Site(tmp_path, n1=(INCOMPLETE,), n2=(WEB,))
-    site["n1"].hide_missing_layers()
-    site.old_nodes = {"n1", "n2"}
-    for node in map(site.store.snapshot.nodes.get, site.old_nodes):
-        await site.change(node, description=replace(node.description, feature_level=17))
-    saved = await site.back_up()
-    assert site.operations == [OP_SAVE_IMAGE, OP_CHECK_IMAGE] * 2
-    assert await site.restore(saved) == WEB

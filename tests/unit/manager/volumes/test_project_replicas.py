@@ -18,9 +18,7 @@ from manager.store.frames import SnapshotRestorer, encode
 from manager.volumes.listing import list_volumes
 from manager.volumes.plan import reconcile_volumes
 from shoal_common.api.changes import Put, Remove, TaskChange
-from shoal_common.api.commands import MoveVolume
 from shoal_common.api.errors import FailedPrecondition
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Stack
 from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.services.extensions import Extensions, Readiness
@@ -79,14 +77,12 @@ DECLARED = {"mounts": volume("shop_db_data"), "labels": {ANONYMOUS_VOLUMES: '["/
 class Project(VolumeWorld):
     """Nodes plan each container with the worker's own code. `containers` has hostname and volume by task."""
 
-    def __init__(self, *, is_project=True, level=FEATURE_LEVEL):
+    def __init__(self, *, is_project=True, is_legacy=False):
         super().__init__()
         self.containers = {}
-        self.set_level(level)
+        self.is_legacy = is_legacy
+        """True while containers are created with the engine's own anonymous volumes."""
         self.do(Put(object=Stack(id="shop", spec=StackSpec(is_project=is_project))))
-
-    def set_level(self, level):
-        self.do(Put(object=replace(self.now.cluster, feature_level=level), base=self.now.cluster.version))
 
     def work(self):
         changes = []
@@ -105,7 +101,7 @@ class Project(VolumeWorld):
     def create_container(self, task):
         assigned = build_assigned_task(self.now, task, previous=None, version=1)
         plan, anonymous = build_container_plan(assigned, HOST, SandboxPlan(), ()), {}
-        if assigned.in_project and self.now.feature_level == FEATURE_LEVEL:
+        if assigned.in_project and not self.is_legacy:
             plan, anonymous = with_image_volumes(plan, assigned, IMAGES[plan.spec.image])
         container_id = hashlib.sha256(task.id.encode()).hexdigest()
         source = next((mount.source for mount in plan.spec.mounts), f"generated-{task.id}")
@@ -127,8 +123,8 @@ class Project(VolumeWorld):
             self.do(TaskChange(id=task.id, status=replace(task.status, state=TaskState.FAILED)))
 
     def upgrade(self):
-        """Raise the level, and let each node report the volume that the engine generated."""
-        self.set_level(FEATURE_LEVEL)
+        """Let each node report the volume that the engine generated."""
+        self.is_legacy = False
         for task in self.tasks():
             adopted = {"/data": self.containers[task.id][2]}
             self.do(TaskChange(id=task.id, status=replace(task.status, anonymous_volumes=adopted)))
@@ -167,7 +163,7 @@ def test_each_replica_keeps_its_own_hostname_and_volume_even_after_down():
 
 
 def test_an_upgrade_adopts_the_hostname_and_volume_of_the_running_container_not_of_its_history():
-    world = Project(level=FEATURE_LEVEL - 1)
+    world = Project(is_legacy=True)
     world.create(db(replicas=2))
     earlier = world.replicas()
     world.crash()
@@ -222,7 +218,7 @@ def test_the_index_of_owners_follows_the_records_and_is_rebuilt_from_a_snapshot(
 
 
 def test_a_wrong_image_in_between_loses_nothing():
-    world = Project(level=FEATURE_LEVEL - 1)
+    world = Project(is_legacy=True)
     world.create(db())
     first = world.replicas()
     world.upgrade()
@@ -342,20 +338,6 @@ def test_a_global_replica_waits_for_its_predecessor_after_a_short_drain():
     assert sorted(world.replicas()) == first
 
 
-def test_an_anonymous_volume_does_not_move_to_a_node_that_would_not_mount_it():
-    world = Project()
-    world.create(db())
-    ((_, home, name),) = world.replicas()
-    old, new = sorted(set(world.now.nodes) - {home})
-    for node in world.now.nodes.values():
-        description = replace(node.description, feature_level=12 if node.id == old else FEATURE_LEVEL)
-        world.do(Put(object=replace(node, description=description), base=node.version))
-    with raises_code(FailedPrecondition, "node_too_old", node=old):
-        world.ask(MoveVolume(request_id="r1", name=name, target=old))
-    world.ask(MoveVolume(request_id="r2", name=name, target=new))
-    assert world.volume(name).move.target == new
-
-
 def test_recording_the_volumes_of_many_replicas_takes_linear_work(monkeypatch):
     world = Project()
     world.keep = lambda: False
@@ -447,18 +429,17 @@ def test_an_update_fails_if_its_new_task_keeps_running_unhealthy():
 
 
 @pytest.mark.parametrize(
-    ("name", "is_external", "level", "project"),
+    ("name", "is_external", "project"),
     [
-        ("shop_data", False, FEATURE_LEVEL, "shop"),
-        ("data", False, FEATURE_LEVEL, "shop"),
-        ("shop_data", True, FEATURE_LEVEL, None),
-        ("blog_data", False, FEATURE_LEVEL, None),
-        ("shop_data", False, 15, None),
+        ("shop_data", False, "shop"),
+        ("data", False, "shop"),
+        ("shop_data", True, None),
+        ("blog_data", False, None),
     ],
 )
-def test_a_project_owns_only_the_volumes_that_it_declares(name, is_external, level, project):
+def test_a_project_owns_only_the_volumes_that_it_declares(name, is_external, project):
     labels = {STICKY_LABEL: "true"} | ({} if is_external else {STACK_LABEL: "shop"})
-    world = Project(level=level)
+    world = Project()
     world.create(db(mounts=(replace(volume(name)[0], volume_options=VolumeOptions(labels=labels)),)))
     world.replicas()
     assert world.now.volumes[name].project == project

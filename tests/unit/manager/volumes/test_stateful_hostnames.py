@@ -8,7 +8,6 @@ from manager.queries.services.replicas import get_task_hostname
 from shoal_common.api.changes import Put, Remove
 from shoal_common.api.commands import RemoveService
 from shoal_common.api.errors import FailedPrecondition
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Stack
 from shoal_common.api.specs import STACK_LABEL, StackSpec
 from shoal_common.api.states import Kind
@@ -19,8 +18,6 @@ from tests.unit.manager.volumes.stateful_world import STATEFUL, STATELESS, State
 class World(StatefulWorld):
     def __init__(self):
         super().__init__()
-        cluster = self.now.cluster
-        self.do(Put(object=replace(cluster, feature_level=FEATURE_LEVEL), base=cluster.version))
         self.service_id = "s1"
 
     def up(self, spec, extensions, *, is_project=True):

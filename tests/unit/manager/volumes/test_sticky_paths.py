@@ -198,15 +198,6 @@ def test_folders_of_the_system_have_no_home(path: str) -> None:
     assert not sticky_path_error("/etc/traefik/acme.json")
 
 
-def test_only_managers_that_know_paths_are_asked_to_move_one() -> None:
-    world = Moving(app(), extensions=STAYS)
-    node = world.now.nodes[world.target]
-    older = replace(node, description=replace(node.description, feature_level=9))
-    world.do(Put(object=older, base=node.version))
-    with raises_code(FailedPrecondition, "node_too_old", node="n2"):
-        admit(world.now, MoveVolume(request_id="m1", name=DATA, target=world.target))
-
-
 def test_a_drained_node_gives_away_the_folders_of_companions() -> None:
     world = Moving(app("/srv/vpn", name="vpn"), extensions=Extensions(sticky_paths=("/srv/vpn",)))
     world.create(app(), "s2", extensions=Extensions(sticky_paths=(DATA,), companion_of="vpn"))

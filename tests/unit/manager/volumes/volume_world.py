@@ -12,7 +12,6 @@ from manager.volumes.plan import iter_pinned_task_ids, reconcile_volumes
 from shoal_common.api.changes import Change, Put, TaskChange
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
 from shoal_common.api.commands import Command
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Task, Volume
 from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.specs import (
@@ -60,9 +59,7 @@ class VolumeWorld(World):
         labels = {STICKY_VOLUMES_LABEL: "true"} if by_default else {}
         self.do(
             Put(
-                object=replace(
-                    cluster, feature_level=FEATURE_LEVEL, spec=replace(cluster.spec, labels=labels)
-                ),
+                object=replace(cluster, spec=replace(cluster.spec, labels={**cluster.spec.labels, **labels})),
                 base=cluster.version,
             )
         )

@@ -7,9 +7,10 @@ from manager.web.access_rules import explain_lost_access
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import TRAEFIK_LABELS, ClusterSpec
 from shoal_common.api.ingress.web import Web, WebLogin, WebRoute
-from shoal_common.api.objects import Cluster, DeployedService, Service
+from shoal_common.api.objects import DeployedService, Service
 from shoal_common.api.specs import EndpointSpec, PortConfig
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 from tests.sim.virtual_time import LoopClock
 from tests.unit.manager.deployments.rig import service
 
@@ -55,7 +56,7 @@ def published(address, number=8080):
 
 async def explain(current, target, *others, is_translated=False):
     store = Store()
-    objects = [Cluster(id="c", spec=ClusterSpec(labels={TRAEFIK_LABELS: str(is_translated).lower()}))]
+    objects = [new_cluster(spec=ClusterSpec(labels={TRAEFIK_LABELS: str(is_translated).lower()}))]
     for number, fields in enumerate((current, *others)):
         spec, extensions = service(f"s{number}", **fields)
         objects.append(Service(id=spec.name, spec=spec, extensions=extensions))

@@ -3,23 +3,19 @@
 import pytest
 from msgspec.structs import replace
 
-from manager.allocator.controller import Allocator
 from manager.controlapi.control import admit
-from manager.loops.leader_loop import StoreDelta
-from manager.store.snapshot import UNCHANGED, Snapshot
+from manager.store.snapshot import Snapshot
 from shoal_common.api.access.teams import PutTeam, Team
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import TRAEFIK_FILES_LABEL, TRAEFIK_LABELS, ClusterSpec
 from shoal_common.api.commands import ChangeTeams, CreateService, RemoveService, UpdateCluster
 from shoal_common.api.errors import InvalidArgument
-from shoal_common.api.features import FEATURE_LEVEL, WEB_RULES
 from shoal_common.api.ingress.web import WebLogin, WebProxyConfig, WebRoute, WebSite
 from shoal_common.api.objects import Config
 from shoal_common.api.specs import ConfigSpec, PortConfig
-from shoal_common.api.states import Kind
 from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.remedies.admission import of_service, status
-from tests.unit.manager.web.test_routes import SWARM, allocated, create, done, endpoint, put, told, update
+from tests.unit.manager.web.test_routes import SWARM, create, done, endpoint, put, told, update
 from worker.data_plane.web.plan import SITES_MAP, build_proxy_maps
 
 GOLDEN = GoldenTable("ingress_messages")
@@ -166,7 +162,7 @@ def app(middlewares: str) -> CreateService:
 LAN = b"http: {middlewares: {lan: {ipAllowList: {sourceRange: [10.0.0.0/8]}}}}"
 
 
-def swarm(level: int = FEATURE_LEVEL, file: bytes = LAN, **settings: str) -> Snapshot:
+def swarm(file: bytes = LAN, **settings: str) -> Snapshot:
     cluster = SWARM.cluster
     assert cluster is not None
     config = Config(id="f", spec=ConfigSpec(name="traefik.yml", data=file))
@@ -174,7 +170,7 @@ def swarm(level: int = FEATURE_LEVEL, file: bytes = LAN, **settings: str) -> Sna
     spec = replace(cluster.spec, labels=labels)
     return put(
         SWARM,
-        Put(object=replace(cluster, spec=spec, feature_level=level), base=cluster.version),
+        Put(object=replace(cluster, spec=spec), base=cluster.version),
         Put(object=config),
     )
 
@@ -199,19 +195,6 @@ def test_administrators_who_sign_in_by_name_change_nothing_for_applications() ->
     snapshot = with_team(done(swarm(), AUTH, app("sign")))
     assert "^ask=" in held(snapshot)["wiki.example.org/"]
     assert "wiki.example.org/" not in held(with_team(snapshot, "shop"))
-
-
-def test_while_older_managers_are_there_nobody_gets_in() -> None:
-    snapshot = done(swarm(WEB_RULES.level - 1), AUTH, app("sign"))
-    assert "wiki.example.org/" not in held(snapshot)
-    allocator, cluster = Allocator(), snapshot.cluster
-    assert cluster is not None
-    allocator.on_change(snapshot, StoreDelta(snapshot, replace(UNCHANGED, cluster=True)))
-    allocator.dequeue(100)
-    snapshot = put(snapshot, Put(object=replace(cluster, feature_level=FEATURE_LEVEL), base=cluster.version))
-    allocator.on_change(snapshot, StoreDelta(snapshot, replace(UNCHANGED, cluster=True)))
-    assert (Kind.SERVICE, "wiki") in allocator.dequeue(100)
-    assert "^ask=" in held(allocated(snapshot))["wiki.example.org/"]
 
 
 def test_a_file_of_traefik_is_a_config_of_the_swarm() -> None:

@@ -47,7 +47,7 @@ from shoal_common.api.ingress.web import (
     find_forward_auth_port,
 )
 from shoal_common.api.network.endpoint import EndpointUpdate, ServiceEndpoint
-from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, Secret, Service, Task
+from shoal_common.api.objects import Network, Node, NodeStatus, Secret, Service, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import (
@@ -64,6 +64,7 @@ from shoal_common.api.specs import (
 from shoal_common.api.states import Kind, NodeState, TaskState
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.certificates import Authority
+from testkit.snapshots import new_cluster
 from tests.remedies.admission import of_service, status
 
 GOLDEN = GoldenTable("ingress_messages")
@@ -136,7 +137,7 @@ def endpoint(snapshot: Snapshot, service_id: str) -> ServiceEndpoint:
 SWARM = allocated(
     put(
         EMPTY_SNAPSHOT,
-        Put(object=Cluster(id="c", feature_level=FEATURE_LEVEL)),
+        Put(object=new_cluster()),
         Put(object=Network(id="ing", spec=NetworkSpec(name="ingress", ingress=True))),
         *(
             Put(
@@ -415,12 +416,6 @@ def test_the_status_says_what_the_console_lacks_with_the_command_to_type() -> No
             snapshot, *admit(snapshot, ChangeTeams(request_id=str(snapshot.version), change=change)).changes
         )
     assert cures(snapshot) == []
-
-    node = snapshot.nodes["n1"]
-    older = replace(node, description=replace(node.description, feature_level=10))
-    [trouble] = status(put(snapshot, Put(object=older, base=older.version)), at=1).problems
-    assert trouble.code == "console_unavailable"
-    assert mentions(trouble.title, "console.example.org", "n1")
 
 
 def test_no_service_gets_the_consoles_name_by_a_label() -> None:

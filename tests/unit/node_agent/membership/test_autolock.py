@@ -17,7 +17,7 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.changes import ChangeSet, Put, encode_entry
 from shoal_common.api.cluster_spec import ClusterSpec, EncryptionConfig
 from shoal_common.api.errors import NoLeader
-from shoal_common.api.objects import Cluster
+from testkit.snapshots import new_cluster
 from testkit.waits import WAIT_TIMEOUT
 
 ONE, TWO = format_unlock_key(bytes(32)), format_unlock_key(bytes(range(32)))
@@ -36,7 +36,7 @@ class Stage:
         """The swarm's word on autolock: the key, or empty for none."""
         snapshot = self.store.snapshot
         spec = ClusterSpec(encryption_config=EncryptionConfig(auto_lock_managers=bool(key)))
-        cluster = replace(snapshot.cluster or Cluster(id="c"), spec=spec, unlock_key=key)
+        cluster = replace(snapshot.cluster or new_cluster(), spec=spec, unlock_key=key)
         base = snapshot.cluster.version if snapshot.cluster else 0
         assert (
             self.store.apply(

@@ -20,10 +20,10 @@ from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import ManagerAddr
 from shoal_common.api.contracts import ManagerReport, Recovery, SplitBrainClaim
 from shoal_common.api.errors import Fenced, NodeRemoved, NoLeader
-from shoal_common.api.objects import Cluster
 from shoal_common.api.operations.recoveries import Recovery as Past
 from shoal_common.rpc.client import RpcError
 from shoal_common.rpc.pool import ConnectionPool
+from testkit.snapshots import new_cluster
 from tests.sim.virtual_time import LoopClock, run
 
 ME, SECOND, THIRD = MemberId("me"), MemberId("second"), MemberId("third")
@@ -122,9 +122,7 @@ def follows(*answers: ManagerReport) -> list[str]:
 
         return SimpleNamespace(unary=unary)
 
-    ours = SimpleNamespace(
-        local_snapshot=lambda: SimpleNamespace(cluster=Cluster(id="c", recoveries=(FORCED,)))
-    )
+    ours = SimpleNamespace(local_snapshot=lambda: SimpleNamespace(cluster=new_cluster(recoveries=(FORCED,))))
     ask = make_fencing_check(
         cast("ConnectionPool", SimpleNamespace(get_client=to)), cast("Manager", ours), heard.append
     )

@@ -21,11 +21,11 @@ from shoal_common.api.changes import Put
 from shoal_common.api.contracts import Ack, ManagerReport, ManagerReportRequest, RivalCluster, SplitBrainClaim
 from shoal_common.api.errors import ShoalError, Unavailable
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
+from shoal_common.api.objects import Node, NodeStatus, RaftMember
 from shoal_common.api.operations.recoveries import LastChange, Recovery
 from shoal_common.api.states import NodeState
 from testkit.assertions import GoldenTable, mentions
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 
 GOLDEN = GoldenTable("split_brain_messages")
 OWN = "10.0.0.9:2377"
@@ -52,8 +52,7 @@ def recovered() -> Snapshot:
         node("w1", "10.0.0.4"),
     )
     objects = (
-        Cluster(
-            id="c",
+        new_cluster(
             fenced=("m1", "m2", "m3"),
             recoveries=(Recovery(at=NOW - 50, index=1, node_id="new"),),
         ),

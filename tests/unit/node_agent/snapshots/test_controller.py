@@ -21,10 +21,10 @@ from shoal_common.api.access.root_ca import RootCA
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.errors import NoLeader
-from shoal_common.api.objects import Cluster, Volume
+from shoal_common.api.objects import Volume
 from shoal_common.api.storage.snapshot_settings import SNAPSHOT_DIR_LABEL, SNAPSHOT_INTERVAL_LABEL
 from testkit.assertions import mentions
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 
 T = TypeVar("T")
 
@@ -43,7 +43,7 @@ class Swarm:
     """What a manager knows, and whether there is a leader."""
 
     def __init__(self, folder: Path) -> None:
-        cluster = Cluster(
+        cluster = new_cluster(
             id="c1", spec=ClusterSpec(labels={SNAPSHOT_INTERVAL_LABEL: "1h", SNAPSHOT_DIR_LABEL: str(folder)})
         )
         self.now = snapshot_with(cluster)

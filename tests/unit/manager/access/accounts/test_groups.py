@@ -21,13 +21,12 @@ from shoal_common.api.access.teams import (
 )
 from shoal_common.api.commands import ChangeTeams
 from shoal_common.api.errors import Conflict, InvalidArgument, ShoalError
-from shoal_common.api.objects import Cluster
 from testkit.assertions import raises_code
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 
 DEV, OPS = "group:dev", "group:ops"
 SHOP = Team(name="shop", stacks=("shop",), members={"ann": TeamRole.VIEW})
-START = snapshot_with(Cluster(id="c", teams=Teams(teams=(SHOP, Team(name="bank", stacks=("bank",))))))
+START = snapshot_with(new_cluster(teams=Teams(teams=(SHOP, Team(name="bank", stacks=("bank",))))))
 
 
 def after(*changes: TeamChange, snapshot: Snapshot = START) -> Snapshot:

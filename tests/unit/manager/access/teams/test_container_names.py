@@ -12,7 +12,6 @@ from shoal_common.api.access.teams import Team, TeamRole
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import UpdateService
 from shoal_common.api.errors import Conflict, Forbidden
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.extensions import Extensions
@@ -44,8 +43,7 @@ def build_cluster(*objects):
         Task(id=TASK_ID, service_id="ops_vault", template_version=1, slot=1),
     )
     base = swarm(SHOP, BANK, DATA)
-    cluster = replace(base.cluster, feature_level=FEATURE_LEVEL)
-    stored = (cluster, *base.nodes.values(), *base.networks.values(), *base.services.values())
+    stored = (base.cluster, *base.nodes.values(), *base.networks.values(), *base.services.values())
     return snapshot_with(*(replace(item, version=0) for item in stored), *others, *objects)
 
 

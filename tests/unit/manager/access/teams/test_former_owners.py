@@ -188,12 +188,6 @@ def test_member_of_both_teams_keeps_the_volume_of_a_service_that_spans_them():
     run(snapshot, create("peek", "shop_keys"), "lead")
 
 
-def test_nothing_is_recorded_until_all_managers_would_keep_it():
-    snapshot = build_history()[-1]
-    snapshot = replace(snapshot, cluster=replace(snapshot.cluster, feature_level=14))
-    assert after_removal(create("agent", "shop_keys", HOST_MOUNT), snapshot).cluster == snapshot.cluster
-
-
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_label_cannot_point_an_existing_mount_at_a_restricted_volume(is_removed):
     command = create("peek", "shop_k{{.Service.Labels.suffix}}")

@@ -14,7 +14,6 @@ from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import TRAEFIK_LABELS, ClusterSpec
 from shoal_common.api.commands import CreateNetwork, CreateService, RemoveNetwork, UpdateService
 from shoal_common.api.errors import Conflict, Forbidden
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Network, Service
 from shoal_common.api.services.extensions import Extensions, Readiness
 from shoal_common.api.specs import (
@@ -277,10 +276,6 @@ def test_a_members_own_traefik_leaves_the_labels_of_others_to_the_swarm() -> Non
     snapshot = swarm()
     one = ServiceMode(replicated=ReplicatedMode(replicas=1))
     traefik = replace(service("shop_proxy", container=ContainerSpec(image="traefik:3")), mode=one)
-    snapshot = apply_changes(
-        snapshot,
-        Put(object=replace(snapshot.cluster, feature_level=FEATURE_LEVEL), base=snapshot.cluster.version),
-    )
 
     def is_left_to_the_swarm(snapshot: Snapshot) -> bool:
         labels = {TRAEFIK_LABELS: "true"}

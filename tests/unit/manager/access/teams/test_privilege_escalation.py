@@ -17,7 +17,7 @@ from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ALLOW_HOST_PATHS_LABEL, TRAEFIK_FILES_LABEL, ClusterSpec
 from shoal_common.api.commands import CreateService, Renewal, UpdateConfigObject, UpdateService
 from shoal_common.api.errors import Forbidden, ShoalError
-from shoal_common.api.objects import Cluster, Config, Node, Secret, Service, Task
+from shoal_common.api.objects import Config, Node, Secret, Service, Task
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.secret_references import FileTarget
 from shoal_common.api.services.extensions import Extensions
@@ -332,10 +332,6 @@ def test_nodes_are_told_whose_volumes_they_must_look_behind() -> None:
         return apply_changes(snapshot, *admit(snapshot, command).changes)
 
     snapshot = world(agent())
-    assert isinstance(snapshot.cluster, Cluster)
-    snapshot = apply_changes(
-        snapshot, Put(object=replace(snapshot.cluster, feature_level=8), base=snapshot.cluster.version)
-    )
     by_member, by_admin = (
         ask(snapshot, "ann", command := CreateService(id="new", spec=mounting("shop_data"))),
         admit(snapshot, command),

@@ -33,7 +33,6 @@ from shoal_common.api.ingress.certificates import AcmeOrder, IssuanceAttempt
 from shoal_common.api.ingress.web import Web, WebRoute, WebSite
 from shoal_common.api.objects import (
     Certificate,
-    Cluster,
     Config,
     Endpoint,
     Network,
@@ -79,7 +78,7 @@ from shoal_common.api.specs import Limits as ResourceLimits
 from shoal_common.api.stacks.gitops import GitOpsState, Repository
 from shoal_common.api.states import Role
 from testkit.assertions import raises_code
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 
 SHOP = Team(name="shop", stacks=("shop",), members={"ann": TeamRole.DEPLOY, "eve": TeamRole.VIEW})
 BANK = Team(name="bank", stacks=("bank*", "shop_eu"), members={"bob": TeamRole.DEPLOY})
@@ -101,7 +100,7 @@ def swarm(*teams: Team) -> Snapshot:
         ports=(PortConfig(protocol="tcp", target_port=80, published_port=8080, publish_mode="ingress"),)
     )
     return snapshot_with(
-        Cluster(id="c", teams=Teams(teams=teams or (SHOP, BANK)), unlock_key="hidden", feature_level=6),
+        new_cluster(teams=Teams(teams=teams or (SHOP, BANK)), unlock_key="hidden"),
         Node(
             id="n1",
             spec=NodeSpec(role=Role.MANAGER, labels={"disk": "ssd"}),

@@ -23,10 +23,10 @@ from shoal_common.api.access.teams import (
 from shoal_common.api.cluster_spec import ClusterSpec, DispatcherConfig
 from shoal_common.api.commands import AttributedCommand, ChangeTeams, UpdateCluster
 from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
-from shoal_common.api.objects import Cluster, Node, Service
+from shoal_common.api.objects import Node, Service
 from shoal_common.api.specs import SECOND, ServiceSpec
 from testkit.assertions import raises_code
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 from tests.remedies.admission import status
 
 DAY = 24 * 3600 * SECOND
@@ -91,7 +91,7 @@ def test_nobody_is_added_beside_a_person_of_the_same_name() -> None:
 
 
 def test_the_record_says_who_got_and_lost_access() -> None:
-    snapshot = snapshot_with(Cluster(id="c", teams=TEAMS), Node(id="n"))
+    snapshot = snapshot_with(new_cluster(teams=TEAMS), Node(id="n"))
     for number, change in enumerate((given("a" * 20), given("b"), RevokeCredential(id="a" * 20, at=1))):
         snapshot = apply_changes(
             snapshot,
@@ -122,7 +122,7 @@ def test_the_record_says_who_got_and_lost_access() -> None:
 def test_a_certificate_is_a_problem_before_it_expires(
     changes: tuple[TeamChange, ...], at: int, *, told: bool
 ) -> None:
-    snapshot = snapshot_with(Cluster(id="c", teams=after(*changes)), Node(id="n"))
+    snapshot = snapshot_with(new_cluster(teams=after(*changes)), Node(id="n"))
     found = [one.title for one in status(snapshot, at=at).problems if one.type_key.startswith("person")]
     assert [" ann" in title and "1970-04-01" in title for title in found] == ([True] if told else [])
 
@@ -132,7 +132,7 @@ def test_whoever_takes_running_stacks_from_a_team_is_told() -> None:
     shop = Team(name="shop", stacks=("shop", "shop-*"))
     names = ("shop_web", "shop-a_web", "shop-pay_web", "rest")
     snapshot = snapshot_with(
-        Cluster(id="c", teams=Teams(teams=(shop,))),
+        new_cluster(teams=Teams(teams=(shop,))),
         *(Service(id=name, spec=ServiceSpec(name=name)) for name in names),
     )
 
@@ -153,7 +153,7 @@ def sign(snapshot, change, by="root on m1"):
 
 
 def test_sharing_a_stack_with_another_team_warns_once():
-    snapshot = snapshot_with(Cluster(id="c", teams=TEAMS))
+    snapshot = snapshot_with(new_cluster(teams=TEAMS))
     second = Team(name="second", stacks=("blog", "shop"))
     created = sign(snapshot, PutTeam(team=second, is_new=True))
     (warning,) = created.warnings
@@ -165,7 +165,7 @@ def test_sharing_a_stack_with_another_team_warns_once():
 
 def test_the_audit_log_has_the_changed_settings_of_a_team():
     team = replace(TEAMS.teams[0], stacks=("shop", "blog"), limit_memory=2 << 30)
-    entry = sign(snapshot_with(Cluster(id="c", teams=TEAMS)), PutTeam(team=team)).changes[-1]
+    entry = sign(snapshot_with(new_cluster(teams=TEAMS)), PutTeam(team=team)).changes[-1]
     assert entry.action == "team update shop stacks=shop,blog limit-memory=2048MiB"
 
 
@@ -180,7 +180,7 @@ def test_the_audit_log_has_the_changed_settings_of_the_swarm_without_credentials
         "token": "hunter2",
     }
     spec = replace(before, labels=labels, dispatcher=DispatcherConfig(heartbeat_period=5 * SECOND))
-    snapshot = snapshot_with(Cluster(id="c", spec=before))
+    snapshot = snapshot_with(new_cluster(spec=before))
     command = UpdateCluster(request_id="r", version=snapshot.version, spec=spec)
     words = admit(snapshot, AttributedCommand(by="root on m1", command=command)).changes[-1].action.split()
     assert words[:2] == ["swarm", "update"]
@@ -211,18 +211,18 @@ def test_the_audit_log_has_the_changed_settings_of_the_swarm_without_credentials
 def test_the_only_administrator_cannot_give_up_the_role(change):
     ops = Team(name="ops", members={"ann": TeamRole.ADMIN})
     teams = replace(TEAMS, teams=(ops, *TEAMS.teams))
-    snapshot, ann = snapshot_with(Cluster(id="c", teams=teams)), "ann from 192.0.2.7 on m1"
+    snapshot, ann = snapshot_with(new_cluster(teams=teams)), "ann from 192.0.2.7 on m1"
     with raises_code(FailedPrecondition, "last_admin", user="ann"):
         sign(snapshot, change, ann)
     assert sign(snapshot, change).changes
     two = apply_team_change(teams, PutMember(team="shop", user="eve", role=TeamRole.ADMIN))
-    assert sign(snapshot_with(Cluster(id="c", teams=two)), change, ann).changes
+    assert sign(snapshot_with(new_cluster(teams=two)), change, ann).changes
 
 
 def test_an_administrator_by_group_cannot_remove_that_group():
     group = Team(name="group:ops", members={"ann": TeamRole.VIEW})
     snapshot = snapshot_with(
-        Cluster(id="c", teams=Teams(teams=(group, Team(name="ops", members={"group:ops": TeamRole.ADMIN}))))
+        new_cluster(teams=Teams(teams=(group, Team(name="ops", members={"group:ops": TeamRole.ADMIN}))))
     )
     with raises_code(FailedPrecondition, "last_admin", user="ann"):
         sign(snapshot, PutMember(team="ops", user="group:ops"), "ann on m1")

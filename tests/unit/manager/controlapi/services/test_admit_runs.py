@@ -10,7 +10,7 @@ from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.commands import CreateService, RunService, UpdateService
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
-from shoal_common.api.objects import Cluster, Service
+from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.schedules import JobRuns, RunState, Schedule
 from shoal_common.api.specs import (
@@ -23,7 +23,7 @@ from shoal_common.api.specs import (
     TaskSpec,
 )
 from testkit.assertions import raises_code
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 
 NIGHTLY = Schedule(expression="0 3 * * *", timezone="Europe/Berlin")
 JOB = ServiceMode(replicated_job=ReplicatedJobMode())
@@ -42,7 +42,7 @@ def after(snapshot: Snapshot, *changes: Change) -> Snapshot:
 
 
 def created(schedule: Schedule | None, spec: ServiceSpec | None = None) -> Snapshot:
-    snapshot = after(EMPTY_SNAPSHOT, Put(object=Cluster(id="c", feature_level=3)))
+    snapshot = after(EMPTY_SNAPSHOT, Put(object=new_cluster()))
     return after(
         snapshot,
         *admit(

@@ -14,7 +14,7 @@ from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.commands import CreateService, UpdateCluster, UpdateService
 from shoal_common.api.errors import Forbidden, InvalidArgument
-from shoal_common.api.objects import Cluster, Network, Node
+from shoal_common.api.objects import Network, Node
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.services.autoscale import Autoscale
 from shoal_common.api.services.extensions import Device, DeviceRequest, Extensions
@@ -42,7 +42,7 @@ from shoal_common.api.specs import (
     VolumeOptions,
 )
 from testkit.assertions import raises_code
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 from tests.remedies.admission import of_service
 from tests.unit.manager.controlapi.specs.test_admit_extensions import create, done, spec
 
@@ -316,8 +316,7 @@ def test_the_line_between_a_task_s_own_and_the_host(
 
 
 def swarm(**labels: str) -> Snapshot:
-    cluster = Cluster(
-        id="c",
+    cluster = new_cluster(
         spec=ClusterSpec(
             labels={f"io.shoal.{name.replace('_', '-')}": value for name, value in labels.items()}
         ),

@@ -18,7 +18,6 @@ from shoal_common.api.commands import (
     UpdateService,
 )
 from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster
 from shoal_common.api.secret_references import FileTarget, SecretReference
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import (
@@ -34,7 +33,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource, DeploymentState
 from shoal_common.api.states import Kind
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 
 LABELS = {STACK_LABEL: "shop"}
 OPTIONS = DeploymentOptions(source=DeploymentSource.CLI)
@@ -58,7 +57,7 @@ def spec(name, image="app:1", *, replicas=1, env=(), secret="", network="", stac
 
 class StackRig:
     def __init__(self, level=FEATURE_LEVEL, teams=None):
-        self.now = snapshot_with(Cluster(id="c", feature_level=level, teams=teams))
+        self.now = snapshot_with(new_cluster(feature_level=level, teams=teams))
         self._ids = itertools.count()
 
     def generate_id(self):

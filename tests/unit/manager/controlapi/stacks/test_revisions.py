@@ -21,7 +21,7 @@ from shoal_common.api.commands import (
     RemoveStack,
     SetVolumePrimary,
 )
-from shoal_common.api.errors import FeatureLevelTooLow, Forbidden, InvalidArgument
+from shoal_common.api.errors import Forbidden, InvalidArgument
 from shoal_common.api.objects import Node, Service, Task, UpdateStatus
 from shoal_common.api.services.autoscale import Autoscale
 from shoal_common.api.services.extensions import Extensions
@@ -263,15 +263,6 @@ def test_history_survives_a_snapshot(rig):
     restored = restorer.finish()
     assert restored.revisions_of("shop") == rig.now.revisions_of("shop")
     assert (restored.deployments, restored.indexes) == (rig.now.deployments, rig.now.indexes)
-
-
-def test_older_managers_never_receive_revisions():
-    rig = StackRig(level=12)
-    rig.deploy(rig.put(spec("web"), auth="token"), deployment=None)
-    assert not any((rig.now.revisions, rig.now.stacks["shop"].registry_auth))
-    for action in (rig.deploy, rig.roll_back):
-        with raises_code(FeatureLevelTooLow, "feature_level_too_low"):
-            action()
 
 
 def test_one_off_run_is_neither_recorded_nor_rolled_back(rig):

@@ -13,7 +13,6 @@ from manager.diagnostics.problem import Problem, RemediationAction, format_name_
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import EncryptionConfig
 from shoal_common.api.commands import RemoveVolumeCopy
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import JobStatus, NodeStatus, RaftMember, Task, UpdateStatus, Volume
 from shoal_common.api.reports import MANAGER_FAILURE_PREFIX, UNREACHABLE_MANAGERS_PREFIX, ContainerStatus
 from shoal_common.api.services.extensions import Dependency, Device, Extensions
@@ -575,13 +574,8 @@ def test_a_change_after_which_no_node_can_run_the_service_is_known_beforehand(
 def test_a_task_that_waits_for_its_volume_is_no_trouble() -> None:
     """It starts by itself when the restore has ended."""
     world = World()
-    cluster = world.now.cluster
-    assert cluster is not None
     restore = VolumeRestore(id="r", backup=VolumeBackup(id="b"), target="n1", phase=RestorePhase.HOLDING)
-    world.do(
-        Put(object=replace(cluster, feature_level=FEATURE_LEVEL), base=cluster.version),
-        Put(object=Volume(id="data", restore=restore)),
-    )
+    world.do(Put(object=Volume(id="data", restore=restore)))
     world.create(keeping(VOLUME))
     world.settle()
     assert world.running() == []
@@ -752,9 +746,6 @@ def test_an_update_that_waits_for_long_is_told() -> None:
 
 def test_a_sidecar_without_its_main_service_is_a_problem() -> None:
     world = World(nodes=1)
-    node = world.now.nodes["n1"]
-    description = replace(node.description, feature_level=FEATURE_LEVEL)
-    world.do(Put(object=replace(node, description=description), base=node.version))
     world.create(web(), extensions=Extensions(companion_of="vpn"))
     world.settle()
     assert_problem(

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from manager.diagnostics.notify.controller import MAX_REJECTIONS_UNVERIFIED, Notifier, send_test_notifications
 from manager.diagnostics.notify.delivery import DeliveryError
-from manager.load.utilization_history import CapacityResource, Forecast
+from manager.load.utilization_history import Forecast
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from shoal_common.aio.supervise import background
@@ -19,13 +19,13 @@ from shoal_common.api.access.teams import Team, Teams
 from shoal_common.api.changes import Put, Remove
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.errors import StaleSnapshot
-from shoal_common.api.features import FEATURE_LEVEL, FORECASTS
-from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, Secret, Service
+from shoal_common.api.objects import Network, Node, NodeStatus, Secret, Service
 from shoal_common.api.operations.notifications import NOTIFY_LABEL, Notification, ReceiverAddress
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.specs import NetworkSpec, SecretSpec, ServiceSpec
 from shoal_common.api.states import Kind, NodeState
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 from tests.remedies.admission import status
 from tests.sim.virtual_time import SkippingClock
 from tests.unit.manager.assertions import assert_problem, assert_wording
@@ -64,7 +64,7 @@ class Rig:
         secret = Secret(id="s", spec=SecretSpec(name="ops", data=b"https://chat.example/hunter2\r\n"))
         await self.proposer.propose(
             [
-                Put(object=Cluster(id="c", spec=spec, feature_level=4)),
+                Put(object=new_cluster(spec=spec)),
                 Put(object=secret),
                 Put(object=Node(id="w1")),
             ]
@@ -99,22 +99,6 @@ class Rig:
             yield
 
 
-async def test_beside_an_older_manager_no_forecast_is_told() -> None:
-    rig = Rig()
-    rig.forecasts = [Forecast(CapacityResource("w1", "/"), 0, 0.96, 0.0)]
-    await rig.found("https://chat.example")
-    await rig.turn(NodeState.READY)
-    async with rig.led():
-        await rig.clock.advance(60)
-        assert rig.got == [], "it would say that it is over"
-        cluster = rig.store.snapshot.cluster
-        assert cluster is not None
-        upgraded = replace(cluster, feature_level=FORECASTS.level)
-        await rig.proposer.propose([Put(object=upgraded, base=cluster.version)])
-        await rig.clock.advance(60)
-    assert [said for _, said in rig.got] == ["+soon-disk / w1"]
-
-
 async def test_a_team_is_told_of_its_own_services_only() -> None:
     rig = Rig()
     services = [
@@ -123,7 +107,7 @@ async def test_a_team_is_told_of_its_own_services_only() -> None:
     ]
     shop = Team(name="shop", stacks=("shop",), notify=("https://shop.example",))
     spec = ClusterSpec(labels={NOTIFY_LABEL: "https://all.example"})
-    cluster = Cluster(id="c", spec=spec, feature_level=FEATURE_LEVEL, teams=Teams(teams=(shop,)))
+    cluster = new_cluster(spec=spec, teams=Teams(teams=(shop,)))
     await rig.proposer.propose([Put(object=cluster), *(Put(object=service) for service in services)])
     async with rig.led():
         await rig.clock.advance(60)

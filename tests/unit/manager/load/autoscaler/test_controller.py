@@ -12,7 +12,7 @@ from manager.store.snapshot import EMPTY_SNAPSHOT, Changes, Snapshot
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.assignment import NodeUsage, TaskUsage
 from shoal_common.api.changes import Change, Put, Scale
-from shoal_common.api.objects import Cluster, Node, NodeStatus, Service, Task, UpdateStatus
+from shoal_common.api.objects import Node, NodeStatus, Service, Task, UpdateStatus
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.autoscale import (
     LABEL_CPU_TARGET,
@@ -24,7 +24,7 @@ from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec
 from shoal_common.api.states import NodeState, TaskState, UpdateState
 from testkit.assertions import GoldenTable
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 
 GOLDEN = GoldenTable("autoscaler_status")
 WISH = Autoscale(min=2, max=5, cpu=50, up_after=0, down_after=0)
@@ -40,11 +40,11 @@ def spec(name: str = "web", replicas: int = 2, image: str = "a", **labels: str) 
 class Leader:
     """A stage with its store; `hear` says what each task of the service uses."""
 
-    def __init__(self, service: Service, *, level: int = 3) -> None:
+    def __init__(self, service: Service) -> None:
         self.clock = ManualClock()
         self.usages = UsageCache()
         self.now = EMPTY_SNAPSHOT
-        self.put(Put(object=Cluster(id="c", feature_level=level)))
+        self.put(Put(object=new_cluster()))
         self.put(Put(object=Node(id="n1", status=NodeStatus(state=NodeState.READY))))
         self.put(Put(object=service))
         template = self.now.services["s"].template_version
@@ -150,13 +150,6 @@ async def test_a_stopped_service_stays_stopped_and_new_limits_hold_without_figur
     wish = replace(WISH, min=3)
     leader.put(Put(object=web(extensions=Extensions(autoscale=wish)), base=leader.now.services["s"].version))
     assert [one.replicas for one in await leader.look() if isinstance(one, Scale)] == [3]
-
-
-async def test_a_swarm_with_older_managers_is_not_scaled() -> None:
-    leader = Leader(web(), level=2)
-    leader.hear(100)
-    assert [await leader.look() for _ in range(3)] == [[]] * 3
-    GOLDEN.check("feature level too low", leader.said)
 
 
 async def test_labels_of_the_usual_tools_are_a_wish_unless_such_a_tool_runs() -> None:

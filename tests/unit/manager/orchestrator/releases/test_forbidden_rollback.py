@@ -7,7 +7,6 @@ from manager.controlapi.control import admit
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import UpdateService
 from shoal_common.api.errors import Forbidden
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.services.extensions import Device, Extensions
 from shoal_common.api.services.run_options import RunOptions
 from shoal_common.api.specs import (
@@ -26,20 +25,6 @@ from tests.unit.manager.orchestrator.conftest import World, breaks, web
 NONE = Extensions()
 PRIVILEGED = Extensions(run=RunOptions(privileged=True))
 KVM = Extensions(devices=(Device(path_on_host="/dev/kvm"),))
-
-
-@pytest.fixture
-def world() -> World:
-    """Its nodes know the options of `docker run`."""
-    made = World()
-    for node in made.now.nodes.values():
-        made.do(
-            Put(
-                object=replace(node, description=replace(node.description, feature_level=FEATURE_LEVEL)),
-                base=node.version,
-            )
-        )
-    return made
 
 
 def spec(image: str, **container: object) -> ServiceSpec:

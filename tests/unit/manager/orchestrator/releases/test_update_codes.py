@@ -1,11 +1,8 @@
 """The cause of a failed update is stored from feature level 13 on, and derived from the message below it."""
 
 import pytest
-from msgspec.structs import replace
 
 from node_agent.docker_api.resources.views import views
-from shoal_common.api.changes import Put
-from shoal_common.api.features import UPDATE_CODES
 from shoal_common.api.objects import UpdateStatus
 from shoal_common.api.specs import SECOND, UpdateConfig
 from shoal_common.api.states import TaskState, UpdateState
@@ -14,13 +11,8 @@ from tests.unit.manager.orchestrator.conftest import World, runs, web
 from worker.engines.docker.versions import ApiVersion
 
 
-@pytest.mark.parametrize(
-    ("level", "stored"), [(UPDATE_CODES.level - 1, ""), (UPDATE_CODES.level, "task_failed")]
-)
-def test_the_api_reports_the_failed_task_at_every_feature_level(level, stored):
+def test_the_api_reports_the_failed_task():
     world, config = World(), UpdateConfig(parallelism=1, monitor=5 * SECOND)
-    cluster = world.now.cluster
-    world.do(Put(object=replace(cluster, feature_level=level), base=cluster.version))
     world.create(web("good", replicas=2, update_config=config))
     world.settle()
     world.script = lambda task: TaskState.REJECTED if world.image(task) == "bad" else runs(task)
@@ -29,7 +21,7 @@ def test_the_api_reports_the_failed_task_at_every_feature_level(level, stored):
 
     service = world.now.services["s1"]
     status = views.service_to_json(service, world.now, version=ApiVersion(1, 51))["UpdateStatus"]
-    assert service.update_status.code == stored
+    assert service.update_status.code == "task_failed"
     assert (status["State"], status["Code"]) == ("paused", "task_failed")
     assert status["Message"].endswith(f"task {status['Details']['TaskID']}")
 

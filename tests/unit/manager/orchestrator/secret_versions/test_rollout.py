@@ -2,7 +2,6 @@
 
 import pytest
 from msgspec.structs import replace
-from shoal_common.api.feature_gates import feature_for_changes
 
 from manager.controlapi.control import admit
 from manager.deployments.progress import get_service_progress
@@ -25,7 +24,6 @@ from shoal_common.api.commands import (
     UpdateService,
 )
 from shoal_common.api.errors import InvalidArgument, ShoalError
-from shoal_common.api.features import DATA_VERSIONS, FEATURE_LEVEL
 from shoal_common.api.objects import Config, Secret, Task, TaskStatus
 from shoal_common.api.secret_references import ConfigReference, FileTarget, SecretReference
 from shoal_common.api.services.extensions import Extensions
@@ -74,13 +72,6 @@ class Renewing:
             Put(object=Secret(id="x1", spec=SecretSpec(name="key", data=b"one"))),
             Put(object=Config(id="f1", spec=ConfigSpec(name="conf", data=b"a=1"))),
         )
-        for node in list(world.now.nodes.values()):
-            world.do(
-                Put(
-                    object=replace(node, description=replace(node.description, feature_level=FEATURE_LEVEL)),
-                    base=node.version,
-                )
-            )
 
     def spec(
         self, update: UpdateConfig = QUICK, replicas: int = 2, image: str = "a", **fields: object
@@ -181,14 +172,6 @@ def test_services_that_exceed_one_log_entry_are_deferred(renewing) -> None:
         1,
         ["l1", "l2", "l3"],
     )
-
-
-def test_new_secret_version_requires_the_data_versions_feature(renewing) -> None:
-    secret = renewing.world.now.secrets["x1"]
-    command = UpdateSecret(
-        request_id="r", id="x1", version=secret.version, spec=SecretSpec(data=b"two"), renewal=Renewal()
-    )
-    assert feature_for_changes(admit(renewing.world.now, command).changes) == DATA_VERSIONS
 
 
 def test_unchanged_data_creates_no_version_and_replaces_no_task(renewing) -> None:
@@ -335,8 +318,6 @@ def test_new_data_goes_to_canaries_first_and_can_be_rolled_back(renewing) -> Non
 
 
 def test_new_data_is_rolled_out_without_canaries_if_they_would_share_a_volume(renewing) -> None:
-    cluster = renewing.world.now.cluster
-    renewing.world.do(Put(object=replace(cluster, feature_level=FEATURE_LEVEL), base=cluster.version))
     mount = Mount(
         type="volume",
         source="data",
@@ -512,17 +493,3 @@ def test_image_change_replaces_tasks_despite_hot_reload(renewing) -> None:
     renewing.settle()
     assert (renewing.data(), renewing.world.images()) == ([b"two", b"two"], ["b", "b"])
     assert not before & ids(renewing.world.running())
-
-
-def test_tasks_on_older_nodes_get_new_data_without_hot_reload(renewing) -> None:
-    renewing.start(extensions=HUP)
-    for node in list(renewing.world.now.nodes.values()):
-        renewing.world.do(
-            Put(
-                object=replace(node, description=replace(node.description, feature_level=2)),
-                base=node.version,
-            )
-        )
-    renewing.renew(b"two")
-    renewing.settle()
-    assert renewing.data() == [b"two", b"two"]

@@ -5,7 +5,6 @@ from msgspec.structs import replace
 
 from manager.orchestrator.starts.dependencies import get_wait_reason
 from shoal_common.api.changes import Put
-from shoal_common.api.features import START_REPORTS
 from shoal_common.api.objects import JobStatus, Stack
 from shoal_common.api.reports import ContainerStatus
 from shoal_common.api.services.exit_reasons import HOST_SHUTDOWN, START_FAILED
@@ -39,26 +38,6 @@ def test_tasks_are_prepared_but_wait_for_a_missing_dependency(world, make_web) -
     world.settle()
     assert len(world.running()) == 1
     assert reason(world) == ""
-
-
-def test_starting_dependency_on_an_older_node_counts_as_started_but_not_healthy(world, make_web) -> None:
-    for node in world.now.nodes.values():
-        description = replace(node.description, feature_level=START_REPORTS.level - 1)
-        world.do(Put(object=replace(node, description=description), base=node.version))
-    world.script = lambda task: (
-        TaskState.STARTING if task.service_id == "s2" and task.state < TaskState.STARTING else _runs(task)
-    )
-    world.create(make_web(name="db"), "s2")
-    world.create(make_web(), extensions=after("db"))
-    world.create(make_web(name="app"), "s3", extensions=after("db:service_healthy"))
-    world.settle()
-    assert len(world.running("s1")) == 1
-    assert world.running("s3") == []
-    assert_wording("orchestration", "dependency not healthy", reason(world, "s3"))
-    (database,) = world.tasks("s2")
-    world.report(database.id, TaskState.RUNNING)
-    world.settle()
-    assert len(world.running("s3")) == 1
 
 
 def test_a_dependency_has_not_started_until_its_container_has_a_process(world, make_web) -> None:

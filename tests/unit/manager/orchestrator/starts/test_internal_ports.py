@@ -6,8 +6,7 @@ from msgspec.structs import replace
 from manager.dispatcher.affected_sessions import find_affected_objects
 from manager.dispatcher.assign import build_assigned_task
 from shoal_common.api.assignment import AssignedTask
-from shoal_common.api.changes import Put, TaskChange
-from shoal_common.api.features import INTERNAL_PORTS
+from shoal_common.api.changes import TaskChange
 from shoal_common.api.network.port_mismatch import EXPOSE_LABEL, FIRST_PORT_TIMEOUT
 from shoal_common.api.objects import Task
 from shoal_common.api.reports import Standby
@@ -19,10 +18,6 @@ from tests.unit.manager.orchestrator.conftest import World, web
 
 class BackendWorld(World):
     """A cluster whose tasks wait for their inherited ports until `finish` is called."""
-
-    def __init__(self, level: int = INTERNAL_PORTS.level) -> None:
-        super().__init__()
-        self.do(Put(object=replace(self.now.cluster, feature_level=level), base=self.now.cluster.version))
 
     def assigned(self, task: Task) -> AssignedTask:
         return build_assigned_task(self.now, task, previous=None, version=1)
@@ -67,9 +62,9 @@ def test_each_replica_waits_unless_the_first_has_dropped_the_port(ports, serving
     assert world.list_serving() == serving
 
 
-@pytest.mark.parametrize("case", ["worker", "stateful", "older cluster"])
+@pytest.mark.parametrize("case", ["worker", "stateful"])
 def test_update_does_not_wait_where_port_inheritance_does_not_apply(case: str) -> None:
-    world = BackendWorld(INTERNAL_PORTS.level - (case == "older cluster"))
+    world = BackendWorld()
     extensions = Extensions(stateful=case == "stateful")
     world.deploy("old", extensions=extensions)
     world.finish("old", None if case == "worker" else (3000,))

@@ -4,8 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.dispatcher.assign import build_assigned_task
-from shoal_common.api.changes import Put, TaskChange
-from shoal_common.api.features import FEATURE_LEVEL, PORT_HISTORY
+from shoal_common.api.changes import TaskChange
 from shoal_common.api.ingress.web import Web, WebRoute
 from shoal_common.api.objects import Task, UpdateStatus
 from shoal_common.api.services.extensions import Dependency, Extensions, Readiness
@@ -23,9 +22,8 @@ ROUTES = Extensions(
 class ListeningWorld(World):
     """A cluster whose tasks are ready if their image opens the required ports."""
 
-    def __init__(self, *, level: int = FEATURE_LEVEL, history: int = 1) -> None:
+    def __init__(self, *, history: int = 1) -> None:
         super().__init__(history=history)
-        self.do(Put(object=replace(self.now.cluster, feature_level=level), base=self.now.cluster.version))
         self.network("ingress", ingress=True)
 
     def required(self, task: Task) -> tuple[int, ...]:
@@ -123,13 +121,6 @@ def test_rollback_does_not_need_the_ports_of_a_later_version(history: int) -> No
     world.deploy(published("both"))
     status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED)
     assert world.deploy(published("good"), update_status=status) == ["good"]
-
-
-def test_history_is_not_stored_before_all_managers_support_it() -> None:
-    world = ListeningWorld(level=PORT_HISTORY.level - 1)
-    world.deploy(published("good"))
-    world.deploy(published("both"))
-    assert [task.port_history for task in world.wanted()] == [None]
 
 
 def test_first_task_needs_the_ports_of_all_routes() -> None:

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from manager.orchestrator.starts.sidecars import explain_missing_sidecar_tasks
 from shoal_common.api.changes import Put
-from shoal_common.api.features import FEATURE_LEVEL, SIDECARS
 from shoal_common.api.objects import Volume
 from shoal_common.api.services.extensions import Dependency, Extensions
 from shoal_common.api.services.replicas import RUN_OF
@@ -31,18 +30,6 @@ from tests.remedies.admission import of_service
 from tests.unit.manager.assertions import assert_wording
 
 BESIDE = Extensions(companion_of="vpn")
-
-
-@pytest.fixture
-def world(make_world):
-    """A cluster whose managers and nodes know every feature."""
-    world = make_world()
-    cluster = world.now.cluster
-    world.do(Put(object=replace(cluster, feature_level=FEATURE_LEVEL), base=cluster.version))
-    for node in world.now.nodes.values():
-        description = replace(node.description, feature_level=FEATURE_LEVEL)
-        world.do(Put(object=replace(node, description=description), base=node.version))
-    return world
 
 
 @pytest.fixture
@@ -139,17 +126,6 @@ def test_sidecar_moves_to_another_node_with_its_main_task(world, pair, change: d
     moved = [place for place in mains(world) if place[1] != node_id]
     assert len(moved) == 1
     assert [place for place in places(world) if place[1] != node_id] == moved
-
-
-def test_main_task_and_sidecar_avoid_nodes_without_sidecar_support(world, pair) -> None:
-    """It would run the companion by itself, and its traffic would leave outside of the VPN."""
-    for node in world.now.nodes.values():
-        level = SIDECARS.level if node.id == "n3" else SIDECARS.level - 1
-        description = replace(node.description, feature_level=level)
-        world.do(Put(object=replace(node, description=description), base=node.version))
-    pair(replicas=2)
-    assert {node_id for _, node_id, _ in mains(world)} == {"n3"}
-    assert places(world) == mains(world)
 
 
 def test_sidecar_stops_when_its_main_service_is_removed(world, pair) -> None:

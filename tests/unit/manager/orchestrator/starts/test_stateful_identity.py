@@ -9,7 +9,6 @@ from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.nodes import plan_orphaned_tasks
 from manager.orchestrator.volatile_state import VolatileState
 from shoal_common.api.changes import Put
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Rebalance, Volume
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.stateful import replica_volume_name
@@ -25,11 +24,6 @@ ORDERED = Extensions(stateful=True, ordered_start=True)
 
 class CheckedWorld(World):
     """Checks the at-most-one rule after every change."""
-
-    def __init__(self, nodes=3, **options):
-        super().__init__(nodes, **options)
-        cluster = self.now.cluster
-        self.do(Put(object=replace(cluster, feature_level=FEATURE_LEVEL), base=cluster.version))
 
     def do(self, *changes):
         super().do(*changes)

@@ -8,7 +8,6 @@ from manager.orchestrator.volatile_state import VolatileState
 from manager.queries.availability.serving import is_serving
 from manager.store.snapshot import EMPTY_SNAPSHOT
 from shoal_common.api.changes import Put, TaskChange
-from shoal_common.api.features import FEATURE_LEVEL, PAST_READINESS
 from shoal_common.api.objects import UpdateStatus
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.exit_reasons import (
@@ -39,15 +38,10 @@ DATA = Mount(type="bind", source="/srv/data", target="/data")
 class Site(World):
     """A service whose images behave as their names say."""
 
-    level = FEATURE_LEVEL
-
     def __init__(
         self, size="one", order="start-first", *, mounts=(), nodes=2, history=1, first="good", **config
     ):
         super().__init__(nodes, history=history)
-        self.do(
-            Put(object=replace(self.now.cluster, feature_level=self.level), base=self.now.cluster.version)
-        )
         self._fields = {**SIZES[size], "update_config": UpdateConfig(parallelism=1, order=order, **config)}
         self._mounts, self.script = mounts, self._run
         self.create(self._build_spec(first))
@@ -259,14 +253,6 @@ def test_first_version_that_never_served_is_not_kept(size, order, failures):
     site.end("hangs")
     site.wait(6, step=6)
     assert site.images() == ["hangs:2"] * 2
-
-
-def test_old_version_returns_while_older_managers_record_no_past_readiness(monkeypatch):
-    monkeypatch.setattr(Site, "level", PAST_READINESS.level - 1)
-    site = Site()
-    site.release("hangs")
-    site.end("good")
-    assert site.serving() == ["good"]
 
 
 def test_application_that_shares_its_uploads_with_the_release_returns():

@@ -118,26 +118,15 @@ def test_correction_of_a_wrong_port_applies_to_the_old_task():
     assert get_targets(world) == {"other": {81}}
 
 
-@pytest.mark.parametrize(
-    ("port", "before", "after"),
-    [
-        (0, routed(80, auth="users"), routed(81)),
-        (0, routed(80, allow=("10.0.0.0/8",)), routed(81)),
-        (0, routed(80), routed(81, WebRoute(host="b.example", port=81))),
-        (80, Extensions(publish_on={"8080/tcp": "127.0.0.1"}), Extensions()),
-    ],
-)
-def test_old_port_is_not_exposed_to_more_clients_and_the_update_warns(port, before, after):
-    world = ListeningWorld()
-    if after.web is None or len(after.web.routes) == 1:  # access rules matter only if old tasks lose them
-        world.now = replace(world.now, cluster=replace(world.now.cluster, feature_level=16))
-    world.deploy(spec("good", port), extensions=before)
+def test_old_port_is_not_exposed_to_more_clients_and_the_update_warns():
+    world, before, after = ListeningWorld(), routed(80), routed(81, WebRoute(host="b.example", port=81))
+    world.deploy(spec("good", 0), extensions=before)
     service = world.now.services["s1"]
-    world.deploy(spec("slow", port and 81), extensions=after)
+    world.deploy(spec("slow", 0), extensions=after)
     assert set().union(*get_targets(world).values()) == {81}
     assert len([*warn_interrupted_ports(world.now, service, world.now.services["s1"])]) == 1
-    unchanged = replace(before, web=before.web and replace(before.web, routes=routed(81).web.routes))
-    safe = replace(service, spec=spec("slow", port and 81), extensions=unchanged)
+    unchanged = replace(before, web=replace(before.web, routes=routed(81).web.routes))
+    safe = replace(service, spec=spec("slow", 0), extensions=unchanged)
     assert not [*warn_interrupted_ports(world.now, service, safe)]
 
 

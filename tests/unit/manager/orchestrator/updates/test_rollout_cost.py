@@ -17,7 +17,6 @@ from manager.orchestrator.releases.probation import SLOTS_PER_SCAN, Probation, R
 from manager.orchestrator.updates.canaries import update_canary_state
 from manager.orchestrator.volatile_state import ClockReading
 from shoal_common.api.changes import Put, TaskChange
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import JobStatus, Task, UpdateStatus
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.extensions import Dependency, Extensions
@@ -47,9 +46,6 @@ class LargeService(World):
 
     def __init__(self, size: int, *, is_job: bool = False) -> None:
         super().__init__(nodes=4)
-        self.do(
-            Put(object=replace(self.now.cluster, feature_level=FEATURE_LEVEL), base=self.now.cluster.version)
-        )
         self.network("ingress", ingress=True)
         self.create(web(name="db"), "db")
         if is_job:

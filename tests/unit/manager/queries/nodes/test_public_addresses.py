@@ -12,8 +12,7 @@ from shoal_common.api.commands import UpdateNode
 from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.external_addresses import PUBLIC_ADDRESS_LABEL, select_external_address
 from shoal_common.api.network.wireguard import WireGuardStatus
-from shoal_common.api.objects import Cluster
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 from tests.unit.manager.leader.test_wireguard_migration import host
 
 PUBLIC = "203.0.113.1"
@@ -27,7 +26,7 @@ def behind_nat(address=PUBLIC, wireguard=None):
 
 def test_dns_gets_the_address_unless_a_load_balancer_is_in_front():
     assert map_ingress_addresses(snapshot_with(behind_nat(), host(2))) == {"node1": (PUBLIC,), "node2": ()}
-    cluster = Cluster(id="c")
+    cluster = new_cluster()
     balanced = replace(cluster, spec=replace(cluster.spec, labels={"io.shoal.web-address": "192.0.2.1"}))
     assert map_ingress_addresses(snapshot_with(balanced, behind_nat())) == {"node1": ()}
 

@@ -23,14 +23,14 @@ from shoal_common.api.changes import Put, Remove, TaskChange
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.contracts import Ack, Caller
 from shoal_common.api.errors import Forbidden, NoLeader, TooLarge
-from shoal_common.api.features import REQUEST_LOGS, RETAINED_LOGS
-from shoal_common.api.objects import Cluster, Node, NodeStatus, Service
-from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.objects import Node, NodeStatus, Service
+from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.log_retention import KEEP_LOGS
 from shoal_common.api.specs import ServiceSpec
 from shoal_common.api.states import Kind, NodeState, Role, TaskState
 from shoal_common.formats.docker_logs import format_log_context
 from testkit.assertions import GoldenTable
+from testkit.snapshots import new_cluster
 from tests.unit.manager.streams.logs.broker_rig import Client, Publisher, Scene, node, task
 
 GOLDEN = GoldenTable("log_stream_errors")
@@ -117,10 +117,9 @@ async def test_nodes_are_asked_for_what_removed_tasks_have_said(scene: Scene) ->
     request = LogRequest(selector=RemovedSelector(), retained_id="web", details=True)
     async with scene.reading(request) as (client, _):
         assert (client.over, scene.attempts) == (True, [])  # the swarm keeps no logs
-    await scene.put(Put(object=Cluster(id="c", spec=ClusterSpec(labels={KEEP_LOGS: "14d"}))))
-    described = NodeDescription(feature_level=RETAINED_LOGS.level)
+    await scene.put(Put(object=new_cluster(spec=ClusterSpec(labels={KEEP_LOGS: "14d"}))))
     for node_id, state in (("n4", NodeState.READY), ("n5", NodeState.READY), ("n6", NodeState.DOWN)):
-        await scene.put(Put(object=Node(id=node_id, description=described, status=NodeStatus(state=state))))
+        await scene.put(Put(object=Node(id=node_id, status=NodeStatus(state=state))))
     async with scene.reading(request, "n4", "n5") as (client, [four, five]):
         (order,) = scene.attempts
         assert order.tasks == ("n4", "n5")  # n1 and n2 are of an older version
@@ -424,14 +423,7 @@ def test_the_credit_window_is_the_one_that_nodes_know() -> None:
 
 # -- request logs --------------------------------------------------------------------------------------------
 async def test_requests_are_read_from_ingress_nodes_until_the_service_is_removed(scene: Scene) -> None:
-    current = node("n4").object
-    await scene.put(
-        Put(
-            object=replace(
-                current, description=replace(current.description, feature_level=REQUEST_LOGS.level)
-            )
-        )
-    )
+    await scene.put(node("n4"))
     async with scene.reading(replace(FOLLOW, requests_of=("s",)), "n4") as (client, [publisher]):
         assert len(client.errors) == 3, "two nodes are too old, and one is down"
         publisher.put(LogChunk(stream="x1", task_id="n4", content=b"a", formatted=True, timestamp=7, seen=1))

@@ -9,7 +9,6 @@ from manager.volumes.backups.restores import LoadDumps, RestoreProgress, StopTas
 from shoal_common.api.changes import Put, Remove
 from shoal_common.api.commands import RemoveNode, SetVolumePrimary
 from shoal_common.api.errors import FailedPrecondition, Unavailable
-from shoal_common.api.features import CONFIRMED_STOPS
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind, NodeState, TaskState
 from testkit.assertions import mentions, raises_code
@@ -145,17 +144,6 @@ def test_a_failed_load_returns_to_the_old_node_after_the_deadline_or_names_the_l
     assert world.time - lost_at > deadline
     assert mentions(world.volume().restore_result.error, TARGET) == (not deadline)
     assert [task.node_id for task in world.running()] == [OLD_NODE]
-
-
-def test_a_lost_node_can_be_restored_from_while_older_managers_would_drop_the_warning():
-    world = Restoring()
-    cluster = world.now.cluster
-    world.do(Put(object=replace(cluster, feature_level=CONFIRMED_STOPS.level - 1), base=cluster.version))
-    go_down(world)
-    assert world.restore(TARGET)
-    assert not world.volume().restore.was_warned
-    world.finish()
-    assert world.home() == TARGET
 
 
 @pytest.mark.parametrize("lose", LOSSES)

@@ -18,7 +18,6 @@ from shoal_common.api.commands import (
 from shoal_common.api.errors import Conflict, InvalidArgument
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import StackSpec
-from shoal_common.api.storage.volume_backups import DEFAULT_RETENTION
 from testkit.assertions import raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.volumes.backups.test_plan import HOUR, MADE, Saving
@@ -114,20 +113,6 @@ def test_new_replica_gets_the_stored_policy_and_scaling_to_zero_pauses_it():
 def test_invalid_policy_is_rejected(fields):
     with raises_code(InvalidArgument, "invalid_value"):
         Saving(Extensions()).ask(SetBackupPolicy(request_id="p", name="data", **fields))
-
-
-@pytest.mark.parametrize("older", ["managers", "node"])
-def test_default_retention_deletes_nothing_in_a_mixed_cluster(older):
-    world = Saving(Extensions(backup_schedule="@daily"))
-    assert plan.get_retention_policy(world.now, "data") == DEFAULT_RETENTION
-    node = world.now.nodes[world.home()]
-    item = replace(node, description=replace(node.description, feature_level=13))
-    if older == "managers":
-        item = replace(world.now.cluster, feature_level=13)
-    world.do(Put(object=item, base=item.version))
-    world.ask(RemoveService(id="s1", request_id="r"))
-    assert plan.get_retention_policy(world.now, "data") == "all"
-    assert (world.volume().backup_policy is None) == (older == "managers")
 
 
 def test_recreated_volume_has_its_own_retention_group():

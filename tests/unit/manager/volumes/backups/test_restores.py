@@ -33,7 +33,6 @@ from shoal_common.api.changes import Change, Put
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.commands import RestoreVolume, StopVolumeJob
 from shoal_common.api.errors import Conflict, FailedPrecondition, ShoalError, Unavailable
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Secret, Task, Volume
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import SecretSpec
@@ -60,13 +59,6 @@ class Restoring(VolumeWorld):
         assert cluster is not None
         self.do(Put(object=replace(cluster, spec=ClusterSpec(labels=LABELS)), base=cluster.version))
         self.do(Put(object=Secret(id="k", spec=SecretSpec(name="keys", data=b"RESTIC_PASSWORD=x\n"))))
-        for node in list(self.now.nodes.values()):
-            self.do(
-                Put(
-                    object=replace(node, description=replace(node.description, feature_level=FEATURE_LEVEL)),
-                    base=node.version,
-                )
-            )
         self.names_of_volumes = volumes or ("data",)
         self.aside: dict[tuple[str, str, str], list[str]] = {}
         """What nodes keep of volumes, under the name that the order gives it."""

@@ -23,7 +23,6 @@ from manager.volumes.moves.plan import (
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import CancelVolumeMove, MoveVolume, ReleaseVolumeCopy, SetVolumePrimary
 from shoal_common.api.errors import Conflict, FailedPrecondition, NotFound, ShoalError, Unavailable
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Volume
 from shoal_common.api.reports import ContainerStatus
 from shoal_common.api.services.extensions import Extensions
@@ -72,12 +71,6 @@ class Moving(World):
 
     def __init__(self, spec: ServiceSpec | None = None, **fields: object) -> None:
         super().__init__(3)
-        cluster = self.now.cluster
-        assert cluster is not None
-        self.do(Put(object=replace(cluster, feature_level=FEATURE_LEVEL), base=cluster.version))
-        for node in list(self.now.nodes.values()):
-            described = replace(node.description, feature_level=FEATURE_LEVEL)
-            self.do(Put(object=replace(node, description=described), base=node.version))
         self.create(spec or database(), **fields)
         self.settle()
         for task in self.running():

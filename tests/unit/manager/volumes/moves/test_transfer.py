@@ -5,12 +5,9 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
-from msgspec.structs import replace
 
 from manager.volumes.moves.transfer import VolumeTransferClient, find_root_cause
 from shoal_common.aio.json_lines import encode_json_line
-from shoal_common.api.changes import Put
-from shoal_common.api.features import FILE_REVISIONS
 from shoal_common.api.storage.volume_transfer import (
     OP_SEND,
     OP_WATCH_PROGRESS,
@@ -75,18 +72,14 @@ class Nodes:
 
 @pytest.mark.parametrize("copy", [VolumeTransferClient.copy, VolumeTransferClient.copy_snapshot])
 @pytest.mark.parametrize(
-    ("name", "level", "expected"),
+    ("name", "expected"),
     [
-        ("shop_folder-src", FILE_REVISIONS.level, [True, False]),
-        ("shop_folder-src", FILE_REVISIONS.level - 1, [False]),
-        ("shop_data", FILE_REVISIONS.level, [False]),
+        ("shop_folder-src", [True, False]),
+        ("shop_data", [False]),
     ],
 )
-async def test_moves_and_replicas_copy_the_history_of_project_files_first(copy, name, level, expected):
+async def test_moves_and_replicas_copy_the_history_of_project_files_first(copy, name, expected):
     world, nodes = World(), Nodes()
-    for node in (world.now.nodes["n1"], world.now.nodes["n2"]):
-        description = replace(node.description, feature_level=level)
-        world.do(Put(object=replace(node, description=description), base=node.version))
     client = VolumeTransferClient(SimpleNamespace(snapshot=world.now), nodes, None, nodes.connect_pair)
     await copy(client, VolumeRequest(name=name, operation=OP_SEND), "n1", "n2", lambda _: None)
     assert [pair.source_request.is_history for pair in nodes.pairs] == expected

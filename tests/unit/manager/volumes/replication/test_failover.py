@@ -14,7 +14,6 @@ from manager.volumes.replication.failover import FENCE_MARGIN, fence_delay
 from shoal_common.api.changes import Put, Remove, TaskChange
 from shoal_common.api.commands import CancelVolumeMove, MoveVolume, ReplicateVolume, SetVolumePrimary
 from shoal_common.api.errors import StaleSnapshot
-from shoal_common.api.features import FENCING
 from shoal_common.api.objects import JobStatus
 from shoal_common.api.operations.maintenance import Maintenance, NodeReboot, Reboot, RebootPhase
 from shoal_common.api.services.extensions import Extensions
@@ -216,17 +215,6 @@ async def test_status_names_the_replica_and_the_reason_for_a_withheld_failover(c
         assert mentions(problem.context, "n2")
         if cause != "not ready either":
             await cluster.follow_remedies()
-
-
-async def test_a_node_of_an_older_version_is_reported_before_it_is_lost() -> None:
-    cluster = Cluster()
-    async with cluster.replicated():
-        node = cluster.store.snapshot.nodes["n1"]
-        older = replace(node.description, feature_level=FENCING.level - 1)
-        await cluster.propose(Put(object=replace(node, description=older), base=node.version))
-        await cluster.confirm_fence(0)
-        await cluster.clock.advance(60)
-        GOLDEN.check("node too old: remediation", cluster.problem().remediation.text)
 
 
 @pytest.mark.parametrize("slowest", ["data", "logs"])

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from shoal_common.api.feature_gates import feature_for_changes, feature_for_command
 
 from manager.controlapi.control import admit
 from manager.queries.storage.volumes import get_stale_cutoff, has_copy_on
@@ -33,7 +32,6 @@ from shoal_common.api.commands import (
     SetVolumePrimary,
 )
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, ShoalError
-from shoal_common.api.features import VOLUME_REPLICATION
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Stack, StaleCopy, Volume
 from shoal_common.api.services.extensions import Extensions
@@ -521,26 +519,6 @@ async def test_the_copy_of_data_that_a_user_gives_up_stays_as_an_old_one() -> No
         await swarm.ask(SetVolumePrimary)
         assert (swarm.volume().primary_node, swarm.volume().replica) == ("", None)
         assert [(copy.node_id, copy.until) for copy in swarm.volume().stale_copies] == [(there, 0), (home, 0)]
-
-
-async def test_nodes_and_managers_of_an_older_version_are_left_out_with_the_reason() -> None:
-    async with Swarm().led() as swarm:
-        home = swarm.volume().primary_node
-        for node in [node for node in swarm.store.snapshot.nodes.values() if node.id != home]:
-            older = replace(node.description, feature_level=VOLUME_REPLICATION.level - 1)
-            await swarm.propose(Put(object=replace(node, description=older), base=node.version))
-        with raises_code(FailedPrecondition, "node_too_old", node=node.id):
-            await swarm.ask(ReplicateVolume, every=5 * MINUTE, node_id=node.id)
-        await swarm.ask(ReplicateVolume, every=5 * MINUTE)
-        ended = swarm.second().last_result
-        assert ended is not None
-        GOLDEN.check("replica node too old", re.sub(r"\bn\d\b", "NODE", ended.error))
-    command = ReplicateVolume(request_id="r", name="data", every=5 * MINUTE)
-    assert feature_for_command(command) == VOLUME_REPLICATION, "an older leader is not asked"
-    volume = Volume(id="data", replica=VolumeReplica())
-    assert feature_for_changes([Put(object=volume)]) == VOLUME_REPLICATION, (
-        "and an older manager gets no such volume"
-    )
 
 
 def test_times_are_written_like_others() -> None:

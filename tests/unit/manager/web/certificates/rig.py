@@ -37,15 +37,15 @@ from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ingress.certificates import AcmeAccount, AcmeSettings, ChallengeRecord
 from shoal_common.api.ingress.dns_key import DnsKey
 from shoal_common.api.ingress.eab_key import EabKey
 from shoal_common.api.ingress.web import Web, WebRoute, WebSite
-from shoal_common.api.objects import Certificate, Cluster, Endpoint, Service
+from shoal_common.api.objects import Certificate, Endpoint, Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ServiceSpec
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 from tests.sim.virtual_time import SkippingClock
 from tests.unit.manager.rejecting_proposer import RefusingProposer
 
@@ -216,9 +216,7 @@ class Rig:
             **SETTINGS,
             **{f"io.shoal.{name.replace('_', '-')}": value for name, value in labels.items()},
         }
-        await self.proposer.propose(
-            [Put(object=Cluster(id="c", spec=ClusterSpec(labels=given), feature_level=FEATURE_LEVEL))]
-        )
+        await self.proposer.propose([Put(object=new_cluster(spec=ClusterSpec(labels=given)))])
         for name in names:
             await self.serve(name)
         return self

@@ -1,13 +1,11 @@
 """A challenge record is deleted after its order, whatever fails in between."""
 
 import pytest
-from msgspec.structs import replace
 
 from manager.web.certificates.challenge_records import ChallengeRecords
 from manager.web.certificates.dns_lookups import wait_for_txt
 from manager.web.certificates.dnspython import load_dnspython
 from shoal_common.api.changes import Put, Remove
-from shoal_common.api.features import CHALLENGE_RECORDS
 from shoal_common.api.objects import Secret
 from shoal_common.api.specs import SecretSpec
 from shoal_common.api.states import Kind
@@ -79,19 +77,6 @@ async def test_record_that_was_never_created_is_not_reported(rig):
             await rig.clock.advance(1)
             assert list_codes(rig) == []
     assert (rig.has("app.example.org"), rig.kept("app.example.org").challenge_records) == (True, ())
-
-
-async def test_deletion_is_retried_while_a_manager_is_older(rig):
-    cluster = replace(rig.now.cluster, feature_level=CHALLENGE_RECORDS.level - 1)
-    await rig.proposer.propose([Put(object=cluster, base=cluster.version)])
-    async with rig.led():
-        await rig.clock.advance(2)
-        rig.ca.is_slow = rig.ca.has_dns = False
-        await rig.clock.advance(20)
-        assert (len(rig.ca.records), rig.kept(WILDCARD).challenge_records) == (1, ())
-        rig.ca.has_dns = True
-        await rig.clock.advance(40)
-    assert not rig.ca.records
 
 
 async def test_name_server_with_an_unencodable_name_counts_as_unreachable(rig):

@@ -22,9 +22,10 @@ from shoal_common.aio.clock import SystemClock
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.external_addresses import list_public_addresses
 from shoal_common.api.network.wireguard import WireGuardStatus
-from shoal_common.api.objects import Cluster, Node, NodeStatus
+from shoal_common.api.objects import Node, NodeStatus
 from shoal_common.api.reports import NodeDescription
 from testkit.assertions import GoldenTable
+from testkit.snapshots import new_cluster
 from tests.unit.manager.web.certificates.servers import BROKEN, dns_server, http_server
 
 GOLDEN = GoldenTable("certificate_messages")
@@ -91,7 +92,7 @@ def test_a_name_cannot_send_the_leader_to_its_hosts_own_services() -> None:
 def swarm(**labels: str) -> Snapshot:
     node = Node(id="n", description=NodeDescription(hostname="w1"), status=NodeStatus(addr="127.0.0.1"))
     given = {f"io.shoal.{name.replace('_', '-')}": value for name, value in labels.items()}
-    return Snapshot(cluster=Cluster(id="c", spec=ClusterSpec(labels=given)), nodes=Map({"n": node}))
+    return Snapshot(cluster=new_cluster(spec=ClusterSpec(labels=given)), nodes=Map({"n": node}))
 
 
 async def test_names_are_looked_up_and_asked_for_the_swarms_token() -> None:

@@ -15,7 +15,7 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put, Remove
 from shoal_common.api.commands import UpdateCluster, UpdateService
 from shoal_common.api.errors import InvalidArgument
-from shoal_common.api.features import DNS_PROVIDERS, FEATURE_LEVEL
+from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ingress.certificates import ACME_DNS_LABEL
 from shoal_common.api.ingress.dns_failover import DNS_PROVIDER_LABEL, DnsObstacle
 from shoal_common.api.ingress.dns_providers import (
@@ -346,15 +346,11 @@ async def test_team_member_gets_only_unused_names(world, host, existing, obstacl
     assert world.resolve(host) == (before if obstacle else {ONE, TWO, THREE})
 
 
-@pytest.mark.parametrize("level", [DNS_PROVIDERS.level, FEATURE_LEVEL])
 @pytest.mark.parametrize("host", ["example.org", "*.shop.example.org"])
-async def test_only_adoption_approves_a_reserved_name(world, host, level):
-    """At the current level, this also holds if the leader has not yet seen the name."""
-    await world.edit(world.now.cluster, feature_level=level)
+async def test_only_adoption_approves_a_reserved_name(world, host):
+    """This also holds if the leader has not yet seen the name."""
     service = await world.serve(host)
     await world.edit(service, confined=True)
-    if level < FEATURE_LEVEL:
-        await world.lead()
     for target in ("/cache", "/tmp"):
         container = ContainerSpec(image="shop", mounts=(Mount(type="tmpfs", target=target),))
         spec = replace(service.spec, task_template=TaskSpec(container_spec=container))

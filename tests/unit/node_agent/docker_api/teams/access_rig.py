@@ -46,7 +46,7 @@ from shoal_common.api.changes import ChangeSet, Put, Remove
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL, ClusterSpec
 from shoal_common.api.contracts import NodeUsageReport, UsagePage
 from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster, Node, NodeStatus, Task, Volume
+from shoal_common.api.objects import Node, NodeStatus, Task, Volume
 from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
 from shoal_common.api.services.log_retention import LogOrigin
 from shoal_common.api.specs import STACK_LABEL, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, StackSpec
@@ -54,7 +54,7 @@ from shoal_common.api.stacks.gitops import GitOpsState, Repository
 from shoal_common.api.states import Kind, NodeState, TaskState
 from shoal_common.api.storage.backup_settings import BACKUP_KEYS_LABEL, BACKUP_REPOSITORY_LABEL
 from shoal_common.api.storage.volumes import VolumeBackup
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.engines.docker.address import EngineAddress
 from worker.engines.docker.client import EngineClient
@@ -250,9 +250,8 @@ def _build_cluster():
     tokens = tuple(Token(id=user.name, user=user.name, digest=hash_token(user.name)) for user in USERS)
     labels = {BACKUP_REPOSITORY_LABEL: "/backups", BACKUP_KEYS_LABEL: "restic", STICKY_VOLUMES_LABEL: "true"}
     authority = create_root_ca(generate_key().decode(), cluster_id="cluster", now=time.time(), serial=1)
-    return Cluster(
+    return new_cluster(
         id="cluster",
-        feature_level=FEATURE_LEVEL,
         spec=ClusterSpec(labels=labels),
         root_ca=RootCA(cert=authority.certificate, key=authority.key),
         teams=Teams(teams=teams, tokens=tokens),

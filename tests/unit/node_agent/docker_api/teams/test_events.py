@@ -6,17 +6,17 @@ from manager.access.teams.scope import get_user_scope
 from node_agent.docker_api.resources.events.event_merge import Actor, Event
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal_common.api.access.teams import Team, TeamRole, Teams
-from shoal_common.api.objects import Cluster, Node, Service
+from shoal_common.api.objects import Node, Service
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.specs import STACK_LABEL, ServiceSpec
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 
 TEAMS = Teams(teams=(Team(name="shop", stacks=("shop",), members={"eve": TeamRole.VIEW}),))
 
 
 class Swarm:
     now = snapshot_with(
-        Cluster(id="c", teams=TEAMS),
+        new_cluster(teams=TEAMS),
         Node(id="n", description=NodeDescription(hostname="m1")),
         *(Service(id=name, spec=ServiceSpec(name=name)) for name in ("shop_web", "bank_web")),
     )

@@ -13,8 +13,8 @@ from node_agent.docker_api.http.server import ApiServer
 from node_agent.docker_api.teams.identity import authenticate_request
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.errors import Unauthorized
-from shoal_common.api.objects import Cluster
 from shoal_common.http.protocol import Headers
+from testkit.snapshots import new_cluster
 
 SECOND = 1_000_000_000
 REMOVED = 1_800_000_000.7
@@ -30,7 +30,7 @@ def test_a_certificate_counts_in_the_second_of_a_removal() -> None:
     def shows(issued: float) -> str:
         given = issue_user_certificate(get_user_ca(teams), "ann", now=issued, lifetime=100, serial=2)
         peer = Peer(certificate=ssl.PEM_cert_to_DER_cert(given.certificate))
-        return authenticate_request(Cluster(id="c", teams=teams), peer, Headers([]), now=0).user
+        return authenticate_request(new_cluster(teams=teams), peer, Headers([]), now=0).user
 
     with pytest.raises(Unauthorized):
         shows(REMOVED - 0.1)
@@ -40,7 +40,7 @@ def test_a_certificate_counts_in_the_second_of_a_removal() -> None:
 def test_an_expired_certificate_says_so() -> None:
     made = create_user_ca(cluster_id="c", now=REMOVED, serial=1)
     given = issue_user_certificate(made, "ann", now=REMOVED, lifetime=100, serial=2)
-    cluster = Cluster(id="c", teams=Teams(certificate=made.certificate, key=made.key))
+    cluster = new_cluster(teams=Teams(certificate=made.certificate, key=made.key))
     peer = Peer(certificate=ssl.PEM_cert_to_DER_cert(given.certificate))
     assert authenticate_request(cluster, peer, Headers([]), now=int((REMOVED + 99) * SECOND)).user == "ann"
     with pytest.raises(Unauthorized, match=r"2027-01-15.*shoal user cert ann"):

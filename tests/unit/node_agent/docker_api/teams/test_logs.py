@@ -14,7 +14,7 @@ from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.assignment import LogChunk
 from shoal_common.api.changes import Put
 from shoal_common.api.errors import Forbidden, NotFound
-from shoal_common.api.objects import Cluster, Secret, Service
+from shoal_common.api.objects import Secret, Service
 from shoal_common.api.secret_references import FileTarget
 from shoal_common.api.services.log_retention import UNKNOWN_FILE, LogOrigin
 from shoal_common.api.specs import (
@@ -26,7 +26,7 @@ from shoal_common.api.specs import (
     TaskSpec,
 )
 from testkit.assertions import raises_code
-from testkit.snapshots import apply_changes, snapshot_with
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 
 TEAMS = Teams(teams=(Team(name="shop", stacks=("shop",), members={"eve": TeamRole.VIEW}),))
 
@@ -53,7 +53,7 @@ async def test_a_log_ends_before_a_secret_of_others_is_in_it() -> None:
     )
     swarm = Swarm(
         snapshot_with(
-            Cluster(id="c", teams=TEAMS), secret, service, Service(id="b", spec=ServiceSpec(name="bank_web"))
+            new_cluster(teams=TEAMS), secret, service, Service(id="b", spec=ServiceSpec(name="bank_web"))
         )
     )
     scope = get_user_scope(swarm.now.cluster, "eve")
@@ -81,7 +81,7 @@ async def test_the_log_of_a_stack_is_open_to_its_team() -> None:
     web = Service(id="s", spec=ServiceSpec(name="shop_web", labels=of_shop))
     agent = Service(id="a", spec=ServiceSpec(name="shop_agent", labels=of_shop, task_template=closed))
     other = Service(id="b", spec=ServiceSpec(name="bank_web", labels=of_bank))
-    swarm = Swarm(snapshot_with(Cluster(id="c", teams=TEAMS), secret, web, other))
+    swarm = Swarm(snapshot_with(new_cluster(teams=TEAMS), secret, web, other))
     scope = get_user_scope(swarm.now.cluster, "eve")
     assert scope is not None
     own = TeamSwarm(cast("Any", swarm), scope)
@@ -89,7 +89,7 @@ async def test_the_log_of_a_stack_is_open_to_its_team() -> None:
     for name in ("bank", "none"):
         with pytest.raises(NotFound):
             own.logs(LogRequest(selector=StackSelector(name)))
-    swarm.now = snapshot_with(Cluster(id="c", teams=TEAMS), secret, web, agent)
+    swarm.now = snapshot_with(new_cluster(teams=TEAMS), secret, web, agent)
     with raises_code(Forbidden, "logs_access_denied", kind="secret"):
         own.logs(LogRequest(selector=StackSelector("shop")))
 
@@ -109,7 +109,7 @@ class Removed(Swarm):
 async def test_of_removed_tasks_only_those_are_read_that_could_print_nothing_of_others() -> None:
     secret = Secret(id="x", spec=SecretSpec(name="key", labels={STACK_LABEL: "bank"}))
     swarm = Removed(
-        snapshot_with(Cluster(id="c", teams=TEAMS), secret),
+        snapshot_with(new_cluster(teams=TEAMS), secret),
         LogOrigin("own", "s", "shop_web", files=(("secret", "gone", "shop_key"),)),
         LogOrigin("by label", "s", "web", stack="shop"),
         LogOrigin("of others", "s", "bank_web"),

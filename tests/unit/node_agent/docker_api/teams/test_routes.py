@@ -12,8 +12,8 @@ from node_agent.docker_api.teams.handlers import SharedDependencies, build_team_
 from node_agent.docker_api.teams.routes import DeployRoleRequired, filter_allowed_routes
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal_common.api.access.teams import Team, TeamRole, Teams
-from shoal_common.api.objects import Cluster
 from testkit.inventory.team_routes import REQUIRED_ROLES
+from testkit.snapshots import new_cluster
 
 DENIED = {
     ("DELETE", "/nodes/{id}"): "nodes belong to administrators",
@@ -27,8 +27,8 @@ DENIED = {
 
 
 def test_every_request_is_judged() -> None:
-    cluster = Cluster(
-        id="c", teams=Teams(teams=(Team(name="shop", stacks=("shop",), members={"ann": TeamRole.DEPLOY}),))
+    cluster = new_cluster(
+        teams=Teams(teams=(Team(name="shop", stacks=("shop",), members={"ann": TeamRole.DEPLOY}),))
     )
     scope = get_user_scope(cluster, "ann")
     assert scope is not None

@@ -18,10 +18,10 @@ from shoal_common.aio.clock import ManualClock
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.ingress.web import CONSOLE_LABEL, WebLogin, WebRoute, WebRules, WebSite
-from shoal_common.api.objects import Cluster, Endpoint, Node, NodeStatus, Service
+from shoal_common.api.objects import Endpoint, Node, NodeStatus, Service
 from shoal_common.api.specs import SECOND, Limits, Resources, ServiceSpec, TaskSpec
 from shoal_common.api.states import NodeState
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 
 TEAMS = Teams(teams=(Team(name="shop", stacks=("shop",), members={"eve": TeamRole.VIEW}),))
 LIMITED = TaskSpec(resources=Resources(limits=Limits(memory_bytes=1 << 30)))
@@ -39,7 +39,7 @@ class Swarm:
             for name in ("shop_web", "bank_web")
         ]
         node = Node(id="n1", status=NodeStatus(state=NodeState.READY))
-        self.now = snapshot_with(Cluster(id="c", teams=TEAMS), node, *services)
+        self.now = snapshot_with(new_cluster(teams=TEAMS), node, *services)
 
     def local_snapshot(self) -> Snapshot:
         return self.now
@@ -105,7 +105,7 @@ async def test_members_do_not_hear_that_nobody_can_sign_on_with_the_accounts_of_
     wiki = Service(id="wiki", spec=ServiceSpec(name="shop_wiki"), endpoint=Endpoint(web=site))
     teams = Teams(teams=(*TEAMS.teams, Team(name="bank")))
     spec = ClusterSpec(labels={CONSOLE_LABEL: "console.example.org"})
-    swarm.now = snapshot_with(Cluster(id="c", teams=teams, spec=spec), wiki)
+    swarm.now = snapshot_with(new_cluster(teams=teams, spec=spec), wiki)
     assert PROBLEM_CODES["no-login"] not in str(await swarm.answer())
 
 
@@ -121,7 +121,7 @@ async def test_a_service_of_others_that_signs_people_on_is_found() -> None:
         ((), ["shop_web"]),
         ((service("auth", WebRoute(host="auth.example.org", port=9091)),), []),
     ):
-        swarm.now = snapshot_with(Cluster(id="c", teams=TEAMS), guarded, *known)
+        swarm.now = snapshot_with(new_cluster(teams=TEAMS), guarded, *known)
         troubles = (await swarm.answer())["Troubles"]
         assert [
             one["Details"]["Service"] for one in troubles if one["Code"] == PROBLEM_CODES["no-login"]

@@ -14,11 +14,11 @@ from node_agent.docker_api.teams.swarm import TeamSwarm
 from node_agent.docker_api.teams.volumes import TeamVolumeHandlers
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.errors import Conflict
-from shoal_common.api.objects import Cluster, Node, NodeDescription, NodeStatus, Volume
+from shoal_common.api.objects import Node, NodeDescription, NodeStatus, Volume
 from shoal_common.api.states import NodeState
 from shoal_common.api.storage.volumes import VolumeBackup
 from shoal_common.http.protocol import Headers
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 from worker.engines.docker.responses import EngineResponse
 from worker.engines.docker.versions import MAX_API_VERSION
 
@@ -30,7 +30,7 @@ class Swarm:
 
     def __init__(self) -> None:
         self.now = snapshot_with(
-            Cluster(id="c", teams=TEAMS),
+            new_cluster(teams=TEAMS),
             *(node(name, NodeState.READY) for name in ("w1", "w2")),
             node("w3", NodeState.DOWN),
             Volume(id="shop_data", primary_node="w2", has_data=True),

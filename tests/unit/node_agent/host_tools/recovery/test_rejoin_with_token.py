@@ -29,7 +29,7 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.access.root_ca import JoinTokens, RootCA
 from shoal_common.api.changes import ChangeSet, Put
 from shoal_common.api.ids import id_from_bytes
-from shoal_common.api.objects import Cluster, Node, NodeStatus
+from shoal_common.api.objects import Node, NodeStatus
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import NodeState, Role
@@ -39,7 +39,7 @@ from shoal_common.rpc.bootstrap_server import BootstrapServer
 from shoal_common.rpc.identity import Identity, create_csr, generate_private_key, parse_certificate
 from shoal_common.rpc.tokens import JoinToken, ca_digest
 from testkit.assertions import GoldenTable
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 from testkit.waits import WAIT_TIMEOUT
 from tests.unit.node_agent.host_tools.recovery.test_offline import shoald
 
@@ -73,7 +73,7 @@ def identity(
 def swarm(root: CAKeyPair, *nodes: Node) -> Snapshot:
     digest = ca_digest(root.certificate)
     tokens = JoinTokens(worker=str(JoinToken(digest, "w" * 25)), manager=str(JoinToken(digest, "m" * 25)))
-    cluster = Cluster(
+    cluster = new_cluster(
         id=CLUSTER, root_ca=RootCA(cert=root.certificate, key=root.key.encode()), join_tokens=tokens
     )
     return snapshot_with(cluster, *nodes)

@@ -7,18 +7,20 @@ from msgspec.structs import replace
 
 from manager.leader.membership import mark_node_left
 from shoal_common.api.changes import Put
+from shoal_common.api.features import FEATURE_LEVEL, MIN_FEATURE_LEVEL
 from shoal_common.api.network.wireguard import WireGuardStatus
-from shoal_common.api.objects import Cluster, NodeStatus, RaftMember
+from shoal_common.api.objects import NodeStatus, RaftMember
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.specs import NodeSpec
 from shoal_common.api.states import NodeState, Role
+from testkit.snapshots import new_cluster
 from tests.remedies.admission import status
 from tests.unit.manager.assertions import assert_problem, assert_wording
 from tests.unit.manager.orchestrator.conftest import World
 from worker.data_plane.problem_reporter import describe_lost_address
 
 
-def say(world: World, name: str, *unreachable: str, level: int = 8) -> None:
+def say(world: World, name: str, *unreachable: str, level: int = FEATURE_LEVEL) -> None:
     node = world.now.nodes[name]
     description = replace(node.description, hostname=name, unreachable=unreachable, feature_level=level)
     world.do(Put(object=replace(node, description=description), base=node.version))
@@ -44,10 +46,10 @@ def test_all_that_do_not_reach_each_other_are_one_entry(said, nodes, pairs) -> N
     assert "4789/udp" in trouble.reason
 
 
-def test_nodes_that_are_gone_or_cannot_tell_are_left_out() -> None:
+def test_nodes_that_are_gone_are_left_out() -> None:
     world = World()
-    for name, level in (("n1", 8), ("n2", 7), ("n3", 8)):
-        say(world, name, *{"n1", "n2", "n3", "gone"} - {name}, level=level)
+    say(world, "n1", "n3", "gone")
+    say(world, "n3", "n1", "n2", "gone")
     world.change_node("n3", state=NodeState.DOWN)
     assert [one.type_key for one in status(world.now, at=world.at.wall).problems] == ["node-down"]
 
@@ -66,7 +68,7 @@ def test_a_host_with_another_address_is_blamed_on_no_firewall() -> None:
 
 def test_in_a_tunnel_they_need_a_relay() -> None:
     world = World(nodes=2)
-    cluster = world.now.cluster or Cluster(id="c")
+    cluster = world.now.cluster or new_cluster()
     world.do(Put(object=replace(cluster, wireguard="10.9.0.0/20"), base=cluster.version))
     for name, other in (("n1", "n2"), ("n2", "n1")):
         say(world, name, other)
@@ -91,7 +93,7 @@ def test_a_host_that_left_by_itself_is_no_problem() -> None:
 def test_a_host_that_joined_and_never_connected_needs_an_open_port() -> None:
     world = World()
     say(world, "n1")
-    cluster = world.now.cluster or Cluster(id="c")
+    cluster = world.now.cluster or new_cluster()
     world.do(Put(object=replace(cluster, wireguard="10.9.0.0/20"), base=cluster.version))
     node = world.now.nodes["n2"]
     admitted = replace(node, description=NodeDescription(), status=NodeStatus(state=NodeState.DOWN))
@@ -110,7 +112,7 @@ def test_paths_that_drop_large_packets_are_one_problem_with_the_smallest_mtu(
     subnet: str, command: str
 ) -> None:
     world = World(nodes=3)
-    cluster = world.now.cluster or Cluster(id="c1")
+    cluster = world.now.cluster or new_cluster(id="c1")
     world.do(Put(object=replace(cluster, wireguard=subnet), base=cluster.version))
     for name, path_mtus in (("n1", {"n2": 1310, "removed": 600}), ("n3", {"n2": 1210})):
         node = world.now.nodes[name]
@@ -138,8 +140,7 @@ def list_commands(world):
 def test_outdated_worker_is_not_recommended_as_the_third_manager():
     world = World()
     make_managers(world, "n1", "n2")
-    world.do(Put(object=replace(world.now.cluster, feature_level=9), base=world.now.cluster.version))
-    say(world, "n3", level=8)
+    say(world, "n3", level=MIN_FEATURE_LEVEL)
     assert list_commands(world) == ["shoal swarm join-token manager"]
 
 

@@ -3,12 +3,12 @@
 import pytest
 
 from manager.diagnostics.checks.cluster.quarantine import check_quarantined_logs
-from shoal_common.api.objects import Cluster, Node, NodeStatus
+from shoal_common.api.objects import Node, NodeStatus
 from shoal_common.api.operations.recoveries import LastChange, QuarantinedLog, Recovery
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.states import NodeState
 from testkit.assertions import mentions
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ def test_only_changes_after_the_recovery_are_reported(cluster_id, index, is_repo
         name="2027-01-01T10-00-00", cluster_id=cluster_id, last_change=LastChange(index=index)
     )
     snapshot = snapshot_with(
-        Cluster(id="c", recoveries=(Recovery(at=1, index=40, node_id="m1"),)),
+        new_cluster(recoveries=(Recovery(at=1, index=40, node_id="m1"),)),
         Node(
             id="n2",
             status=NodeStatus(state=NodeState.READY),

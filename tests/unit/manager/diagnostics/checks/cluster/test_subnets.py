@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from shoal_common.api.changes import Put
-from shoal_common.api.objects import Cluster
+from testkit.snapshots import new_cluster
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import World
 
@@ -12,7 +12,7 @@ from tests.unit.manager.orchestrator.conftest import World
 @pytest.mark.parametrize(("mesh", "conflicts"), [("10.0.32.0/20", 1), ("10.72.0.0/20", 0)])
 def test_a_mesh_in_another_zone_is_reported(mesh, conflicts):
     world = World(nodes=1)
-    node, cluster = world.now.nodes["n1"], world.now.cluster or Cluster(id="c")
+    node, cluster = world.now.nodes["n1"], world.now.cluster or new_cluster()
     description = replace(node.description, subnets=("10.0.0.0/20", mesh))
     world.do(Put(object=replace(node, description=description), base=node.version))
     world.do(Put(object=replace(cluster, wireguard=mesh), base=cluster.version))

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from node_agent.docker_api.resources.cluster.status import status_to_json
 from shoal.cli.commands.status import format_status
 from shoal_common.api.changes import Put
-from shoal_common.api.features import READINESS_TIMES
+from shoal_common.api.features import FEATURE_LEVEL, READINESS_TIMES
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import SECOND, RestartPolicy
 from shoal_common.api.states import TaskState
@@ -16,7 +16,7 @@ from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import World, runs, web
 
 
-def start(level=READINESS_TIMES.level, **fields):
+def start(level=FEATURE_LEVEL, **fields):
     world = World(1)
     cluster = world.now.cluster
     world.do(Put(object=replace(cluster, feature_level=level), base=cluster.version))
@@ -62,8 +62,8 @@ def test_unready_task_without_an_error_is_not_called_healthy():
     assert summarize(world)[0] == "1 service has no ready tasks: web"
 
 
-def test_time_is_not_stored_while_older_managers_apply_the_log():
-    world, task_id = start(READINESS_TIMES.level - 1)
+def test_time_is_not_stored_when_an_old_log_is_replayed():
+    world, task_id = start(READINESS_TIMES - 1)
     world.report(task_id, TaskState.RUNNING, message="again")
     assert world.now.tasks[task_id].unchanged_since == 0
 

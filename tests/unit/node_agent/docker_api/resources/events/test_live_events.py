@@ -18,11 +18,12 @@ from node_agent.docker_api.resources.events.live_events import LiveEvents
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.changes import ChangeSet, Put, encode_entry
 from shoal_common.api.errors import Expired, InvalidArgument, Unavailable
-from shoal_common.api.objects import Cluster, Node, Secret
+from shoal_common.api.objects import Node, Secret
 from shoal_common.api.operations.membership import ManagerView
 from shoal_common.api.specs import SecretSpec
 from shoal_common.http.protocol import Headers
 from testkit.assertions import raises_code
+from testkit.snapshots import new_cluster
 from worker.engines.docker.versions import MAX_API_VERSION
 
 
@@ -89,7 +90,7 @@ async def running() -> AsyncIterator[OneManager]:
     swarm = OneManager()
     following = asyncio.ensure_future(swarm.log.watch_store(swarm.store.watch_all()))
     await swarm.clock.advance(0)
-    await swarm.change(Put(object=Cluster(id="c1")))
+    await swarm.change(Put(object=new_cluster(id="c1")))
     yield swarm
     following.cancel()
 

@@ -14,7 +14,6 @@ from node_agent.docker_api.http.messages import Query, StreamingResponse
 from node_agent.docker_api.resources.images.shared_images import SharedImages
 from shoal_common.api.cluster_spec import SHARE_IMAGES_LABEL, ClusterSpec
 from shoal_common.api.errors import Conflict, NotFound
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.images.images import (
     FROM_NODES,
     FROM_NODES_AUTO,
@@ -22,12 +21,12 @@ from shoal_common.api.images.images import (
     ImageOffer,
     ImageProgress,
 )
-from shoal_common.api.objects import Cluster, Node, Service
+from shoal_common.api.objects import Node, Service
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, Placement, Platform, ServiceSpec, TaskSpec
 from testkit.assertions import raises_code
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 
 OURS, THEIRS, REMOTE = f"sha256:{'1' * 64}", f"sha256:{'2' * 64}", f"sha256:{'3' * 64}"
 
@@ -46,9 +45,7 @@ class World:
     def __init__(self, *have: ImageLocation, shares: bool = False, registry: bool = False) -> None:
         self.have, self.registry = have, registry
         labels = {SHARE_IMAGES_LABEL: "true"} if shares else {}
-        self.now = SimpleNamespace(
-            feature_level=FEATURE_LEVEL, services={}, cluster=Cluster(id="c", spec=ClusterSpec(labels=labels))
-        )
+        self.now = SimpleNamespace(services={}, cluster=new_cluster(spec=ClusterSpec(labels=labels)))
 
     def local_snapshot(self) -> Any:
         return self.now
@@ -153,12 +150,6 @@ async def test_an_update_keeps_what_runs_unless_it_names_an_image(
         await World(found("m1", THEIRS), shares=True).choose(image, wished, had=f"web:1@{OURS}", came=came)
         == result
     )
-
-
-async def test_a_swarm_of_older_managers_is_left_to_refuse_it() -> None:
-    world = World(found("m1", OURS))
-    world.now.feature_level = 2
-    assert await world.choose("web:1", FROM_NODES) == ("web:1", FROM_NODES)
 
 
 async def test_tasks_go_where_the_image_can_run() -> None:

@@ -8,11 +8,9 @@ from node_agent.docker_api.resources.stacks.stack_drift import find_service_drif
 from node_agent.docker_api.resources.views.views import service_to_json
 from shoal_common.api.access.teams import PutMember, PutTeam, Team, TeamRole
 from shoal_common.api.commands import AsUser, ChangeTeams, CreateService, UpdateService
-from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster
 from shoal_common.api.specs import STACK_LABEL, RestartPolicy, ServiceSpec
 from stack_specs.writing.difference import diff_specs
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 from worker.engines.docker.versions import MAX_API_VERSION
 
 CONTAINER = {"Image": "web", "Labels": {STACK_LABEL: "shop"}, "Ulimits": [{"Name": "core"}]}
@@ -31,7 +29,7 @@ JOB = SPARSE | {"Mode": {"ReplicatedJob": {}}}
 
 
 def create(spec):
-    cluster = snapshot_with(Cluster(id="c", feature_level=FEATURE_LEVEL))
+    cluster = snapshot_with(new_cluster())
     return dry_run_command(cluster, CreateService(id="s", spec=msgspec.convert(spec, ServiceSpec)))[0]
 
 

@@ -43,9 +43,7 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.changes import Put
 from shoal_common.api.errors import NotFound
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.images.images import ImageOffer
-from shoal_common.api.objects import Cluster
 from shoal_common.api.operations.membership import LocalState
 from shoal_common.api.states import Kind
 from stack_specs.compose.swarm.project import ConversionContext, convert_project
@@ -54,6 +52,7 @@ from stack_specs.loading import loader
 from testkit.api_client import send_request
 from testkit.console.sign_in_rig import InMemorySwarm
 from testkit.fakes.memory_proposer import MemoryProposer
+from testkit.snapshots import new_cluster
 from tests.unit.stack_specs.compose.compose_projects import project
 from worker.engines.docker.address import EngineAddress
 from worker.engines.docker.client import EngineClient
@@ -226,9 +225,7 @@ def with_file(manifest, **changes):
 async def plan_rig(directory, *objects, threads=None, **cluster_fields):
     """Serve the API to an administrator (`admin`) and to each member of `TEAMS`."""
     clock, store, engine, locations = ManualClock(), Store(), Engine(), Locations()
-    cluster = Cluster(
-        id="c", **{"feature_level": FEATURE_LEVEL, "teams": Teams(teams=TEAMS), **cluster_fields}
-    )
+    cluster = new_cluster(**{"teams": Teams(teams=TEAMS), **cluster_fields})
     await MemoryProposer(store, clock).propose([Put(object=item) for item in (cluster, *objects)])
     swarm, threads = Swarm(store, clock), threads or PlannerThreads()
     client = EngineClient(EngineAddress("docker", path=str(directory / "engine.sock")))

@@ -1,10 +1,7 @@
 """The plan of a Compose project considers the whole file, and what earlier versions deployed."""
 
 import pytest
-from shoal_common.api.feature_gates import feature_for_changes
 
-from shoal_common.api.changes import Put
-from shoal_common.api.features import COMPOSE_NAMES
 from tests.unit.node_agent.docker_api.resources.stacks.plan_rig import plan_rig, project_manifest, with_file
 
 
@@ -76,7 +73,7 @@ async def test_unset_variable_that_a_deployment_of_other_services_stored_is_name
         assert not (await rig.plan(project_manifest(text))).notes
 
 
-async def test_dotted_name_is_gated_and_available_to_team_members(tmp_path):
+async def test_dotted_name_is_available_to_team_members(tmp_path):
     async with plan_rig(tmp_path) as rig:
         await rig.apply(project_manifest("services: {search.index: {image: 'app:1'}}"), "ann")
-        assert feature_for_changes([Put(object=rig.service("search.index"))]) == COMPOSE_NAMES
+        assert rig.service("search.index").spec.name.endswith("_search.index")

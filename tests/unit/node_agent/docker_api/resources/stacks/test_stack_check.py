@@ -104,17 +104,6 @@ def test_each_refusal_names_its_request() -> None:
     assert found[3]["Details"] == {"field": "Kind", "value": "floppy"}
 
 
-def test_what_an_older_manager_would_ignore_is_refused_before_the_first_request() -> None:
-    volume = {
-        "Type": "volume",
-        "Source": "data",
-        "Target": "/data",
-        "VolumeOptions": {"Labels": {"io.shoal.sticky": "true"}},
-    }
-    (refused,) = refusals(NETWORK, service("db", "net", Mounts=[volume]))
-    assert (refused["Code"], refused["Details"]["required_level"]) == ("feature_level_too_low", 6)
-
-
 def test_warnings_are_told_to_clients_that_know_them() -> None:
     """Others take every entry for a refusal."""
     labelled = service("web", "net")

@@ -253,12 +253,6 @@ async def test_client_cannot_claim_a_manager_source(rig_of, options):
         assert error_of(response) == (400, "invalid_value")
 
 
-async def test_routes_require_feature_level(rig_of):
-    async with rig_of(feature_level=12) as rig:
-        for response in (await rig.try_plan(shop()), await rig.try_apply(shop())):
-            assert response.body["code"] == "feature_unavailable"
-
-
 # -- parity with the per-object routes -----------------------------------------------------------------------
 async def test_sticky_volume_is_pinned_to_its_data_in_the_same_change_set(rig_of):
     text = """

@@ -146,12 +146,6 @@ async def test_record_outlives_revisions_and_is_never_returned(tmp_path):
         assert record.digest not in str([response.body for response in responses])
 
 
-async def test_nothing_is_recorded_until_all_managers_are_upgraded(tmp_path):
-    async with plan_rig(tmp_path, feature_level=15) as rig:
-        await rig.apply(Checkout(tmp_path / "ann", "PW=second").render())
-        assert not rig.snapshot.stacks["shop"].values
-
-
 async def test_build_output_does_not_displace_the_record_of_a_password(tmp_path):
     ann, bob = Checkout(tmp_path / "ann", "PW=second"), Checkout(tmp_path / "bob", "PW=first")
     assets = ValueSource(kind="config", values={f"dist/{number}.js": "a" for number in range(MAX_RECORDS)})

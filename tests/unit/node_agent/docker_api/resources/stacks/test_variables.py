@@ -13,15 +13,13 @@ from node_agent.docker_api.resources.access.teams import TeamAdminHandlers
 from shoal.deploy.plan import MEMBER_VALUES, VARIABLES_CHANGED
 from shoal_common.api.access.teams import PutTeam, RemoveTeam, Team, Teams
 from shoal_common.api.commands import ChangeTeams, ChangeVariables, CreateSecret, SetStackRepository
-from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Cluster
 from shoal_common.api.specs import SecretSpec
 from shoal_common.api.stacks.gitops import GitOpsState, Repository
 from shoal_common.api.stacks.local_files import LocalFile, LocalFiles
 from shoal_common.api.stacks.variables import Environment, StoredUse
 from shoal_common.api.states import Kind
 from shoal_common.api.variable_uses import ServiceUses, ValueUse
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 from tests.unit.node_agent.docker_api.resources.stacks.plan_rig import (
     TEAMS,
     plan_rig,
@@ -152,7 +150,7 @@ def test_next_team_starts_without_variables(handover, successor):
     def create(name):
         return PutTeam(team=Team(name=name, stacks=("shop",)), is_new=True)
 
-    snapshot, seen = snapshot_with(Cluster(id="c", feature_level=FEATURE_LEVEL)), []
+    snapshot, seen = snapshot_with(new_cluster()), []
     for command in (
         ChangeVariables(request_id="1", name="shop", values={"OLD": b"1"}),
         ChangeTeams(request_id="2", change=create("a")),
@@ -182,7 +180,7 @@ async def test_next_teams_deployment_deletes_the_former_teams_values(tmp_path):
     ],
 )
 def test_return_of_a_former_teams_values_names_all_readers(change, readers):
-    snapshot = snapshot_with(Cluster(id="c", feature_level=FEATURE_LEVEL, teams=Teams(teams=TEAMS)), FORMER)
+    snapshot = snapshot_with(new_cluster(teams=Teams(teams=TEAMS)), FORMER)
     _, warnings = dry_run_command(snapshot, ChangeTeams(request_id="1", change=change))
     assert any(text.endswith(f"available to {readers}") for text in warnings), warnings
 

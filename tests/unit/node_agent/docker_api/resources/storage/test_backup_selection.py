@@ -12,11 +12,11 @@ from node_agent.docker_api.resources.storage.service_restores import (
 from node_agent.docker_api.resources.storage.volume_backups import iter_selection_warnings, select_backups
 from shoal_common.api.changes import Put
 from shoal_common.api.errors import NotFound
-from shoal_common.api.objects import Cluster, Volume
+from shoal_common.api.objects import Volume
 from shoal_common.api.operations.recoveries import Recovery
 from shoal_common.api.storage.volumes import VolumeBackup
 from testkit.assertions import mentions, raises_code
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 from tests.unit.manager.volumes.stateful_world import db
 from tests.unit.manager.volumes.test_cluster_backups import World
 
@@ -128,7 +128,7 @@ def test_options_of_a_service_restore_narrow_or_override_the_rule(fields, select
 
 @pytest.mark.parametrize(("recorded", "recovered_at"), [(None, 0), (BACKUPS["good"], 9)])
 def test_cluster_without_a_current_record_selects_by_time(recorded, recovered_at):
-    cluster = Cluster(id="s1", recoveries=(Recovery(index=1, node_id="n1", at=recovered_at),))
+    cluster = new_cluster(id="s1", recoveries=(Recovery(index=1, node_id="n1", at=recovered_at),))
     snapshot = snapshot_with(cluster, Volume(id="data", backup=recorded))
     available = [RepositoryBackup("data", "s1", BACKUPS[name]) for name in ("later", "good")]
     assert select_backups(snapshot, available, "data", (), "")[0] == {"data": (BACKUPS["later"], None)}

@@ -16,7 +16,7 @@ from node_agent.docker_api.resources.storage.existing_volumes import (
 from node_agent.docker_api.resources.storage.volumes import EngineClientFactory
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL, ClusterSpec
 from shoal_common.api.errors import FailedPrecondition
-from shoal_common.api.objects import Cluster, Node, NodeStatus, Volume
+from shoal_common.api.objects import Node, NodeStatus, Volume
 from shoal_common.api.specs import (
     ContainerSpec,
     GlobalMode,
@@ -30,7 +30,7 @@ from shoal_common.api.specs import (
 from shoal_common.api.stacks.project_data import HostPathInfo, NodeDataReport
 from shoal_common.api.states import NODE_LEFT_MESSAGE, NodeState
 from testkit.assertions import raises_code
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 
 
 def service(*, is_global: bool = False, **labels: str) -> ServiceSpec:
@@ -44,13 +44,13 @@ def service(*, is_global: bool = False, **labels: str) -> ServiceSpec:
 
 
 def test_only_volumes_are_looked_for_that_tasks_follow_and_the_swarm_does_not_know() -> None:
-    swarm = Cluster(id="c", feature_level=11)
+    swarm = new_cluster()
     snapshot = snapshot_with(swarm, Volume(id="known", primary_node="n1", has_data=True))
     wanted = service(known="true", new="true", loose="false", plain="")
     assert [*iter_untracked_volumes(snapshot, wanted)] == ["new"]
     assert [*iter_untracked_volumes(snapshot, service(is_global=True, new="true"))] == []
 
-    all_sticky = Cluster(id="c", feature_level=11, spec=ClusterSpec(labels={STICKY_VOLUMES_LABEL: "true"}))
+    all_sticky = new_cluster(spec=ClusterSpec(labels={STICKY_VOLUMES_LABEL: "true"}))
     assert [*iter_untracked_volumes(snapshot_with(all_sticky), wanted)] == ["known", "new", "plain"]
 
 
@@ -61,7 +61,7 @@ class CountingSwarm:
 
     async def read(self) -> Snapshot:
         self.reads += 1
-        return snapshot_with(Cluster(id="c", feature_level=11))
+        return snapshot_with(new_cluster())
 
 
 @pytest.mark.parametrize(("volumes", "reads"), [({}, 0), ({"{{.Task.Slot}}": "true"}, 0), ({"plain": ""}, 1)])
@@ -95,9 +95,7 @@ def test_data_on_two_nodes_needs_a_choice() -> None:
 
 async def test_a_node_that_has_left_only_matters_for_data_that_the_swarm_keeps_there() -> None:
     left = Node(id="n1", status=NodeStatus(state=NodeState.DOWN, message=NODE_LEFT_MESSAGE))
-    snapshot = snapshot_with(
-        Cluster(id="c", feature_level=11), left, Volume(id="old", primary_node="n1", has_data=True)
-    )
+    snapshot = snapshot_with(new_cluster(), left, Volume(id="old", primary_node="n1", has_data=True))
     places = DataLocationsResource(cast("AdminSwarm", None), cast("EngineClientFactory", None))
     assert await places.locate_volumes(snapshot, ["new"], ()) == []
     (found,) = await places.locate_volumes(snapshot, ["old"], ())
@@ -107,7 +105,7 @@ async def test_a_node_that_has_left_only_matters_for_data_that_the_swarm_keeps_t
 async def test_stateful_service_adopts_untracked_data_only_for_replica_1():
     class Swarm:
         async def read(self):
-            return snapshot_with(Cluster(id="c", feature_level=13))
+            return snapshot_with(new_cluster())
 
     class Nodes:
         async def locate_volumes(self, _snapshot, names, _constraints):

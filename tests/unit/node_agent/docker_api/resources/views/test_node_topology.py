@@ -6,10 +6,10 @@ from node_agent.docker_api.resources.views.node_topology import (
     wireguard_to_json,
 )
 from shoal_common.api.network.wireguard import WireGuardStatus
-from shoal_common.api.objects import Cluster, Node, NodeStatus, RaftMember
+from shoal_common.api.objects import Node, NodeStatus, RaftMember
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.states import NodeState
-from testkit.snapshots import snapshot_with
+from testkit.snapshots import new_cluster, snapshot_with
 
 
 def host(number: int, name: str, *, state: NodeState = NodeState.READY, **end: object) -> Node:
@@ -34,7 +34,7 @@ HOME, OTHER = (
     host(3, "k", private_endpoints=("192.168.1.10:51820",)),
 )
 AWAY = host(4, "off", state=NodeState.DOWN, private_endpoints=("192.168.1.10:51820",))
-NOW = snapshot_with(Cluster(id="c", wireguard="10.9.0.0/20"), RELAY, HOME, OTHER, AWAY)
+NOW = snapshot_with(new_cluster(wireguard="10.9.0.0/20"), RELAY, HOME, OTHER, AWAY)
 
 
 def test_a_node_behind_a_router_is_where_the_relays_see_it() -> None:

@@ -13,7 +13,6 @@ from shoal_common.api.access.root_ca import RootCA
 from shoal_common.api.changes import ChangeSet, Put
 from shoal_common.api.network.endpoint import NetworkAttachment
 from shoal_common.api.objects import (
-    Cluster,
     Endpoint,
     Network,
     Node,
@@ -41,6 +40,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.states import NodeState, Role, TaskState, UpdateState
 from shoal_common.text.timestamps import format_rfc3339
+from testkit.snapshots import new_cluster
 from worker.engines.docker.versions import ApiVersion
 
 NEW = ApiVersion(1, 51)
@@ -294,7 +294,7 @@ def test_a_network_says_how_full_it_is_and_who_joined() -> None:
 
 def test_no_view_shows_what_is_secret() -> None:
     secret = Secret(id="x", spec=SecretSpec(name="pw", data=b"hunter2"))
-    cluster = Cluster(id="c", root_ca=RootCA(cert="CERT", key=b"PRIVATE KEY"))
+    cluster = new_cluster(root_ca=RootCA(cert="CERT", key=b"PRIVATE KEY"))
     shown = json.dumps([views.secret_to_json(secret), views.cluster_to_json(cluster, tls_info={})])
     assert "Data" not in views.secret_to_json(secret)["Spec"]
     assert "hunter2" not in shown
