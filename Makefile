@@ -39,8 +39,8 @@ setup:  ## Everyday: Create the Python environment in .venv
 setup-%:  # and, as root, install a group of system packages (packaging/packages.sh)
 	@packaging/setup.sh $*
 
-engines: setup  ## Tools: Unpack other container engines and nftables versions into .engines/
-	@packaging/engines.sh 26 28-containerd podman nft-old nft-new
+engines: setup  ## Tools: Unpack other container engines and versions of tools into .engines/
+	@packaging/engines.sh 26 28-containerd podman nft-old nft-new rsync-old restic-old
 
 lint: setup  ## Everyday: Check formatting, lint rules, types and import contracts
 	.venv/bin/ruff format --check .
@@ -125,6 +125,7 @@ other-engines: setup-test  # that the tests want beside the installed one
 	@$(call OPTIONAL,compose,The comparison with Docker Compose will be skipped.)
 	@$(call OPTIONAL,podman,The tests of Podman will be skipped.)
 	@$(call OPTIONAL,nft-old nft-new,The tests with other versions of nftables will be skipped.)
+	@$(call OPTIONAL,rsync-old restic-old restic,The tests with other versions of rsync and restic will be skipped.)
 	@$(call OPTIONAL,rclone,The tests of backups to S3 and REST servers will be skipped.)
 	@$(call OPTIONAL,oidc-provider,The SSO tests will be skipped.)
 

@@ -45,6 +45,8 @@ The others run on a newer Docker with the containerd image store, which new host
 unpacked it.
 """
 _NEWER = REPOSITORY / ".engines" / "28-containerd" / "bin"
+_OLD_RSYNC = REPOSITORY / ".engines" / "rsync-old" / "bin"
+"""For the shared cluster. The others move and replicate volumes with the installed rsync."""
 _PATH = os.environ["PATH"]
 _GIVEN_UP = pytest.mark.filterwarnings("ignore:unclosed (transport|<socket):ResourceWarning")
 """Connections that were given up are found with the garbage of a later test, which would fail for them.
@@ -104,6 +106,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> Iterator[None]:
     is_newer = VARIABLE not in os.environ and not ON_INSTALLED_ENGINE.match(_group_of(item))
     os.environ["PATH"] = f"{_NEWER}:{_base_path()}" if is_newer else _base_path()
+    if _group_of(item) == "cluster":
+        os.environ["PATH"] = f"{_OLD_RSYNC}:{os.environ['PATH']}"
     with skip_if_dockerd_only():
         return (yield)
 

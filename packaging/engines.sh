@@ -7,13 +7,14 @@
 #     20, 26, 28, 28-containerd, newest    Docker; 28 stands for 28 or later, from Debian unstable
 #     containerd, containerd-1.7, podman   other engines
 #     nft-old, nft-new                     the oldest supported and the newest nftables
+#     rsync-old, restic-old                the oldest supported rsync and restic
 #     haproxy-3                            HAProxy of Debian 13
 #     haproxy-new                          HAProxy 3.2 or later, from Debian unstable
 #     buildx-debian                        for Compose, which rejects conda-forge's buildx because it reports no version
 # From conda-forge:
 #     cli-29, buildx, compose              the Docker CLI and its plugins
 #     rclone                               an S3 and REST server for backup tests; Debian's cannot serve S3
-#     restic                               the newest version, for the backup fault tests
+#     restic                               the newest version
 #     sops                                 for the guide to secret stores
 #     nomad, traefik                       benchmark baselines; Traefik is also tested as a client
 # From npm:
@@ -157,6 +158,9 @@ for engine in "$@"; do
                 packages="$packages $package/$suite"
             done
             ;;
+        # Ubuntu's version. Debian 12 has a later one only in its security archive, which isn't used here.
+        rsync-old) name="rsync 3.2.7" programs=rsync suite=bookworm packages="rsync=3.2.7-*" ;;
+        restic-old) name="restic 0.14" programs=restic suite=bookworm packages="restic=0.14.*" ;;
         haproxy-3 | haproxy-new)
             name="HAProxy 3" programs= suite=trixie packages=
             [ $engine = haproxy-3 ] || suite=sid
@@ -210,7 +214,7 @@ for engine in "$@"; do
             [ -d ".engines/$engine" ] || identity_provider
             continue
             ;;
-        *) name=$engine; fail "unknown name. Use 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rclone, restic, sops, cli-29, buildx, buildx-debian, compose, haproxy-3, haproxy-new, traefik, nomad or oidc-provider" ;;
+        *) name=$engine; fail "unknown name. Use 20, 26, 28, 28-containerd, containerd, containerd-1.7, podman, newest, nft-old, nft-new, rsync-old, rclone, restic, restic-old, sops, cli-29, buildx, buildx-debian, compose, haproxy-3, haproxy-new, traefik, nomad or oidc-provider" ;;
     esac
     [ "$engine" != newest ] && [ -d ".engines/$engine" ] || unpack
 done

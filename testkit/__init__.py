@@ -19,7 +19,7 @@ The modules in this directory are for tests on real hosts and clusters, or for a
 
     clusters     cluster_rig, adoption_rig, cloud_lab, console_rig, multi_site_rig, remote_checkout
     hosts        netlab, laptop, ssh_host, sshd, stock_debian, debian_roots, node_disk, exfat, without_linux
-    engines      engine_choice, worker_rig, containerd_rig, containerd_wrapper, podman, images
+    engines      engine_choice, worker_rig, containerd_rig, containerd_wrapper, podman, images, tool_versions
     data plane   plane_rig, plane_nodes, plane_tasks, plane_traffic, packet_capture, pings, spread
     services     registry, git_server, pebble, certificates, postgres, restic_repository, notification_sink
     workloads    traffic, wrk, recording_clients, graceful_server, versioned_site

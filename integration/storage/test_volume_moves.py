@@ -11,10 +11,12 @@ from testkit.waits import wait_until
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("tidy")]
 IMAGE = "shoal-lab"
 COUNTS = (
+    "[ -e /more/state ] || printf pending=AAAA >/more/state; "
+    r"""trap 'printf "pending=\0\0\0\0" >/more/state; exit' TERM; """
     "n=$(tail -n 1 /data/log 2>/dev/null || echo 0); while true; do n=$((n + 1)); echo $n >> /data/log; "
     "usleep 20000; done"
 )
-"""It continues from the last number that it finds."""
+"""It continues from the last number that it finds, and overwrites the end of a file with zeros as it stops."""
 STICKY = "type=volume,source={},target={},volume-label=io.shoal.sticky=true"
 
 
@@ -25,7 +27,7 @@ def counter(manager: Daemon, cluster: Cluster) -> Iterator[Daemon]:
         "--detach",
         "--no-resolve-image",
         "--stop-grace-period",
-        "0s",
+        "10s",
         "--constraint",
         "node.role==worker",
     )
@@ -66,6 +68,9 @@ def test_a_volume_moves_with_its_task_and_back_and_leaves_a_drained_node(
         lambda: now if len(now := counted(manager)) > len(before) else None, what="it goes on from there"
     )
     assert after == list(range(1, len(after) + 1)), "no line is missing or twice"
+    (task,) = manager.wait_running("counter", 1)
+    container = task["Status"]["ContainerStatus"]["ContainerID"]
+    assert manager.docker("exec", container, "cat", "/more/state") == "pending=\0\0\0\0"
     with fails_with("count", other.name, "already"):
         manager.shoal("volume", "move", "count", other.name)
 

@@ -142,6 +142,8 @@ class VolumeRequestHandler:
         """Progress of the latest outgoing transfer, by volume."""
         self._writers: dict[str, asyncio.Future[OperationResult | None]] = {}
         """The latest write operation, running or finished, by volume."""
+        self._compared: set[tuple[str, bool]] = set()
+        """The volumes and histories that have had a complete pass in their current move."""
         self._handlers: Mapping[str, OperationHandler] = {
             OP_INSPECT: partial(self._handle_unary, self._inspect),
             OP_PREPARE: partial(self._handle_unary, self._prepare),
@@ -280,10 +282,12 @@ class VolumeRequestHandler:
 
     async def _receive(self, request: VolumeRequest, stream: MemoryStream) -> OperationResult:
         """Overwrite the volume with the peer node's contents, and return the result."""
+        # Files from before this move may differ despite their size and mtime, so compare them once.
+        key = request.name, request.is_history
+        options = replace(_build_copy_options(request), compares_all=key not in self._compared)
         try:
-            await self._copier.receive(
-                await self._find_transfer_path(request), stream, _build_copy_options(request)
-            )
+            await self._copier.receive(await self._find_transfer_path(request), stream, options)
+            self._compared.add(key)
             return OperationResult()
         except (ShoalError, OSError) as error:
             _log.info("failed to receive volume %s: %s", request.name, error)
@@ -432,6 +436,7 @@ class VolumeRequestHandler:
     async def _prepare(self, request: VolumeRequest) -> VolumeInfo:
         """Create the volume if it is missing, and return its details for an incoming transfer."""
         await self._check_idle(request.name)
+        self._compared -= {(request.name, False), (request.name, True)}
         is_new = await self._store.find(request.name) is None
         if request.is_file:
             await asyncio.to_thread(ensure_host_file, request.name)

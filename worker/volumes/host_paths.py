@@ -109,7 +109,7 @@ async def find_changed_file(path: str, since: int) -> str:
     A deletion counts as a change to the parent. Uses ctime, because processes can backdate mtime.
     """
     async with spawn_subprocess(
-        ("find", path, "-newerct", f"@{format_unix_timestamp(since)}", "-print", "-quit")
+        ("find", "-H", path, "-newerct", f"@{format_unix_timestamp(since)}", "-print", "-quit")
     ) as child:
         return os.fsdecode((await child.stdout.read()).rstrip(b"\n"))
 
@@ -119,6 +119,7 @@ async def measure_changed_size(path: str, since: int) -> int:
     blocks_by_inode = {}
     command = (
         "find",
+        "-H",
         path,
         "-xdev",
         "-type",

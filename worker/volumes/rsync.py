@@ -5,6 +5,9 @@ the data.
 
 The receiver builds its own rsync command line, and accepts only the capability flags from the sender. Both
 rsync processes are killed when the stream closes, so a failed transfer cannot write afterward.
+
+The receiver alone decides whether to update files in place, because the safety of that depends on its rsync
+and its files. The sender always produces changes that can be applied either way.
 """
 
 import asyncio
@@ -38,6 +41,8 @@ _LOST_AND_FOUND = "lost+found"
 """Excluded from transfers, because each filesystem has its own."""
 _EXIT_FILES_VANISHED = 24
 """Source files were deleted during the transfer, which is normal while a task is running."""
+_SPARSE_IN_PLACE_VERSION = (3, 3)
+"""With `--sparse --inplace`, earlier versions keep the old data where a file now ends with zeros."""
 _ENVIRONMENT = {"RSYNC_PROTECT_ARGS": "0"}
 _MTIME_GRANULARITY = 0.02
 """Seconds by which an mtime can lag the wall clock, because the kernel uses a coarse clock."""
@@ -88,7 +93,8 @@ class RsyncCopier:
     async def invalidate_mtimes(self, directory: str, since: float) -> None:
         # A different mtime makes rsync compare the file's content.
         find_filter = ("-type", "f", "-newermt", f"@{since - _MTIME_GRANULARITY:.3f}")
-        await run_subprocess("find", directory, *find_filter, "-exec", "touch", "-c", "-d", "@0", "{}", "+")
+        touch = ("-exec", "touch", "-c", "-d", "@0", "{}", "+")
+        await run_subprocess("find", "-H", directory, *find_filter, *touch)
 
     async def nudge_mtimes(self, directory: str, since: float) -> None:
         await asyncio.to_thread(_nudge_mtimes, directory, since)
@@ -118,6 +124,38 @@ def _stat_directory(directory: str) -> tuple[bool, int]:
     return set(os.listdir(directory)) <= {_LOST_AND_FOUND}, free
 
 
+# -- in-place updates ----------------------------------------------------------------------------------------
+async def _can_update_in_place(directory: str, *, has_holes: bool) -> bool:
+    """Return True if `--inplace` gives an exact copy.
+
+    It writes only the changed blocks, and needs no space for a second copy of a large file. However, it also
+    writes through hard links that the source no longer has.
+    """
+    if has_holes and await _read_version() < _SPARSE_IN_PLACE_VERSION:
+        return False
+    async with spawn_subprocess(_build_find_command(directory, "-links", "+1", "-print", "-quit")) as child:
+        return not await child.stdout.read()
+
+
+async def _read_version() -> tuple[int, ...]:
+    async with spawn_subprocess(("rsync", "--version")) as child:
+        match = re.search(rb"version v?(\d+)\.(\d+)", await child.stdout.read())
+    return tuple(map(int, match.groups())) if match else ()
+
+
+async def _has_holes(directory: str) -> bool:
+    """Return True if a file over 1 MiB occupies less space than its size."""
+    async with spawn_subprocess(
+        _build_find_command(directory, "-size", "+1M", "-printf", "%b %s\n")
+    ) as child:
+        sizes = [line.split() for line in (await child.stdout.read()).splitlines()]
+    return any(int(blocks) * 512 < int(size) for blocks, size in sizes)
+
+
+def _build_find_command(directory: str, *expression: str) -> Sequence[str]:
+    return ("find", "-H", directory, "-type", "f", *expression)
+
+
 # -- command lines -------------------------------------------------------------------------------------------
 def build_sender_command(directory: str, remote_shell: Sequence[str], options: CopyOptions) -> Sequence[str]:
     """Build the rsync command that sends the directory's contents through `remote_shell`."""
@@ -130,7 +168,7 @@ def build_sender_command(directory: str, remote_shell: Sequence[str], options: C
         "rsync",
         *mirror_flags,
         _EXACT_MTIME_FLAG,
-        *_inplace_flags(options),
+        *(() if options.is_new else ("--inplace",)),
         *_block_size_flags(options),
         *progress_flags,
         "-e",
@@ -142,20 +180,27 @@ def build_sender_command(directory: str, remote_shell: Sequence[str], options: C
 
 
 def build_receiver_command(
-    directory: str, capabilities: str, options: CopyOptions, basis_dirs: Sequence[str] = ()
+    directory: str,
+    greeting: SenderGreeting,
+    options: CopyOptions,
+    basis_dirs: Sequence[str] = (),
+    *,
+    in_place: bool = False,
 ) -> Sequence[str]:
     """Build the `rsync --server` command that matches `build_sender_command`."""
-    sanitized = "".join(letter for letter in capabilities if letter.isascii() and letter.isalpha())
+    sanitized = "".join(letter for letter in greeting.capabilities if letter.isascii() and letter.isalpha())
     link_dest_flags = (f"--link-dest={basis_dir}" for basis_dir in basis_dirs)
     long_flags = (
         "--delete-during",
         "--numeric-ids",
         _EXACT_MTIME_FLAG,
-        *_inplace_flags(options),
+        *(("--inplace",) if in_place else ()),
+        *(("--sparse",) if greeting.has_holes else ()),
+        *(("--ignore-times",) if options.compares_all else ()),
         *_block_size_flags(options),
         *link_dest_flags,
     )
-    flags = f"-logDtpHAXrSe.{sanitized}"
+    flags = f"-logDtpHAXre.{sanitized}"
     return (*_nice_prefix(options), "rsync", "--server", flags, *long_flags, ".", _format_path_arg(directory))
 
 
@@ -167,14 +212,6 @@ def _format_path_arg(path: str) -> str:
 def _nice_prefix(options: CopyOptions) -> Sequence[str]:
     """Return a `nice` prefix: high priority if tasks are waiting for the transfer, otherwise low."""
     return ("nice", "-n", "-10" if options.is_urgent else "10")
-
-
-def _inplace_flags(options: CopyOptions) -> Sequence[str]:
-    """Return `--inplace`, unless files may be hard-linked to an earlier copy.
-
-    In-place updates write only the changed blocks, and need no space for a second copy of a large file.
-    """
-    return () if options.is_new else ("--inplace",)
 
 
 def _block_size_flags(options: CopyOptions) -> Sequence[str]:
@@ -193,6 +230,8 @@ async def _send(
 
     `on_progress` receives the bytes compared and the bytes sent.
     """
+    # A new copy is never updated in place, so it can always be sparse.
+    has_holes = options.is_new or await _has_holes(directory)
     local_socket, child_socket = socket.socketpair()
     local_socket.setblocking(False)
     done = sent = 0
@@ -213,7 +252,7 @@ async def _send(
             is_background=not options.is_urgent,
         ) as child:
             child_socket.close()  # close our copy, so that rsync's exit causes EOF
-            async with scoped_task(_relay(local_socket, peer, add_sent)):
+            async with scoped_task(_relay(local_socket, peer, add_sent, has_holes=has_holes)):
                 while output := await child.stdout.read(4096):
                     counts = _PROGRESS_PATTERN.findall(output.replace(b"\r", b"\n"))
                     if counts:
@@ -223,7 +262,9 @@ async def _send(
                     raise _build_error(child.stderr_tail, exit_code)
 
 
-async def _relay(shell_socket: socket.socket, peer: ByteStream, on_bytes: Callable[[int], None]) -> None:
+async def _relay(
+    shell_socket: socket.socket, peer: ByteStream, on_bytes: Callable[[int], None], *, has_holes: bool
+) -> None:
     """Relay data between rsync and the peer until the peer closes the stream."""
     arguments, pipes = await _receive_pipes(shell_socket)
     if len(pipes) != 2:
@@ -233,7 +274,8 @@ async def _relay(shell_socket: socket.socket, peer: ByteStream, on_bytes: Callab
         await loop.connect_accepted_socket(AsyncConnection, socket.socket(fileno=pipe)) for pipe in pipes
     ]
     try:
-        await peer.send(encode_json_line(SenderGreeting(capabilities=parse_capabilities(arguments))))
+        greeting = SenderGreeting(capabilities=parse_capabilities(arguments), has_holes=has_holes)
+        await peer.send(encode_json_line(greeting))
         async with scoped_task(_pump(from_rsync, peer, on_bytes)):
             while data := await peer.read():
                 await to_rsync.send(data)
@@ -278,6 +320,7 @@ async def _receive(directory: str, peer: ByteStream, options: CopyOptions, basis
     greeting = await reader.read_message(SenderGreeting)
     if greeting is None:
         raise Unavailable("transfer was interrupted", code="stream_interrupted")
+    in_place = not options.is_new and await _can_update_in_place(directory, has_holes=greeting.has_holes)
     local_socket, child_socket = socket.socketpair()
     _, connection = await asyncio.get_running_loop().connect_accepted_socket(AsyncConnection, local_socket)
 
@@ -289,7 +332,7 @@ async def _receive(directory: str, peer: ByteStream, options: CopyOptions, basis
     try:
         with child_socket:
             async with spawn_subprocess(
-                build_receiver_command(directory, greeting.capabilities, options, basis_dirs),
+                build_receiver_command(directory, greeting, options, basis_dirs, in_place=in_place),
                 environment=_ENVIRONMENT,
                 stdin=child_socket.fileno(),
                 stdout=child_socket.fileno(),

@@ -161,6 +161,8 @@ class Proceed(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
 class SenderGreeting(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     capabilities: str = msgspec.field(default="", name="letters")
     """Capability flags of the sender's rsync, in the format of `rsync --server -e.`."""
+    has_holes: bool = True
+    """False if the sender has no large sparse files."""
 
 
 class CopyProgress(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

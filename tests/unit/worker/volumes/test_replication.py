@@ -17,7 +17,9 @@ from shoal_common.api.storage.volume_transfer import (
     OP_COMMIT_STAGED,
     OP_INSPECT,
     OP_PREPARE,
+    OP_RECEIVE,
     OP_RECEIVE_STAGED,
+    OP_SEND,
     OP_SEND_SNAPSHOT,
     OP_WATCH_PROGRESS,
     CopyProgress,
@@ -27,21 +29,26 @@ from shoal_common.api.storage.volume_transfer import (
     VolumeRequest,
 )
 from testkit.assertions import GoldenTable, raises_code
+from testkit.tool_versions import each_rsync
 from testkit.waits import wait_until
 from tests.unit.worker.volumes.backup.test_handler import Node, small_disk
 from tests.unit.worker.volumes.test_fs_snapshot import WRITER, Group, group
+from tests.unit.worker.volumes.test_rsync import content
 from worker.interfaces import VolumeUser
 
 GOLDEN = GoldenTable("volume_orders")
 
-__all__ = ["group"]
+__all__ = ["each_rsync", "group"]
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.usefixtures("each_rsync"),
     pytest.mark.skipif(shutil.which("rsync") is None, reason="needs rsync (apt-get install rsync)"),
 ]
 
 
-async def copied(source: Node, target: Node, *, breaks_off: bool = False) -> CopyProgress:
+async def copied(
+    source: Node, target: Node, *, breaks_off: bool = False, operations=(OP_SEND_SNAPSHOT, OP_RECEIVE_STAGED)
+) -> CopyProgress:
     """Copy once, as a manager between the two would have it done. Return what the source says."""
 
     async def carry(heard: ByteStream, said: ByteStream) -> None:
@@ -51,9 +58,7 @@ async def copied(source: Node, target: Node, *, breaks_off: bool = False) -> Cop
             await said.send(data)
         said.write_eof()
 
-    give, take = (
-        VolumeRequest(name="data", operation=does) for does in (OP_SEND_SNAPSHOT, OP_RECEIVE_STAGED)
-    )
+    give, take = (VolumeRequest(name="data", operation=does) for does in operations)
     async with target.orders.open(take) as here, source.orders.open(give) as there:
         ways = [asyncio.ensure_future(carry(*way)) for way in ((there, here), (here, there))]
         async with source.orders.open(VolumeRequest(name="data", operation=OP_WATCH_PROGRESS)) as progress:
@@ -186,3 +191,27 @@ async def test_what_cannot_be_stopped_makes_no_copy(tmp_path: Path, group: Group
     progress = await copied(home, other)
     GOLDEN.check("replica without a freeze", progress.suspect_reason.rpartition(": ")[2])
     assert not progress.is_retryable
+
+
+async def test_replica_has_exact_contents_and_holes(tmp_path):
+    home, other = Node(tmp_path), Node(tmp_path, "w2")
+    volume, copy = home.volume("data"), other.volume("data")
+    for ending in (b"AAAA", bytes(4)):
+        with (volume / "disk").open("wb") as disk:
+            disk.seek(10_000_000)
+            disk.write(b"pending=" + ending)
+        assert await use(other, (await copied(home, other)).since) == ""
+        assert (copy / "disk").read_bytes() == (volume / "disk").read_bytes()
+        assert (copy / "disk").stat().st_blocks * 512 < 1_000_000
+
+
+async def test_each_move_repairs_a_damaged_file_with_the_right_size_and_time(tmp_path):
+    home, other = Node(tmp_path), Node(tmp_path, "w2")
+    volume, copy = home.volume("data"), other.volume("data")
+    (volume / "state").write_bytes(b"pending=\0\0")
+    for _ in range(2):
+        (copy / "state").write_bytes(b"pending=AA")
+        shutil.copystat(volume / "state", copy / "state")
+        assert not (await other.ask(OP_PREPARE, VolumeInfo, store=None)).problem
+        assert not (await copied(home, other, operations=(OP_SEND, OP_RECEIVE))).error
+        assert content(copy) == content(volume)

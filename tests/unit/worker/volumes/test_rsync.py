@@ -14,12 +14,19 @@ from shoal_common.aio.memory_stream import MemoryStream, memory_stream_pair
 from shoal_common.api.errors import Unavailable
 from shoal_common.api.storage.volume_transfer import SenderGreeting
 from testkit.privileges import privilege_skip_reason
+from testkit.tool_versions import each_rsync
 from worker.interfaces import CopyOptions, EngineError
 from worker.subprocesses import check_installed
 from worker.volumes.rsync import RsyncCopier, build_receiver_command, extract_rsync_error, parse_capabilities
 
-needs_rsync = pytest.mark.skipif(shutil.which("rsync") is None, reason="needs rsync (apt-get install rsync)")
+__all__ = ["each_rsync"]
 HOW = CopyOptions(is_urgent=True, has_small_blocks=True)
+
+
+def needs_rsync(test):
+    """Run the test with each version of rsync."""
+    skip = pytest.mark.skipif(shutil.which("rsync") is None, reason="needs rsync (apt-get install rsync)")
+    return skip(pytest.mark.usefixtures("each_rsync")(test))
 
 
 def nothing(*_: int) -> None:
@@ -177,6 +184,60 @@ async def test_a_sparse_file_stays_sparse_and_new_holes_overwrite_old_data(tmp_p
 
 
 @needs_rsync
+@pytest.mark.parametrize("hole", [0, 20_000_000])
+async def test_zeros_replace_old_data_and_holes_stay(tmp_path, hole):
+    source, target = tmp_path / "source", tmp_path / "target"
+    source.mkdir()
+    target.mkdir()
+    page = os.urandom(8192)
+    changes = {
+        "end": page[:-3] + bytes(3),
+        "all": bytes(8192),
+        "shorter": b"a" + bytes(99),
+        "longer": bytes(9000),
+    }
+    for name in changes:
+        (source / name).write_bytes(page)
+    await copied(source, target)
+    for name, data in changes.items():
+        (source / name).write_bytes(data)
+        os.utime(source / name, (1, 1))
+    with (source / "new").open("wb") as file:
+        file.truncate(hole)
+    await copied(source, target)
+    assert content(target) == content(source)
+    assert (target / "new").stat().st_blocks * 512 < 1_000_000
+
+
+@needs_rsync
+async def test_large_file_needs_no_second_copy(tmp_path):
+    source, target = tmp_path / "source", tmp_path / "target"
+    source.mkdir()
+    target.mkdir()
+    (source / "table").write_bytes(os.urandom(2_000_000))
+    await copied(source, target)
+    with (source / "table").open("ab") as table:
+        table.write(b"row")
+    with (target / "table").open("rb") as original:
+        await copied(source, target)
+        assert original.read() == (source / "table").read_bytes()
+
+
+@needs_rsync
+async def test_file_that_is_no_longer_a_hard_link_changes_alone(tmp_path):
+    source, target = tmp_path / "source", tmp_path / "target"
+    source.mkdir()
+    target.mkdir()
+    (source / "checkpoint").write_text("old")
+    os.link(source / "checkpoint", source / "current")
+    await copied(source, target)
+    (source / "current").unlink()
+    (source / "current").write_text("newer")
+    await copied(source, target)
+    assert content(target) == content(source)
+
+
+@needs_rsync
 async def test_a_change_that_does_not_show_in_size_and_time_is_found(tmp_path: Path) -> None:
     """A program may write to a mapped file, or twice in a tick of the kernel, while the file is copied."""
     source, target = tmp_path / "source", tmp_path / "target"
@@ -258,9 +319,9 @@ def test_the_other_side_only_gives_letters() -> None:
         parse_capabilities("peer rsync --server -vlogDtpHAXre.iLsfxCIvu --delete-during . /x") == "iLsfxCIvu"
     )
     assert parse_capabilities("peer rsync --server") == ""
-    command = build_receiver_command("/volumes/data", "iL;rm -rf / --x", HOW)
+    command = build_receiver_command("/volumes/data", SenderGreeting(capabilities="iL;rm -rf / --x"), HOW)
     assert (command[3:6], command[-2:]) == (
-        ("rsync", "--server", "-logDtpHAXrSe.iLrmrfx"),
+        ("rsync", "--server", "-logDtpHAXre.iLrmrfx"),
         (".", "/volumes/data/"),
     )
 

@@ -45,6 +45,7 @@ from shoal_common.api.storage.volumes import VolumeBackup
 from testkit.assertions import GoldenTable, assert_code, raises_code
 from testkit.privileges import privilege_skip_reason
 from testkit.restic_repository import make_repository
+from testkit.tool_versions import each_restic
 from testkit.waits import eventually, wait_until
 from tests.unit.worker.volumes.test_rsync import content
 from worker.interfaces import EngineInfo, ExecResult, LocalVolume, VolumeUser
@@ -60,6 +61,7 @@ from worker.volumes.snapshot_runner import VolumeSnapshotter
 
 GOLDEN = GoldenTable("volume_backups")
 
+__all__ = ["each_restic"]
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic (apt-get install restic)"),
@@ -215,9 +217,11 @@ async def test_link_is_preserved_or_named_by_the_backup_and_the_restore(node: No
         assert "1 symbolic link (folder/latin)" in warning if is_altered else not warning
 
 
+@pytest.mark.usefixtures("each_restic")
 async def test_files_come_back_as_they_were_on_any_node(node: Node, tmp_path: Path) -> None:
     volume = node.volume("data")
     fill(volume)
+    (volume / "old").write_bytes(bytes(2_000_000) + b"between zeros" + bytes(2_000_000))
     before, top = content(volume), volume.stat()
     first = await node.ask(OP_BACKUP)
     assert (first.error, first.ended, first.backup.node) == ("", True, "w1")
