@@ -1,6 +1,7 @@
 """A node must keep the images that a service or a rollback needs, unless it can pull them again."""
 
 import pytest
+from msgspec.structs import replace
 
 from manager.deployments.images import NeededImages
 from manager.store.snapshot import EMPTY_SNAPSHOT
@@ -21,7 +22,8 @@ def spec(image):
 
 
 async def check(service, *, from_registry=True, setting="--image-gc"):
-    cluster = new_cluster(spec=ClusterSpec(labels=labels_after(f"swarm update {setting}")))
+    # An upgraded cluster lacks the initial settings.
+    cluster = replace(new_cluster(), spec=ClusterSpec(labels=labels_after(f"swarm update {setting}")))
 
     async def read():
         return apply_changes(EMPTY_SNAPSHOT, Put(object=cluster), Put(object=service))

@@ -39,8 +39,7 @@ async def test_sessions_take_turns_in_order_even_if_some_close() -> None:
     assert max(Counter(served.values()).values()) == 4
 
 
-@pytest.mark.parametrize("supports_settings", [False, True])
-def test_new_port_resends_backends_only_to_older_nodes(supports_settings: bool) -> None:
+def test_new_port_resends_no_backends() -> None:
     before = apply_changes(FRONT, *(task(f"t{number}", "s1", "n1", "net1") for number in range(1, 7)))
     cache, service = EndpointCache(before), before.services["s1"]
     sent, _ = build_full_update(cache, "n1")
@@ -49,24 +48,13 @@ def test_new_port_resends_backends_only_to_older_nodes(supports_settings: bool) 
     )
     after = apply_changes(before, Put(object=replace(service, endpoint=endpoint), base=service.version))
     cache.advance(after, find_affected_objects(before, after, after.changes_since(before)))
-    _, update = build_incremental_update(
-        cache,
-        "n1",
-        sent,
-        ["s1"],
-        networks_changed=False,
-        supports_deltas=True,
-        supports_settings=supports_settings,
-    )
+    _, update = build_incremental_update(cache, "n1", sent, ["s1"], networks_changed=False)
 
     expected = EndpointCache(after).get_endpoint("s1")
     assert update.awaited is True
-    if supports_settings:
-        [delta] = update.backend_changes
-        assert update.services == delta.backends == delta.settings.backends == ()
-        assert delta.apply_to(sent.services["s1"]) == expected
-    else:
-        assert (update.services, update.backend_changes) == ((expected,), ())
+    [delta] = update.backend_changes
+    assert update.services == delta.backends == delta.settings.backends == ()
+    assert delta.apply_to(sent.services["s1"]) == expected
 
 
 @pytest.mark.parametrize("seed", range(20))

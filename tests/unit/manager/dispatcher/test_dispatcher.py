@@ -143,8 +143,8 @@ async def test_assignment_is_sent_immediately_while_a_large_fanout_is_batched(
     # Outside the sessions, whose error would hide that of an assertion.
     assert told_at_once == [0]
     for [news] in told:
-        [service] = news.update.services
-        assert {backend.task_id: backend.ready for backend in service.backends}["new"]
+        [changes] = news.update.backend_changes
+        assert {backend.task_id: backend.ready for backend in changes.backends}["new"]
 
 
 async def test_unknown_node_is_denied_a_session(swarm: Swarm) -> None:

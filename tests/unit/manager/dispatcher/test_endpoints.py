@@ -202,32 +202,25 @@ def test_tasks_of_a_lost_node_take_no_traffic() -> None:
 class Told:
     """A node that hears every update."""
 
-    def __init__(
-        self, snapshot: Snapshot, node_id: str = "n1", *, in_parts: bool = False, moved: bool = True
-    ) -> None:
+    def __init__(self, snapshot: Snapshot, node_id: str = "n1", *, moved: bool = True) -> None:
         self.node_id = node_id
         self.views = EndpointCache(snapshot)
         self.plane, _ = build_full_update(self.views, node_id)
-        self.in_parts, self.moved = in_parts, moved
+        self.moved = moved
 
     def hears(self, snapshot: Snapshot) -> EndpointUpdate | None:
         changes = snapshot.changes_since(self.views.snapshot)
         assert changes is not None
         reached = self.views.advance(snapshot, find_affected_objects(self.views.snapshot, snapshot, changes))
         self.plane, update = build_incremental_update(
-            self.views,
-            self.node_id,
-            self.plane,
-            reached.services,
-            networks_changed=self.moved,
-            supports_deltas=self.in_parts,
+            self.views, self.node_id, self.plane, reached.services, networks_changed=self.moved
         )
         return update
 
 
 def test_backend_is_abandoned_only_if_it_is_shut_down_on_a_lost_node() -> None:
     snapshot = apply_changes(FRONT, task("t1", "s1", "n1", "net1"), task("t2", "s1", "n2", "net1"))
-    client = Told(snapshot, in_parts=True)
+    client = Told(snapshot)
 
     def flags_after(change: Change) -> tuple[bool, bool]:
         nonlocal snapshot
@@ -303,19 +296,9 @@ def test_removed_service_loses_its_vip_immediately_and_its_backends_with_its_tas
     assert update.removed_services == ("s1",)
 
 
-def test_new_peer_resends_all_peers_to_a_node_without_delta_support() -> None:
-    node = Told(FRONT)
-    snapshot = apply_changes(FRONT, Put(object=replace(FRONT.nodes["n3"], number=3), base=1))
-    update = node.hears(snapshot)
-    assert update is not None
-    assert update.peers is not None
-    assert [one.number for one in update.peers] == [1, 2, 3]
-    assert update.ingress_subnet == "10.255.0.0/20"
-
-
-def test_node_with_delta_support_receives_only_changed_backends_and_peers() -> None:
+def test_node_receives_only_changed_backends_and_peers() -> None:
     snapshot = apply_changes(FRONT, *(task(f"t{number}", "s1", "n1", "net1") for number in range(1, 7)))
-    node = Told(snapshot, in_parts=True)
+    node = Told(snapshot)
     known = node.plane
     snapshot = apply_changes(
         snapshot,
@@ -353,7 +336,7 @@ def test_update_is_awaited_if_it_deregisters_a_live_task_or_adds_a_network_or_pe
         *(task(f"t{number}", "s1", "n1", "net1") for number in range(1, 6)),
         task("t6", "s1", "n1", "net1", state=TaskState.STARTING),
     )
-    update = Told(snapshot, in_parts=True).hears(apply_changes(snapshot, change))
+    update = Told(snapshot).hears(apply_changes(snapshot, change))
     assert update is not None
     assert update.awaited is is_awaited
 
@@ -390,7 +373,7 @@ def test_backend_delta_does_not_hide_simultaneous_cluster_or_peer_changes() -> N
         Put(object=replace(cluster, spec=elsewhere), base=cluster.version),
         Put(object=replace(peer, number=3), base=peer.version),
     ):
-        node = Told(snapshot, in_parts=True, moved=False)
+        node = Told(snapshot, moved=False)
         later = apply_changes(snapshot, TaskChange(id="t1", desired_state=TaskState.SHUTDOWN), other)
         assert node.hears(later) is not None
         assert node.plane == build_full_update(EndpointCache(later), "n1")[0]
@@ -399,7 +382,7 @@ def test_backend_delta_does_not_hide_simultaneous_cluster_or_peer_changes() -> N
 def test_service_leaves_a_network_when_its_last_task_there_ends() -> None:
     snapshot = apply_changes(FRONT, *(task(f"t{number}", "s1", "n2", "net1") for number in range(1, 7)))
     snapshot = apply_changes(snapshot, task("t7", "s1", "n2", "net2"), task("t8", "s2", "n1", "net2"))
-    node = Told(snapshot, in_parts=True, moved=False)
+    node = Told(snapshot, moved=False)
     assert "s1" in node.plane.services
     update = node.hears(
         apply_changes(snapshot, TaskChange(id="t7", status=TaskStatus(state=TaskState.FAILED)))
@@ -410,15 +393,13 @@ def test_service_leaves_a_network_when_its_last_task_there_ends() -> None:
 
 def test_update_for_a_lagging_node_has_the_latest_version() -> None:
     snapshot = apply_changes(FRONT, *(task(f"t{number}", "s1", "n1", "net1") for number in range(1, 7)))
-    node = Told(snapshot, in_parts=True, moved=False)
+    node = Told(snapshot, moved=False)
     slow = node.plane
     snapshot = apply_changes(snapshot, TaskChange(id="t1", desired_state=TaskState.SHUTDOWN))
     node.hears(snapshot)
     snapshot = apply_changes(snapshot, task("t7", "s2", "n2", "net2"))
     node.hears(snapshot)
-    _, update = build_incremental_update(
-        node.views, "n1", slow, ["s1"], networks_changed=False, supports_deltas=True
-    )
+    _, update = build_incremental_update(node.views, "n1", slow, ["s1"], networks_changed=False)
     assert update is not None
     assert update.version == snapshot.version
 
@@ -434,13 +415,13 @@ def test_node_has_keys_only_while_it_has_a_task_on_an_encrypted_network() -> Non
     plane, _ = build_full_update(EndpointCache(snapshot), "n1")
     snapshot = apply_changes(snapshot, task("t2", "s2", "n1", "net2"))
     plane, update = build_incremental_update(
-        EndpointCache(snapshot), "n1", plane, ["s2"], networks_changed=True, supports_deltas=False
+        EndpointCache(snapshot), "n1", plane, ["s2"], networks_changed=True
     )
     assert update is not None
     assert update.data_keys == KEYS
     snapshot = apply_changes(snapshot, Remove(kind=Kind.TASK, id="t2"))
     plane, update = build_incremental_update(
-        EndpointCache(snapshot), "n1", plane, ["s2"], networks_changed=True, supports_deltas=False
+        EndpointCache(snapshot), "n1", plane, ["s2"], networks_changed=True
     )
     assert update is not None
     assert update.data_keys == ()
@@ -454,16 +435,11 @@ def test_key_rotation_sends_only_the_keys() -> None:
     snapshot = apply_changes(
         snapshot, Put(object=replace(snapshot.cluster, data_keys=rotated), base=snapshot.cluster.version)
     )
-    plane, update = build_incremental_update(
-        EndpointCache(snapshot), "n1", plane, (), networks_changed=False, supports_deltas=False
-    )
+    plane, update = build_incremental_update(EndpointCache(snapshot), "n1", plane, (), networks_changed=False)
     assert update is not None
     assert (update.data_keys, update.peers, update.networks, update.services) == (rotated, None, None, ())
     assert (
-        build_incremental_update(
-            EndpointCache(snapshot), "n1", plane, (), networks_changed=False, supports_deltas=False
-        )[1]
-        is None
+        build_incremental_update(EndpointCache(snapshot), "n1", plane, (), networks_changed=False)[1] is None
     )
 
 
@@ -505,7 +481,5 @@ def test_nodes_learn_whether_a_task_is_on_its_way_before_it_has_a_node(
         before, (sent, _) = cache.snapshot, build_full_update(cache, "n1")
         after = apply_changes(before, change)
         scope = cache.advance(after, find_affected_objects(before, after, after.changes_since(before)))
-        sent, _ = build_incremental_update(
-            cache, "n1", sent, scope.services, networks_changed=False, supports_deltas=True
-        )
+        sent, _ = build_incremental_update(cache, "n1", sent, scope.services, networks_changed=False)
         assert sent.services["s3"].expects_task == told(after).services[0].expects_task == expected

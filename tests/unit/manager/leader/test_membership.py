@@ -8,8 +8,10 @@ from manager.store.store import Store
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.contracts import Ack, Caller, MemberRequest, SplitBrainClaim
 from shoal_common.api.errors import Fenced, NodeRemoved
+from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Node, RaftMember
 from shoal_common.api.operations.recoveries import LastChange, Recovery
+from shoal_common.api.reports import NodeDescription
 from shoal_common.api.specs import NodeSpec
 from shoal_common.api.states import Role
 from testkit.fakes.memory_proposer import MemoryProposer
@@ -23,6 +25,7 @@ def manager(node_id: str) -> Node:
         id=node_id,
         spec=NodeSpec(role=Role.MANAGER),
         certified_role=Role.MANAGER,
+        description=NodeDescription(feature_level=FEATURE_LEVEL),
         member=RaftMember(addr=f"{node_id}:2377"),
     )
 

@@ -63,9 +63,8 @@ async def test_a_taker_that_leaves_before_it_has_asked_for_a_layer_keeps_no_sour
     [
         ("any message", "not_found", True),
         ("it has no such image", "unavailable", False),
-        ("it has no such image", "", True),
         ("it gives images to others now", "", False),
     ],
 )
-def test_missing_image_is_recognized_by_code_or_legacy_message(message, code, is_missing):
+def test_missing_image_is_recognized_by_code(message, code, is_missing):
     assert _is_image_missing(NodeRejected("w1", message, code)) == is_missing

@@ -330,9 +330,7 @@ def test_only_nodes_that_serve_names_get_certificates() -> None:
         ),
     )
     assert told(snapshot, "n1").web == answers
-    _, later = build_incremental_update(
-        EndpointCache(snapshot), "n2", plane, (), networks_changed=False, supports_deltas=False
-    )
+    _, later = build_incremental_update(EndpointCache(snapshot), "n2", plane, (), networks_changed=False)
     assert later is not None
     assert later.web is not None
     assert (later.web.enabled, later.web.certificates) == (False, ())
@@ -748,15 +746,6 @@ def test_nodes_that_do_not_serve_names_are_told_together() -> None:
     [(title, *rest)] = told_of_names(saying(snapshot, n1=outdated))
     GOLDEN.check("ingress down on n1", title)
     assert rest == [outdated, "shoal swarm update --web-nodes CONDITION"]
-    old = put(
-        snapshot,
-        Put(
-            object=replace(snapshot.nodes["n2"], description=NodeDescription()),
-            base=snapshot.nodes["n2"].version,
-        ),
-    )
-    [(title, reason, _)] = told_of_names(old)
-    GOLDEN.check("node too old for ingress", (title, reason))
     settings = ClusterSpec(labels={WEB_NODES_LABEL: "node.labels.edge==maybe"})
     chosen = done(snapshot, UpdateCluster(request_id="w", version=9, spec=settings))
     [(title, reason, _)] = told_of_names(chosen)

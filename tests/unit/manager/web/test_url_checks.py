@@ -149,8 +149,6 @@ async def test_error_in_a_check_does_not_stop_the_manager(rig):
     assert (await rig.ask(PLAIN))[0] == WORKS
 
 
-async def test_checks_are_limited_and_skip_older_nodes(rig):
-    await rig.ask(SECURE._replace(has_older_nodes=True))
-    assert rig.calls == 0
+async def test_checks_are_limited(rig):
     await rig.ask(*(SECURE._replace(service_id=str(number)) for number in range(100)))
     assert rig.calls == MAX_RUNNING

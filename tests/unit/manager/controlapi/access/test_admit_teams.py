@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from manager.ca.bootstrap import with_initial_settings
 from manager.controlapi.access.teams import apply_team_change
 from manager.controlapi.control import admit
 from shoal_common.api.access.teams import (
@@ -179,7 +180,9 @@ def test_the_audit_log_has_the_changed_settings_of_the_swarm_without_credentials
         "io.shoal.acme-server": "https://ann:hunter2@ca.example.org/acme?key=hunter2",
         "token": "hunter2",
     }
-    spec = replace(before, labels=labels, dispatcher=DispatcherConfig(heartbeat_period=5 * SECOND))
+    spec = with_initial_settings(
+        ClusterSpec(labels=labels, dispatcher=DispatcherConfig(heartbeat_period=5 * SECOND))
+    )
     snapshot = snapshot_with(new_cluster(spec=before))
     command = UpdateCluster(request_id="r", version=snapshot.version, spec=spec)
     words = admit(snapshot, AttributedCommand(by="root on m1", command=command)).changes[-1].action.split()

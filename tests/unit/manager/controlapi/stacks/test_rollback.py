@@ -156,7 +156,7 @@ def test_secret_that_another_stack_uses_keeps_its_data(rig):
 def test_removed_secret_is_destroyed_and_blocks_the_rollback(rig):
     rig.deploy(KEY, spec("web", secret="shop_key"))
     rig.deploy(rig.rotate("shop_key", b"two"), spec("web"))
-    rig.run(RemoveSecret(id="shop_key"))
+    rig.run(RemoveSecret(id="shop_key", force=True))
     assert not rig.now.secret_history
     rig.run(replace(KEY, id="same-name"))
     with raises_code(FailedPrecondition, "rollback_unavailable", kind="secret", name="shop_key"):

@@ -80,7 +80,7 @@ def fail(world: World, before: ServiceSpec, had: Extensions, after: Extensions, 
         ({"mounts": (Mount(type="bind", source="/srv", target="/srv"),)}, NONE, "a mount of /srv"),
     ],
 )
-def test_rollback_to_forbidden_access_pauses_and_reports_the_reason(
+def test_rollback_to_forbidden_access_is_withheld_with_the_reason(
     world: World, container: dict[str, object], had: Extensions, what: str
 ) -> None:
     old = fail(world, spec("a", **container), had, NONE)
@@ -91,12 +91,11 @@ def test_rollback_to_forbidden_access_pauses_and_reports_the_reason(
     assert what in message
     assert message in [cause.message for cause in of_service(world.now, world.now.services["s1"]).causes]
     (trouble,) = status(world.now, at=world.at.wall).problems
-    assert what in trouble.reason
-    assert not [task_id for task_id in world.now.tasks if task_id in trouble.reason], (
-        "an id says nothing to anybody"
-    )
+    assert (trouble.code, trouble.details["outcome"]) == ("rollback_withheld", "kept")
+    assert trouble.reason.startswith("failure or early termination of task")
+    assert what in trouble.context
     assert trouble.remediation is not None
-    assert trouble.remediation.code == "view_logs"
+    assert trouble.remediation.code == "explain_service"
     with pytest.raises(Forbidden):
         update(world, spec("a"), rollback=True)
 

@@ -23,7 +23,7 @@ from shoal_common.api.changes import Put, Remove, TaskChange
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.contracts import Ack, Caller
 from shoal_common.api.errors import Forbidden, NoLeader, TooLarge
-from shoal_common.api.objects import Node, NodeStatus, Service
+from shoal_common.api.objects import NodeStatus, Service
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.log_retention import KEEP_LOGS
 from shoal_common.api.specs import ServiceSpec
@@ -118,21 +118,19 @@ async def test_nodes_are_asked_for_what_removed_tasks_have_said(scene: Scene) ->
     async with scene.reading(request) as (client, _):
         assert (client.over, scene.attempts) == (True, [])  # the swarm keeps no logs
     await scene.put(Put(object=new_cluster(spec=ClusterSpec(labels={KEEP_LOGS: "14d"}))))
-    for node_id, state in (("n4", NodeState.READY), ("n5", NodeState.READY), ("n6", NodeState.DOWN)):
-        await scene.put(Put(object=Node(id=node_id, status=NodeStatus(state=state))))
-    async with scene.reading(request, "n4", "n5") as (client, [four, five]):
+    async with scene.reading(request, "n1", "n2") as (client, [one, two]):
         (order,) = scene.attempts
-        assert order.tasks == ("n4", "n5")  # n1 and n2 are of an older version
-        assert order.task_options["n4"].retained_id == "web"
-        four.greet("n4", stream="x2")
-        five.greet("n5", stream="x2")
-        line = LogChunk(stream="x2", task_id="n4", content=b"a", formatted=True)
-        four.put(line)
-        four.close()  # in the middle, so what follows is unknown
-        five.put(replace(line, task_id="n5", end=True))
-        five.close()
+        assert order.tasks == ("n1", "n2")
+        assert order.task_options["n1"].retained_id == "web"
+        one.greet("n1", stream="x2")
+        two.greet("n2", stream="x2")
+        line = LogChunk(stream="x2", task_id="n1", content=b"a", formatted=True)
+        one.put(line)
+        one.close()  # in the middle, so what follows is unknown
+        two.put(replace(line, task_id="n2", end=True))
+        two.close()
         await scene.clock.advance(0.1)
-        assert sorted(client.read_lines) == [("n4", b"a"), ("n5", b"a")]
+        assert sorted(client.read_lines) == [("n1", b"a"), ("n2", b"a")]
         away, error = client.errors
         GOLDEN.check("retained logs on a node that is down", away)
         GOLDEN.check("retained logs on a node that disconnected", error)
@@ -423,9 +421,9 @@ def test_the_credit_window_is_the_one_that_nodes_know() -> None:
 
 # -- request logs --------------------------------------------------------------------------------------------
 async def test_requests_are_read_from_ingress_nodes_until_the_service_is_removed(scene: Scene) -> None:
-    await scene.put(node("n4"))
+    await scene.put(Remove(kind=Kind.NODE, id="n1"), Remove(kind=Kind.NODE, id="n2"), node("n4"))
     async with scene.reading(replace(FOLLOW, requests_of=("s",)), "n4") as (client, [publisher]):
-        assert len(client.errors) == 3, "two nodes are too old, and one is down"
+        assert len(client.errors) == 1, "one node is down"
         publisher.put(LogChunk(stream="x1", task_id="n4", content=b"a", formatted=True, timestamp=7, seen=1))
         publisher.close()
         await scene.clock.advance(2)
