@@ -9,11 +9,10 @@ from testkit.api_client import get
 _VXLAN_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 
 
-def fetch_stack_objects(socket: Path, stack: str, *, with_subnets: bool = False) -> dict[str, Any]:
+def fetch_stack_objects(socket: Path, stack: str) -> dict[str, Any]:
     """Return the services, networks, secrets, configs and stored file.
 
-    IDs are replaced by names. Versions, timestamps and allocated addresses are omitted. Set `with_subnets`
-    if the cluster allocates none.
+    IDs are replaced by names. Versions, timestamps and allocated addresses are omitted.
     """
     objects, names = dict[str, Any](), dict[str, str]()
     for kind in ("service", "network", "secret", "config"):
@@ -23,7 +22,7 @@ def fetch_stack_objects(socket: Path, stack: str, *, with_subnets: bool = False)
             if kind == "network":
                 objects[key] = {
                     **_omit(item, "Created", "Shoal"),
-                    "IPAM": item["IPAM"] if with_subnets else _omit(item["IPAM"], "Config"),
+                    "IPAM": _omit(item["IPAM"], "Config"),
                     "Options": _omit(item["Options"], _VXLAN_OPTION),
                 }
             else:

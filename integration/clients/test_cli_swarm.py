@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from integration.clients.both_clis import Clis
+from testkit.assertions import mentions
 from testkit.forked_cli import shoal
 from testkit.waits import wait_until
 from testkit.worker_rig import IMAGE, dockerd
@@ -28,9 +29,6 @@ pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 # `sleep` as the first process does not hear SIGTERM
 GRACE = ("--stop-grace-period", "0s")
-# On the containerd image store, swarm mode can reject a new task with "context canceled" if the old task stops
-# while the new one is being prepared.
-START_FIRST = ("--update-order", "start-first", "--rollback-order", "start-first")
 
 STACK = f"""
 version: "3.8"
@@ -71,7 +69,7 @@ def clis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clis]:
 
 @pytest.fixture(scope="module")
 def populated(clis: Clis) -> Iterator[Clis]:
-    """A swarm with something of every kind, made by shoal alone."""
+    """A swarm with something of every kind. `shoal` creates all but the stack."""
     clis.shoal("secret", "create", "-l", "tier=a", "key1", "-", given="s3cret")
     clis.shoal("config", "create", "conf1", "stack.yml")
     clis.shoal("network", "create", "-d", "overlay", "--attachable", "--label", "x=y", "net1")
@@ -113,7 +111,10 @@ def populated(clis: Clis) -> Iterator[Clis]:
     clis.shoal(
         *quick, "--name", "talk", IMAGE, "sh", "-c", "for i in 1 2 3; do echo out $i; done; sleep 1000"
     )
-    clis.shoal("stack", "deploy", "--resolve-image", "never", "-c", "stack.yml", "shop")
+    code, _, errors = clis.run(
+        "docker", "stack", "deploy", "--resolve-image", "never", "-c", "stack.yml", "shop"
+    )
+    assert code == 0, errors
     names = ["web", "glob", "talk", "shop_one", "shop_two"]
     wait_until(lambda: all(_settled(clis, name) for name in names), what="every service runs")
     wait_until(
@@ -229,10 +230,10 @@ REFUSED = [
     "service ps nosuch",
     "service ps web nosuch",
     "service update nosuch",
-    "service scale nosuch=3",
-    "service scale web=x",
-    "service scale glob=3",
-    "service rollback web",
+    "service scale -d nosuch=3",
+    "service scale -d web=x",
+    "service scale -d glob=3",
+    "service rollback -d web",
     "service logs nosuch",
     "service create --detach --no-resolve-image --name web shoal-test:1",
     "service create --detach --no-resolve-image --name x --network nosuch shoal-test:1",
@@ -285,96 +286,31 @@ def _first_lines(text: str) -> list[str]:
     return sorted(line.strip().replace("docker", "shoal") for line in told.splitlines() if line.strip())
 
 
-@pytest.mark.soak
-def test_a_service_lives_from_create_to_rm(clis: Clis) -> None:
-    made = clis.shoal(
-        "service",
-        "create",
-        "--no-resolve-image",
-        "--name",
-        "life",
-        "--update-monitor",
-        "1s",
-        *GRACE,
-        *START_FIRST,
-        IMAGE,
-        "sleep",
-        "1000",
-    )
-    assert "overall progress: 1 out of 1 tasks" in made.splitlines()
-    assert made.splitlines()[-1].endswith("converged")
-    assert clis.shoal("service", "scale", "life=2").startswith("life scaled to 2\n")
-    clis.shoal("service", "update", "--no-resolve-image", "--env-add", "A=1", "--quiet", "life")
-    shown = "{{.Spec.TaskTemplate.ContainerSpec.Env}} {{.UpdateStatus.State}}"
-    wait_until(  # the managers watch the task for as long as the command does, but not from the same moment
-        lambda: clis.shoal("service", "inspect", "-f", shown, "life") == "[A=1] completed",
-        what="the update is complete",
-    )
-    assert "A=1" in clis.shoal("service", "inspect", "--pretty", "life")
-    clis.shoal("service", "rollback", "--quiet", "life")
-    assert clis.shoal("service", "inspect", "-f", "{{.Spec.TaskTemplate.ContainerSpec.Env}}", "life") == "[]"
-    assert clis.shoal("service", "rm", "life") == "life"
+@pytest.mark.skipif(OURS in os.environ, reason="the daemon is Shoal")
+@pytest.mark.parametrize(
+    "line",
+    [
+        f"service create --no-resolve-image --name new {IMAGE}",
+        "service update --no-resolve-image --env-add A=1 web",
+        "service scale web=3",
+        "service rollback web",
+        "stack deploy --resolve-image never -c stack.yml other",
+        "stack history shop",
+        "up -d -f stack.yml -p other",
+    ],
+)
+def test_command_that_deploys_or_waits_refuses_dockerd_and_changes_nothing(
+    populated: Clis, line: str
+) -> None:
+    def list_specs() -> dict[str, object]:
+        services = json.loads(
+            populated.shoal("service", "inspect", *populated.shoal("service", "ls", "-q").split())
+        )
+        return {service["ID"]: service["Spec"] for service in services}
 
-
-def test_an_update_that_fails_says_why_and_exits_with_2(clis: Clis) -> None:
-    clis.shoal(
-        "service",
-        "create",
-        "-d",
-        "--no-resolve-image",
-        "--name",
-        "fails",
-        *GRACE,
-        *START_FIRST,
-        IMAGE,
-        "sleep",
-        "1000",
-    )
-    wait_until(lambda: _settled(clis, "fails"), what="it runs")
-    said = clis.shoal_fails(
-        "service",
-        "update",
-        "--no-resolve-image",
-        "--args",
-        "sh -c 'exit 7'",
-        "--update-monitor",
-        "1h",  # a busy machine may tell late of the end
-        "fails",
-        exits=2,
-    )
-    assert said.startswith("service update paused: ")
-    assert "non-zero exit (7)" in said
-    well = ("--args", "sleep 1000", "--update-monitor", "100ms")
-    clis.shoal("service", "update", *well, "--update-failure-action", "rollback", "--quiet", "fails")
-    ill = ("--args", "sh -c 'exit 8'", "--update-monitor", "1h")
-    rolled = clis.shoal_fails("service", "update", *ill, "fails", exits=2)
-    assert "rolled back" in rolled
-    assert "non-zero exit (8)" in rolled
-    clis.shoal("service", "rm", "fails")
-
-
-def test_ctrl_c_leaves_the_work_going_on_and_says_how_to_look(clis: Clis) -> None:
-    process = clis.start(
-        "service",
-        "create",
-        "--no-resolve-image",
-        "--name",
-        "slow",
-        "--constraint",
-        "node.role==worker",
-        IMAGE,
-    )
-    assert process.stdout is not None
-    first = process.stdout.readline().strip()
-    assert "overall progress" in process.stdout.readline()
-    process.send_signal(signal.SIGINT)
-    _, err = process.communicate()
-    assert process.returncode == 130, err
-    assert err.splitlines()[-2:] == [
-        "Operation continuing in background.",
-        f"Use `shoal service ps {first}` to check progress.",
-    ]
-    clis.shoal("service", "rm", "slow")
+    before = list_specs()
+    assert mentions(populated.shoal_fails(*line.split()), "Docker", "-H", "swarm adopt")
+    assert list_specs() == before
 
 
 def test_logs_come_with_their_task_and_node_or_raw(populated: Clis) -> None:
@@ -420,32 +356,6 @@ def test_events_tell_of_services_with_their_names(clis: Clis) -> None:
         lambda: clis.shoal(*line).splitlines()[-2:] == ["create seen", "remove seen"],
         what="both events are told",
     )
-
-
-@pytest.mark.soak
-def test_a_stack_is_deployed_changed_pruned_and_removed(clis: Clis, tmp_path: Path) -> None:
-    first, second = tmp_path / "a.yml", tmp_path / "b.yml"
-    service = (
-        f"{{image: '{IMAGE}', command: %s, stop_grace_period: 0s, deploy: {{update_config: {{monitor: "
-        f"1s, order: start-first}}}}}}"
-    )
-    first.write_text(f"services: {{x: {service % 'sleep 1000'}, y: {service % 'sleep 1000'}}}\n")
-    second.write_text(f"services: {{x: {service % 'sleep 2000'}}}\n")
-    deploy = ["stack", "deploy", "--resolve-image", "never", "--detach=false", "--quiet"]
-    assert clis.shoal(*deploy, "-c", str(first), "st").splitlines() == [
-        "Creating network st_default",
-        "Creating service st_x",
-        "Creating service st_y",
-    ]
-    lines = clis.shoal(*deploy, "--prune", "-c", str(second), "st").splitlines()
-    assert lines[0] == "Removing service st_y"
-    assert lines[1].startswith("Updating service st_x (id: ")
-    assert "st 1" in clis.shoal("stack", "ls", "--format", "{{.Name}} {{.Services}}").splitlines()
-    assert "services:" in clis.shoal("stack", "config", "-c", str(second))
-    assert clis.shoal("stack", "rm", "--detach=false", "st").splitlines() == [
-        "Removing service st_x",
-        "Removing network st_default",
-    ]
 
 
 def test_a_stack_file_error_names_file_and_line(clis: Clis, tmp_path: Path) -> None:

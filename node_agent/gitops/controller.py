@@ -15,15 +15,12 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-import msgspec
 from msgspec.structs import replace
 
 from manager.access.teams.git_syncs import explain_revoked_sync
 from manager.controlapi.stacks.variable_states import get_stored_values
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.resources.interfaces import Swarm
-from node_agent.docker_api.resources.stack_check import DeployRequest
-from node_agent.docker_api.resources.stacks.stack_deploys import build_deploy_commands
 from node_agent.docker_api.resources.stacks.stack_plans import StackDeployer
 from node_agent.gitops.git import Checkout, RepositoryError, temporary_checkout
 from node_agent.gitops.plan import (
@@ -51,7 +48,7 @@ from shoal_common.aio.clock import Clock
 from shoal_common.api.commands import DeployStack, SetStackRepository
 from shoal_common.api.errors import OutOfSequence, ShoalError
 from shoal_common.api.objects import Stack
-from shoal_common.api.specs import SECOND, StackSpec
+from shoal_common.api.specs import SECOND
 from shoal_common.api.stacks.gitops import IMAGE_MISSING, ROLLED_BACK, Commit, GitOpsState, Repository
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.writing.redact import make_secret_predicate, mask_secret_values
@@ -305,31 +302,16 @@ class GitOpsController:
         """Plan and validate the manifest like any client's. Return the command and its warnings."""
         manifest, request_id = prepared.manifest, self._swarm.generate_id()
         assert manifest is not None
-        author, options = (
-            commit.author_label,
-            build_deployment_options(await self._swarm.read(), commit, digest),
+        author, options = commit.author_label, build_deployment_options(commit, digest)
+        request = ApplyRequest(
+            manifest=replace(
+                manifest, options=options, file=replace(manifest.file, author=author, directory="")
+            ),
+            digests=prepared.digests,
+            confirmations=confirmations,
         )
-        if prepared.requests is None and options is not None:
-            request = ApplyRequest(
-                manifest=replace(
-                    manifest, options=options, file=replace(manifest.file, author=author, directory="")
-                ),
-                digests=prepared.digests,
-                confirmations=confirmations,
-            )
-            deployment = await self._deployer.prepare(request, author, request_id)
-            return deployment.command, deployment.warnings
-        # Some managers are too old for manifests, so the subprocess has planned the requests.
-        file, requests = manifest.file, msgspec.convert(prepared.requests, list[DeployRequest])
-        spec = StackSpec(
-            name=manifest.stack,
-            text=file.text,
-            variables=file.variables,
-            author=author,
-            is_project=file.is_project,
-        )
-        parts = build_deploy_commands(requests, self._swarm.generate_id)
-        return DeployStack(request_id=request_id, spec=spec, parts=parts, deployment=options), ()
+        deployment = await self._deployer.prepare(request, author, request_id)
+        return deployment.command, deployment.warnings
 
 
 def _mark_rejected(sync: GitOpsState, commit: Commit, problem: str, code: str = "") -> GitOpsState:

@@ -24,7 +24,7 @@ _FILE_FLAGS = ("file", "env-file", "project-directory")
 def describe_selection(session: Session, root: CommandGroup) -> str:
     """Return a line that names the cluster and the project if a printed command lacks their flags, or "".
 
-    Such a command comes from an older daemon or from stored text, like a task's error. It may even be a
+    Such a command comes from stored text, like a task's error. It may even be a
     container's output, so it is never completed.
     """
     reader = get_reader()

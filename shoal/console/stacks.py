@@ -393,7 +393,7 @@ def _preview(payload: Json, session: ClientContext, file: ParsedFile) -> Json:
         ],
         "precondition": msgspec.to_builtins(plan.precondition),
         "orphans": plan.orphans,
-        "canRollBack": is_deployed and pending.fallback is None,
+        "canRollBack": is_deployed,
         **({"sharedVolumes": list(plan.shared_volumes)} if plan.shared_volumes else {}),
         **_describe_refusal(plan, payload),
     }
@@ -413,7 +413,7 @@ def _deploy(payload: Json, session: ClientContext, file: ParsedFile) -> Json:
     apply.report_plan_warnings(session, pending.plan)
     if refusal := _describe_refusal(pending.plan, payload):
         return refusal
-    # The managers check this too, but not on clusters that need the client-side fallback.
+    # The managers check this too, but only after the upload and the confirmations.
     if precondition not in (None, pending.plan.precondition):
         text = "the stack changed after the preview. No changes were made. Preview the deployment again"
         return {"refusal": {"line": None, "text": text, "code": "plan_stale"}}

@@ -12,7 +12,6 @@ from shoal.deploy.manifest import Manifest
 from shoal.deploy.plan import Plan
 
 if TYPE_CHECKING:
-    from shoal.deploy.planner.plan import PlannedDeployment
     from shoal.deploy.project.files.resolve import ProjectFiles
 
 
@@ -31,8 +30,6 @@ class PendingDeployment(NamedTuple):
     rendered: RenderedStack
     plan: Plan
     choices: Mapping[str, str] = {}
-    fallback: PlannedDeployment | None = None
-    """The requests to send if the managers cannot apply a manifest."""
 
     @property
     def manifest(self) -> Manifest:

@@ -28,14 +28,11 @@ class Target(NamedTuple):
     id: str
     since: int | None = None
     """Raft index from which failures count, or None for the start of the wait."""
-    job_iteration: int = 0
-    """The job's last run before the command. Only needed for daemons that do not assess progress."""
 
     @classmethod
     def after(cls, service: Mapping[str, Any]) -> Target:
         """Return the target for a service that was read just before the command changed it."""
-        iteration = ((service.get("JobStatus") or {}).get("JobIteration") or {}).get("Index") or 0
-        return cls(service["ID"], service["Version"]["Index"] + 1, iteration)
+        return cls(service["ID"], service["Version"]["Index"] + 1)
 
 
 class WaitOptions(NamedTuple):
@@ -46,7 +43,7 @@ class WaitOptions(NamedTuple):
     follow_run: bool = False
     """Wait for the latest run of a scheduled or on-demand job."""
     stack: str = ""
-    """The stack whose deployment must also succeed, if the cluster records deployments."""
+    """The stack whose deployment must also succeed."""
     revision: int = 0
     """The revision that the command created, or 0 if it changed nothing."""
     is_restart: bool = False
@@ -79,7 +76,7 @@ class Progress(NamedTuple):
     desired: int = 0
     healthy: int = 0
     skipped: int = 0
-    unplaced: int | None = None
+    unplaced: int = 0
     active: int = 0
     max_concurrent: int = 0
     replicas: tuple[Replica, ...] = ()
@@ -191,8 +188,7 @@ class Tracker:
             # A global service starts when an eligible node joins, but a job was meant to run now.
             return Result(row, is_done=not row.is_job, is_failed=row.is_job)
         if is_unplaced or row.code == ProgressCode.NO_ELIGIBLE_NODE:
-            # An older daemon does not count the replicas that have no node.
-            is_settled = row.unplaced is None or row.healthy + row.unplaced >= row.desired
+            is_settled = row.healthy + row.unplaced >= row.desired
             if self._options.is_maintenance and row.healthy and is_settled:
                 return Result(row, is_done=True)
             waited = now - self._unschedulable_since.setdefault(name, now)

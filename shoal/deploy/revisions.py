@@ -1,4 +1,4 @@
-"""Text for the revisions that the API returns, including those of older daemons. Pure."""
+"""Text for the revisions that the API returns. Pure."""
 
 from __future__ import annotations
 
@@ -19,24 +19,9 @@ def format_commit(revision: Json) -> str:
     )
 
 
-def get_outcome(revision: Json) -> str:
-    """Return a `RevisionOutcome`. An older daemon does not report that a service rolled itself back."""
-    if outcome := revision.get("Outcome"):
-        return str(outcome)
-    if revision["State"] == "running":
-        return RevisionOutcome.DEPLOYING
-    if revision["RolledBackBy"] and revision["State"] != "successful":
-        return RevisionOutcome.ROLLED_BACK
-    if revision["State"] == "failed":
-        return RevisionOutcome.FAILED
-    if revision["Source"] == "drift" and not revision["FinishedAt"]:
-        return RevisionOutcome.DRIFT
-    return RevisionOutcome.LIVE if revision["IsCurrent"] else RevisionOutcome.REPLACED
-
-
 def describe_outcome(revision: Json) -> str:
-    """Like `get_outcome`, but a failed revision may be held, and a live one degraded."""
-    outcome = HELD if revision.get("HoldReason") else get_outcome(revision)
+    """Return the `RevisionOutcome`, except that a failed revision may be held, and a live one degraded."""
+    outcome = HELD if revision.get("HoldReason") else str(revision["Outcome"])
     return RevisionHealth.DEGRADED if outcome == RevisionOutcome.LIVE and revision.get("Health") else outcome
 
 

@@ -1,7 +1,7 @@
 """The summary of an application, which `shoal status` and the console's stack page both show. Pure.
 
 A caller fetches the stack's services, then sends the requests of `list_requests`, and passes the responses to
-`build_summary`. Viewers may send all of them, and older daemons answer them too.
+`build_summary`. Viewers may send all of them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from shoal.deploy.revisions import (
     describe_outcome,
     describe_url_check,
     format_commit,
-    get_outcome,
     name_revision,
 )
 from shoal_common.api.services.exit_reasons import format_task_error
@@ -165,18 +164,14 @@ def build_summary(
     notes = [
         f"Cannot show the {key}: {error.cause}"
         for key, error in responses.items()
-        if isinstance(error, CliError) and not _is_unsupported(error)
+        if isinstance(error, CliError) and not (isinstance(error, ApiError) and error.status == 404)
     ]
     return StackSummary(stack, [*_iter_revisions(known.get("revisions", ()), now)], rows, notes)
 
 
-def _is_unsupported(error: CliError) -> bool:
-    return isinstance(error, ApiError) and (error.status == 404 or error.has_code("feature_unavailable"))
-
-
 def _iter_revisions(history: Sequence[Json], now: datetime) -> Iterator[RevisionSummary]:
     for revision in reversed(history):
-        outcome = get_outcome(revision)
+        outcome = revision["Outcome"]
         if outcome in (RevisionOutcome.LIVE, RevisionOutcome.OUTGOING) or revision["IsCurrent"]:
             verb = "deployed" if revision["State"] == "successful" else "started"
             user = revision.get("User") or revision["Author"]
@@ -200,7 +195,7 @@ def _is_job(service: Json) -> bool:
 
 
 def _format_replicas(service: Json, row: Json, ready_tasks: int | str) -> str:
-    """Format the counts of a progress row. The other sources fill in what an older daemon omits."""
+    """Format the counts of a progress row. Without a row, use the service's status and its tasks."""
     status = defaultdict(int, service.get("ServiceStatus") or {})
     if is_stopped_json(service["Spec"]):
         return STOPPED
@@ -262,7 +257,7 @@ def _iter_addresses(service: Json, urls: Sequence[str]) -> Iterator[str]:
     endpoint, is_plain = service.get("Endpoint") or {}, (options.get("Web") or {}).get("Plain")
     for address, target in (options.get("HostNames") or {}).items():
         if isinstance(target, int):  # not a redirect
-            # An older daemon, or a stack without revisions, has no `urls`.
+            # A stack without revisions has no `urls`.
             is_secure = not is_plain and address.partition("/")[0] in endpoint.get("Certificates", ())
             is_secure = is_secure or f"https://{address}" in urls
             yield f"{'https' if is_secure else 'http'}://{address}"

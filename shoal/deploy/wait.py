@@ -124,7 +124,6 @@ class _ProgressSource:
         self._revision = options.revision or (None if options.stack else 0)
         """None until it is known whether an earlier deployment is still running."""
         self._index = 0
-        self._has_route = True
 
     def fetch(self) -> tuple[Json, dict[str, Progress]]:
         status = self._fetch_deployment()
@@ -161,27 +160,19 @@ class _ProgressSource:
         return (self._index or None) if self._revision or target.since is None else target.since
 
     def _fetch_rows(self, targets: list[Target]) -> list[Progress]:
-        if self._has_route:
-            indexes = {target.id: self._get_since(target) for target in targets}
-            query = {
-                "services": ",".join(
-                    key if since is None else f"{key}:{since}" for key, since in indexes.items()
-                ),
-                "rollback": int(self._options.is_rollback),
-                "run": int(self._options.follow_run),
-                **({"restart": 1} if self._options.is_restart else {}),
-                **({"replica": self._options.replica} if self._options.replica else {}),
-            }
-            # An older daemon denies team members the routes that it does not know.
-            if response := get_or_none(
-                self._context.client, "/shoal/progress", query, not_found_statuses=(403, 404)
-            ):
-                self._index = self._index or response["Index"]
-                return [Progress.from_json(row) for row in response["Services"]]
-            self._has_route = False
-        from shoal.deploy import docker_progress  # noqa: PLC0415 - only for other daemons
-
-        return docker_progress.fetch_progress(self._context.client, targets, self._options)
+        indexes = {target.id: self._get_since(target) for target in targets}
+        query = {
+            "services": ",".join(
+                key if since is None else f"{key}:{since}" for key, since in indexes.items()
+            ),
+            "rollback": int(self._options.is_rollback),
+            "run": int(self._options.follow_run),
+            **({"restart": 1} if self._options.is_restart else {}),
+            **({"replica": self._options.replica} if self._options.replica else {}),
+        }
+        response = self._context.client.get("/shoal/progress", query)
+        self._index = self._index or response["Index"]
+        return [Progress.from_json(row) for row in response["Services"]]
 
 
 def _is_held_up_by_others(status: Json, selected: Collection[str]) -> bool:

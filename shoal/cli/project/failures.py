@@ -249,7 +249,7 @@ def _diagnose_service(
         return explain_failure(session.client, row)
     hook_job = pre_start_job_name(explanation["Name"])
     # If the pre-start hook failed, the service is merely pending, so report the hook's failure.
-    if _has_pre_start_failed(explanation, hook_job):
+    if _has_pre_start_failed(explanation):
         hook_explanation = get_or_none(session.client, f"/shoal/services/{hook_job}/why")
         failure = extract_failure(hook_explanation or explanation)
         _print_task_log(session, failure, f"{name}-pre_start")
@@ -277,9 +277,7 @@ def _lacks_room_for_start_first(explanation: Json) -> bool:
     )
 
 
-def _has_pre_start_failed(explanation: Json, job: str) -> bool:
-    if "Causes" not in explanation:  # older daemons send only text
-        return any(f"{job} failed" in reason for reason in explanation["Reasons"])
+def _has_pre_start_failed(explanation: Json) -> bool:
     return any(cause["Code"] == "pre_start_failed" for cause in explanation["Causes"])
 
 

@@ -32,7 +32,6 @@ from shoal.deploy.plan import (
     UNREACHABLE_DATA,
     UNUSED_DATA,
     ApplyResult,
-    Plan,
 )
 from shoal.deploy.progress import Progress, Result, Target, WaitOptions
 from shoal.deploy.project.change_summary import describe_orphans, find_text_column, format_project_plan
@@ -83,7 +82,7 @@ def deploy(
         if is_incidental and not has_changes and plan.rejection is None:
             for warning in () if files is None else files.iter_warnings():
                 session.warn_once(f"! {warning}")
-            upload(session, pending)  # an older node takes files without a revision
+            upload(session, pending)  # the nodes note which files this checkout has
             return pending, None
         directory = pending.manifest.file.directory.partition(":")[2]
         others = list_defined_services(session, directory) if plan.orphans and directory else ()
@@ -172,8 +171,8 @@ def wait_for_rollout(
             session, plan.stack, by_key, options, attached, is_for_run=pending.manifest.options.is_for_run
         )
 
-    if pending.fallback is None:
-        _announce_restarts(session, plan)
+    if dependents := [service.key for service in plan.services if service.restarts_after]:
+        session.report_progress(f"Restarting {', '.join(dependents)}")
     service_ids = [result.services[name] for name in keys if name in result.services]
     try:
         wait_for_stack(session, pending, result, wait)
@@ -183,14 +182,10 @@ def wait_for_rollout(
     _warn_about_denied_writes(session, pending)
     # Report problems such as port conflicts, which would have failed the start in Compose.
     warn_about_problems(session, service_ids, stack=plan.stack)
-    if pending.fallback is not None:
-        _finish_on_client(session, pending)
 
 
 def print_outcome(session: Session, pending: PendingDeployment, result: ApplyResult) -> None:
     """After a successful wait, say which revision is live, and where."""
-    if pending.fallback is not None:
-        return  # the cluster has no revisions
     announced = [step.name for step in pending.plan.steps if step.is_held_on_failure]
     _print_live_revision(session, pending.plan.stack, result, announced)
 
@@ -250,22 +245,3 @@ def follow_revision(session: Session, project: str, revision: int) -> None:
     services = {row["Name"]: row["ID"] for row in status["Services"]}
     warn_about_problems(session, [*services.values()], stack=project)
     _print_live_revision(session, project, ApplyResult(changed=True, revision=revision, services=services))
-
-
-def _announce_restarts(session: Session, plan: Plan) -> dict[str, str]:
-    """Print the dependents that the deployment restarts, and return their IDs by key."""
-    dependents = {service.key: service.id for service in plan.services if service.restarts_after}
-    if dependents:
-        session.report_progress(f"Restarting {', '.join(dependents)}")
-    return dependents
-
-
-def _finish_on_client(session: Session, pending: PendingDeployment) -> None:
-    """Restart dependents and remove old images, which the leader of an older cluster does not do."""
-    from shoal.deploy import fallback  # noqa: PLC0415 - imports the planner
-
-    if dependents := _announce_restarts(session, pending.plan):
-        fallback.restart_services(session, dependents.values())
-        targets = {key: Target(service_id, since=0) for key, service_id in dependents.items()}
-        failures.wait_until_running(session, pending.plan.stack, targets, WaitOptions())
-    fallback.remove_previous_images(session, pending)

@@ -155,7 +155,7 @@ def format_service_problems(services: Collection[str], status: Json) -> Iterator
 
 
 def _fetch_optional(client: Client, path: str, query: Query | None = None) -> Json:
-    """Fetch details that Docker lacks. The outcome is already known, so an error must not replace it."""
+    """Fetch details. The outcome is already known, so an error must not replace it."""
     try:
         return client.get(path, query)
     except (ApiError, DaemonUnavailable):

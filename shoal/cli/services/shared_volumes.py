@@ -26,7 +26,7 @@ def warn_about_shared_volumes(
     try:
         findings = session.client.post("/shoal/stacks/check", [request], {"warnings": "1"})
     except ApiError:
-        return  # an older Shoal daemon, or Docker
+        return  # the request that follows reports the error
     shared = [finding for finding in findings or () if finding.get("SharedVolume")]
     session.report_warnings({"Warnings": [finding["Message"] for finding in shared]})
     if any(finding.get("EndsExclusiveUse") for finding in shared):

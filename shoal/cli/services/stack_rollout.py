@@ -25,9 +25,7 @@ def wait_for_stack(
     plan = pending.plan
     unchanged = {step.name for step in plan.steps if step.kind == "service" and step.action == KEEP}
     targets = {
-        service.name: Target(
-            result.services[service.name], None if service.name in unchanged else 0, service.job_iteration
-        )
+        service.name: Target(result.services[service.name], None if service.name in unchanged else 0)
         for service in plan.services
         if service.name in result.services
     }
@@ -38,9 +36,7 @@ def wait_for_stack(
         for key in reached
         if (name := f"{plan.stack}_{key}") in result.services
     }
-    options = WaitOptions()
-    if pending.fallback is None:
-        options = WaitOptions(stack=plan.stack, revision=result.revision if result.changed else 0)
+    options = WaitOptions(stack=plan.stack, revision=result.revision if result.changed else 0)
     try:
         wait(targets, options)
     except CliError as error:
@@ -49,5 +45,4 @@ def wait_for_stack(
             raise
         session.warn(f"{error.cause}\n{AWAITING_OUTCOME}")
         wait_for_outcome(session, options)
-    if options.stack:
-        wait_for_verdict(session, options.stack, options.revision, targets)
+    wait_for_verdict(session, options.stack, options.revision, targets)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from shoal.client.connection.endpoint import ENABLE_TLS_HINT, Endpoint, TlsConfig, check_token_transport
 from shoal.client.connection.http import Connection, HttpError, Response, connect_unix
-from shoal.client.errors import ApiError, CliError, DaemonUnavailable, SshFailed
+from shoal.client.errors import UNSUPPORTED_DAEMON, ApiError, CliError, DaemonUnavailable, SshFailed
 from shoal_common.text.escape import escape_control_chars
 
 if TYPE_CHECKING:
@@ -473,11 +473,7 @@ def build_api_error(status: int, reason: str, text: str) -> ApiError:
     # Docker and older Shoal daemons return this for unknown routes. The bare message would confuse users of a
     # newer command.
     if error.status == 404 and error.has_code("unknown_route"):
-        message = (
-            "unsupported request: the daemon is Docker or an older version of Shoal. Upgrade it, or select "
-            "another daemon with -H"
-        )
-        return ApiError(error.status, message, error.error_code)
+        return ApiError(error.status, f"unsupported request: {UNSUPPORTED_DAEMON}", error.error_code)
     return error
 
 

@@ -105,7 +105,5 @@ class PreparedCommit(Value, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     manifest: Manifest | None = None
     digests: Mapping[str, ResolvedImage] = {}
-    requests: tuple[Mapping[str, Any], ...] | None = None
-    """The deploy requests, if the cluster's feature level is too low to apply a manifest."""
     preview: Mapping[str, Any] = {}
     """For a preview: the API's `Steps`, `Lines`, `Builds` and `Losses`."""

@@ -71,16 +71,7 @@ def _prepare(context: ClientContext, job: PrepareJob, holds: Holds) -> PreparedC
         return PreparedCommit(refusal=refusal, preview=preview)
     if refusal:
         return PreparedCommit(refusal=refusal, is_image_missing=bool(missing_image))
-    manifest, requests = pending.manifest, None
-    if pending.fallback is None:
-        manifest = upload(context, pending)
-    else:
-        from shoal.deploy import fallback  # noqa: PLC0415 - imports the planner
-        from shoal.deploy.planner.commit import list_requests  # noqa: PLC0415
-
-        fallback.prepare_nodes(context, pending)
-        requests = tuple(list_requests(pending.fallback, pending.manifest))
-    return PreparedCommit(manifest=manifest, digests=pending.plan.digests, requests=requests)
+    return PreparedCommit(manifest=upload(context, pending), digests=pending.plan.digests)
 
 
 def _render(context: ClientContext, job: PrepareJob, holds: Holds) -> tuple[RenderedStack, Sequence[str]]:

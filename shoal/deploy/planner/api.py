@@ -1,8 +1,8 @@
 """The planner's read-only view of the API, and the error that rejects a manifest.
 
 A manager implements `PlannerApi` by calling its own handlers
-(`node_agent.docker_api.resources.stacks.planner_api`). `HttpApi` serves clients of Docker and of older
-clusters, which run the planner themselves.
+(`node_agent.docker_api.resources.stacks.planner_api`). `HttpApi` serves `project run`, which
+plans on the client.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Protocol
 
 from shoal.client.connection.client import Client, Filters, Headers, Json, Query
 from shoal.client.errors import ApiError, CliError
-from shoal.client.services.feature_gate import fetch_feature_level
 from shoal.client.util.parallel import start_parallel
 
 if TYPE_CHECKING:
@@ -47,10 +46,6 @@ class PlannerApi(Protocol):
         """Send the requests concurrently, and return the response or error of each."""
         ...
 
-    def feature_level(self) -> int:
-        """Return the daemon's feature level, or 0 for Docker."""
-        ...
-
 
 class HttpApi:
     """`PlannerApi` over a client's connection."""
@@ -78,9 +73,6 @@ class HttpApi:
 
         with start_parallel([*numbered], fetch) as get_result:
             return [get_result(number) for number in numbered]
-
-    def feature_level(self) -> int:
-        return fetch_feature_level(self._context.client)
 
 
 def _get_or_error(client: Client, lookup: Lookup) -> Json | CliError:

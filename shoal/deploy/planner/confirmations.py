@@ -89,10 +89,10 @@ def warn_about_written_back(
     results = {(step.name, change.path): change.after for step in steps for change in step.changes}
 
     def keeps_count(item: Json) -> bool:
-        """Starting a stopped service also changes its replicas. An older daemon doesn't report the count."""
+        """Starting a stopped service also changes its replicas."""
         if item["Path"] != "Mode.Replicated.Replicas":
             return False
-        return "Replicas" not in item or results[item["Service"], item["Path"]] == str(item["Replicas"])
+        return results[item["Service"], item["Path"]] == str(item["Replicas"])
 
     names = dict.fromkeys(
         item["Service"].removeprefix(f"{manifest.stack}_")

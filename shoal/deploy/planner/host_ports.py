@@ -25,7 +25,7 @@ def publish_host_ports(api: PlannerApi, manifest: Manifest, deployed: Mapping[st
     """Return the manifest with the ports converted, and with a note on those that open on only some nodes."""
     candidates = [request for request in manifest.objects.services if _has_movable_host_ports(request.body)]
     # Docker's routing mesh hides the client's address.
-    if not manifest.file.is_project or not candidates or not api.feature_level():
+    if not manifest.file.is_project or not candidates:
         return manifest
     converted, notes = {}, list[PlanNote]()
     for request in candidates:

@@ -171,7 +171,6 @@ def _is_ipam_changed(desired: Mapping[str, Any], network: Mapping[str, Any], *, 
     requested = _list_pool_settings((network.get("Shoal") or {}).get("RequestedIPAM"))
     # A stack file can't set a gateway. Such a network was migrated from Swarm, with its allocated addresses.
     is_migrated = not is_project and any(name == "Gateway" for name, _ in requested)
-    # Docker and older daemons don't report the request.
     if is_migrated or not requested:
         return not {setting for setting in wanted if setting[0] == "Subnet"} <= allocated
     return not requested <= wanted <= requested | allocated

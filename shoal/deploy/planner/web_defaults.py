@@ -10,9 +10,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from shoal.client.errors import ApiError
 from shoal.deploy.plan import CREATE, KEEP, UPDATE, PlanStep
-from shoal.deploy.planner.api import PlannerApi, is_transient
+from shoal.deploy.planner.api import PlannerApi
 from shoal.deploy.planner.prepare import CHECK_PATH
 from shoal_common.api.images.images import identify_build
 from shoal_common.api.services.hooks import pre_start_job_name
@@ -38,7 +37,7 @@ def apply_web_defaults(
 ) -> tuple[list[ServiceRequest], dict[str, list[str]]]:
     """Return a project's services with the defaults, and the phrases for those by service name."""
     candidates = [request for request in services if _is_stateless_web_service(request)]
-    if not candidates or not _fetch_is_enabled(api):
+    if not candidates or not api.get(CHECK_PATH).get("WebDefaults"):
         return [*services], {}
     main_services = {_get_main_service(request) for request in services}
     completed, notes = {}, {}
@@ -105,15 +104,6 @@ def _get_new_build(step: PlanStep, request: ServiceRequest | None) -> str:
 def _has_new_defaults(step: PlanStep) -> bool:
     had_hostname = step.options is not None and "Web" in (step.options[0] or {})
     return not had_hostname or any(change.path.startswith(_DEFAULTED_PATHS) for change in step.changes)
-
-
-def _fetch_is_enabled(api: PlannerApi) -> bool:
-    try:
-        return bool(api.get(CHECK_PATH).get("WebDefaults"))
-    except ApiError as error:
-        if is_transient(error):
-            raise
-        return False  # Docker or an older daemon
 
 
 def get_options(request: ServiceRequest) -> Mapping[str, Any]:

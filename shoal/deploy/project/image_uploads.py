@@ -73,7 +73,7 @@ def _reuse(session: ClientContext, stack: str, tag: str, layers: Sequence[str]) 
     except ApiError as error:
         if error.status != 404:
             raise
-        shared = error.details.get("shared_layers")  # an older manager doesn't tell
+        shared = error.details.get("shared_layers")
         return "", shared if isinstance(shared, int) else 0
 
 

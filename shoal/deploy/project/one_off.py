@@ -14,18 +14,19 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from shoal.client.connection.client import Json
+from shoal.client.connection.client import Json, escape_path_segment
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError
 from shoal.client.services.extensions import build_deploy_headers
 from shoal.client.util.humanize import utc_now
-from shoal.deploy import fallback
 from shoal.deploy.data import PlacementPlan
 from shoal.deploy.deployed import TERMINAL_STATES, get_run_service
-from shoal.deploy.pending import PendingDeployment
+from shoal.deploy.pending import PendingDeployment, upload
+from shoal.deploy.planner.api import HttpApi
 from shoal.deploy.planner.data_locations import PIN_NODE_PREFIX
 from shoal.deploy.planner.placement import apply_placement
-from shoal.deploy.planner.prepare import bind_plan_ids
+from shoal.deploy.planner.plan import plan_deployment
+from shoal.deploy.planner.prepare import PreparedStack, bind_plan_ids
 from shoal.deploy.project.files.layout import add_path_digest
 from shoal.deploy.project.files.resolve import Selection, prepare_files
 from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions, render_project
@@ -49,7 +50,7 @@ class OneOff(NamedTuple):
 
 def plan_one_off(
     context: ClientContext, project: Project, images: Mapping[str, str], name: str
-) -> PendingDeployment:
+) -> tuple[PendingDeployment, PreparedStack]:
     """Plan the service that is copied. The plan has only the warnings and rejections that affect the copy."""
     policies = replace(COMPOSE_POLICIES, only=(name,), restart_exited=False)
     files = prepare_files(context, project, Selection((name,), "run"))
@@ -58,16 +59,17 @@ def plan_one_off(
     rendered = render_project(context, project, images, UpOptions(policies), files=files)
     for note in files.iter_notes():
         context.warn_once(f"! {note}")
-    planned = fallback.plan_on_client(context, rendered.manifest, {})
+    planned = plan_deployment(HttpApi(context), rendered.manifest, {})
     plan = replace(planned.plan, warnings=planned.prepared.warnings)
     if planned.prepared.plan.services:  # the managers validate the copy when it is created
         plan = replace(plan, rejection=None)
-    return PendingDeployment(rendered, plan, fallback=planned)
+    return PendingDeployment(rendered, plan), planned.prepared
 
 
 def prepare_one_off(
     context: ClientContext,
     pending: PendingDeployment,
+    prepared: PreparedStack,
     transform: Callable[[ServiceRequest], ServiceRequest],
     flag_targets: Collection[str],
 ) -> OneOff:
@@ -76,8 +78,7 @@ def prepare_one_off(
     `flag_targets` has the targets of --volume. A host path that only those mounts use is not pinned, because
     the pin would outlive the container.
     """
-    assert pending.fallback is not None
-    placement, prepared = pending.plan.placement, pending.fallback.prepared
+    placement = pending.plan.placement
     (service,) = prepared.plan.services
     template: Json = service.body["TaskTemplate"]
     mounts = [mount for mount in template["ContainerSpec"].get("Mounts") or () if mount["Type"] == "bind"]
@@ -88,8 +89,8 @@ def prepare_one_off(
         and targets.issubset(flag_targets)
     }
     pinned = {name: node_id for name, node_id in placement.volumes.items() if name not in borrowed}
-    plan = replace(pending.plan, placement=replace(placement, volumes=pinned))
-    fallback.prepare_nodes(context, pending._replace(plan=plan))
+    _place_data(context, replace(placement, volumes=pinned))
+    upload(context, pending)
     (request,) = (transform(_replace_pins(item, borrowed)) for item in bind_plan_ids(prepared).services)
     container, copies = request.body["TaskTemplate"]["ContainerSpec"], []
     for kind, files in (("secret", prepared.plan.secrets), ("config", prepared.plan.configs)):
@@ -111,6 +112,19 @@ def prepare_one_off(
     headers = build_deploy_headers(request.extensions, request.stack_name, request.body["Labels"], None)
     auth = pending.manifest.registry_auth[request.stack_name]
     return OneOff(request.body, {**headers, "X-Registry-Auth": auth}, copies)
+
+
+def _place_data(context: ClientContext, placement: PlacementPlan) -> None:
+    """Create missing directories, and set the primary node of existing data."""
+    # Create directories explicitly. If the mount did it, the engine could create an empty one on any node,
+    # and the data would appear lost.
+    for path, node in placement.directories.items():
+        context.client.post(f"/shoal/nodes/{node}/folders", None, {"path": path})
+    for name, node in placement.volumes.items():
+        query = {"node": node}
+        if name in placement.project_paths:
+            query["beside"] = placement.project_paths[name]
+        context.client.post(f"/shoal/volumes/{escape_path_segment(name)}/home", None, query)
 
 
 def _replace_pins(request: ServiceRequest, nodes: Mapping[str, str]) -> ServiceRequest:

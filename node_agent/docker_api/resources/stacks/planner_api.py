@@ -32,7 +32,6 @@ from shoal.client.connection.client import Headers as RequestHeaders
 from shoal.client.connection.client import Query as QueryValues
 from shoal.client.errors import ApiError, CliError
 from shoal_common.api.errors import Forbidden, InvalidArgument, NotFound, ShoalError, Unavailable
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.http.protocol import Headers
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.versions import DEFAULT_API_VERSION
@@ -225,9 +224,6 @@ class _InProcessApi:
 
     def get_all(self, lookups: Sequence[Lookup]) -> Sequence[Json | CliError]:
         return self._wait(self._get_all, lookups)
-
-    def feature_level(self) -> int:
-        return FEATURE_LEVEL
 
     async def _get_all(self, lookups: Sequence[Lookup]) -> Sequence[Json | CliError]:
         semaphore = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)

@@ -50,7 +50,7 @@ def explain_stranded_tasks(session: Session, node_id: str, name: str, query: Map
     try:
         preview = session.client.get(f"/shoal/nodes/{node_id}/drain", query)
     except ApiError:
-        return ""  # Docker has no preview, and a failed one must not prevent the drain
+        return ""  # a failed preview must not prevent the drain
     tasks = [task["Name"] for task in preview["Tasks"] if task["Outcome"] == "waits"]
     if not tasks:
         return ""

@@ -18,7 +18,7 @@ from shoal.cli.text_width import display_width, wrap_to_width
 from shoal.client.connection.client import Json
 from shoal.client.flags.parser import ParsedArguments
 from shoal.client.util import humanize
-from shoal.deploy.revisions import describe_outcome, format_commit, get_outcome
+from shoal.deploy.revisions import describe_outcome, format_commit
 from shoal_common.api.stacks.deployments import REQUEST_CODES, RevisionOutcome
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
@@ -51,7 +51,7 @@ def format_history(revisions: Sequence[Json], *, now: datetime, width: int) -> I
     digits = max((len(str(revision["Revision"])) for revision in revisions), default=1)
     rows: list[list[list[str]]] = [[[""], ["WHEN"], ["BY"], ["RESULT"], ["CHANGE"]]]
     for revision, previous in zip_longest(revisions, revisions[1:]):
-        outcome = get_outcome(revision)
+        outcome = revision["Outcome"]
         user = escape_control_chars(_get_user(revision))
         rows.append(
             [

@@ -61,7 +61,7 @@ def _rebalance(session: Session, parsed: ParsedArguments) -> None:
     )
     with Waiter(session, ongoing) as waiter:
         for service_id in accepted:
-            # An older daemon calls a service healthy while it is being rebalanced.
+            # The wait above ends early if some replicas have no node.
             while _is_rebalancing(service := waiter.get(f"/services/{service_id}")) and service_id in awaited:
                 waiter.pause()
             session.print_line(service["Spec"]["Name"])

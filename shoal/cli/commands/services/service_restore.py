@@ -25,7 +25,6 @@ from shoal.client.errors import CliError, UsageError
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.flags.service import DETACH
 from shoal.client.flags.timestamps import parse_timestamp
-from shoal.client.waiting import Waiter
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion
@@ -67,9 +66,7 @@ def restore_services(
         session, [volume["Name"] for volume in job["Volumes"]], job["ID"], f"{kind} {name}"
     )
     way_back = f"The replaced data is retained for a day. To bring it back, run `{undo}`"
-    # An older daemon doesn't name the service, and `first` may be a prefix of its ID.
-    restored = job.get("Services") or [Waiter(session).get(path)["ID"]]
-    affected = Affected(fetch_targets(session, {*restored, *job["OtherServices"]}))
+    affected = Affected(fetch_targets(session, {*job["Services"], *job["OtherServices"]}))
     wait_for_restart(session, affected, f"the data of {owners} was restored", undo=way_back)
     print_wrapped(session, way_back)
     print_result(session, name, f"Restored the data of {kind} {name}.")

@@ -14,6 +14,7 @@ from shoal.client.errors import CliError, ConvergenceError, UsageError
 from shoal.client.flags import values
 from shoal.client.flags.parser import Flags, ParsedArguments
 from shoal.client.flags.service import DETACH
+from shoal.client.services.feature_gate import require_shoal
 from shoal.deploy.progress import Target
 
 
@@ -23,6 +24,8 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
     For the exit code, a rejected request takes precedence over a failure to converge.
     """
     targets = [_parse_scale_specifier(specifier) for specifier in parsed.args]
+    if not parsed.flags.is_enabled("detach"):
+        require_shoal(session.client)
     scaled, request_errors, convergence_errors = {}, [], []
     for name, replicas in targets:
         try:

@@ -5,8 +5,7 @@ They work for any stack that Shoal deployed: from a stack file, a Compose projec
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from functools import partial
 
 from shoal.cli.formatting.columns import CellContext, Column, print_objects
@@ -31,14 +30,13 @@ from shoal.cli.session import Session
 from shoal.client.connection.client import Json, Query
 from shoal.client.errors import ApiError, CliError, ConvergenceError, DaemonUnavailable
 from shoal.client.flags.parser import SWITCH, TIME_LIMIT, UINT, Flag, Flags, ParsedArguments
-from shoal.client.services.feature_gate import fetch_feature_level
 from shoal.client.util import humanize
 from shoal.client.waiting import WaitLimit
 from shoal.deploy.origin import get_local_user
 from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project.changed_keys import IGNORED_LABELS, RERUN_PATH
 from shoal.deploy.project.field_names import describe_change
-from shoal.deploy.revisions import describe_live, describe_state, format_commit, get_outcome
+from shoal.deploy.revisions import describe_live, describe_state, format_commit
 from shoal.deploy.stack_name import validate_stack_name
 from shoal.deploy.wait import check_outcome, fetch_deployment, stack_path, wait_for_deployment
 from shoal_common.api.services.progress import ProgressState
@@ -50,25 +48,6 @@ from stack_specs.writing.difference import FieldChange
 TIMEOUT = Flag("timeout", TIME_LIMIT, "Same as --wait-timeout, except that 0 means no limit", hidden=True)
 _SYMBOLS = {"create": "+", "update": "~", "remove": "-"}
 _MAX_LISTED_SERVICES = 3
-
-
-@contextmanager
-def _explain_unsupported(session: Session) -> Iterator[None]:
-    """Replace the 404 of a daemon that has no revision routes."""
-    try:
-        yield
-    except ApiError as error:
-        if error.status != 404 or not error.has_code("unknown_route"):
-            raise
-        daemon = (
-            "runs an older version of Shoal"
-            if fetch_feature_level(session.client)
-            else "is not a Shoal daemon"
-        )
-        raise CliError(
-            f"stack revisions are not supported: the server {daemon}. Upgrade it, or connect to another "
-            "daemon with -H"
-        ) from error
 
 
 def _get_revision_number(flags: Flags, name: str) -> int:
@@ -136,7 +115,7 @@ COLUMNS = (
     Column("CommitSubject", "COMMIT SUBJECT", lambda row, _: row["CommitSubject"]),
     Column("Dirty", "DIRTY", lambda row, _: bool(row.get("IsDirty"))),
     Column("State", "STATE", lambda row, _: describe_state(row)),
-    Column("Outcome", "OUTCOME", lambda row, _: get_outcome(row)),
+    Column("Outcome", "OUTCOME", lambda row, _: row["Outcome"]),
     Column("Code", "CODE", lambda row, _: row["Code"]),
     Column("Message", "MESSAGE", lambda row, _: row["Message"]),
     Column("Current", "CURRENT", lambda row, _: row["IsCurrent"]),
@@ -149,14 +128,12 @@ def _history(session: Session, parsed: ParsedArguments) -> None:
 
 
 def fetch_history(session: Session, stack: str, query: Query) -> list[Json]:
-    with _explain_unsupported(session):
-        return list(session.client.get(f"{stack_path(stack)}/deployments", query))
+    return list(session.client.get(f"{stack_path(stack)}/deployments", query))
 
 
 def print_history(session: Session, stack: str, flags: Flags) -> None:
     if number := _get_revision_number(flags, "revision"):
-        with _explain_unsupported(session):
-            revisions = [fetch_deployment(session, stack, number)]
+        revisions = [fetch_deployment(session, stack, number)]
     else:
         query = {} if flags.is_enabled("quiet") else {"drift": True, "check": True}
         revisions = fetch_history(session, stack, query)
@@ -243,16 +220,15 @@ def _status(session: Session, parsed: ParsedArguments) -> None:
     _apply_timeout(session, flags)
     statuses: list[Json] = []
     try:
-        with _explain_unsupported(session):
-            if not should_wait:
-                statuses.append(fetch_deployment(session, stack))
-                check_outcome(statuses[0])
-            elif is_json:
-                wait_for_deployment(session, stack, on_status=partial(_replace, statuses))
-            else:
-                _check_degraded(watch_deployment(session, stack))
-            for status in statuses:
-                _check_degraded(status)
+        if not should_wait:
+            statuses.append(fetch_deployment(session, stack))
+            check_outcome(statuses[0])
+        elif is_json:
+            wait_for_deployment(session, stack, on_status=partial(_replace, statuses))
+        else:
+            _check_degraded(watch_deployment(session, stack))
+        for status in statuses:
+            _check_degraded(status)
     finally:
         # A failed deployment is printed too.
         for status in statuses:
@@ -309,8 +285,7 @@ def roll_back(session: Session, stack: str, flags: Flags, *, is_project: bool = 
 
     _apply_timeout(session, flags)
     try:
-        with _explain_unsupported(session):
-            response = send_confirmed(session, flags, send)
+        response = send_confirmed(session, flags, send)
     except DaemonUnavailable as error:
         if is_dry_run:
             raise

@@ -219,8 +219,7 @@ def _set_primary_node(session: Session, parsed: ParsedArguments) -> None:
     response = session.client.post(f"/shoal/volumes/{escape_path_segment(name)}/home", query={"node": node})
     session.print_line(name)
     session.report_warnings(response)
-    # Older daemons don't report `AsOf`.
-    if as_of := (response or {}).get("AsOf"):
+    if as_of := response.get("AsOf"):
         age = humanize_duration(datetime.now(UTC) - datetime.fromisoformat(as_of)).lower()
         session.warn(f"Failed over to the replica on {node}, last synced {age} ago. Later writes are lost.")
     if not parsed.flags.is_enabled("detach"):

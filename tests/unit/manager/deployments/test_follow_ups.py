@@ -318,7 +318,7 @@ async def test_commit_is_rejected_if_its_sync_was_revoked_while_it_was_planned(r
 
 async def deploy_commit(rig, commit_id, *services, parts=(), administrator=""):
     commit = Commit(id=commit_id)
-    options = build_deployment_options(rig.snapshot, commit)
+    options = build_deployment_options(commit)
     await rig.deploy(
         *services,
         parts=parts,

@@ -21,7 +21,6 @@ from node_agent.docker_api.resources.stacks.stack_deploys import build_deploy_co
 from node_agent.docker_api.resources.stacks.webhooks import has_valid_signature
 from node_agent.gitops.git import summarize_git_error
 from node_agent.gitops.plan import (
-    build_deployment_options,
     explain_total_removal,
     find_omitted_services,
     is_only_sync_request,
@@ -31,7 +30,6 @@ from node_agent.gitops.plan_subprocess import summarize_rejection
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import Command, DeployStack, SetStackRepository, UpdateService
 from shoal_common.api.errors import InvalidArgument, NotFound, OutOfSequence
-from shoal_common.api.features import DEPLOYMENTS
 from shoal_common.api.objects import Cluster, Service
 from shoal_common.api.specs import (
     STACK_LABEL,
@@ -180,12 +178,6 @@ def test_a_service_keeps_the_commit_that_made_it() -> None:
     )
     assert (service(snapshot, "web").commit, service(snapshot, "db").commit) == ("c2", "c1")
     assert [past.commit for past in service(snapshot, "web").history] == ["c1"]
-
-
-def test_a_commit_has_no_deployment_options_until_all_managers_support_them() -> None:
-    for level, is_supported in ((DEPLOYMENTS.level - 1, False), (DEPLOYMENTS.level, True)):
-        snapshot = replace(FIRST, cluster=Cluster(id="c", feature_level=level))
-        assert (build_deployment_options(snapshot, Commit(id="c2")) is not None) is is_supported
 
 
 def test_the_next_commit_drops_the_rollback_target_of_an_older_leader() -> None:

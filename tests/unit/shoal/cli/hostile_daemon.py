@@ -202,6 +202,7 @@ ENGINE["build"] = lambda *_: {"CachesDeleted": [EVIL]}
 def _of_teams(method: str, parts: list[str]) -> Any:
     if parts[1] == "whoami":
         team = {"Name": EVIL, "Stacks": [EVIL], "Members": {EVIL: EVIL}}
+        team |= dict.fromkeys(("LimitCPU", "LimitMemory", "UsedCPU", "UsedMemory"), 1)
         return {
             "Name": EVIL,
             "Administrator": True,
@@ -215,6 +216,8 @@ def _of_teams(method: str, parts: list[str]) -> Any:
         "Stacks": [EVIL],
         "Members": {EVIL: EVIL},
         "LimitCPU": 1,
+        "UsedCPU": 1,
+        "UsedMemory": 1,
         "LimitMemory": 1,
         "Token": EVIL,
         "Link": EVIL,
@@ -264,6 +267,7 @@ def _of_revisions(parts: list[str]) -> Any:
         **dict.fromkeys(("Revision", "RolledBackTo", "RolledBackBy", "From"), 2),
         "RollbackCause": {**hostile, "Revision": 1},
         "IsCurrent": True,
+        "Outcome": "live",
         "Changed": True,
         "Summary": {"Updated": [EVIL]},
         "PendingRestarts": [{"Service": EVIL, "After": [EVIL]}],

@@ -12,7 +12,6 @@ import pytest
 from shoal.cli.commands.projects.project_revisions import format_history
 from shoal.cli.text_width import display_width
 from shoal.client.util.humanize import utc_now
-from shoal.deploy.revisions import get_outcome
 from shoal.deploy.summary import _iter_revisions
 from testkit.api_client import send_request
 from testkit.assertions import mentions
@@ -71,7 +70,6 @@ def test_up_and_rollback_name_the_commit_and_the_address(shoal, swarm, name, mon
         (first, True, "ann", "replaced"),
         (first, False, "ann", "replaced"),
     ]
-    assert [get_outcome({**row, "Outcome": ""}) for row in rows] == ["live", "replaced", "replaced"]
     (summary,) = _iter_revisions(rows, utc_now())
     assert (summary.state, summary.age.split()[0]) == ("Revision 3, a rollback to 1, is live", "deployed")
     history = shoal("project history")
@@ -184,12 +182,13 @@ def test_no_revision_is_live_while_a_failed_one_runs(shoal, swarm, name):
     shoal("down")
 
 
-def test_history_of_an_older_daemon_fits_80_columns_without_losing_text():
+def test_history_fits_80_columns_without_losing_text():
     cause, author = f"web: {'no such image ' * 9}{'x' * 90}", "someone.with.a.long.name@example.org on m1"
     row = {
         "Stack": "shop",
         "Revision": 12,
         "State": "failed",
+        "Outcome": "failed",
         "Message": cause,
         "Author": author,
         "Source": "cli",

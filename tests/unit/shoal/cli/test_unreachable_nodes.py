@@ -9,7 +9,6 @@ from shoal.cli.session import Session
 from shoal.client.connection.client import Client
 from shoal.client.errors import ApiError, CliError, ConvergenceError, SilentExit, UsageError
 from shoal.client.flags.parser import Flags, ParsedArguments
-from shoal_common.api.states import NODE_LEFT_MESSAGE
 from testkit.assertions import GoldenTable
 from testkit.inventory.command_tree import iter_commands
 
@@ -106,18 +105,3 @@ def test_nothing_is_printed_without_unreachable_nodes_or_a_cluster_to_ask(respon
 
 def test_command_that_used_no_daemon_asks_none():
     assert run("cluster create", connects=False) == ""
-
-
-@pytest.mark.parametrize("status", [403, 404])
-def test_older_daemon_is_asked_for_the_states_of_its_nodes(status):
-    states = {
-        "m1": {"State": "ready"},
-        "w1": {"State": "down"},
-        "w2": {"State": "disconnected"},
-        "w3": {"State": "down", "Message": NODE_LEFT_MESSAGE},
-    }
-    nodes = [
-        {"ID": "n", "Description": {"Hostname": name}, "Status": state} for name, state in states.items()
-    ]
-    warning = run("stack rm", {ROUTE: ApiError(status, "no such route"), "/nodes": nodes})
-    assert [name for name in states if name in warning] == ["w1", "w2"]

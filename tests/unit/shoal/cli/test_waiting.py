@@ -7,8 +7,6 @@ from pathlib import Path
 import pytest
 
 from shoal.cli.project import failures
-from shoal.client.connection.client import Client
-from shoal.client.errors import ApiError
 from shoal.client.waiting import Waiter
 from shoal.deploy.wait import wait_for_outcome
 from shoal_common.api.assignment import LogChunk
@@ -25,20 +23,6 @@ NAMES = map("app{}".format, count())
 @pytest.fixture
 def name():
     return next(NAMES)
-
-
-@pytest.fixture(params=["route", "fallback"])
-def either_daemon(request, monkeypatch):
-    """Also run against a daemon without the progress route."""
-    get = Client.get
-
-    def get_without_route(self, path, *args, **kwargs):
-        if path == "/shoal/progress":
-            raise ApiError(404, "page not found")
-        return get(self, path, *args, **kwargs)
-
-    if request.param == "fallback":
-        monkeypatch.setattr(Client, "get", get_without_route)
 
 
 def write_file(**images):
@@ -81,7 +65,6 @@ def test_repeated_deploy_fails_again(shoal, name, deploy, image, cause):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("either_daemon")
 def test_repeated_up_waits_for_the_unfinished_deployment(shoal, name):
     test_redeploy.write_file("unready")
     for _ in range(2):
@@ -216,7 +199,6 @@ def test_stack_status_fails_for_a_service_that_broke_after_its_deployment(shoal,
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("either_daemon")
 def test_only_a_requested_rollback_succeeds(shoal, name):
     shoal(f"{CREATE} {name} --update-failure-action rollback web")
     output = shoal(f"service update --image broken --update-monitor 1h {name}", code=2)
@@ -226,14 +208,12 @@ def test_only_a_requested_rollback_succeeds(shoal, name):
     assert "converged" in shoal(f"service rollback {name}")
 
 
-@pytest.mark.usefixtures("either_daemon")
 def test_canaries_end_the_wait_until_they_are_promoted(shoal, name):
     shoal(f"{CREATE} {name} --update-canary 1 web")
     assert "converged" not in shoal(f"service update --image web:2 {name}")
     assert "converged" in shoal(f"service promote {name}")
 
 
-@pytest.mark.usefixtures("either_daemon")
 @pytest.mark.parametrize(("mode", "code"), [("global", 0), ("global-job", 2)])
 def test_global_service_without_an_eligible_node_ends_the_wait(shoal, name, mode, code):
     output = shoal(
@@ -242,7 +222,6 @@ def test_global_service_without_an_eligible_node_ends_the_wait(shoal, name, mode
     assert mentions(output, "no tasks", "node.labels.zone==b")
 
 
-@pytest.mark.usefixtures("either_daemon")
 @pytest.mark.parametrize(("image", "code"), [("oneshot", 0), ("broken", 2)])
 def test_scheduled_job_is_only_awaited_by_service_run(shoal, name, image, code):
     flags = "--mode replicated-job --restart-condition none --schedule @yearly"

@@ -1,4 +1,4 @@
-"""A deployment falls back only if the daemon lacks the feature, and is never committed twice."""
+"""A deployment is resent until its outcome is known, and is never committed twice."""
 
 from types import SimpleNamespace
 
@@ -7,7 +7,6 @@ import pytest
 
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError, DaemonUnavailable
-from shoal.client.services.feature_gate import FEATURE_LEVEL_HEADER
 from shoal.deploy.apply import RETRY_TIMEOUT, apply_deployment, plan_deployment
 from shoal.deploy.manifest import Policies, StackFile
 from shoal.deploy.pending import PendingDeployment, RenderedStack
@@ -27,21 +26,10 @@ class Daemon:
 
     def post(self, path, body=None, query=None, *, headers=None):
         self.posted.append((path, body))
-        if not path.endswith(("/plan", "/deployments")):
-            return {"ID": "id1", "Id": "id1"}
         response = self.responses.pop(0) if len(self.responses) > 1 else self.responses[0]
         if isinstance(response, Exception):
             raise response
         return response
-
-    def get(self, path, query=None, *, headers=None):
-        raise ApiError(404, "page not found")
-
-    def list(self, path, filters=None, **query):
-        return []
-
-    def head(self, path):
-        return {FEATURE_LEVEL_HEADER.lower(): "13"}
 
 
 def connect(daemon):
@@ -50,10 +38,10 @@ def connect(daemon):
     return context
 
 
-def render(**options):
+def render():
     files = StackFiles(["/stack.yml"], lambda _: b"services: {web: {image: nginx}}", "/")
     policies = Policies(resolve_image="never")
-    return RenderedStack(render_stack("shop", files, {}, policies, DeploymentOptions(**options)))
+    return RenderedStack(render_stack("shop", files, {}, policies, DeploymentOptions()))
 
 
 def apply(daemon, plan=None):
@@ -64,41 +52,6 @@ def apply(daemon, plan=None):
 
     pending = PendingDeployment(render(), plan or Plan(stack="shop"))
     return apply_deployment(connect(daemon), pending, (), clock=lambda: time.now, sleep=sleep)
-
-
-@pytest.mark.parametrize(
-    "error",
-    [
-        ApiError(404, "page not found"),
-        ApiError(404, "nginx"),
-        ApiError(503, "upgrade", "feature_unavailable"),
-    ],
-)
-def test_daemon_without_deployments_gets_one_request_per_object(error):
-    daemon = Daemon(error)
-    context = connect(daemon)
-    result = apply_deployment(context, plan_deployment(context, render()), ())
-    assert (result.revision, result.services) == (0, {"shop_web": "id1"})
-    assert [path for path, _ in daemon.posted[1:]] == [
-        "/networks/create",
-        "/services/create",
-        "/shoal/stacks/shop/file",
-    ]
-
-
-@pytest.mark.parametrize(
-    "error", [LOST_RESPONSE, ApiError(503, "slow", "timeout"), ApiError(403, "no", "permission_denied")]
-)
-def test_other_planning_errors_do_not_fall_back(error):
-    daemon = Daemon(error)
-    with pytest.raises(type(error)):
-        plan_deployment(connect(daemon), render())
-    assert len(daemon.posted) == 1
-
-
-def test_rollback_on_failure_is_not_silently_ignored():
-    with pytest.raises(CliError, match="--rollback-on-failure"):
-        plan_deployment(connect(Daemon(ApiError(404, "page not found"))), render(rollback_on_failure=True))
 
 
 def test_oversized_manifest_is_not_sent():
@@ -117,7 +70,7 @@ def test_lost_response_is_retried_with_the_same_key():
     assert len(set(keys)) == 1
 
 
-def test_unknown_outcome_is_reported_without_a_fallback():
+def test_unknown_outcome_is_reported():
     daemon = Daemon(LOST_RESPONSE)
     with pytest.raises(CliError) as caught:
         apply(daemon)

@@ -145,6 +145,11 @@ def wait_for(script, count=1, **options):
     return script.now
 
 
+def test_interrupted_wait_for_a_service_says_how_to_follow_it():
+    with pytest.raises(Interrupted, match=r"continuing in background.\nUse `shoal service ps s0`"):
+        wait_for(Script(KeyboardInterrupt()))
+
+
 def test_monitor_periods_of_services_overlap():
     assert wait_for(Script(rows(*["healthy"] * 10)), 10) == pytest.approx(5)
 

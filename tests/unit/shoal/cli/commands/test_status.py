@@ -108,6 +108,6 @@ def test_problems_wrap_at_words_and_keep_commands_whole() -> None:
 )
 def test_whoami_states_a_missing_limit_once(used: int | None, limit: int, shown: str) -> None:
     team = {"Name": "shop", "Members": {"ann": "view"}, "Stacks": ["shop"]}
-    team |= {"UsedCPU": used, "LimitCPU": limit}
+    team |= {"UsedCPU": used, "LimitCPU": limit, "UsedMemory": 0, "LimitMemory": 0}
     row = list(format_identity({"Name": "ann", "Administrator": False, "Teams": [team]}))[3]
     assert re.split(" {2,}", row)[3] == shown

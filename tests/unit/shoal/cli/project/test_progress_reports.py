@@ -36,7 +36,7 @@ def make_session() -> Any:
 def test_the_reason_is_shown_although_the_node_with_the_logs_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
     task = {"ID": "t1", "State": "failed", "Reasons": ["failed with exit code 3"]}
     answers = {
-        "/shoal/services/s1/why": {"Name": "shop_web", "Reasons": [], "Tasks": [task]},
+        "/shoal/services/s1/why": {"Name": "shop_web", "Reasons": [], "Causes": [], "Tasks": [task]},
         "/tasks/t1": {"Status": {"ContainerStatus": {"ContainerID": "c1"}}},
     }
     session: Any = MagicMock(up_command="shoal up")

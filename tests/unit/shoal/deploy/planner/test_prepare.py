@@ -19,9 +19,6 @@ GOLDEN = GoldenTable("cli_messages")
 
 
 class Daemon:
-    def feature_level(self) -> int:
-        return 0
-
     def list(self, path: str, filters: object = None) -> list[Any]:
         return []
 

@@ -14,8 +14,6 @@ from msgspec.structs import replace
 from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from node_agent.docker_api.http.listeners import bind_unix
-from node_agent.docker_api.http.messages import ApiResponse
-from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.http.server import ApiServer
 from node_agent.docker_api.resources.services.progress import ProgressHandlers
 from node_agent.docker_api.resources.stacks.stack_revisions import StackRevisionHandlers
@@ -60,7 +58,6 @@ class Api(StackRig):
         super().__init__(level, TEAMS)
         self.socket = directory / "api.sock"
         self.on_read = lambda: None
-        self.has_routes = True
 
     async def read(self):
         self.on_read()
@@ -87,9 +84,6 @@ class Api(StackRig):
         self.apply(*(Put(object=item) for item in (node, *tasks)))
 
     def _serve(self, client, user):
-        async def ping(_):
-            return ApiResponse(headers={"Shoal-Feature-Level": "12"})
-
         async def serve():
             swarm = TeamSwarm(self, get_user_scope(self.now.cluster, user)) if user else self
             scope = {"unfiltered": self, "redact": swarm.redact_messages if user else None}
@@ -97,8 +91,8 @@ class Api(StackRig):
                 StackRevisionHandlers(swarm, user=user, **scope),
                 ProgressHandlers(swarm, SimpleNamespace(wall=lambda: 10**18), **scope),
             )
-            routes = [route for handler in handlers for route in handler.routes() if self.has_routes]
-            server = ApiServer([*routes, Route("HEAD", "/_ping", ping)], None, reserved_paths=None)
+            routes = [route for handler in handlers for route in handler.routes()]
+            server = ApiServer(routes, None, reserved_paths=None)
             async with background(partial(server.run, [bind_unix(str(self.socket), group=None, mode=0o600)])):
                 return await asyncio.to_thread(client)
 
@@ -327,12 +321,3 @@ def test_stack_deployed_by_docker_has_no_history(tmp_path):
     api.run(api.put(spec("web")))
     assert api.request("GET", "deployments").body == []
     assert api.request("GET", "deployments/current").body["code"] == "no_revisions"
-
-
-@pytest.mark.parametrize("command", ["history", "status --wait", "rollback"])
-def test_older_clusters_get_a_clear_error(tmp_path, command):
-    api = Api(tmp_path, level=12)
-    assert api.request("GET", "deployments").body["code"] == "feature_unavailable"
-    assert mentions(api.shoal(f"{command} shop").err, "13", "Upgrade")
-    api.has_routes = False
-    assert mentions(api.shoal(f"{command} shop").err, "older", "Upgrade")
