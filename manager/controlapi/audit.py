@@ -6,7 +6,7 @@ store.
 
 from typing import assert_never
 
-from manager.access.teams.scope import get_teams, infer_stack, resolve_stack
+from manager.access.teams.scope import get_object_stack, get_teams, infer_stack, resolve_stack
 from manager.controlapi.setting_changes import (
     describe_receivers,
     describe_swarm_changes,
@@ -75,7 +75,7 @@ def _resolve_name_and_stack(snapshot: Snapshot, ref: ObjectRef) -> tuple[str, st
     item = snapshot.get(ref.kind, ref.id)
     if not isinstance(item, Service | Network | Secret | Config):
         return ref.id, ""
-    return item.spec.name, resolve_stack(snapshot.cluster, item.spec.name, item.spec.labels)
+    return item.spec.name, get_object_stack(snapshot.cluster, item)
 
 
 def _resolve_hostname(snapshot: Snapshot, node_id: Id) -> str:

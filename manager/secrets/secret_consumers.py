@@ -28,7 +28,7 @@ from shoal_common.api.ingress.dns_failover import DNS_PROVIDER_LABEL
 from shoal_common.api.ingress.dns_providers import parse_dns_credentials
 from shoal_common.api.ingress.eab_key import parse_eab_key
 from shoal_common.api.ingress.web import Web
-from shoal_common.api.objects import Secret, Service, Stack
+from shoal_common.api.objects import Cluster, Secret, Service, Stack
 from shoal_common.api.operations.notifications import configured_receivers, parse_receiver_address
 from shoal_common.api.specs import Labels
 from shoal_common.api.stacks.gitops import Repository, is_ssh_url
@@ -109,6 +109,11 @@ def iter_cluster_consumers(labels: Labels, cluster_id: Id = "") -> Iterator[Secr
     for secret, option, parse, owner in settings:
         if secret:
             yield SecretConsumer(secret, option, parse, owner, Kind.CLUSTER, cluster_id)
+
+
+def list_cluster_secrets(cluster: Cluster | None) -> set[str]:
+    """Return the names of the secrets that cluster settings use."""
+    return {consumer.secret for consumer in iter_cluster_consumers(cluster.spec.labels if cluster else {})}
 
 
 def iter_service_consumers(service: Service) -> Iterator[SecretConsumer]:

@@ -2,7 +2,8 @@
 
 An object's stack is given by the label that the Docker CLI sets. Without the label, it is inferred from the
 name: `shop_web` belongs to `shop`, or to `shop_web` if a team owns that stack. A volume must
-belong to the user both by its name and by every stack that is recorded for it.
+belong to the user both by its name and by every stack that is recorded for it. A secret that a cluster
+setting uses is in no stack, whatever its name and labels.
 
 API handlers receive the result of `filter_snapshot`, so requests cannot read hidden objects. The leader
 authorizes writes (`manager.access.teams.admission`).
@@ -18,6 +19,7 @@ from typing import NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from manager.queries.storage.volume_stacks import get_volume_stacks
+from manager.secrets.secret_consumers import list_cluster_secrets
 from manager.store.indexes import IndexDraft
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from manager.store.tables import Map
@@ -50,7 +52,7 @@ from shoal_common.api.states import Kind
 from shoal_common.api.storage.sticky_paths import is_host_path
 
 StackObject = Service | Secret | Config | Network | Stack
-Item = TypeVar("Item", Service, Secret, Config, Network, Stack)
+Item = TypeVar("Item", Service, Config, Network, Stack)
 _VISIBLE_SETTINGS = frozenset(
     (ACME_EMAIL_LABEL, ACME_SERVER_LABEL, CONSOLE_LABEL, AUTO_UPDATE_AT, STICKY_VOLUMES_LABEL)
 )
@@ -218,8 +220,11 @@ def get_literal_prefix(pattern: str) -> str:
 
 
 def get_object_stack(cluster: Cluster | None, item: StackObject) -> str:
+    """Return the stack that decides who owns an object, or an empty string, which no team can own."""
     if isinstance(item, Stack):
         return item.id
+    if isinstance(item, Secret) and item.spec.name in list_cluster_secrets(cluster):
+        return ""
     return resolve_stack(cluster, item.spec.name, item.spec.labels)
 
 
@@ -231,7 +236,7 @@ def get_task_stack(snapshot: Snapshot, task: Task) -> str:
     return resolve_stack(snapshot.cluster, template.service_name, template.service_labels)
 
 
-def match_object_stack(patterns: tuple[str, ...], item: StackObject) -> str:
+def match_object_stack(patterns: tuple[str, ...], item: Service | Config | Network | Stack) -> str:
     """Like `get_object_stack`, but with precomputed patterns for bulk lookups."""
     if isinstance(item, Stack):
         return item.id
@@ -279,11 +284,12 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
             item.id: item for item in table.values() if scope.can_view(match_object_stack(patterns, item))
         }
 
-    secrets, configs, services = (
-        filter_table(snapshot.secrets),
-        filter_table(snapshot.configs),
-        filter_table(snapshot.services),
-    )
+    configs, services = filter_table(snapshot.configs), filter_table(snapshot.services)
+    secrets = {
+        secret.id: secret
+        for secret in snapshot.secrets.values()
+        if scope.can_view(get_object_stack(snapshot.cluster, secret))
+    }
     networks = {network.id: network for network in snapshot.networks.values() if is_shared_network(network)}
     for network in filter_table(snapshot.networks).values():
         if not network.spec.ingress:
