@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from integration.access import source_checks
+from integration.access.terminal_checks import Loop, run_in_terminal
 from node_agent.docker_api.http.audit_context import parse_actor_name
 from shoal.client.connection.endpoint import parse_endpoint
 from shoal.console.api_client import DaemonClient as ConsoleDaemon
@@ -575,6 +576,17 @@ def test_following_logs_ends_with_the_reason_when_the_role_changes(world: World,
             reader.kill()
             world.manager.shoal("user", "rm", "lou")
     assert (reader.returncode, mentions(errors, "permissions have changed", "shoal whoami")) == (1, True)
+
+
+def test_removing_a_user_hangs_up_their_terminal(world: World, tmp_path: Path) -> None:
+    member, loop = (
+        add_member(world, tmp_path, "tom", "shop", "deploy"),
+        Loop(world.manager, "shop_web", "tom"),
+    )
+    docker = ("docker", "--config", str(tmp_path), "-H", f"unix://{member.socket}")
+    with run_in_terminal((*docker, "exec", "-it", loop.container, "sh"), loop):
+        world.manager.shoal("user", "rm", "tom")
+        loop.wait_stopped()
 
 
 def test_git_sync_stops_when_its_author_is_no_longer_an_administrator(world: World, tmp_path: Path) -> None:

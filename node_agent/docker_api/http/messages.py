@@ -151,6 +151,8 @@ class ApiRequest:
     body: Body
     params: Mapping[str, str] = field(default_factory=dict)
     """Decoded path parameters of the matched route."""
+    engine: EngineClient | None = None
+    """The engine that the request was forwarded to, which may be another node's."""
 
     async def read(self, *, max_bytes: int = MAX_BODY_BYTES) -> bytes:
         """Return the raw body."""

@@ -105,7 +105,7 @@ class EngineProxy:
                     _respond(exchange, resolved)
                     return
                 passthrough = passthrough if resolved is None else resolved
-        client = self._client if passthrough.engine is None else passthrough.engine
+        request.engine = client = self._client if passthrough.engine is None else passthrough.engine
         async with cancel_on_disconnect(exchange.connection):
             if (
                 passthrough.engine is None

@@ -12,11 +12,12 @@ from collections.abc import AsyncIterator, Container, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
-from node_agent.docker_api.http.messages import ApiRequest, EnginePassthrough, Response
+from node_agent.docker_api.http.messages import ApiRequest, EnginePassthrough, Response, no_content
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.http.server import ApiServer
 from node_agent.docker_api.passthrough import image_prune, log_sizes
 from node_agent.docker_api.passthrough.engine_proxy import EngineProxy
+from node_agent.docker_api.passthrough.exec_hangup import hang_up_exec
 from shoal_common.api.errors import NotFound
 from shoal_common.http.connection import AsyncConnection, HangupMonitor
 from worker.engines.docker.client import EngineClient, quote_path_segment
@@ -149,6 +150,8 @@ class _ScopedRoutes:
                 for method, verb in ALLOWED_CONTAINER_REQUESTS
             ),
             *(Route(method, f"/exec/{{id}}/{verb}", exec_handler) for method, verb in ALLOWED_EXEC_REQUESTS),
+            # Managers send this themselves, and never forward it for a client.
+            Route("POST", "/exec/{id}/hangup", self._hang_up),
         ]
 
     async def _forward_container_request(self, request: ApiRequest) -> Response:
@@ -170,3 +173,8 @@ class _ScopedRoutes:
         if not reply.ok or not self._container_id or reply.json().get("ContainerID") != self._container_id:
             raise NotFound(f"No such exec instance: {exec_id}", code="not_found", kind="exec", name=exec_id)
         return EnginePassthrough()
+
+    async def _hang_up(self, request: ApiRequest) -> Response:
+        await self._forward_exec_request(request)
+        await hang_up_exec(self._client, request.params["id"])
+        return no_content()

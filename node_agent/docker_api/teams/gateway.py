@@ -7,6 +7,7 @@ Credentials are checked only against linearizable reads, because a manager that 
 revocation.
 """
 
+import asyncio
 import logging
 import shlex
 from collections.abc import Callable, Sequence
@@ -27,9 +28,10 @@ from node_agent.docker_api.teams.identity import authenticate_request
 from node_agent.docker_api.teams.routes import filter_allowed_routes
 from node_agent.docker_api.teams.sessions import SessionManager
 from node_agent.docker_api.teams.swarm import TeamSwarm
+from node_agent.docker_api.teams.terminals import Terminal
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.supervise import wait_first
-from shoal_common.api.errors import Forbidden, NoLeader, NotFound, Unauthorized, Unavailable
+from shoal_common.api.errors import Forbidden, NoLeader, NotFound, ShoalError, Unauthorized, Unavailable
 from shoal_common.api.objects import Cluster
 from shoal_common.http.connection import PeerDisconnected
 from shoal_common.text.escape import escape_control_chars
@@ -113,20 +115,8 @@ class TeamGateway:
         elif request.method == "POST" and request.path.endswith("/port-forward"):
             target = escape_control_chars(f"{request.path.split('/')[-2]} ({request.query.text})")
             log.info("%s requested a port forward to service %s", AUDIT_ACTOR.get(), target)
-
-        # Streams such as logs can stay open for days, so abort when the user's permissions change.
-        async def watch_access() -> None:
-            await self._clock.sleep(ACCESS_RECHECK_INTERVAL)
-            while self._is_still_authorized(await self._read_across_election(), scope, request):
-                await self._clock.sleep(ACCESS_RECHECK_INTERVAL)
-            raise Forbidden(
-                "your permissions have changed, or your credential is no longer valid. Check them with "
-                f"`{Suggestion('whoami')}`, then run the command again",
-                code="permission_denied",
-            )
-
         if scope.is_admin:
-            await wait_first(lambda: self._admin_server.dispatch(exchange, request), watch_access)
+            await self._serve(self._admin_server, exchange, request, scope)
             return
         server = self._server_for(scope)
         query = request.query.text
@@ -138,7 +128,40 @@ class TeamGateway:
                 required_role="admin",
             )
         with addressing(MemberReader(snapshot, scope)):
+            await self._serve(server, exchange, request, scope)
+
+    async def _serve(self, server: ApiServer, exchange: Exchange, request: ApiRequest, scope: Scope) -> None:
+        """Streams such as logs can stay open for days, so abort when the user's permissions change."""
+        terminal = Terminal.find(request)
+
+        async def watch_access() -> None:
+            await self._clock.sleep(ACCESS_RECHECK_INTERVAL)
+            while await self._is_still_authorized(
+                await self._read_across_election(), scope, request, terminal
+            ):
+                await self._clock.sleep(ACCESS_RECHECK_INTERVAL)
+            raise Forbidden(
+                "your permissions have changed, or your credential is no longer valid. Check them with "
+                f"`{Suggestion('whoami')}`, then run the command again",
+                code="permission_denied",
+            )
+
+        try:
             await wait_first(lambda: server.dispatch(exchange, request), watch_access)
+        finally:
+            # The client may have closed the connection first, as the console does when a user signs out.
+            task = asyncio.current_task()
+            if terminal and terminal.is_started and task and not task.cancelling():
+                await self._hang_up_if_denied(terminal, scope, request)
+
+    async def _hang_up_if_denied(self, terminal: Terminal, scope: Scope, request: ApiRequest) -> None:
+        try:
+            snapshot = await self._read_across_election()
+            if not await self._is_still_authorized(snapshot, scope, request, terminal):
+                log.info("hanging up a terminal of %s, who has lost access", AUDIT_ACTOR.get())
+                await terminal.hang_up(snapshot)
+        except (ShoalError, PeerDisconnected) as error:
+            log.warning("a closed terminal of %s may still be running: %r", AUDIT_ACTOR.get(), error)
 
     def _authenticate(self, cluster: Cluster | None, request: ApiRequest) -> str:
         identity = authenticate_request(cluster, request.peer, request.headers, now=self._clock.wall())
@@ -172,14 +195,18 @@ class TeamGateway:
                     await self._clock.sleep(ACCESS_RECHECK_INTERVAL)
         raise PeerDisconnected
 
-    def _is_still_authorized(self, snapshot: Snapshot, scope: Scope, request: ApiRequest) -> bool:
-        """True if the user's permissions are unchanged since the request started."""
+    async def _is_still_authorized(
+        self, snapshot: Snapshot, scope: Scope, request: ApiRequest, terminal: Terminal | None
+    ) -> bool:
+        """True if the user's permissions are still `scope`, or still allow the request's terminal."""
         try:
-            current_scope = get_user_scope(snapshot.cluster, self._authenticate(snapshot.cluster, request))
+            current = get_user_scope(snapshot.cluster, self._authenticate(snapshot.cluster, request))
         except Unauthorized:
             # The token may expire or be revoked mid-response.
             return False
-        return current_scope is not None and current_scope.permissions_key == scope.permissions_key
+        if current is not None and current.permissions_key == scope.permissions_key:
+            return True
+        return terminal is not None and terminal.is_started and await terminal.is_allowed(snapshot, current)
 
     def _server_for(self, scope: Scope) -> ApiServer:
         """Return the user's cached API server, rebuilding it if their permissions have changed."""
