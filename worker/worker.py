@@ -212,8 +212,8 @@ class Worker:
                 self._remove_orphans()
         if message.complete:
             for task_id, runner in self._runners.items():
-                # A previous leader running an older version may have dropped anonymous volumes from the
-                # status, and `resend_status` holds back some exits until the first assignments.
+                # A recovered cluster may lack the anonymous volumes in the status, and `resend_status` holds
+                # back some exits until the first assignments.
                 is_due = runner.record.status.anonymous_volumes or (
                     runner.task.pinned_volumes and runner.record.state.is_terminal
                 )

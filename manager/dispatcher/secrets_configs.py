@@ -1,7 +1,7 @@
 """Converts secrets and configs to assignments.
 
 Tasks on one node may use different versions of a secret, so each version is sent as a separate object with
-its own ID. Version 1 uses the plain ID, for compatibility with older nodes.
+its own ID. Version 1 uses the plain ID.
 """
 
 from collections.abc import Iterable, Mapping

@@ -286,7 +286,7 @@ class Gateway:
     async def execute(self, caller: Caller, request: CommandBatch) -> tuple[CommandResult, ...]:
         """Execute a forwarded batch. Raises NoLeader unless this manager leads in the batch's term."""
         leader_state = self._require_local_leader()
-        # Older managers send no term.
+        # A probe for the leader sends no term.
         if request.term not in (0, leader_state.term):
             raise NoLeader(
                 f"leader term mismatch: the request is for term {request.term}, but the current term is "

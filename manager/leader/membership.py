@@ -168,7 +168,7 @@ class MembershipController:
     async def settle(self, caller: Caller, request: SplitBrainClaim) -> SplitBrainVerdict:  # noqa: ARG002
         """Tell a manager that a forced recovery excluded whether it must step down."""
         snapshot = self._store.snapshot
-        # Below feature level 4, recoveries aren't recorded.
+        # Early builds before 1.0 didn't record recoveries.
         return SplitBrainVerdict(
             should_continue=bool(snapshot.recoveries) and should_claimant_continue(request, snapshot)
         )

@@ -270,7 +270,7 @@ class LoadCollector:
                 for replicated in self._histories:
                     while await self._fetch_buckets(address, replicated):
                         pass
-            except ShoalError as error:  # the peer is unreachable or runs an older version
+            except ShoalError as error:  # the peer is unreachable
                 log.debug("cannot fetch usage history from manager %s: %s", address, error)
 
     async def _fetch_buckets(self, address: str, replicated: _ReplicatedHistory) -> bool:

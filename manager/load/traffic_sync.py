@@ -35,5 +35,5 @@ async def follow_traffic(
                 traffic.add(page.samples)
                 if not page.has_more:
                     break
-        except ShoalError as error:  # the leader is unreachable or runs an older version
+        except ShoalError as error:  # the leader is unreachable
             log.debug("cannot fetch request counts from manager %s: %s", address, error)

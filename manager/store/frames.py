@@ -65,14 +65,14 @@ class Tail(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=
 
 
 class SecretHistory(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=6, tag_field="f"):
-    """Previous versions of secrets and configs. Omitted if empty, because older releases cannot decode it."""
+    """Previous versions of secrets and configs. Omitted if empty."""
 
     data: tuple[msgspec.Raw, ...]
     """Encoded (secret or config ID, version, data) tuples."""
 
 
 class AuditLog(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=7, tag_field="f"):
-    """Audit log records. Omitted if empty, because older releases cannot decode this frame."""
+    """Audit log records. Omitted if empty."""
 
     entries: tuple[msgspec.Raw, ...] = msgspec.field(name="deeds")
     """Encoded (sequence number, `AuditRecord`) tuples."""

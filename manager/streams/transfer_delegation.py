@@ -38,7 +38,7 @@ class NodePairConnector:
         """
         async with AsyncExitStack() as stack:
             relay_id, address = choose_relay_manager(pair, self._other_managers())
-            # Relay locally if there is no other manager or the chosen one is too old.
+            # Relay locally if there is no other manager or the chosen one is unreachable.
             if not relay_id or not await self._delegate(relay_id, address, pair, stack):
                 relay_id = await stack.enter_async_context(self._streams.connect_pair(pair))
             yield relay_id

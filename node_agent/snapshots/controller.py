@@ -37,7 +37,7 @@ RETRY_INTERVAL = 60.0
 def get_snapshot_settings(snapshot: Snapshot) -> SnapshotSettings | None:
     """Return the snapshot settings, or None if snapshots are disabled.
 
-    Invalid labels, which an earlier version may have accepted, also disable them.
+    Invalid labels, which a build before 1.0 may have accepted, also disable them.
     """
     try:
         return snapshot_settings_from_labels(snapshot.settings)

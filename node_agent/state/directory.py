@@ -120,7 +120,7 @@ def read_metadata(swarm_dir: Path) -> NodeMetadata | None:
 
 
 def restore_wireguard_settings(swarm_dir: Path, node: NodeMetadata) -> NodeMetadata:
-    """Restore the WireGuard settings if node.json lacks them, as it does after running an older version.
+    """Restore the WireGuard settings if node.json lacks them, as it does after running a build before 1.0.
 
     The node still has a mesh address, so it could not reach any other node without them.
     """
@@ -209,7 +209,7 @@ class StateDirectory:
                 path=str(root),
                 format=version,
             )
-        # Bump the format so that older versions, which would miss the newest log entries, refuse to start.
+        # Bump the format so that builds before 1.0, which would miss the newest log entries, refuse to start.
         if version != FORMAT_VERSION:
             write_file(format_file, FORMAT_VERSION.encode())
         self._migrate_legacy_quarantine()
@@ -362,7 +362,7 @@ class StateDirectory:
         return path
 
     def _migrate_legacy_quarantine(self) -> None:
-        """Move a log that an older version quarantined inside `swarm`, which is deleted on leave."""
+        """Move a log that a build before 1.0 quarantined inside `swarm`, which is deleted on leave."""
         legacy_dir = self.swarm_dir / "aside"
         if not (legacy_dir / "raft").exists():
             return

@@ -34,7 +34,7 @@ def list_quarantined_logs(root: Path) -> tuple[Path, ...]:
 
 
 def read_summaries(root: Path) -> tuple[QuarantinedLog, ...]:
-    """Return the summaries of the quarantined logs. A damaged log, or one from an older version, has none."""
+    """Return the summaries of the quarantined logs. A damaged log, or one from before 1.5, has none."""
     summaries = []
     for path in list_quarantined_logs(root):
         with suppress(OSError, msgspec.DecodeError):

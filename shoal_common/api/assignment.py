@@ -58,14 +58,14 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     declared_ports: tuple[int, ...] = ()
     """TCP ports that the service exposes in addition to those of its image."""
     inherited_ports: tuple[int, ...] = ()
-    """Internal ports that a task without checks waits for, up to a timeout. Older nodes ignore them."""
+    """Internal ports that a task without checks waits for, up to a timeout."""
     service_labels: Labels = {}
     registry_auth: str = ""
     # 5 s, the default of `--drain-timeout`.
     drain_timeout: int = 5_000_000_000
     is_reserve: bool = False
     has_fallback: bool = False
-    """True if an old task can take over, so a closed port counts at once. Older nodes ignore it."""
+    """True if an old task can take over, so a closed port counts at once."""
     request_timeout: int = 0
     """For a stopping task, the time until which open HTTP ingress requests extend `drain_timeout`."""
     endpoint_version: int = 0
@@ -74,10 +74,10 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """
     readiness: Readiness | None = None
     trial_check: Readiness | None = None
-    """A changed readiness check, whose result is only reported. Older nodes ignore it."""
+    """A changed readiness check, whose result is only reported."""
     previous_check: Readiness | None = None
     """Set while no task has passed `readiness`: the check that it replaces, with an empty test if there was
-    none. A task that passes it is on standby. Older nodes ignore it.
+    none. A task that passes it is on standby.
     """
     route_hosts: tuple[str, ...] = ()
     """Hostnames for an HTTP readiness check to try if the task rejects `localhost`."""
@@ -124,7 +124,7 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """Anonymous volumes inherited from the replica's earlier tasks, keyed by mount target."""
     has_replica_volumes: bool = False
     """True outside projects if the task's anonymous volumes belong to a replica of a stateful service."""
-    # The node's API resolves the next two names to the container. Older nodes ignore them.
+    # The node's API resolves the next two names to the container.
     compose_name: str = ""
     """The name that Compose would give the container, such as `shop-web-1`."""
     replica_hostname: str = ""
@@ -256,7 +256,7 @@ class LogFormat(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True)
     pattern: str = ""
     """Extended regular expression that filters the lines."""
     context_lines: int = msgspec.field(default=0, name="around")
-    """Number of lines to include before and after each match. Older nodes ignore it."""
+    """Number of lines to include before and after each match."""
 
 
 class TaskLogOptions(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -305,7 +305,7 @@ class LogStreamRequest(
     stream: Id
     addr: str
     tasks: tuple[Id, ...]
-    """Task IDs. A node ID selects that node's retained logs, which older nodes treat as an unknown task."""
+    """Task IDs. A node ID selects that node's retained logs."""
     stop: bool = False
     """Cancels the stream after the reader has disconnected."""
     format: LogFormat | None = msgspec.field(default=None, name="form")
@@ -334,19 +334,15 @@ class OpenStreamRequest(
     stream: Id
     addr: str
     task_id: Id
-    """Empty for the engine's list endpoints. Older versions then report that the container does not exist."""
+    """Empty for the engine's list endpoints."""
     node_id: Id = ""
     """Target node, if no task is specified."""
     image: NodeImageRequest | None = None
-    """Set for an image stream instead of an Engine API stream. Requires a node whose feature level supports
-    it.
-    """
+    """Set for an image stream instead of an Engine API stream."""
     volume: VolumeRequest | None = None
     """Like `image`, for a volume stream."""
     port: int = 0
-    """Set for a TCP connection to this port of the task. An older node or leader would drop the field and
-    open an Engine API stream, so the node must confirm it in its first chunk.
-    """
+    """Set for a TCP connection to this port of the task. The node confirms it in its first chunk."""
 
 
 class RebootOrder(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=20, tag_field="t"):
@@ -388,7 +384,7 @@ class RequestsEnded(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
     node_id: Id
     task_id: Id
     is_idle: bool = False
-    """True if it answers `until_idle`. Older nodes never set it, nor does the leader on a node's behalf."""
+    """True if it answers `until_idle`. The leader doesn't set it on a node's behalf."""
 
 
 class Ping(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=24, tag_field="t"):
@@ -437,9 +433,7 @@ class Hello(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag
 
 
 SHUTDOWN_AWAY_MS = 1
-"""Sentinel `away_ms` value for a host shutdown, which reschedules the node's tasks immediately. Older
-managers wait for three missed heartbeats instead.
-"""
+"""Sentinel `away_ms` value for a host shutdown, which reschedules the node's tasks immediately."""
 
 
 # Encoded as an array to save space: every node sends one per task every few seconds.
@@ -502,7 +496,7 @@ class NodeHeartbeat(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
 
     away_ms: int = 0
     usage: NodeUsage | None = None
-    """Included in roughly every fifth heartbeat. Older managers ignore it."""
+    """Included in roughly every fifth heartbeat."""
     traffic: NodeTraffic | None = None
     """Like `usage`, if any service has a hostname."""
 
@@ -597,7 +591,7 @@ class StreamChunk(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=Tru
     error: str = ""
     """Reason the stream failed or closed."""
     code: str = ""
-    """Error code if the node rejected the stream. Older nodes omit it."""
+    """Error code if the node rejected the stream."""
 
 
 PORT_CONNECTED = "connected"

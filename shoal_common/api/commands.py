@@ -113,8 +113,7 @@ class UpdateService(_Command, frozen=True, kw_only=True, tag=2):
 class RemoveService(_Command, frozen=True, kw_only=True, tag=3):
     id: Id
     request_id: Id = ""
-    """Distinguishes a retry from a request for an object that another client removed. Older versions omit it.
-    """
+    """Distinguishes a retry from a request for an object that another client removed."""
 
     def audit_args(self) -> AuditArgs:
         return "service rm", ObjectRef(Kind.SERVICE, self.id)
@@ -197,7 +196,7 @@ class EnableClusterBackups(_Command, frozen=True, kw_only=True, tag=60):
     verify_schedule: str = ""
     keep: str = ""
     is_repository_missing: bool = False
-    """True if a node found no repository at the address. Only sent from feature level 15."""
+    """True if a node found no repository at the address."""
 
     def audit_args(self) -> AuditArgs:
         return (f"cluster backup enable {self.access.repository}",)
@@ -271,7 +270,7 @@ class RemoveSecret(_Command, frozen=True, kw_only=True, tag=10):
     request_id: Id = ""
     """See `RemoveService.request_id`."""
     force: bool = False
-    """Remove it even if a stack revision needs it, as an older leader always does."""
+    """Remove it even if a stack revision needs it."""
 
     def audit_args(self) -> AuditArgs:
         return "secret rm", ObjectRef(Kind.SECRET, self.id)
@@ -301,7 +300,7 @@ class RemoveConfig(_Command, frozen=True, kw_only=True, tag=13):
     request_id: Id = ""
     """See `RemoveService.request_id`."""
     force: bool = False
-    """Remove it even if a stack revision needs it, as an older leader always does."""
+    """Remove it even if a stack revision needs it."""
 
     def audit_args(self) -> AuditArgs:
         return "config rm", ObjectRef(Kind.CONFIG, self.id)
@@ -648,8 +647,6 @@ class DeployStack(_Command, frozen=True, kw_only=True, tag=21):
     """Expected version of the stack object, or None to skip the check."""
     deployment: DeploymentOptions | None = None
     """Origin and policies of the resulting revision. If set, a deploy that changes nothing commits nothing.
-
-    Older clients omit it, and restart dependent services themselves.
     """
     trees: tuple[TreeUpdate, ...] = ()
     """The project's files. Volumes that are not listed keep their version."""

@@ -134,7 +134,7 @@ class JoinedNode(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True
     certificate: str
     roots: str
     observed_addr: str = field(default="", name="seen")
-    """Source address of the request. Older managers omit it."""
+    """Source address of the request."""
     wireguard: WireGuardAssignment | None = field(default=None, name="tunnel")
 
 
@@ -193,7 +193,7 @@ class UsagePage(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True)
 
     nodes: tuple[NodeUsageReport, ...] = ()
     scaling: tuple[AutoscaleReport, ...] = ()
-    """Set only on the first page. Older leaders omit it."""
+    """Set only on the first page."""
 
 
 # -- Managers and sessions -----------------------------------------------------------------------------------
@@ -293,7 +293,7 @@ class ObjectSummary(Struct, frozen=True, gc=False, array_like=True):
 
 
 class ManagerReportRequest(Struct, frozen=True, gc=False, array_like=True):
-    """Request for a `ManagerReport`. Wire-compatible with the empty `Ack` that older versions use."""
+    """Request for a `ManagerReport`."""
 
     successor: str = ""
     """The caller's host:port, if it leads a cluster that was recovered without the callee."""

@@ -186,7 +186,7 @@ class FailedPrecondition(InvalidArgument):
 
 
 class FeatureLevelTooLow(FailedPrecondition):
-    """The request needs a feature that not all managers support. Nothing was changed."""
+    """A manager is too old for the request. Nothing was changed."""
 
     code = "feature_level_too_low"
 
@@ -299,7 +299,7 @@ def wire_class_name(error: ShoalError) -> str:
 
 
 def error_from_wire(name: str, message: str, code: str = "", details: Details | None = None) -> ShoalError:
-    """Reconstruct an error received from a peer. Older peers omit the code and details."""
+    """Reconstruct an error received from a peer."""
     cls = WIRE_CLASSES.get(name, Internal)
     error = cls.__new__(cls, message)  # bypass `__init__`, which formats the message in some classes
     error.code, error.details = code or cls.code, details or cls.details

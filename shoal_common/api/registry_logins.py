@@ -3,9 +3,9 @@
 A login belongs to the registry in its `serveraddress`, or else to that of the image that it came with. A
 value without a password or token, which Docker's clients send if the user isn't logged in, is no login.
 
-A service can need several logins: for its image, for its hooks, and for the images of earlier versions.
-The value then has an additional key with all of them, by registry. Docker and older managers ignore that key,
-and still find the login for the service's image in the usual fields.
+A service can need several logins: for its image, for its hooks, and for the images of earlier versions. The
+value then has an additional key with all of them, by registry. Docker ignores that key, and still finds the
+login for the service's image in the usual fields.
 """
 
 from __future__ import annotations

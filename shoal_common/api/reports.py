@@ -71,18 +71,13 @@ class NodeDescription(Value, frozen=True, kw_only=True):
     subnets: tuple[str, ...] = ()
     """Shoal extension: CIDRs of the host's addresses and routes. The allocator avoids them for overlays."""
     ipv6_addresses: tuple[str, ...] = field(default=(), name="IPv6Addresses")
-    """Shoal extension: the host's IPv6 source addresses; see `endpoint.Peer.ipv6`. Not feature gated, like
-    `in_routing_mesh`.
-    """
+    """Shoal extension: the host's IPv6 source addresses; see `endpoint.Peer.ipv6`."""
     feature_level: int = 1
     problems: tuple[str, ...] = field(default=(), name="Trouble")
     """Shoal extension: host problems that affect cluster users. Shown in the node's status message."""
     in_routing_mesh: bool = field(default=True, name="Linked")
     """Shoal extension: True if the kernel load-balances connections, so that the node is attached to the
     routing mesh and supports overlays; see `endpoint.Peer`.
-
-    Not feature gated: every session reports it again, and an older manager merely sees the node reject some
-    tasks.
     """
     firewalled: bool = field(default=False, name="Deaf")
     """Shoal extension: True if the host firewall drops traffic from other nodes to local tasks. Not feature
@@ -171,39 +166,30 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     files_error: str = ""
     """Shoal extension: the error from notifying the process of reloaded files."""
     warning: str = field(default="", name="Notice")
-    """Shoal extension: names a service option that was not applied to the task, and the fix. Older managers
-    drop it.
-    """
+    """Shoal extension: names a service option that was not applied to the task, and the fix."""
     fence_timeout: int = 0
     """Shoal extension: time without a leader, in ns, after which the node kills the task; 0 for never (see
-    `shoal_common.api.services.fencing`). Older managers drop it, and every session reports it again.
+    `shoal_common.api.services.fencing`).
     """
     new_volumes: tuple[str, ...] = ()
-    """Shoal extension: names of the volumes created for this task. Older managers drop them."""
+    """Shoal extension: names of the volumes created for this task."""
     port_mismatch: PortMismatch | None = None
-    """Shoal extension: exposed ports on which the running task refuses connections. Not feature gated:
-    older managers drop it, and go by `ready` alone.
-    """
+    """Shoal extension: exposed ports on which the running task refuses connections."""
     open_ports: tuple[int, ...] = ()
     """Shoal extension: the exposed TCP ports that the task has served. They remain listed after they close.
-
-    Older managers drop them, and every session reports them again.
     """
     internal_ports: tuple[int, ...] | None = None
     """Shoal extension: the open ports that are exposed but not published, or None if none has been seen or
-    expected. Older managers drop them, and every session reports them again.
+    expected.
     """
     anonymous_volumes: Mapping[str, str] = {}
-    """Shoal extension: the anonymous volumes of a project's container, by mount target.
-
-    Older managers drop them, so nodes resend them to each new leader.
-    """
+    """Shoal extension: the anonymous volumes of a project's container, by mount target."""
     anonymous_targets: tuple[str, ...] = ()
     """Shoal extension: the paths of the volumes that the engine created for the container, and removes with
-    it. Informational only, so not feature gated. Older managers drop them.
+    it. Informational only.
     """
     standby: Standby | None = None
-    """Shoal extension. Not feature gated: older managers drop it, and go by `ready` alone."""
+    """Shoal extension."""
     trial: TrialResult | None = None
     """Shoal extension: the result of `AssignedTask.trial_check`, once it is known."""
     primary: bool = False
@@ -221,12 +207,9 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     stopped confirming `primary`. The node's next report clears it.
     """
     end_cause: str = ""
-    """Shoal extension: why the task ended (see `exit_reasons`). Read it through `Task.end_cause`.
-
-    Not feature gated: older managers drop it, and go by the error.
-    """
+    """Shoal extension: why the task ended (see `exit_reasons`). Read it through `Task.end_cause`."""
     uptime: int | None = None
-    """Shoal extension: how long an ended task was running, in ns. Older managers drop it."""
+    """Shoal extension: how long an ended task was running, in ns."""
 
     @property
     def may_get_traffic(self) -> bool:

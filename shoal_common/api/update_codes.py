@@ -45,7 +45,7 @@ _LEGACY_MESSAGES = {
     UpdateCode.PRE_START_FAILED: re.compile(r" because \S+ failed in step .* of task (\w+)", re.DOTALL),
     UpdateCode.TASK_FAILED: re.compile(r" due to failure(?: or early termination of task (\w+))?"),
 }
-"""Failure messages written by Docker, and by older managers that do not store a code."""
+"""Failure messages written by Docker, and by builds before 1.0, which stored no code."""
 
 
 def get_update_failure(status: UpdateStatus) -> UpdateFailure:

@@ -12,8 +12,8 @@ then send length-prefixed frames:
 
 Sessions also use keepalive pings. Ping and pong are reserved length values without a body.
 
-If the manager is too old, rejects the upgrade or has the port closed, the client falls back to gRPC, which
-also reports the reason for a rejection. See `framed_client` and `framed_server`.
+If the manager rejects the upgrade or has the port closed, the client falls back to gRPC, which also reports
+the reason for a rejection. See `framed_client` and `framed_server`.
 """
 
 import asyncio

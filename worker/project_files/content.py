@@ -102,7 +102,9 @@ def omit_hidden(entries: Entries, listing: Listing) -> Entries:
 
 
 def is_equivalent(local: Entries, base: Entries, listing: Listing) -> bool:
-    """Return True if an image with another name, such as one from an older client, has the local content."""
+    """Return True if an image with another name, such as one from a release before 1.2, has the local
+    content.
+    """
     if not local.keys() & listing.hidden <= base.keys():
         return False  # a mount point is missing
     local, base = omit_hidden(local, listing), omit_hidden(base, listing)

@@ -430,7 +430,7 @@ class _Merge:
         return replace(entry, uid=owner.uid, gid=owner.gid) if owner and entry.flags & OWNED else entry
 
     def _has_legacy_mode(self, base: Entry, entry: Entry) -> bool:
-        """Return True if an older client uploaded the effect of umask 002, or of `mktemp -d`."""
+        """Return True if release 1.1 uploaded the effect of umask 002, or of `mktemp -d`."""
         is_private_root = not base.path and base.mode == 0o700
         return base.path not in self._old.uploaders and (is_private_root or base.mode == entry.mode | 0o020)
 

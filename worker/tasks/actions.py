@@ -46,7 +46,7 @@ class Attach(Value, frozen=True, kw_only=True, tag="attach"):
 
 
 class AdoptVolumes(Value, frozen=True, kw_only=True, tag="adopt-volumes"):
-    """Preserve and report the anonymous volumes of a replica created by an older Shoal version."""
+    """Preserve and report the anonymous volumes of a replica created by a build before 1.0."""
 
 
 class ProbeHealth(Value, frozen=True, kw_only=True, tag="probe-health"):

@@ -116,7 +116,7 @@ class Fencing:
         self._sync_watchdog()
 
     def resend_timeouts(self) -> None:
-        """Resend fence timeouts in a new session, because leaders running older versions drop them."""
+        """Resend fence timeouts in a new session, because a recovered cluster may lack them."""
         for recorder in self._recorders.values():
             if recorder.record.status.fence_timeout and not recorder.unassigned:
                 recorder.resend_status()

@@ -165,7 +165,7 @@ def check_hostname_conflicts(snapshot: Snapshot, scope: Scope, after: Service) -
     This includes a path on that team's hostname and a wildcard that matches it.
     """
     before, name = snapshot.services.get(after.id), after.spec.name
-    # Exempt claims allowed by an administrator or an older version. They would block every update.
+    # Exempt claims allowed by an administrator or by a build before 1.0. They would block every update.
     new_claims = _get_hostname_claims(after) - (
         frozenset() if before is None else _get_hostname_claims(before)
     )

@@ -65,7 +65,7 @@ def normalize_service_spec(spec: ServiceSpec) -> ServiceSpec:
     return replace(
         spec,
         task_template=template,
-        # Older clients read this field, so keep it unless it conflicts with the template.
+        # Older Docker clients read this field, so keep it unless it conflicts with the template.
         networks=spec.networks if spec.task_template.networks in ((), spec.networks) else (),
         mode=_normalize_mode(spec.mode),
         endpoint_spec=endpoint,

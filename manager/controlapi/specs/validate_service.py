@@ -595,7 +595,7 @@ def _check_credential_spec(container: ContainerSpec) -> None:
 
 
 # -- hostnames and nameservers -------------------------------------------------------------------------------
-# Earlier versions skipped these checks, so stored services may have invalid values. To keep those services
+# Builds before 1.0 skipped these checks, so stored services may have invalid values. To keep those services
 # updatable, reject only the errors that an update introduces.
 def check_hostnames(spec: ServiceSpec, *, before: ServiceSpec | None = None) -> None:
     """Reject hostnames and aliases that are too long for Linux or DNS, unless `before` already had them."""

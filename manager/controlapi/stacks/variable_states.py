@@ -138,7 +138,7 @@ def find_uses(snapshot: Snapshot, service: Service, version: int = 0) -> Service
 
 
 def _get_recorded_uses(spec: StackSpec, service: str) -> ServiceUses:
-    if not spec.stored_uses:  # it was deployed without stored values, or by an earlier version
+    if not spec.stored_uses:  # it was deployed without stored values, or before 1.5
         return ServiceUses(other=(ALL_VARIABLES, ALL_FILES), digests=spec.stored_digests)
     return spec.stored_uses.get(service, ServiceUses())
 

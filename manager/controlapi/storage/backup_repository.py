@@ -16,7 +16,7 @@ BACKUP_SETUP_COMMAND = Suggestion("cluster backup enable REPOSITORY --credential
 
 
 def get_backup_settings(snapshot: Snapshot) -> BackupSettings | None:
-    """Return the backup settings, or None if unset or invalid (older versions validated less)."""
+    """Return the backup settings, or None if unset or invalid (builds before 1.0 validated less)."""
     try:
         return parse_backup_settings(snapshot.settings)
     except ValueError:

@@ -19,7 +19,7 @@ class ReleaseState:
         self.request_watches: dict[Id, RequestWatch] = {}
         """By deployment, or by service for an update outside one."""
         self.unstored_verdicts: dict[Id, Verdict] = {}
-        """The verdicts on services that have none in the store, because of the feature level or as yet."""
+        """The verdicts on services that have none in the store yet."""
         self.baseline_since: dict[Id, float] = {}
         """Unix time at which each service's last rollback ended. See `update_errors`."""
         self._shares: dict[Id, tuple[tuple[int, int], list[tuple[float, float]]]] = {}

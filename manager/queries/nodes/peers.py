@@ -97,7 +97,7 @@ def build_wireguard_plan(snapshot: Snapshot) -> WireGuardPlan | None:
     plan = WireGuardPlan(subnet=cluster.wireguard, phase=phase, migrating_manager=migrating_manager)
     try:
         return replace(plan, mtu=parse_wireguard_mtu(cluster.spec.labels))
-    except ValueError:  # Older leaders do not validate the label.
+    except ValueError:  # builds before 1.0 did not validate the label
         return plan
 
 

@@ -1,7 +1,7 @@
 """Provides the repository entry that a cluster backup requires for an image.
 
 An entry counts only if its archive is known to have the image's layers. Nodes check that while they save, and
-say so in the entry's name. An entry from an earlier version is saved again, which adds no data because the
+say so in the entry's name. An entry from a release before 1.5 is saved again, which adds no data because the
 repository deduplicates it. Only if that is impossible is it read back.
 """
 

@@ -58,7 +58,7 @@ class FailoverBlocker(NamedTuple):
 def get_outage_evidence(snapshot: Snapshot, node: Node) -> NodeOutage:
     """Merge the outage evidence stored when the node was lost with evidence from its current tasks.
 
-    No evidence was stored if the node left the cluster, or if a manager ran an older version.
+    No evidence was stored if the node left the cluster, or if it was lost under a build before 1.0.
     """
     current = compute_node_outage(snapshot, node, at=node.updated_at)
     stored = node.status.outage

@@ -41,7 +41,7 @@ class NodeHealth(NamedTuple):
 
 
 def get_labeled_addresses(node: Node) -> tuple[str, ...]:
-    with suppress(ValueError):  # older versions did not validate the label
+    with suppress(ValueError):  # 1.0 did not validate the label
         return parse_node_addresses(node.spec.labels)
     return ()
 

@@ -31,7 +31,7 @@ class StoredUpload(NamedTuple):
     sizes: Mapping[str, int]
     """Disk space by layer key."""
     tar_sizes: Mapping[str, int]
-    """Empty for an upload to an older version, whose layers the engine may keep under other digests."""
+    """Empty for an upload to version 1.4, whose layers the engine may keep under other digests."""
 
     @property
     def has_user_tag(self) -> bool:

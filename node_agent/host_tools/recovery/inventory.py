@@ -421,7 +421,7 @@ def peer_manager_addresses(node: NodeMetadata | None, log: LocalLog | None) -> M
     if node is None:
         return {}
     report = None if log is None else log.report
-    if report is None or not report.managers:  # older daemons do not report managers
+    if report is None or not report.managers:  # the log is unreadable or empty
         return {manager.addr: manager.addr for manager in node.managers if manager.node_id != node.node_id}
     others = dict(sorted(report.managers.items()))
     others.pop(local_node_name(node, log), None)

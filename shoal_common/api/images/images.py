@@ -47,9 +47,9 @@ class ImageOffer(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True
     os: str = ""
     architecture: str = ""
     upload_name: str = ""
-    """The assigned name, if a team member uploaded the image. Nodes before feature level 18 don't tell."""
+    """The assigned name, if a team member uploaded the image."""
     is_complete: bool = True
-    """False if the node can run the image, but cannot send it. Nodes before feature level 18 don't tell."""
+    """False if the node can run the image, but cannot send it."""
 
 
 class ImageOfferResponse(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

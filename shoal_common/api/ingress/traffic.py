@@ -37,7 +37,7 @@ class RequestCounts(Struct, frozen=True, gc=False, array_like=True):
     abandoned: int = 0
     """Requests whose clients gave up waiting for a task. They had no response, and are not in `requests`."""
     known_paths: Mapping[int, PathFailures] = {}
-    """The known paths with the most errors, by checksum. Older nodes report none."""
+    """The known paths with the most errors, by checksum."""
     reserve_successes: int = 0
     reserve_errors: int = 0
     """The responses below 400, and the 5xx responses, while the service's reserve had the traffic."""

@@ -106,7 +106,7 @@ class OverlayNetwork(Value, frozen=True, kw_only=True):
     ipv6_subnet: str = msgspec.field(default="", name="IPv6Subnet")
     """Empty for an IPv4-only network. See `shoal_common.api.network.addresses.derive_ipv6`."""
     ipv6_gateway: str = msgspec.field(default="", name="IPv6Gateway")
-    # The next two fields are only displayed. Older leaders omit them, and older nodes ignore them.
+    # The next two fields are only displayed.
     spec: NetworkSpec | None = None
     created_at: int = 0
 
@@ -160,7 +160,6 @@ class Backend(Value, frozen=True, kw_only=True):
     """SERVICE.SLOT.TASKID"""
     container_id: str = ""
     """Empty until the container exists."""
-    # The next four fields need no feature level, because older nodes ignore them.
     names: tuple[str, ...] = ()
     """Additional DNS names: the container's hostname and its Compose-style name."""
     reverse_name: str = ""
@@ -175,9 +174,8 @@ class Backend(Value, frozen=True, kw_only=True):
     """See `Task.affinity_index`."""
     target_ports: Mapping[str, int] = {}
     """The container ports of an outdated task that differ from the service's, keyed by `format_port_key`.
-    Only the task's own node needs them. An older one uses the service's ports.
+    Only the task's own node needs them.
     """
-    # Older nodes ignore the next three fields, and choose the same tasks for all ports and names.
     standby: bool = False
     """Set only with `fallback`. The service's own tasks can discover the task. See `reports.Standby`."""
     closed_ports: tuple[int, ...] = ()
@@ -185,8 +183,7 @@ class Backend(Value, frozen=True, kw_only=True):
     protocols: tuple[tuple[str, str], ...] = ()
     """(route address, backend protocol) for the routes on which the task's version uses another protocol."""
     rewrites: tuple[Rewrite, ...] = ()
-    """Likewise for the routes on which it expects another path. An older node uses the service's."""
-    # Older nodes ignore the next four fields, and reset no connections.
+    """Likewise for the routes on which it expects another path."""
     node_lost: bool = False
     """True if the task has started and its node was lost, so it may be unable to close its connections."""
     abandoned: bool = False
@@ -232,15 +229,11 @@ class ServiceEndpoint(Value, frozen=True, kw_only=True):
     ipv6: bool = msgspec.field(default=False, name="IPv6")
     """True if external clients can reach the tasks directly at their IPv6 addresses."""
     primary_ports: tuple[PortConfig, ...] = ()
-    """Ingress ports that reach only the primary. They are not in `ports`, which an older node would route to
-    every task.
-    """
+    """Ingress ports that reach only the primary. They are not in `ports`."""
     has_protocol_changes: bool = False
     """False if no backend can have `protocols` or `rewrites`, which spares nodes the search."""
     expects_task: bool = False
-    """True unless the service is stopped or keeps crashing, so clients may wait for a task. An older leader
-    omits it, and an older node ignores it. No client waits in either case.
-    """
+    """True unless the service is stopped or keeps crashing, so clients may wait for a task."""
 
     @property
     def all_ports(self) -> tuple[PortConfig, ...]:

@@ -48,7 +48,7 @@ class QuarantinedLog(Value, frozen=True, kw_only=True):
 
 
 class Outage(Value, frozen=True, kw_only=True):
-    """A period without a leader, in Unix nanoseconds. Only managers below feature level 18 use these."""
+    """A period without a leader, in Unix nanoseconds. Only releases before 1.5 stored these."""
 
     since: int
     until: int

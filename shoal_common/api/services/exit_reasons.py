@@ -1,4 +1,4 @@
-"""Why a task ended: the codes of `TaskStatus.end_cause`, and the error strings that older versions rely on.
+"""Why a task ended: the codes of `TaskStatus.end_cause`, and the error strings of stored tasks.
 
 Both are part of the cross-version protocol and must not change. Managers decide by the code.
 """
@@ -55,7 +55,7 @@ PROMOTION_COUNTDOWN = ", promoted in "
 
 
 def translate_legacy_error(err: str) -> str:
-    """Return the cause of an exit that has no code, because an older worker or manager recorded it."""
+    """Return the cause of an exit that has no code, because a release before 1.3 recorded it."""
     if err in (HOST_SHUTDOWN, NODE_DISCONNECTED, MAIN_TASK_EXITED):
         return ENDED_BY_NODE
     if err.startswith(START_FAILED):

@@ -207,7 +207,9 @@ class Deployment(Value, frozen=True, kw_only=True, tag="deployment", tag_field="
     observed_images: Mapping[str, ObservedImage] = {}
     """The images of the services that have no digest, by service name. Recorded by the next deploy."""
     observed_trees: Mapping[str, str] = {}
-    """The versions that `Revision.trees` lacks because it predates them. Recorded by the next deploy."""
+    """The versions that `Revision.trees` lacks because a release before 1.2 recorded it. Recorded by the next
+    deploy.
+    """
     was_undone: bool = False
     """True if the services' own rollbacks undid all of its changes. Recorded by the next deploy."""
 

@@ -35,9 +35,7 @@ OWNED, TRACKED, IGNORED, BINARY, HELD = 1, 2, 4, 8, 16
 it is a database or unreadable, and must not be copied into an existing volume.
 """
 GROUP_CHOSEN = 32
-"""A flag: someone gave the entry to another group than the checkout's, with write access. Older nodes apply
-that group only in a new volume.
-"""
+"""A flag: someone gave the entry to another group than the checkout's, with write access."""
 UNWANTED_NAMES = frozenset({b".git", b".DS_Store", b"Thumbs.db"})
 """These differ between checkouts without any edit, so they are uploaded only as a mount's source."""
 _DATABASE_MARKERS = frozenset(
@@ -111,9 +109,9 @@ class Listing(Value, frozen=True, kw_only=True):
     excluded: tuple[bytes, ...] = ()
     """Paths whose deployed version stays, apart from any selected ones inside them."""
     hidden: tuple[bytes, ...] = ()
-    """For immutable content, paths that older clients uploaded although no container needs them."""
+    """For immutable content, paths that releases before 1.2 uploaded although no container needs them."""
     umask: int = 0
-    """For immutable content, the permission bits that older clients left out for this checkout."""
+    """For immutable content, the permission bits that releases before 1.2 left out for this checkout."""
     is_confirmed: bool = False
     """True if the user allows the changes in `Comparison.protected`."""
     overwritten: tuple[bytes, ...] = ()

@@ -104,7 +104,7 @@ class StoredUse(Value, frozen=True, kw_only=True):
     is_reviewed: bool = False
     """True if an administrator has already accepted the team members' changes."""
     services: Mapping[str, ServiceUses] = {}
-    """By full name. Clients up to 1.4 send none."""
+    """By full name."""
 
 
 class ServiceChange(Value, frozen=True, kw_only=True, omit_defaults=False):

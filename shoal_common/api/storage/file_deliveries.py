@@ -26,7 +26,7 @@ class TreeUpdate(Value, frozen=True, kw_only=True):
     upload: Digest = ""
     """The staged upload. Empty if the volume already has the version, and for a rollback."""
     previous: Digest = ""
-    """The version before the upload. It completes a revision that an older release recorded."""
+    """The version before the upload. It completes a revision that a release before 1.2 recorded."""
     is_rollback: bool = False
     services: tuple[str, ...] = ()
     """Names of the deployed services that see a change."""

@@ -31,7 +31,7 @@ OP_STAGE_RESTORE = "stage-restore"
 """Read `backup` completely, without touching the volume, which may be in use. Responds with `BackupProgress`.
 
 The node keeps the files, so that an OP_RESTORE with the same `staged` only has to swap them in. Any other
-backup operation on the volume discards them. Requires feature level 15. Without `staged`, nothing is kept.
+backup operation on the volume discards them. Without `staged`, nothing is kept.
 """
 OP_CLEAR = "empty"
 """Empty the volume by moving its files to a staging directory on the same disk.
@@ -63,7 +63,7 @@ If `name` is empty, reclaim the space of all removed backups instead, which can 
 OP_CHECK_ACCESS = "check-access"
 """Check the repository's address and credentials, without writing to it.
 
-If the repository does not exist, the result is `EMPTY_BACKUP`. Older nodes don't tell.
+If the repository does not exist, the result is `EMPTY_BACKUP`.
 """
 OP_OPEN_REPOSITORY = "open-repository"
 """Wait until the repository is unlocked, creating it if `BackupStore.create` is set."""
@@ -166,7 +166,7 @@ class BackupProgress(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     ended: bool = False
     error: str = ""
     code: str = ""
-    """The error code. Older nodes do not send one."""
+    """The error code."""
     stderr: str = msgspec.field(default="", name="said")
     """Set with `ended`: the stderr output of a command that succeeded, or a warning about a file backup."""
     omitted: str = ""

@@ -241,7 +241,7 @@ def _is_managed_rule(rule: FirewallRule, mark_base: int) -> bool:
     if " -m connmark " not in rule.text:
         return False
     chain = rule.text.split(maxsplit=2)[1]
-    if chain == USER_CHAIN:  # Earlier versions put the accept rule here.
+    if chain == USER_CHAIN:  # Builds before 1.0 put the accept rule here.
         return rule.text == f"-A {chain} {connmark_match(mark_base)} -j ACCEPT"
     # Match any mark, because the cluster's mark base may have changed.
     if chain == "FORWARD":

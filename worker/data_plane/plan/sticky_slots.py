@@ -1,7 +1,7 @@
 """Gives each task of a service a unique number for sticky sessions, which is the same on all nodes. No I/O.
 
-The number is based on the task's slot, or on its node number for a global service. Tasks that were created
-without an affinity index can collide. The last ready one then keeps the number, as on older nodes.
+The number is based on the task's slot, or on its node number for a global service. Tasks from 1.0, which have
+no affinity index, can collide. The last ready one then keeps the number.
 """
 
 from collections.abc import Iterable

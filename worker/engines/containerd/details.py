@@ -142,7 +142,7 @@ class DetailsReader:
             return None
         metadata = decode_metadata(container) or ContainerMetadata(name="")
         image, image_id = metadata.image, metadata.image_id
-        if not image_id:  # not recorded by older versions
+        if not image_id:  # not recorded before 1.0
             image, image_id = familiar_name(container.image), await self._resolve_image_id(container.image)
         return ContainerDetails(
             state=state,

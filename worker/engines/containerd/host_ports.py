@@ -99,7 +99,7 @@ class HostPortAllocator:
         """Release the container's ports. Returns False if it had none."""
         container_ports = [port for port in self.list_all() if port.container_id == container_id]
         for port in container_ports:
-            # Older versions omitted the host IP from the file name.
+            # Builds before 1.0 omitted the host IP from the file name.
             for file in (self._port_file(port), self._directory / f"{port.protocol}-{port.published}"):
                 if _read_port_file(file) == port:
                     file.unlink()

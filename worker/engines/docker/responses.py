@@ -100,7 +100,7 @@ class EngineResponse:
 
     @property
     def code(self) -> str:
-        """The error code, or "" if absent. Docker, Podman and older Shoal nodes do not send one."""
+        """The error code, or "" if absent. Docker and Podman do not send one."""
         try:
             return str(self.json()["code"])
         except (EngineError, KeyError, TypeError):

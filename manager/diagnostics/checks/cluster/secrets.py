@@ -1,6 +1,7 @@
 """Health check for missing or invalid secrets referenced by cluster, service or stack options. No I/O.
 
-Secret updates are validated, so invalid data can only come from an older release or from concurrent changes.
+Secret updates are validated, so invalid data can only come from a build before 1.0 or from concurrent
+changes.
 """
 
 from collections.abc import Iterator

@@ -261,7 +261,6 @@ def _node_usage_to_json(snapshot: Snapshot, node: Node, report: NodeUsageReport 
     if report is not None:
         view["InUse"] = _resources_to_json(report.usage.nano_cpus, report.usage.memory_bytes)
         view["AgeSeconds"] = report.age_ms / 1000
-    # Older nodes don't report disks.
     if report is not None and report.usage.disks:
         view["Disks"] = [
             {"Path": disk.path, "TotalBytes": disk.total, "FreeBytes": disk.free}

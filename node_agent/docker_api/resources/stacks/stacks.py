@@ -1,6 +1,6 @@
 """`/shoal/stacks/NAME/file`: a stack's stored file, and its drift since the last deploy.
 
-The Docker CLI sends objects but no file. For stacks deployed by it or by older Shoal versions, the file is
+The Docker CLI sends objects but no file. For stacks deployed by it or by a build before 1.0, the file is
 generated from the running services.
 """
 

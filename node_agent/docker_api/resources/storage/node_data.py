@@ -20,7 +20,6 @@ def build_node_data_routes(engine: EngineClient) -> Sequence[Route]:
     async def handle_paths(request: ApiRequest) -> ApiResponse:
         try:
             requested = msgspec.json.decode(request.query.get("paths", ""), type=list[str])
-            # Older managers do not request modification times.
             mtime_paths = msgspec.json.decode(request.query.get("dated", "[]"), type=list[str])
             unscanned = msgspec.json.decode(request.query.get("unscanned", "[]"), type=list[str])
         except msgspec.DecodeError as error:

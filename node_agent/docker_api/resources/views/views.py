@@ -110,7 +110,7 @@ def _normalize_container_spec(container: Json) -> None:
     for ulimit in container.get("Ulimits", ()):
         ulimit.setdefault("Soft", 0)
         ulimit.setdefault("Hard", 0)
-    # Older versions accepted any string. Docker CLI 29 and later parse each address, and fail to list
+    # Builds before 1.0 accepted any string. Docker CLI 29 and later parse each address, and fail to list
     # services if one is invalid.
     if nameservers := container.get("DNSConfig", {}).get("Nameservers"):
         container["DNSConfig"]["Nameservers"] = [text for text in nameservers if is_ip_address(text)]
@@ -210,7 +210,7 @@ def service_to_json(
 
 
 def _image_fields(service: Service, snapshot: Snapshot) -> Json:
-    """These are outside `Shoal`, because older Shoal clients treat every field there as an option."""
+    """These are outside `Shoal`, because clients treat every field there as an option."""
     result: Json = {}
     if service.image_updates is not None:
         result["ImageUpdates"] = _image_updates_to_json(service.image_updates)
@@ -262,7 +262,7 @@ def _service_extension_fields(service: Service, snapshot: Snapshot) -> Json:
 def _endpoint_to_json(service: Service, snapshot: Snapshot) -> Json:
     """Return a service's ports, VIPs and per-hostname certificates.
 
-    Certificates are here because older Shoal clients treat every field under `Shoal` as an option.
+    Certificates are here because clients treat every field under `Shoal` as an option.
     """
     # Fall back to the spec until ports and addresses are allocated.
     endpoint = service.endpoint or Endpoint(spec=service.spec.endpoint_spec or EndpointSpec())
