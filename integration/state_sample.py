@@ -216,7 +216,7 @@ def extended(first: Daemon) -> None:
     steps = ("--pre-start", "true", "--post-start", "true", "--pre-stop", "true")
     first.shoal(*create, "--name", "careful", *steps, IMAGE, "sleep", "100000")
     first.shoal(*create, "--name", "vpn", IMAGE, "sleep", "100000")
-    first.shoal(*create, "--name", "fetch", "--companion-of", "vpn", IMAGE, "sleep", "100000")
+    first.shoal(*create, "--name", "fetch", "--sidecar-of", "vpn", IMAGE, "sleep", "100000")
     first.wait_running("careful", 1)
     first.wait_running("fetch", 1)
 

@@ -1,23 +1,8 @@
-"""Aliases for the options and commands of `shoald`."""
-
-from collections.abc import Sequence
-from typing import Any
+"""Shows the aliases of `shoald` commands in their help."""
 
 import click
 
 from node_agent.commands import COMMAND_ALIASES
-
-
-class AliasedOption(click.Option):
-    """An option with other accepted names, which help and completion omit. Takes a single value."""
-
-    def __init__(self, *args: Any, aliases: Sequence[str], **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.aliases = tuple(aliases)
-
-    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
-        super().add_to_parser(parser, ctx)
-        parser.add_option(obj=self, opts=self.aliases, dest=self.name)
 
 
 class AliasedGroup(click.Group):

@@ -170,7 +170,7 @@ class AdoptionLab:
     def _build_adopt_command(self, command: str, *flags: str, node: str) -> tuple[str, ...]:
         engine = self.engines[node]
         source_flags = (
-            ("--from", f"unix://{engine.socket}", "--way", self.remote_shell)
+            ("--from", f"unix://{engine.socket}", "--remote-shell", self.remote_shell)
             if command not in ("undo", "finish")
             else ()
         )

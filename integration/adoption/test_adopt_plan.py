@@ -73,7 +73,15 @@ def daemon(engine: Engine) -> tuple[str, ...]:
 
 def adopt(swarm: DockerSwarm, *arguments: str, way: str) -> subprocess.CompletedProcess[str]:
     (manager,) = swarm.managers
-    command = (*daemon(manager), "adopt", *arguments, "--from", f"unix://{manager.socket}", "--way", way)
+    command = (
+        *daemon(manager),
+        "adopt",
+        *arguments,
+        "--from",
+        f"unix://{manager.socket}",
+        "--remote-shell",
+        way,
+    )
     environment = {**os.environ, "COLUMNS": "100"}
     return subprocess.run(
         command, capture_output=True, text=True, check=False, cwd=REPOSITORY, env=environment

@@ -103,7 +103,7 @@ class Saver:
         flags = (
             "--from",
             f"unix://{manager.socket}",
-            "--way",
+            "--remote-shell",
             str(way),
             "--passphrase-file",
             str(self._passphrase),

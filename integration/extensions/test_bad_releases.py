@@ -293,7 +293,13 @@ def test_tasks_that_wait_for_each_other_converge_with_the_suggested_hostnames(
             "deploy": {**mode, "restart_policy": {"delay": "0s"}},
         }
         (tmp_path / "stack.yml").write_text(yaml.safe_dump({"services": {"es": service | options}}))
-        flags = ("--detach=false", "--resolve-image=never", "--timeout=2m", "-c", str(tmp_path / "stack.yml"))
+        flags = (
+            "--detach=false",
+            "--resolve-image=never",
+            "--wait-timeout=2m",
+            "-c",
+            str(tmp_path / "stack.yml"),
+        )
         return shoal("-H", manager.url, "stack", "deploy", *flags, "peers")
 
     way_out, failed = f'hostname: "es-{{{{.{template}}}}}"', deploy("tasks.es", 1)

@@ -281,7 +281,7 @@ def test_data_that_was_written_on_another_node_is_found_and_chosen(
         shoal("up", "-d")
     assert mentions(refused.value.output, "pshop_data", f"{home} (6B", f"{other} (6B")
 
-    shoal("up", "-d", "--home", other)
+    shoal("up", "-d", "--primary-node", other)
     assert shoal("exec", "web", "cat", "/data/file") == "newer"
 
 

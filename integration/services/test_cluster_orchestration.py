@@ -524,7 +524,7 @@ services:
     wait_until(
         saying(manager, ("no suitable node",), "service", "ps", "--no-trunc", "bad_web"), what="it waits"
     )
-    failed = refused(manager, *deploy, "--detach=false", "--quiet", "--timeout", "1s", "bad")
+    failed = refused(manager, *deploy, "--detach=false", "--quiet", "--wait-timeout", "1s", "bad")
     assert failed.status == 2
     assert "scheduling constraints not satisfied on 3 nodes" in failed.output
     manager.shoal("stack", "rm", "bad")

@@ -100,7 +100,7 @@ def test_a_plain_drain_follows_the_update_order(manager: Daemon) -> None:
     flags = ("--update-order", "start-first", "--constraint", "node.role==worker")
     manager.shoal("node", "update", "--availability", "pause", "w2")
     manager.shoal(*CREATE, "--name", "web", *flags, IMAGE, "sleep", "1d")
-    manager.shoal(*CREATE, "--name", "side", "--companion-of", "web", IMAGE, "sleep", "1d")
+    manager.shoal(*CREATE, "--name", "side", "--sidecar-of", "web", IMAGE, "sleep", "1d")
     manager.shoal(
         *CREATE, "--name", "db", *flags, "--mount", "source=drained,target=/data", IMAGE, "sleep", "1d"
     )

@@ -16,7 +16,7 @@ def network_of(manager: Daemon, service: str) -> str:
 
 
 def test_a_program_stays_behind_its_vpn(manager: Daemon) -> None:
-    manager.shoal("service", "create", "--name", "fetch", "--companion-of", "vpn", *SLEEP)
+    manager.shoal("service", "create", "--name", "fetch", "--sidecar-of", "vpn", *SLEEP)
     assert mentions(manager.shoal("service", "why", "fetch"), "vpn", "does not exist")
     manager.shoal("service", "create", "--name", "vpn", *SLEEP)
     earlier = {task["ID"] for service in ("vpn", "fetch") for task in manager.wait_running(service, 1)}

@@ -253,7 +253,7 @@ def test_the_remedy_for_a_scheduled_job_is_accepted_and_a_sidecar_needs_none(rig
     rig.create(*VOLUME, *STOPS)
     rig.replicate()
     create = ("service", "create", "--detach", "--no-resolve-image", *VOLUME)
-    rig.admin.shoal(*create, "--name", "sidecar", "--companion-of", "db", IMAGE, "sleep", "9999")
+    rig.admin.shoal(*create, "--name", "sidecar", "--sidecar-of", "db", IMAGE, "sleep", "9999")
     rig.admin.wait_running("sidecar", 1)
     job = ("--mode", "replicated-job", "--restart-delay", "1s", "--schedule", "* * * * *")
     rig.admin.shoal(*create, "--name", "vacuum", *job, IMAGE, "true")

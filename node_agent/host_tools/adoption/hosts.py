@@ -126,11 +126,12 @@ def _parse_remote_shell(remote_shell: str) -> Sequence[str]:
         raise InvalidValue(
             f"invalid value {remote_shell!r} for --remote-shell: only the {{name}} and {{address}} "
             "placeholders are supported",
-            "--way",
+            "--remote-shell",
         ) from error
     if not args:  # every host's steps would run locally
         raise MissingField(
-            "--remote-shell cannot be empty: expected a command such as 'ssh root@{address}'", "--way"
+            "--remote-shell cannot be empty: expected a command such as 'ssh root@{address}'",
+            "--remote-shell",
         )
     return args
 

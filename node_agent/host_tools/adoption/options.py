@@ -2,7 +2,6 @@
 
 import click
 
-from node_agent.click_aliases import AliasedOption
 from node_agent.host_tools.adoption.hosts import SSH_COMMAND
 
 FROM_OPTION = click.option(
@@ -15,8 +14,6 @@ FROM_OPTION = click.option(
 )
 REMOTE_SHELL_OPTION = click.option(
     "--remote-shell",
-    cls=AliasedOption,
-    aliases=("--way",),
     metavar="COMMAND",
     default=SSH_COMMAND,
     show_default=True,

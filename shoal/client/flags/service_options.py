@@ -48,7 +48,6 @@ def _build_flags(options: Iterable[Option], group: str = "") -> tuple[Flag, ...]
             default=row.default,
             complete=row.complete,
             group=group,
-            aliases=(row.former_flag,) if row.former_flag else (),
         )
         for name, _, row in iter_option_flags(options)
     )

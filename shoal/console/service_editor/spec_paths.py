@@ -226,11 +226,7 @@ def _iter_extension_options() -> Iterator[tuple[str, tuple[Path, Formatter]]]:
         elif name not in api_fields:
             # All `docker run` options are nested under one field.
             path = ("Shoal", "Run")
-        # Option names are part of the console's API, so they do not follow a renamed flag.
-        yield (
-            row.former_flag or flag,
-            ((*path, row.api_field), _FORMATTERS_BY_SYNTAX.get(row.syntax, _format_generic)),
-        )
+        yield flag, ((*path, row.api_field), _FORMATTERS_BY_SYNTAX.get(row.syntax, _format_generic))
 
 
 def _build_scalar_options() -> dict[str, tuple[Path, Formatter]]:

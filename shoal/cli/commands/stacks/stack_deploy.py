@@ -260,7 +260,7 @@ deploy = Command(
         Flag("quiet", SWITCH, "Suppress progress output", short="q"),
         RESOLVE_IMAGE_FLAG,
         ROLLBACK_FLAG,
-        WAIT_TIMEOUT._replace(help=f"{WAIT_TIMEOUT.help}, with --detach=false", aliases=("timeout",)),
+        WAIT_TIMEOUT._replace(help=f"{WAIT_TIMEOUT.help}, with --detach=false"),
         REGISTRY_AUTH_FLAG,
         YES,
         *GITOPS_FLAGS,

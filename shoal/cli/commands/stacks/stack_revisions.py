@@ -29,9 +29,8 @@ from shoal.cli.services.wrapping import print_wrapped
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, Query
 from shoal.client.errors import ApiError, CliError, ConvergenceError, DaemonUnavailable
-from shoal.client.flags.parser import SWITCH, TIME_LIMIT, UINT, Flag, Flags, ParsedArguments
+from shoal.client.flags.parser import SWITCH, UINT, Flag, Flags, ParsedArguments
 from shoal.client.util import humanize
-from shoal.client.waiting import WaitLimit
 from shoal.deploy.origin import get_local_user
 from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project.changed_keys import IGNORED_LABELS, RERUN_PATH
@@ -45,7 +44,6 @@ from shoal_common.text.humanize import format_count
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.writing.difference import FieldChange
 
-TIMEOUT = Flag("timeout", TIME_LIMIT, "Same as --wait-timeout, except that 0 means no limit", hidden=True)
 _SYMBOLS = {"create": "+", "update": "~", "remove": "-"}
 _MAX_LISTED_SERVICES = 3
 
@@ -58,11 +56,6 @@ def _get_revision_number(flags: Flags, name: str) -> int:
             f'invalid argument "{number}" for --{name}: expected a revision number from the history'
         )
     return number
-
-
-def _apply_timeout(session: Session, flags: Flags) -> None:
-    if seconds := flags.value(TIMEOUT.name):
-        session.wait_limit = WaitLimit(seconds)
 
 
 # -- history -------------------------------------------------------------------------------------------------
@@ -215,9 +208,8 @@ def _print_steps(session: Session, steps: Iterable[Json], *, project: str = "") 
 def _status(session: Session, parsed: ParsedArguments) -> None:
     stack, flags = validate_stack_name(parsed.args[0]), parsed.flags
     is_json, should_wait = is_json_format(flags), flags.is_enabled("wait")
-    if flags.has_any("timeout", "wait-timeout") and not should_wait:
+    if "wait-timeout" in flags and not should_wait:
         raise CliError("--wait-timeout requires --wait")
-    _apply_timeout(session, flags)
     statuses: list[Json] = []
     try:
         if not should_wait:
@@ -283,7 +275,6 @@ def roll_back(session: Session, stack: str, flags: Flags, *, is_project: bool = 
         must_ask = False
         return session.client.post(path, body, guard)
 
-    _apply_timeout(session, flags)
     try:
         response = send_confirmed(session, flags, send)
     except DaemonUnavailable as error:
@@ -343,7 +334,6 @@ ROLLBACK_FLAGS = (
     Flag("detach", SWITCH, "Do not wait for the rollback to finish", short="d"),
     Flag("dry-run", SWITCH, "Preview the changes without applying them"),
     Flag("quiet", SWITCH, "Suppress progress output", short="q"),
-    TIMEOUT,
     YES,
     Flag("to", UINT, "Revision to restore (default: the last successful one before the latest change)"),
 )
@@ -361,7 +351,7 @@ status = Command(
     _status,
     help="Show the progress of a stack's current deployment",
     arguments="STACK",
-    flags=(JSON_FORMAT, TIMEOUT, Flag("wait", SWITCH, "Wait for the deployment to finish", short="w")),
+    flags=(JSON_FORMAT, Flag("wait", SWITCH, "Wait for the deployment to finish", short="w")),
     complete="stack",
     waits=Waits.SERVICES,
     names=Names("stack", "resolve"),

@@ -104,7 +104,6 @@ replicate = Command(
             "failover-after",
             LONG_DURATION,
             "Time the primary node must be down before automatic failover (e.g. 2m, or 0 to disable)",
-            aliases=("take-over",),
         ),
         Flag("rm", SWITCH, "Disable replication and remove the replica"),
         DETACH,

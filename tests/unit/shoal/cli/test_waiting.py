@@ -79,7 +79,7 @@ def test_wait_timeout_ends_the_wait_but_not_the_rollout(shoal, name):
         f"project restart -p {name} --wait-timeout 100ms",
         f"project scale -p {name} --wait-timeout 100ms web=2",
         f"service update --wait-timeout 100ms --force {name}_web",
-        f"stack deploy -c compose.yaml --detach=false --timeout 100ms {name}",
+        f"stack deploy -c compose.yaml --detach=false --wait-timeout 100ms {name}",
         f"stack status --wait --wait-timeout 100ms {name}",
         f"service create --wait-timeout 100ms --name {name} unready",
     ):

@@ -50,9 +50,9 @@ def test_other_refusals_and_endless_ones_are_told(user_kind: str, waited: int) -
 @pytest.mark.parametrize(
     ("line", "warns"),
     [
-        ("--timeout 60s shop", True),
-        ("--timeout 60s -d shop", True),
-        ("--timeout 60s --detach=false shop", False),
+        ("--wait-timeout 60s shop", True),
+        ("--wait-timeout 60s -d shop", True),
+        ("--wait-timeout 60s --detach=false shop", False),
         ("shop", False),
     ],
 )

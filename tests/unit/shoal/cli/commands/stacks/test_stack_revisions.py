@@ -235,7 +235,7 @@ def test_status_exit_code_reports_the_outcome(api, state, code):
 
 def test_status_times_out(api):
     api.deploy(spec("db", "app:2"), state=RUNNING)
-    result = api.shoal("status --wait --timeout 1ms shop")
+    result = api.shoal("status --wait --wait-timeout 1ms shop")
     assert result.code == 2
     assert mentions(result.err, "shop_db")
 
@@ -310,7 +310,7 @@ def test_invalid_requests(api, path, body, status, code):
     assert (response.status, response.body["code"]) == (status, code)
 
 
-@pytest.mark.parametrize("line", ["rollback --to 0 shop", "status --timeout 1s shop"])
+@pytest.mark.parametrize("line", ["rollback --to 0 shop", "status --wait-timeout 1s shop"])
 def test_invalid_flags_change_nothing(api, line):
     assert api.shoal(line).code == 1
     assert len(api.history()) == 2

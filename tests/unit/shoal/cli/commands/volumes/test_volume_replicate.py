@@ -31,7 +31,7 @@ def typed(here: Here, *words: str) -> list[str]:
 
 def test_the_first_copy_is_waited_for() -> None:
     here = Here(BEGUN, COPYING, MADE)
-    GOLDEN.check("volume copy: progress", typed(here, "--every", "5m", "--take-over", "1d", "data"))
+    GOLDEN.check("volume copy: progress", typed(here, "--every", "5m", "--failover-after", "1d", "data"))
     assert here.asked == [(PATH, {"Every": 300 * 10**9, "TakeOver": 86_400 * 10**9})]
     with pytest.raises(CliError, match=r"volume data: node w3: no room"):
         typed(Here({**MADE, "Error": "node w3: no room"}), "data")
