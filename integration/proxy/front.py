@@ -20,6 +20,7 @@ from node_agent.docker_api.resources.events.event_merge import Event
 from node_agent.docker_api.resources.events.events import EventsResource
 from node_agent.listeners.sockets import load_api_tls_context
 from shoal_common.aio.clock import SystemClock
+from shoal_common.version import VERSION
 from testkit.fakes.no_cluster_networks import NoClusterNetworks
 from worker.engines.docker.address import parse_engine_address
 from worker.engines.docker.client import EngineClient
@@ -53,7 +54,7 @@ def front(engine_socket: str, our_socket: str) -> ApiServer:
     link, swarm, product = (
         EngineClient(parse_engine_address(f"unix://{engine_socket}")),
         OutsideASwarm(),
-        ProductInfo(version="0.0.1"),
+        ProductInfo(version=VERSION),
     )
     routes = [
         *SystemHandlers(product, link, swarm).routes(),

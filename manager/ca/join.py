@@ -20,7 +20,7 @@ from shoal_common.api.errors import (
     NodeRemoved,
     Unauthorized,
 )
-from shoal_common.api.features import format_level_mismatch
+from shoal_common.api.features import MIN_FEATURE_LEVEL, format_level_mismatch, format_too_old
 from shoal_common.api.ids import Id, is_id
 from shoal_common.api.network.wireguard import WireGuardPhase, compute_mesh_address
 from shoal_common.api.objects import Cluster, Node, NodeStatus
@@ -73,6 +73,8 @@ def admit_join(snapshot: Snapshot, request: NodeJoinRequest) -> IssuanceDecision
     role = authenticate_join_secret(cluster, request.secret)
     if not is_id(request.node_id):
         raise InvalidValue("invalid node ID: expected 25 characters from 0-9 and a-z", "node_id")
+    if request.feature_level < MIN_FEATURE_LEVEL:
+        raise FailedPrecondition(format_too_old("this node"), code="node_too_old", node=request.node_id)
     if role is Role.MANAGER and request.feature_level < cluster.feature_level:
         raise FailedPrecondition(
             format_level_mismatch("this node", request.feature_level, cluster.feature_level),

@@ -63,7 +63,7 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
         ("node_stopped", "A node's daemon is stopped.", "node-stopped"),
         ("node_never_connected", "A node has joined, but has never connected.", "node-never-connected"),
         ("node_not_reconnected", "The leader is waiting for a node to reconnect.", "node-awaited"),
-        ("node_too_old", "A manager runs an older version than the others.", "node-outdated"),
+        ("node_too_old", "A node runs a version that is too old for the cluster.", "node-outdated"),
         ("installation_broken", "A node's daemon wouldn't be able to start again.", "installation-broken"),
         ("restart_required", "A node's daemon needs a restart.", "restart-required"),
         ("reboot_required", "A host needs a reboot.", "reboot-required"),

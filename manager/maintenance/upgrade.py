@@ -12,6 +12,7 @@ from manager.maintenance import rolling
 from manager.maintenance.rolling import TRANSFERRING_LEADERSHIP, LeaderView, Plan
 from manager.store.snapshot import Snapshot
 from shoal_common.api.assignment import UpgradeOrder
+from shoal_common.api.features import format_too_old
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node
 from shoal_common.api.operations.maintenance import Maintenance, MaintenanceState, Upgrade
@@ -21,6 +22,7 @@ from shoal_common.api.operations.upgrades import (
     Package,
     UpgradeAction,
 )
+from shoal_common.api.states import NODE_TOO_OLD_MESSAGE
 
 MAX_CONCURRENT_PREPARATIONS = 10
 """Limits the load on the managers and on the package index."""
@@ -35,8 +37,8 @@ def is_upgraded(node: Node, package: Package) -> bool:
 def find_upgrade_obstacle(snapshot: Snapshot, node: Node) -> str:
     """Return why the node cannot be upgraded unattended, or an empty string."""
     installation, cluster = node.description.installation, snapshot.cluster
-    if not installation.version:
-        return "its version of Shoal predates this command. Upgrade it manually once"
+    if node.status.message == NODE_TOO_OLD_MESSAGE:
+        return format_too_old("it")
     if installation.unsupported:
         return installation.unsupported
     if installation.is_broken:

@@ -96,6 +96,8 @@ class Kind(enum.StrEnum):
     ENVIRONMENT = "environment"
 
 
+NODE_TOO_OLD_MESSAGE = "refused because its version of Shoal is too old"
+"""Status message of a node whose sessions the leader refuses."""
 NODE_LEFT_MESSAGE = "node left the swarm"
 """Status message of a node that left voluntarily.
 

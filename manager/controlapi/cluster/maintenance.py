@@ -27,11 +27,11 @@ from shoal_common.api.errors import (
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node
 from shoal_common.api.operations.maintenance import Maintenance, MaintenanceState, Reboot, Upgrade
-from shoal_common.api.operations.upgrades import parse_release
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import NodeState
 from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion
+from shoal_common.version import parse_release
 
 
 def reboot_nodes(snapshot: Snapshot, command: RebootNodes) -> Admission:

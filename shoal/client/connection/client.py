@@ -20,6 +20,7 @@ from shoal.client.connection.endpoint import ENABLE_TLS_HINT, Endpoint, TlsConfi
 from shoal.client.connection.http import Connection, HttpError, Response, connect_unix
 from shoal.client.errors import UNSUPPORTED_DAEMON, ApiError, CliError, DaemonUnavailable, SshFailed
 from shoal_common.text.escape import escape_control_chars
+from shoal_common.version import CLUSTER_UPGRADE_HINT, MIN_RELEASE, is_too_old
 
 if TYPE_CHECKING:
     import ssl
@@ -33,6 +34,7 @@ Chunks = Iterator[bytes]
 """A request body of unknown length, such as a tar archive."""
 _GRPC_ERROR_PREFIX = re.compile(r"^rpc error: code = \w+ desc = ")
 """Prefix that Docker clients expect on manager errors. Stripped before display."""
+_SHOAL_SERVER = re.compile(r"Shoal/(\d+\.\d+\.\d+)")
 _SYSTEM_ERROR_STREAM = 3
 """Stream ID of frames that carry a daemon error."""
 _UNRESERVED_CHARS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~"
@@ -222,6 +224,9 @@ class Client:
         except (OSError, HttpError) as error:
             connection.close()
             raise self.connection_error(error) from error
+        # A write has already taken effect, so its result is reported. `shoal version` shows what to upgrade.
+        if method in ("GET", "HEAD") and target != "/version":
+            _refuse_old_daemon(response)
         if response.status >= 400:
             if (method, target) == ("HEAD", "/_ping"):
                 # Only the response to a GET has the daemon's message.
@@ -450,6 +455,17 @@ def _parse_float(text: str) -> float:
     """
     number = float(text)
     return int(number) if number.is_integer() else number
+
+
+def _refuse_old_daemon(response: Response) -> None:
+    """Raise CliError if the response is from a release that this client doesn't work with."""
+    match = _SHOAL_SERVER.match(response.headers.get("server", ""))
+    if match and is_too_old(match[1]):
+        response.close()
+        raise CliError(
+            f"the daemon runs Shoal {match[1]}, but this client needs {MIN_RELEASE} or later. "
+            f"{CLUSTER_UPGRADE_HINT}"
+        )
 
 
 def _raise_api_error(response: Response) -> NoReturn:

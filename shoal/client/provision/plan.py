@@ -22,9 +22,9 @@ from shoal_common.api.network.wireguard import (
     is_public_address,
     parse_endpoint_host,
 )
-from shoal_common.api.operations.upgrades import parse_release
 from shoal_common.text.firewall_advice import format_firewall_commands
 from shoal_common.text.suggestion import Suggestion
+from shoal_common.version import parse_release
 
 JOIN_PORT_OFFSET = 5569
 """A manager serves joins on its listen port plus this offset."""

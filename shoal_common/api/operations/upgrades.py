@@ -4,7 +4,6 @@ Nodes of two versions exchange them in every upgrade, so they can only gain fiel
 """
 
 import enum
-import re
 
 from shoal_common.api.values import Value
 
@@ -63,9 +62,3 @@ class UpgradeAction(enum.StrEnum):
     PREPARE = "prepare"
     SWITCH = "switch"
     CONFIRM = "confirm"
-
-
-def parse_release(version: str) -> tuple[int, ...]:
-    """Return the leading numbers of a version, for comparison. `1.2.0rc1` gives (1, 2, 0)."""
-    match = re.match(r"[0-9]{1,9}(\.[0-9]{1,9})*", version)
-    return () if match is None else tuple(map(int, match[0].split(".")))

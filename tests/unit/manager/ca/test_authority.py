@@ -140,16 +140,23 @@ def test_asking_twice_before_one_was_ever_seen_is_one_node(state: NodeState) -> 
         status=NodeStatus(state=state),
     )
     snapshot = with_node(founded(root()), admitted)
-    assert admit_join(snapshot, NodeJoinRequest(node_id=NEWCOMER, secret="w" * 25, csr="")).changes == ()
+    assert (
+        admit_join(
+            snapshot, NodeJoinRequest(node_id=NEWCOMER, secret="w" * 25, csr="", feature_level=FEATURE_LEVEL)
+        ).changes
+        == ()
+    )
 
 
 def test_a_node_for_which_there_is_no_number_is_refused_with_the_limit() -> None:
     nodes = [Node(id=f"{number:025}", certified_role=Role.WORKER) for number in range(MAX_NODE_NUMBER)]
     snapshot = apply_changes(founded(root()), *(Put(object=node) for node in nodes))
     with raises_code(FailedPrecondition, "limit_exceeded", field="Nodes", limit=4094):
-        admit_join(snapshot, NodeJoinRequest(node_id=NEWCOMER, secret="w" * 25, csr=""))
+        admit_join(
+            snapshot, NodeJoinRequest(node_id=NEWCOMER, secret="w" * 25, csr="", feature_level=FEATURE_LEVEL)
+        )
     # A node that asks again has its place.
-    request = NodeJoinRequest(node_id=f"{1:025}", secret="w" * 25, csr="")
+    request = NodeJoinRequest(node_id=f"{1:025}", secret="w" * 25, csr="", feature_level=FEATURE_LEVEL)
     assert admit_join(snapshot, request).node_id == request.node_id
 
 
@@ -161,7 +168,8 @@ def test_nobody_takes_the_id_of_a_node_that_was_seen(state: NodeState) -> None:
     )
     with raises_code(Conflict, "already_exists", kind="node"):
         admit_join(
-            with_node(founded(root()), seen), NodeJoinRequest(node_id=NEWCOMER, secret="w" * 25, csr="")
+            with_node(founded(root()), seen),
+            NodeJoinRequest(node_id=NEWCOMER, secret="w" * 25, csr="", feature_level=FEATURE_LEVEL),
         )
 
 

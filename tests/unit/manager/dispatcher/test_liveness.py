@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from manager.diagnostics.checks.cluster.nodes import check_nodes
 from manager.dispatcher.liveness import ISOLATION_GRACE, LivenessTracker
 from manager.dispatcher.nodes import MAX_RESTART_GRACE, MIN_RESTART_GRACE, restart_grace_period
 from shoal_common.aio.supervise import background
@@ -18,6 +19,7 @@ from shoal_common.api.assignment import (
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec, DispatcherConfig, EncryptionConfig
 from shoal_common.api.errors import Unavailable
+from shoal_common.api.features import MIN_FEATURE_LEVEL
 from shoal_common.api.node_timeouts import NODE_DOWN_AFTER_LABEL, parse_down_after
 from shoal_common.api.objects import Node, NodeStatus, RaftMember
 from shoal_common.api.operations.maintenance import Maintenance, Upgrade
@@ -36,6 +38,24 @@ async def test_node_is_silent_after_three_missed_heartbeats(swarm: Swarm) -> Non
         assert swarm.node_state("n1") is NodeState.READY
         await swarm.pass_time(1.0, other)
         assert (swarm.node_state("n1"), swarm.node_state("n2")) == (NodeState.DISCONNECTED, NodeState.READY)
+
+
+async def test_node_that_is_too_old_is_refused_and_reported_until_it_is_upgraded(swarm: Swarm) -> None:
+    def list_reported() -> list[tuple[str, ...]]:
+        return [one.ids for one in check_nodes(swarm.store.snapshot) if one.code == "node_too_old"]
+
+    async with swarm.dispatching("n2") as [other]:
+        for level, reported in ((MIN_FEATURE_LEVEL - 1, [("n1",)]), (MIN_FEATURE_LEVEL, [])):
+            line = Line(swarm.dispatcher, "n1")
+            async with background(line.run):
+                line.say(replace(HELLO, description=replace(HELLO.description, feature_level=level)))
+                await swarm.pass_time(1, other)
+                assert list_reported() == reported
+                if reported:
+                    assert (line.error.code, line.heard) == ("node_too_old", [])
+                    await swarm.pass_time(120, other)
+                    assert (swarm.node_state("n1"), list_reported()) == (NodeState.DOWN, reported)
+        assert swarm.node_state("n1") is NodeState.READY
 
 
 async def test_node_on_the_other_side_of_a_split_brain_is_not_marked_down_until_it_ends(swarm: Swarm) -> None:

@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from manager.ca.join import admit_join
 from manager.controlapi.cluster.nodes import update
-from manager.loops.features import DescriptionLookup, GatedProposer, plan_feature_level
+from manager.diagnostics.checks.cluster.nodes import check_nodes
+from manager.loops.features import DescriptionLookup, GatedProposer, check_forwarding, plan_feature_level
 from manager.loops.reconcilers import Reconciler, ReconcilerLoop
 from manager.raft.proposer import StoreMachine, UnsupportedFeatureLevel
 from manager.store.snapshot import Snapshot
@@ -17,6 +18,8 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.access.root_ca import JoinTokens
 from shoal_common.api.changes import ChangeSet, Put, encode_entry
 from shoal_common.api.commands import (
+    CancelUpgrade,
+    RemoveNode,
     UpdateNode,
 )
 from shoal_common.api.contracts import NodeJoinRequest
@@ -130,6 +133,27 @@ def test_an_older_version_cannot_join_as_a_manager_but_as_a_worker(secret: str) 
         return
     with raises_code(FailedPrecondition, "node_too_old", level=OLD, required_level=NEW):
         admit_join(snapshot, request)
+
+
+@pytest.mark.parametrize("secret", ["m", "w"])
+def test_a_version_before_the_previous_release_cannot_join(secret: str) -> None:
+    request = NodeJoinRequest(node_id="n" * 25, secret=secret, csr="", feature_level=OLD - 1)
+    with raises_code(FailedPrecondition, "node_too_old"):
+        admit_join(swarm(OLD, node("m1", NEW)), request)
+
+
+def test_only_demotion_and_removal_are_forwarded_to_a_leader_that_may_be_too_old() -> None:
+    snapshot = swarm(OLD - 1, node("m1", NEW), node("m2", OLD - 1))
+    check_forwarding(snapshot, UpdateNode(request_id="r", id="m2", version=1, spec=NodeSpec()))
+    check_forwarding(snapshot, RemoveNode(id="m2"))
+    with raises_code(FeatureLevelTooLow, "feature_level_too_low", nodes=["m2"]):
+        check_forwarding(snapshot, CancelUpgrade(request_id="r"))
+    check_forwarding(swarm(OLD, node("m1", NEW), node("m2", OLD)), CancelUpgrade(request_id="r"))
+
+
+def test_status_names_the_manager_that_holds_an_old_level() -> None:
+    (problem,) = check_nodes(swarm(OLD - 1, node("m1", NEW), node("m2", OLD - 1)))
+    assert (problem.code, problem.details["nodes"]) == ("node_too_old", ["m2"])
 
 
 def test_a_worker_of_an_older_version_is_not_promoted() -> None:

@@ -21,6 +21,7 @@ from shoal_common.api.operations.upgrades import (
     Package,
     UpgradeAction,
 )
+from shoal_common.api.states import NODE_TOO_OLD_MESSAGE
 from testkit.assertions import mentions, raises_code
 from tests.unit.manager.maintenance.test_reboot import RebootWorld
 
@@ -228,7 +229,9 @@ def test_repeating_the_request_changes_nothing_and_other_operations_are_rejected
 
 def test_the_preflight_names_every_node_that_cannot_be_upgraded():
     world = UpgradeWorld(nodes=5)
-    world.describe("n4", installation=Installation())
+    refused = world.now.nodes["n4"]
+    status = replace(refused.status, message=NODE_TOO_OLD_MESSAGE)
+    world.do(Put(object=replace(refused, status=status), base=refused.version))
     world.describe("n5", installation=replace(OLD, unsupported="use apt"))
     cluster = world.now.cluster
     locked = replace(cluster.spec.encryption_config, auto_lock_managers=True)

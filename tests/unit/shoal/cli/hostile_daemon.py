@@ -73,7 +73,7 @@ REBOOTED = {"ID": "id1", "Name": EVIL, "Availability": EVIL, "InterruptsControlP
 REBOOTED |= {"PinnedTasks": [MOVE], "ExceededBudgets": [EVIL]}
 REBOOT = {"ID": "id1", "Nodes": [REBOOTED], "State": "completed", "Done": [EVIL], "Timeout": 1}
 UPGRADE = {**REBOOT, "InProgress": False, "Snapshot": EVIL, "Warnings": [EVIL]}
-UPGRADE["Nodes"] = [{**REBOOTED, "Role": EVIL, "Version": EVIL, "BuildID": EVIL}]
+UPGRADE["Nodes"] = [{**REBOOTED, "Role": EVIL, "Version": f"99 {EVIL}", "BuildID": EVIL}]
 AMOUNT = {"NanoCPUs": 1, "MemoryBytes": 1}
 USED = {"ID": "id1", "NodeID": "id1", "InUse": AMOUNT, "Problem": EVIL}
 USAGE = {"Nodes": [{"ID": "id1", "Node": EVIL, "Total": AMOUNT, "Reserved": AMOUNT}], "Tasks": [USED]}
@@ -364,6 +364,7 @@ def answer(method: str, path: str) -> Any:
         "version": made("ServerVersion"),
         "events": made("Event"),
         "system": usage,
+        "metrics": b"shoal_feature_level 99\n",
     }.get(parts[0], {})
 
 
