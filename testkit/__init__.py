@@ -27,6 +27,7 @@ The modules in this directory are for tests on real hosts and clusters, or for a
     programs     commands, api_client, forked_cli, forked_daemon, profiled_daemon, pseudo_terminal
     checks       assertions, waits, host_state, invariants, doctor, stack_objects
     the manual   guides, transcripts
+    upgrades     releases
     store state  snapshots, virtual_nodes
     test runs    leftovers, privileges, host_settings, ports, sampling
 

@@ -1,7 +1,6 @@
 """Checkouts of a Compose project on a client that shares no files with two nodes."""
 
 import json
-import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -15,6 +14,7 @@ from testkit.commands import run
 from testkit.engine_choice import is_containerd
 from testkit.netlab import Host
 from testkit.podman import Podman
+from testkit.releases import client_command
 
 SERVICE = {"image": "shoal-lab", "command": "sleep 10000", "stop_grace_period": "0s", "network_mode": "none"}
 _NETWORK, _PORT = "10.76.1", 2376
@@ -62,16 +62,8 @@ class RemoteCluster:
 
     def checkout(self, path: str, source: Path = REPOSITORY, connection: Sequence[str] = ()) -> Checkout:
         """`path` starts with the user's name. `source` is the client's source tree."""
-        variables = (f"HOME={self.home / Path(path).parts[0]}", f"PYTHONPATH={source}")
-        shoal = (
-            "env",
-            *variables,
-            sys.executable,
-            "-P",
-            "-m",
-            "shoal.cli.main",
-            *(connection or self.connection),
-        )
+        home = f"HOME={self.home / Path(path).parts[0]}"
+        shoal = ("env", home, *client_command(source), *(connection or self.connection))
         return Checkout(self.home / path, self.client.command(*shoal, "project"))
 
 

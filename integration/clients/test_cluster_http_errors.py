@@ -4,7 +4,6 @@ line, the daemon alive.
 
 from collections.abc import Iterator, Mapping
 from itertools import islice
-from pathlib import Path
 from string import Template
 from typing import Any
 
@@ -32,8 +31,8 @@ from integration.clients.bad_requests import (
 from testkit.api_client import VERSION, ClientResponse, send_request
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.samples import mutations
+from tests.formats.recorded import RECORDED, REMOVED
 
-ROOT = Path(__file__).parents[2]
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 CONSOLE_PATHS = {"/shoal/account/passkeys", "/shoal/invitations/{id}", "/shoal/sessions", "/shoal/sign-in"}
 """GET routes that are served only on the console server's socket."""
@@ -153,15 +152,12 @@ def test_a_node_outside_a_swarm_says_how_to_come_into_one(outsider: Daemon, know
     refused(outsider, row if row.words else row._replace(words=NOT_IN_SWARM), known)
 
 
-@pytest.mark.parametrize(
-    "written", sorted((ROOT / "tests" / "formats").glob("*/offered.txt")), ids=lambda path: path.parent.name
-)
-def test_recorded_get_routes_are_served(manager: Daemon, written: Path) -> None:
+def test_recorded_get_routes_are_served(manager: Daemon) -> None:
     """A missing route would be proxied to the engine, which knows neither the path nor the swarm.
 
     Other methods can prune, upgrade or reboot, so only tests/formats/test_offer.py checks those.
     """
-    paths = [line.split()[2] for line in written.read_text().splitlines() if line.startswith("route GET ")]
+    paths = [line.split()[2] for line in RECORDED - REMOVED if line.startswith("route GET ")]
     assert len(paths) > 20
     for path in sorted(set(paths) - CONSOLE_PATHS):
         target = path.replace("{id}", "nothing") + ("?until=1" if path == "/events" else "")

@@ -12,15 +12,15 @@ import shutil
 import pytest
 import yaml
 
-from integration.upgrades.test_cluster_upgrade import level
-from integration.upgrades.test_cluster_upgrade_from import extract_commit
-from shoal_common.api.features import FEATURE_LEVEL
 from testkit import commands, forked_cli, node_disk
 from testkit.assertions import fails_with
 from testkit.cluster_rig import REPOSITORY
 from testkit.git_server import Repository, serve_repository
+from testkit.releases import (
+    extract_release,
+    upgrade_stopped,
+)
 from testkit.remote_checkout import SERVICE, start_remote_cluster
-from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak, pytest.mark.timeout(900)]
 PROJECTS = sorted(
@@ -32,7 +32,6 @@ REPORT = (
     "-o -path /etc -prune -o -name .git -prune -o -print | sort); do "
     "stat -c '%N %a %u' $path; [ ! -f $path ] || md5sum $path; done"
 )
-VERSION_1_2 = "a1fab2bb3"
 
 
 def make_idle(tree, source):
@@ -172,7 +171,7 @@ def test_sync_deploys_stored_variables(remote, tmp_path, is_imported):
 
 
 def test_sync_of_version_1_2_restarts_nothing(archive, tmp_path):
-    repository, old = Repository(tmp_path), extract_commit(VERSION_1_2, tmp_path / "old")
+    repository, old = Repository(tmp_path), extract_release("1.2.0", tmp_path / "old")
     for name in ("www", "data"):
         (repository.tree / name).mkdir()
         (repository.tree / name / "page").write_text("one")
@@ -200,17 +199,13 @@ def test_sync_of_version_1_2_restarts_nothing(archive, tmp_path):
         up = ("up", "--git", f"{repository.url}#main:compose.yaml", "--every", "0s", "--env", "PW=swordfish")
         commands.run((*remote.checkout("ann/ops", old).program, *up))
         (task,) = remote.manager.tasks("ops_web")
-        run(remote, repository, *up)
         for daemon in remote.cluster.daemons.values():
             node_disk.keep_namespace(remote.cluster.folder / "disks", daemon.name, daemon.engine_pid)
-            daemon.stop()
-            daemon.source = REPOSITORY
-            daemon.start()
-        wait_until(lambda: level(remote.manager) == FEATURE_LEVEL, what="the upgrade ends")
+        upgrade_stopped(*remote.cluster.daemons.values())
         commit = repository.push("Document", README="text")
         assert commit[:7] in run(remote, repository, "stack", "sync", "ops")
         run(remote, repository, "up", "--git", repository.url, "--every", "5m")
-        commands.run((*remote.checkout("ann/ops", old).program, *up))
+        run(remote, repository, *up)
         assert [item["ID"] for item in remote.manager.tasks("ops_web")] == [task["ID"]]
         assert (
             run(remote, repository, "project", "-p", "ops", "exec", "-T", "web", "sh", "-c", "echo $PW$MODE")

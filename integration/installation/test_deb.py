@@ -13,13 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from integration.upgrades.test_cluster_upgrade_from import RELEASES
 from shoal_common.version import VERSION
 from testkit.assertions import assert_lines
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import CommandFailed, run
 from testkit.images import busybox_archive
 from testkit.netlab import Lab, lab_skip_reason
+from testkit.releases import (
+    PREVIOUS_RELEASE,
+    RELEASES,
+)
 from testkit.ssh_host import SshHost
 from testkit.waits import wait_until
 
@@ -138,9 +141,9 @@ def build_previous_package(directory: Path) -> Path:
     source = directory / "source"
     try:
         run(("git", "clone", "--shared", "--no-checkout", str(REPOSITORY), str(source)))
-        run(("git", "-C", str(source), "checkout", RELEASES["1.1.0"]))
+        run(("git", "-C", str(source), "checkout", RELEASES[PREVIOUS_RELEASE]))
     except CommandFailed:
-        pytest.skip("the git history does not include release 1.1.0")
+        pytest.skip(f"the git history does not include release {PREVIOUS_RELEASE}")
     build = (sys.executable, str(source / "packaging/deb/build.py"), "--compression", "none", _release())
     run(build, timeout=900, env={**os.environ, "PYTHONPATH": str(source)})
     return next(source.glob("dist/*.deb"))

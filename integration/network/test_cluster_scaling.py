@@ -1,6 +1,6 @@
 """While a service scales from 1 to 70 replicas and back, requests are spread evenly, and none reaches a stopped task.
 
-Along the way, an upgrade from release 1.1.0 fails and is undone, the upgrade succeeds, and the daemons restart.
+Along the way, an upgrade from the previous release fails and is undone, the upgrade succeeds, and the daemons restart.
 Each task responds with its name. After its stop signal, it responds with "stopped" for two more seconds.
 """
 
@@ -16,19 +16,21 @@ from pathlib import Path
 import pytest
 
 from integration.faults.rig import IMAGE, create, running
-from integration.upgrades.test_cluster_upgrade_from import extract_commit
 from integration.upgrades.test_cluster_upgrade_traffic import pytestmark
 from testkit.api_client import get
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.invariants import read_tracebacks
 from testkit.netlab import Host
+from testkit.releases import (
+    PREVIOUS_RELEASE,
+    extract_release,
+)
 from testkit.sampling import nightly_except
 from testkit.spread import assert_even_spread
 from testkit.traffic import Traffic
 from testkit.waits import WAIT_TIMEOUT, wait_until
 
 __all__ = ["pytestmark"]
-RELEASE_1_1_0 = "639618d"
 PORT = 8000
 SERVER = f"""
     echo $TASK >/name
@@ -42,7 +44,7 @@ SERVER = f"""
 def nftables(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     """Make the daemons run another version's `nft` command, by hiding the installed library from them.
 
-    The newest library needs a newer C library, and the oldest one makes release 1.1.0 crash.
+    The newest library needs a newer C library.
     """
     if request.param != "installed":
         directory = REPOSITORY / ".engines" / request.param / "bin"
@@ -57,9 +59,9 @@ def nftables(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest
 
 @pytest.fixture
 def cluster(nftables: str, archive: Path) -> Iterator[Cluster]:
-    """A manager and a worker that run release 1.1.0."""
+    """A manager and a worker that run the previous release."""
     directory = Path(tempfile.mkdtemp(prefix="shoal-scaling-"))
-    source = extract_commit(RELEASE_1_1_0, directory / "release")
+    source = extract_release(PREVIOUS_RELEASE, directory / "release")
     with Cluster("scaling", directory, network="10.91.2", source=source) as made:
         made.bring_up(managers=1, workers=1, archive=archive, image=IMAGE)
         yield made

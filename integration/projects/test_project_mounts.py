@@ -9,15 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from integration.upgrades.test_cluster_upgrade_from import extract_commit
 from testkit import commands, forked_cli, node_disk
 from testkit.api_client import send_request
 from testkit.assertions import fails_with, mentions
-from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.exfat import mount_exfat
 from testkit.netlab import run_parallel
 from testkit.podman import podman_skip_reason
+from testkit.releases import (
+    extract_release,
+    upgrade_stopped,
+)
 from testkit.remote_checkout import SERVICE, Checkout, RemoteCluster, start_remote_cluster
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
@@ -62,10 +64,7 @@ def clone(remote, checkout, user):
 def upgrade(remote):
     for daemon in remote.cluster.daemons.values():
         node_disk.keep_namespace(remote.cluster.folder / "disks", daemon.name, daemon.engine_pid)
-        daemon.stop()
-        daemon.source = REPOSITORY
-        daemon.start()
-    wait_until(lambda: remote.manager.get("/shoal/stacks/any/files")["CanStage"], what="the upgrade ends")
+    upgrade_stopped(*remote.cluster.daemons.values())
 
 
 def test_files_are_shared_and_updated_from_two_checkouts(remote):
@@ -367,7 +366,7 @@ def test_up_warns_if_the_user_of_an_image_on_another_node_cannot_write(remote, a
 
 @pytest.mark.soak
 def test_project_of_the_first_release_keeps_its_data_and_containers(archive, tmp_path):
-    source = extract_commit("caf11fb", tmp_path / "old")
+    source = extract_release("1.0.0", tmp_path / "old")
     with start_remote_cluster("pmold", archive, source) as remote:
         old, new = remote.checkout("ann/blog", source), remote.checkout("ann/blog")
         old.write({"data/conf": "c1", "data/install": "i", "data/cert": "p1", "site/a": "s1", "app.ini": "a"})
@@ -379,11 +378,10 @@ def test_project_of_the_first_release_keeps_its_data_and_containers(archive, tmp
         files = old.shell("app", "rm /m/2/install; for n in 1 2 3 4 5; do touch /m/$n/$n; done; ls -R /m")
         old.shell("app", "printf t2 >/x/theirs")
         containers = old("ps", "-q")
-        assert "until all nodes are upgraded" in new("up", "-d")
 
         upgrade(remote)
         colleague = clone(remote, new, "bob")
-        for client in (new, old, colleague):
+        for client in (new, colleague):
             output = client("up", "-d")
             assert client("ps", "-q") == containers, output
         assert all(
@@ -411,8 +409,8 @@ def test_project_of_the_first_release_keeps_its_data_and_containers(archive, tmp
 
 
 @pytest.mark.soak
-def test_project_of_the_previous_release_keeps_its_containers_and_rolls_back(archive, tmp_path):
-    source = extract_commit("639618d", tmp_path / "old")
+def test_project_of_release_1_1_keeps_its_containers_and_rolls_back(archive, tmp_path):
+    source = extract_release("1.1.0", tmp_path / "old")
     with start_remote_cluster("pmprev", archive, source) as remote:
         old, new = remote.checkout("ann/blog", source), remote.checkout("ann/blog")
         old.write(
@@ -429,9 +427,8 @@ def test_project_of_the_previous_release_keeps_its_containers_and_rolls_back(arc
         containers = old("ps", "-q")
 
         upgrade(remote)
-        for client in (new, old, new):
-            output = client("up", "-d")
-            assert client("ps", "-q") == containers, output
+        output = new("up", "-d")
+        assert new("ps", "-q") == containers, output
         new.write({"app/main": "2", "app/.env": "e2"})
         (new.directory / "app/old").unlink()
         new("up", "-d")

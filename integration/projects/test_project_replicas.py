@@ -1,23 +1,24 @@
 """Replicas of a project keep their data and names on real engines, also across an upgrade."""
 
 import shutil
-import subprocess
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from integration.upgrades.test_cluster_upgrade import level
-from shoal_common.api.features import FEATURE_LEVEL
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import CommandFailed
 from testkit.git_server import Repository, serve_repository
+from testkit.releases import (
+    PREVIOUS_RELEASE,
+    extract_release,
+    upgrade_stopped,
+)
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
-PREVIOUS_RELEASE = "8244fef"
 SHOP = """
 name: shop
 x-quick: &quick {image: localhost/store, init: true, stop_grace_period: 0s, command: sleep 10000}
@@ -39,14 +40,7 @@ def cluster(archive):
 @pytest.fixture
 def old_cluster(archive, tmp_path):
     """A manager and a worker that run the previous release."""
-    tar = subprocess.run(
-        ("git", "archive", PREVIOUS_RELEASE), cwd=REPOSITORY, capture_output=True, check=False
-    )
-    if tar.returncode:
-        pytest.skip(f"the history does not reach back to {PREVIOUS_RELEASE}")
-    source = tmp_path / "previous"
-    source.mkdir()
-    subprocess.run(("tar", "x", "-C", source), input=tar.stdout, check=True)
+    source = extract_release(PREVIOUS_RELEASE, tmp_path / "previous")
     with start_cluster(archive, source) as running:
         yield running
 
@@ -70,14 +64,6 @@ def start_cluster(archive, source):
 @pytest.fixture
 def nodes(cluster):
     return cluster.daemons["m1"], cluster.daemons["w1"]
-
-
-def upgrade_daemons(nodes):
-    for daemon in reversed(nodes):
-        daemon.stop()
-        daemon.source = REPOSITORY
-        daemon.start()
-    wait_until(lambda: level(nodes[0]) == FEATURE_LEVEL, what="the feature level has risen")
 
 
 class Project:
@@ -141,13 +127,13 @@ def check_survival(project, expected):
 
 
 @pytest.mark.soak
-def test_an_upgrade_adopts_the_data_and_hostnames_of_running_containers(old_cluster, tmp_path):
+def test_an_upgrade_keeps_the_data_and_hostnames_of_running_containers(old_cluster, tmp_path):
     nodes = tuple(old_cluster.daemons.values())
     project = Project(nodes[0], tmp_path / "compose.yaml")
     project.up(SHOP)
     project.write_markers()
     expected, containers = project.state(), project.containers()
-    upgrade_daemons(nodes)
+    upgrade_stopped(*nodes)
     wait_until(
         lambda: sum("Owner" in volume for volume in nodes[0].get("/shoal/volumes")) == len(REPLICAS),
         what="all volumes are adopted",

@@ -16,18 +16,21 @@ import pytest
 
 from integration.recovery.test_cluster_backups import attempt
 from integration.storage.test_volume_full_disk import disk_of
-from integration.upgrades.test_cluster_upgrade_from import extract_commit
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.engine_choice import skip_without_dockerd
 from testkit.git_server import Repository, serve_repository
 from testkit.images import busybox_archive
 from testkit.notification_sink import HTTP_PORT
+from testkit.releases import (
+    extract_release,
+    run_own_client,
+    upgrade_stopped,
+)
 from testkit.restic_repository import make_repository
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
-RELEASE_1_0_0 = "caf11fb"
 IMAGE = "localhost/lab"
 NEW_ENGINE = REPOSITORY / ".engines" / "28-containerd" / "bin"
 
@@ -35,12 +38,12 @@ NEW_ENGINE = REPOSITORY / ".engines" / "28-containerd" / "bin"
 def create_service(daemon, name, mount_options=""):
     mount = f"type=volume,source={name},target=/data{mount_options}"
     flags = ("-d", "--name", name, "--image-from", "nodes", "--stop-grace-period", "0s", "--mount", mount)
-    daemon.shoal("service", "create", *flags, IMAGE, "sleep", "inf")
+    run_own_client(daemon, "service", "create", *flags, IMAGE, "sleep", "inf")
 
 
 def execute(daemon, service, script):
     daemon.wait_running(service, 1)
-    return daemon.shoal("exec", f"{service}.1", "sh", "-c", script)
+    return run_own_client(daemon, "exec", f"{service}.1", "sh", "-c", script)
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +51,7 @@ def site(tmp_path_factory):
     skip_without_dockerd()
     if not NEW_ENGINE.exists():
         pytest.skip("needs packaging/engines.sh 28-containerd")
-    source = extract_commit(RELEASE_1_0_0, tmp_path_factory.mktemp("old"))
+    source = extract_release("1.0.0", tmp_path_factory.mktemp("old"))
     with (
         tempfile.TemporaryDirectory(prefix="cr-") as name,
         Cluster("crest", Path(name), source=source) as cluster,
@@ -81,19 +84,17 @@ def site(tmp_path_factory):
 
 def test_volume_backup_of_the_first_release_is_restored_after_the_upgrade(site):
     old = site.old
-    old.shoal("secret", "create", "backup-keys", str(site.directory / "keys"))
-    old.shoal("swarm", "update", "--backup-repository", str(site.repository), "--backup-keys", "backup-keys")
+    run_own_client(old, "secret", "create", "backup-keys", str(site.directory / "keys"))
+    run_own_client(
+        old, "swarm", "update", "--backup-repository", str(site.repository), "--backup-keys", "backup-keys"
+    )
     create_service(old, "ledger", ",volume-label=io.shoal.sticky=true")
     execute(old, "ledger", "echo monday >/data/book; head -c 3m /dev/urandom >/data/bulk")
-    old.shoal("volume", "backup", "ledger")
+    run_own_client(old, "volume", "backup", "ledger")
     execute(old, "ledger", "echo tuesday >/data/book")
-    old.stop()
-    old.source = REPOSITORY
-    old.start()
+    upgrade_stopped(old)
     # Without later backups, the cluster restore also has to use this one.
-    wait_until(
-        lambda: old.shoal("volume", "backup", "--schedule", "off", "ledger"), what="the cluster is upgraded"
-    )
+    old.shoal("volume", "backup", "--schedule", "off", "ledger")
     old.shoal("volume", "restore", "--force", "ledger")
     assert execute(old, "ledger", "cat /data/book") == "monday"
     execute(old, "ledger", "echo wednesday >/data/book")

@@ -17,13 +17,16 @@ import pytest
 from integration.recovery.test_cluster_backups import attempt
 from integration.recovery.test_cluster_restore_obstacles import create_service, execute
 from integration.storage.test_volume_full_disk import disk_of
-from integration.upgrades.test_cluster_upgrade_from import extract_commit
 from testkit import node_disk
 from testkit.assertions import mentions
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import run
 from testkit.engine_choice import skip_without_dockerd
 from testkit.images import busybox_archive
+from testkit.releases import (
+    extract_release,
+    run_own_client,
+)
 from testkit.restic_repository import make_repository
 from testkit.waits import engine_start_lock, wait_until
 
@@ -33,7 +36,6 @@ pytestmark = [
     pytest.mark.soak,
     pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic (apt-get install restic)"),
 ]
-RELEASE_1_1_0 = "639618d"
 IMAGE, IMAGE_WITH_VOLUME = "localhost/lab", "localhost/lab-with-volume"
 BASE = {"image": IMAGE, "command": ["sleep", "inf"], "stop_grace_period": "0s"}
 COLUMNS = ("--format", "{{.ID}} {{.CreatedAt}} {{.ClusterID}}")
@@ -253,8 +255,8 @@ def test_retention_takes_over_the_old_backups_after_the_activation(site):
     attempt(new, "cluster", "backup", "verify", "--all", status=0)
 
 
-def test_cluster_of_the_previous_release_is_restored_and_opts_in_after_its_upgrade(tmp_path):
-    source = extract_commit(RELEASE_1_1_0, tmp_path)
+def test_cluster_of_release_1_1_is_restored_and_opts_in_after_its_upgrade(tmp_path):
+    source = extract_release("1.1.0", tmp_path)
     with (
         tempfile.TemporaryDirectory(prefix="cu-") as name,
         Cluster("cupg", Path(name), source=source) as cluster,
@@ -268,7 +270,7 @@ def test_cluster_of_the_previous_release_is_restored_and_opts_in_after_its_upgra
         make_repository(directory / "repository", "night")
         (directory / "keys").write_text("RESTIC_PASSWORD=night\n")
         files = ("--credentials", directory / "keys", "--recovery-file", directory / "recovery")
-        attempt(old, "cluster", "backup", "enable", directory / "repository", *files, status=0)
+        run_own_client(old, "cluster", "backup", "enable", directory / "repository", *files)
 
         new = cluster.add("new")
         new.source = REPOSITORY

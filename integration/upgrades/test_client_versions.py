@@ -1,4 +1,4 @@
-"""An earlier release's client works with this daemon, and this client with that release's daemon.
+"""The previous release's client works with this daemon, and this client with that release's daemon.
 
 The tests run in order on one node, which is upgraded between them. They judge by the application's responses.
 """
@@ -12,14 +12,16 @@ from pathlib import Path
 
 import pytest
 
-from integration.upgrades.test_cluster_upgrade import level
-from integration.upgrades.test_cluster_upgrade_from import PREVIOUS_RELEASE, RELEASES, extract_commit
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import run
 from testkit.inventory.command_tree import iter_commands
+from testkit.releases import (
+    PREVIOUS_RELEASE,
+    extract_release,
+    level,
+)
 from testkit.restic_repository import make_repository
-from testkit.sampling import nightly_except
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
@@ -84,21 +86,21 @@ class Site:
         self.expect("data/book", text)
 
 
-@pytest.fixture(scope="module", params=nightly_except(RELEASES, [PREVIOUS_RELEASE]))
-def site(request, archive):
+@pytest.fixture(scope="module")
+def site(archive):
     with tempfile.TemporaryDirectory(prefix="cv-") as name:
         root = Path(name)
-        source = extract_commit(RELEASES[request.param], root / "old")
+        source = extract_release(PREVIOUS_RELEASE, root / "old")
         (root / "shop/site").mkdir(parents=True)
         (root / "shop/compose.yaml").write_text(COMPOSE_FILE)
         (root / "shop/stack.yml").write_text(STACK_FILE)
         (root / "keys").write_text("RESTIC_PASSWORD=night\n")
         make_repository(root / "backups", "night")
         with Cluster("clients", root, source=source) as cluster:
-            cluster.bring_up(managers=1, workers=0, archive=archive).set_heartbeat("20s")
+            cluster.bring_up(managers=1, workers=0, archive=archive)
             site = Site(cluster, root / "shop", source)
             assert level(site.node) < FEATURE_LEVEL
-            assert request.param in site.run("old", "--version")
+            assert PREVIOUS_RELEASE in site.run("old", "--version")
             site.run("old", f"secret create keys {root / 'keys'}")
             site.run("old", f"swarm update --backup-repository {root / 'backups'} --backup-keys keys")
             site.release("old", "first")

@@ -1,7 +1,6 @@
-"""A rolling upgrade, manager by manager, of a cluster that is in use: the old commands work throughout, the
-new one when all can do it.
+"""A rolling upgrade of managers that are in use loses no write, and an older node cannot be a manager afterwards.
 
-The older version is this one, told to keep to an earlier level (`shoald --feature-level`).
+The older version is this one, told to keep to the previous level (`shoald --feature-level`).
 """
 
 import shutil
@@ -12,19 +11,18 @@ from pathlib import Path
 import pytest
 
 from integration.faults.rig import IMAGE, MANAGERS, create, nodes, reachable, running, state_of, states
-from shoal_common.api.features import ATTACHMENTS, FEATURE_LEVEL
-from testkit.api_client import RequestFailed, send_request
+from shoal_common.api.features import FEATURE_LEVEL, MIN_FEATURE_LEVEL
+from testkit.api_client import RequestFailed
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.invariants import assert_cluster_invariants
 from testkit.recording_clients import Clients
+from testkit.releases import level
 from testkit.waits import scale_for_load, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
-BEFORE = ATTACHMENTS.level - 1
+BEFORE = MIN_FEATURE_LEVEL
 OLD = ("--feature-level", str(BEFORE))
-REFUSAL = (f"feature level {ATTACHMENTS.level}", BEFORE)
-NEW_COMMAND = ("run", "--rm", "--network", "attach", IMAGE, "true")
 
 
 @pytest.fixture
@@ -39,11 +37,6 @@ def cluster(archive: Path) -> Iterator[Cluster]:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-def level(daemon: Daemon) -> float:
-    rows: list[str] = send_request(daemon, "GET", "/metrics").body.splitlines()
-    return next(float(row.split()[1]) for row in rows if row.startswith("shoal_feature_level "))
-
-
 @pytest.mark.soak
 def test_managers_are_upgraded_one_by_one_under_load(cluster: Cluster, archive: Path) -> None:
     """No write is lost, no container ended, no client kept waiting: true of every restart of managers, one
@@ -53,16 +46,11 @@ def test_managers_are_upgraded_one_by_one_under_load(cluster: Cluster, archive: 
     first = managers[0]
     create(first, "web", "--replicas", "3")
     first.wait_running("web", 3)
-    first.docker("network", "create", "-d", "overlay", "--attachable", "attach")
     before = running(cluster)
     assert level(first) == BEFORE
-    with fails_with(*REFUSAL):
-        first.docker("exec", _container(first, elsewhere="m1"), "true")
     leader = cluster.leader()
     with Clients(managers, seed=2, count=3) as clients:
         for place, daemon in enumerate((*(one for one in managers if one is not leader), leader)):
-            with fails_with(*REFUSAL):
-                managers[place].docker(*NEW_COMMAND)
             daemon.stop()
             daemon.start()
             wait_until(
@@ -79,7 +67,6 @@ def test_managers_are_upgraded_one_by_one_under_load(cluster: Cluster, archive: 
         "all stopped in time"
     )
     assert clients.slowest <= scale_for_load(10)
-    managers[0].docker(*NEW_COMMAND)
     assert_cluster_invariants(managers, clients)
     assert before <= running(cluster)
     wait_until(lambda: set(states(first).values()) == {"ready"}, what="all nodes are ready")
@@ -102,8 +89,6 @@ def _no_way_back(cluster: Cluster, manager: Daemon, late: Daemon) -> None:
         first.docker("node", "promote", "late")
     create(first, "old", "--constraint", "node.hostname==late")
     first.wait_running("old", 1)
-    with fails_with("late", f"at level {BEFORE}", "feature level 2"):
-        first.docker("exec", _container(first, service="old"), "true")
     manager.stop()
     manager.start(*OLD)
     wait_until(
@@ -128,13 +113,6 @@ def _no_way_back(cluster: Cluster, manager: Daemon, late: Daemon) -> None:
         what="the worker was upgraded and can be promoted",
     )
     wait_until(lambda: len(reachable(first)) == 4, what="it is a manager")
-
-
-def _container(manager: Daemon, *, service: str = "web", elsewhere: str = "") -> str:
-    """Of one of a service's tasks, on another node than that."""
-    names = {node["ID"]: node["Description"]["Hostname"] for node in manager.get("/nodes")}
-    found = (task for task in manager.tasks(service) if names[task["NodeID"]] != elsewhere)
-    return str(next(found)["Status"]["ContainerStatus"]["ContainerID"])
 
 
 def _trouble(daemon: Daemon) -> str:

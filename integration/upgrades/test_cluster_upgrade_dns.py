@@ -13,13 +13,15 @@ import dns.message
 import pytest
 
 from integration.faults.rig import IMAGE, create
-from integration.upgrades.test_cluster_upgrade_from import extract_commit
 from shoal_common.kernel.netns import enter_netns, get_netns_path
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from testkit.releases import (
+    PREVIOUS_RELEASE,
+    extract_release,
+)
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.engine]
-RELEASE_COMMIT = "639618d"
 UPSTREAM_DELAY, STUB_TIMEOUT = 0.3, 5.0
 
 
@@ -112,7 +114,7 @@ def cluster(archive):
     """A manager and a worker that run the last release."""
     directory = Path(tempfile.mkdtemp(prefix="shoal-upgrade-dns-"))
     with Cluster("upgrade-dns", directory, network="10.91.7") as cluster:
-        release = extract_commit(RELEASE_COMMIT, directory / "release")
+        release = extract_release(PREVIOUS_RELEASE, directory / "release")
         manager, worker = cluster.add("m1"), cluster.add("w1")
         manager.source = worker.source = release
         manager.start().enter_by_api("init", AdvertiseAddr=manager.address)

@@ -4,22 +4,51 @@ The cluster runs a project, a stack and a Git sync, which must all outlast the u
 deployment. The tests run in order, each on the previous result.
 """
 
+import re
 import shutil
+from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
+from integration.installation import test_provision
 from integration.installation.test_provision import says
-from integration.upgrades import test_cluster_upgrade_release as earlier
-from integration.upgrades.test_cluster_upgrade_from import PREVIOUS_RELEASE
-from integration.upgrades.test_cluster_upgrade_release import list_builds, list_containers, release, visit
 from testkit.cloud_lab import Cloud
+from testkit.commands import run
 from testkit.git_server import Repository, serve_repository
 from testkit.images import busybox_archive
 from testkit.netlab import Lab
+from testkit.releases import (
+    PREVIOUS_RELEASE,
+    REFUSED_RELEASE,
+    extract_release,
+)
 from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import wait_until
 
-pytestmark = earlier.pytestmark
+pytestmark = test_provision.pytestmark
+DOCKERFILE = """\
+FROM scratch
+ADD root.tar /
+COPY index.html /www/
+COPY relay /www/cgi-bin/
+COPY start /bin/
+ENV PATH=/bin
+CMD ["/bin/sh", "/bin/start"]
+"""
+START = """\
+trap 'exit 0' TERM
+hostname >/www/name
+httpd -h /www
+while true; do echo $((line += 1)); sleep 1; done
+"""
+RELAY = """\
+#!/bin/sh
+peer=$(wget -qO- http://web/name) || exec printf 'Status: 502 Bad Gateway\\r\\n\\r\\n'
+body="$(hostname) $peer"
+printf 'Content-Length: %d\\r\\nConnection: close\\r\\n\\r\\n%s' ${#body} "$body"
+"""
+"""Calls a replica through DNS and the VIP, and responds with the names of both."""
 IDLE = "init: true, command: sleep 100000"
 COMPOSE_FILE = f"""\
 services:
@@ -65,9 +94,19 @@ def cloud(tmp_path_factory):
             cloud.destroy_servers()
 
 
+def install_client(cloud, version):
+    """Install a release's client on the laptop, and return a function that runs it."""
+    source = extract_release(version, cloud.directory / f"source-{version}")
+    venv = cloud.directory / f"venv-{version}"
+    run(("/usr/bin/python3", "-m", "venv", str(venv)), timeout=600)
+    options = ("--no-compile", "-c", str(source / "constraints.txt"), "-f", str(cloud.directory / "wheels"))
+    run((str(venv / "bin/pip"), "install", *options, str(source)), timeout=900)
+    return partial(cloud.shoal, program=str(venv / "bin/shoal"))
+
+
 @pytest.fixture(scope="module")
 def old_client(cloud):
-    return earlier.install_release(cloud, PREVIOUS_RELEASE)
+    return install_client(cloud, PREVIOUS_RELEASE)
 
 
 @pytest.fixture(scope="module")
@@ -80,10 +119,62 @@ def repository(cloud):
         yield repository
 
 
+def release(cloud, client, text):
+    (cloud.directory / "app/index.html").write_text(text)
+    client("up", "-d", "--build")
+
+
+def visit(cloud):
+    """Return the pages that the hostname and the published port serve on all nodes."""
+    return {
+        cloud.shoal.fetch("-H", f"Host: {HOST_NAME}", f"{server.address}:{port}")
+        for server in cloud.servers.values()
+        for port in (80, 8000)
+    }
+
+
+def list_containers(cloud):
+    """Return the first process of each container, which has the PID 1 in its own namespace."""
+    script = r"grep -lsP '^NSpid:\t\d+\t1$' /proc/[0-9]*/status || true"
+    return {name: server.run(script).split() for name, server in cloud.servers.items()}
+
+
+def list_builds(cloud):
+    return {name: server.run("cat /opt/shoal/lib/shoal-build-id") for name, server in cloud.servers.items()}
+
+
+@contextmanager
+def undisturbed_application(cloud):
+    """Send requests through every node. None may fail, and no container may restart."""
+    containers, addresses = list_containers(cloud), [server.address for server in cloud.servers.values()]
+    load = partial(Traffic, cloud.shoal.host, addresses, one_shot_clients=1, pause=0.3)
+    with (
+        load(port=8000, target="/cgi-bin/relay", keep_alive_clients=0) as published,
+        load(port=80, target="/", keep_alive_clients=1) as ingress,
+    ):
+        yield
+    print(f"{len(published.samples)} relayed requests, {len(ingress.samples)} through HTTP ingress")
+    for traffic in (published, ingress):
+        assert traffic.failures == []
+        assert {sample.via for sample in traffic.samples} == set(addresses)
+    assert list_containers(cloud) == containers
+
+
+@contextmanager
+def failing_self_test(server):
+    """Make a new daemon's request to its own HTTP ingress fail. Visitors are not affected."""
+    rule = "ip daddr 127.0.0.1 tcp dport 80 reject with tcp reset"
+    server.run(f"nft 'table ip fault {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}'")
+    try:
+        yield
+    finally:
+        server.run("nft delete table ip fault")
+
+
 def test_the_previous_release_sets_up_a_cluster(cloud, old_client, repository):
     app = cloud.directory / "app"
     shutil.copy(busybox_archive(cloud.directory), app / "root.tar")
-    files = {"Dockerfile": earlier.DOCKERFILE, "start": earlier.START, "relay": earlier.RELAY}
+    files = {"Dockerfile": DOCKERFILE, "start": START, "relay": RELAY}
     files |= {"compose.yaml": COMPOSE_FILE, ".env": "PW=first", "conf/key": "key", "uploads/photo": "photo"}
     for name, text in (files | STACK_FILES).items():
         (app / name).parent.mkdir(exist_ok=True)
@@ -107,22 +198,39 @@ def test_the_previous_release_sets_up_a_cluster(cloud, old_client, repository):
     )
 
 
+def test_a_worker_of_the_release_before_stops_the_upgrade_before_any_change(cloud, old_client):
+    late = cloud.rent("late")
+    install_client(cloud, REFUSED_RELEASE)("node", "add", f"root@{late.address}")
+    builds = list_builds(cloud)
+    output = cloud.shoal("cluster", "upgrade", status=1)
+    assert says(output, "older than", "late", "stop the daemons of all nodes")
+    assert list_builds(cloud) == builds
+    assert cloud.servers["m1"].run("ls /var/lib/shoal/upgrade 2>&- || true") == ""
+    cloud.servers.pop("late").power_off()
+    old_client("node", "rm", "--force", "late")
+    wait_until(lambda: visit(cloud) == {"two"}, what="every node serves the release", every=1)
+
+
+def test_a_rejected_manager_returns_to_the_previous_release(cloud):
+    # On a busy machine, any manager may have become the leader.
+    name = re.search(r"(\w+) \(manager\)", cloud.shoal("cluster", "upgrade", "--dry-run"))[1]
+    builds = list_builds(cloud)
+    with undisturbed_application(cloud), failing_self_test(cloud.servers[name]):
+        assert says(cloud.shoal("cluster", "upgrade", status=1), "halted", name, "HTTP ingress", "restored")
+    assert list_builds(cloud) == builds
+    cloud.shoal("cluster", "upgrade", "--cancel")
+
+
 def test_the_upgrade_fails_no_request_and_restarts_no_container(cloud):
-    containers, builds = list_containers(cloud), list_builds(cloud)
-    addresses = [server.address for server in cloud.servers.values()]
-    load = {"host": cloud.shoal.host, "addresses": addresses, "one_shot_clients": 1, "pause": 0.3}
-    with (
-        Traffic(**load, port=8000, target="/cgi-bin/relay", keep_alive_clients=0) as published,
-        Traffic(**load, port=80, target="/", keep_alive_clients=1) as ingress,
-    ):
+    builds = list_builds(cloud)
+    with undisturbed_application(cloud):
         assert says(cloud.shoal("cluster", "upgrade"), "w1: upgraded", "complete")
         cloud.shoal("status")
-    print(f"{len(published.samples)} relayed requests, {len(ingress.samples)} through HTTP ingress")
-    for traffic in (published, ingress):
-        assert traffic.failures == []
-        assert {sample.via for sample in traffic.samples} == set(addresses)
-    assert list_containers(cloud) == containers
     assert set(list_builds(cloud).values()).isdisjoint(builds.values())
+
+
+def test_the_old_client_cannot_downgrade_the_cluster(cloud, old_client):
+    assert says(old_client("cluster", "upgrade", status=1), "newer version", "Upgrade the client")
 
 
 def test_unchanged_deployments_restart_nothing_with_either_client(cloud, old_client, repository):

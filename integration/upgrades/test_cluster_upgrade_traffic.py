@@ -1,10 +1,9 @@
-"""A rolling upgrade from an older version loses no request and restarts no container.
+"""A rolling upgrade from the previous release loses no request and restarts no container.
 
 Each host runs its own copy of the code. As with the installers, the files are replaced while the old daemon
 is still running.
 """
 
-import os
 import shutil
 import subprocess
 import tempfile
@@ -13,17 +12,14 @@ from pathlib import Path
 import pytest
 
 from integration.faults.rig import IMAGE, create, reachable, running, states
-from integration.upgrades.test_cluster_upgrade import level
-from integration.upgrades.test_cluster_upgrade_from import PREVIOUS_RELEASE, RELEASES, extract_commit
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.commands import run
-from testkit.sampling import nightly_except
+from testkit.releases import PREVIOUS_RELEASE, extract_release, level
 from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.engine]
-OLD_COMMITS = os.environ.get("SHOAL_UPGRADE_FROM", f"8244fef {RELEASES[PREVIOUS_RELEASE]}").split()
 SERVER = ("sh", "-c", "hostname >/index.html; exec httpd -f -p 8000 -h /")
 CLIENT = (
     "sh",
@@ -52,14 +48,14 @@ def wait_for_requests(daemon: Daemon) -> None:
     wait_until(lambda: len(client_output(daemon)) > count + 30, what=f"more requests on {daemon.name}")
 
 
-@pytest.fixture(params=nightly_except(OLD_COMMITS, OLD_COMMITS[-1:]))
-def cluster(request, archive):
+@pytest.fixture
+def cluster(archive):
     """Three managers and a worker that run the old version."""
     directory = Path(tempfile.mkdtemp(prefix="shoal-upgrade-traffic-"))
     with Cluster("upgrade-traffic", directory, network="10.91.1") as cluster:
         for name in ("m1", "m2", "m3", "w1"):
             daemon = cluster.add(name)
-            daemon.source = extract_commit(request.param, directory / f"{name}-code")
+            daemon.source = extract_release(PREVIOUS_RELEASE, directory / f"{name}-code")
             daemon.start().import_image(IMAGE, archive, "ENV PATH=/bin")
         first, *others = cluster.daemons.values()
         first.enter_by_api("init", AdvertiseAddr=first.address)

@@ -12,11 +12,14 @@ from pathlib import Path
 import pytest
 
 from integration.faults.rig import IMAGE, running
-from integration.upgrades.test_cluster_upgrade import level
-from integration.upgrades.test_cluster_upgrade_from import PREVIOUS_RELEASE, RELEASES, extract_commit
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import run
+from testkit.releases import (
+    PREVIOUS_RELEASE,
+    extract_release,
+    level,
+)
 from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import WAIT_TIMEOUT, wait_until
 
@@ -38,7 +41,7 @@ secrets: {{page: {{file: page}}}}
 
 @pytest.fixture
 def cluster(tmp_path_factory, archive):
-    source = extract_commit(RELEASES[PREVIOUS_RELEASE], tmp_path_factory.mktemp("previous"))
+    source = extract_release(PREVIOUS_RELEASE, tmp_path_factory.mktemp("previous"))
     with (
         tempfile.TemporaryDirectory(prefix="previous-") as name,
         Cluster("upgrade-previous", Path(name), source=source) as cluster,

@@ -1,4 +1,4 @@
-"""A site stays up if its manager is upgraded during a probation, a hold or a rollback trial of 1.3.0."""
+"""A site stays up if its manager is upgraded during a probation or a hold."""
 
 import tempfile
 import time
@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from integration.upgrades.test_cluster_upgrade import level
-from integration.upgrades.test_cluster_upgrade_from import RELEASES, extract_commit
-from shoal_common.api.features import FEATURE_LEVEL
-from testkit.cluster_rig import REPOSITORY, Cluster
-from testkit.sampling import nightly_except
+from testkit.cluster_rig import Cluster
+from testkit.releases import (
+    PREVIOUS_RELEASE,
+    extract_release,
+    upgrade_stopped,
+)
 from testkit.versioned_site import IMAGE, VersionedSite, define_server
 from testkit.waits import wait_until
 
@@ -18,8 +19,8 @@ pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak]
 
 
 @pytest.fixture
-def cluster(tmp_path, archive, release):
-    source = extract_commit(RELEASES[release], tmp_path / "old")
+def cluster(tmp_path, archive):
+    source = extract_release(PREVIOUS_RELEASE, tmp_path / "old")
     with (
         tempfile.TemporaryDirectory(prefix="midway-") as directory,
         Cluster("midway", Path(directory), source=source) as cluster,
@@ -37,14 +38,6 @@ def site(cluster, tmp_path):
     return site
 
 
-def upgrade(cluster):
-    manager = cluster.daemons["m1"]
-    manager.stop()
-    manager.source = REPOSITORY
-    manager.start()
-    wait_until(lambda: level(manager) == FEATURE_LEVEL, what="the feature level has risen", every=1)
-
-
 def list_running(cluster, version):
     """Return the IDs of the version's running tasks, including a reserve."""
     tasks = (task for task in cluster.daemons["m1"].get("/tasks") if task["Status"]["State"] == "running")
@@ -55,12 +48,11 @@ def is_on_probation(cluster):
     return bool(cluster.daemons["m1"].get("/shoal/stacks/shop/deployments/current")["Probation"])
 
 
-@pytest.mark.parametrize("release", nightly_except(["1.3.0", "1.4.0"], ["1.4.0"]))
 def test_good_release_on_probation_stays_live(cluster, site):
     (task,) = site.list_tasks("v2")
     with site.visit() as traffic:
         assert is_on_probation(cluster)
-        upgrade(cluster)
+        upgrade_stopped(cluster.daemons["m1"])
         wait_until(lambda: not is_on_probation(cluster), what="the probation has ended", every=2)
     print(f"{len(traffic.samples)} requests")
     assert (traffic.failures, {sample.body for sample in traffic.samples}) == ([], {"v2"})
@@ -71,7 +63,6 @@ def test_good_release_on_probation_stays_live(cluster, site):
     assert [other["ID"] for other in site.list_tasks("v2")] == [task["ID"]]
 
 
-@pytest.mark.parametrize("release", ["1.4.0"])
 def test_held_release_keeps_its_reserve(cluster, site):
     manager, worker = cluster.daemons["m1"], {"image": IMAGE, "init": True, "command": ["sleep", "9999"]}
     failing = define_server("v3", setup="(sleep 15; touch /crash) & true") | site.route()
@@ -81,7 +72,7 @@ def test_held_release_keeps_its_reserve(cluster, site):
     )
     reserve = list_running(cluster, "v2")
     with site.visit() as traffic:
-        upgrade(cluster)
+        upgrade_stopped(cluster.daemons["m1"])
         time.sleep(80)  # longer than a reserve stays beside a release that works
         assert manager.problems("rollback_withheld")
         assert list_running(cluster, "v2") == reserve != []
@@ -90,39 +81,3 @@ def test_held_release_keeps_its_reserve(cluster, site):
     print(f"{len(traffic.samples)} requests, failures: {traffic.failures}")
     assert len(traffic.failures) <= 6, "only a request that is in progress at a crash may fail"
     assert [task["ID"] for task in site.list_tasks("v2")] == reserve
-
-
-@pytest.mark.parametrize("release", ["1.3.0"])
-def test_task_of_a_trial_serves_until_the_release_is_undone(cluster, site):
-    manager = cluster.daemons["m1"]
-
-    def is_undone():
-        return "echo -n v1 " in str(manager.get("/services/shop_web")["Spec"])
-
-    def crash_until_undone():
-        if site.list_tasks("v2") and not is_undone():
-            site.crash("v2")
-            crashes.append("v2")
-        return is_undone()
-
-    # During the update's monitor period, a single crash would cause a rollback without a trial.
-    wait_until(
-        lambda: manager.get("/services/shop_web")["UpdateStatus"]["State"] == "completed",
-        what="the update has completed",
-    )
-    site.crash("v2")
-    wait_until(lambda: site.list_tasks("v2"), what="the replica has restarted")
-    time.sleep(21)  # Release 1.3.0 starts a trial only after crashes that span 20 seconds.
-    site.crash("v2")
-    (trial,) = wait_until(lambda: site.list_tasks("v1"), what="the trial runs")
-    site.wait_for("v1")
-    crashes = []
-    with site.visit() as traffic:
-        assert not is_undone()
-        upgrade(cluster)
-        assert traffic.failures == []
-        wait_until(crash_until_undone, what="the release is undone", every=5)
-        (task,) = wait_until(lambda: site.list_tasks("v1"), what="the old version is a replica")
-    print(f"{len(traffic.samples)} requests, {len(crashes)} crashes, failures: {traffic.failures}")
-    assert len(traffic.failures) <= len(crashes), "only a request that is in progress at a crash may fail"
-    assert task["ID"] == trial["ID"]

@@ -27,6 +27,7 @@ from integration.vm.stock_steps import (
     step,
 )
 from shoal_common.version import VERSION
+from testkit import releases
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.images import busybox_archive
@@ -34,7 +35,7 @@ from testkit.stock_debian import StockDebian
 from testkit.waits import wait_until
 
 PORT = 8080
-OLD_COMMIT = "8244fef"
+OLD_COMMIT = releases.RELEASES[releases.PREVIOUS_RELEASE]
 BUILD = REPOSITORY / "packaging/deb/build.py"
 RELEASES = {"bookworm": "debian12", "trixie": "debian13"}
 SETTINGS = '{"live-restore": true}'
@@ -210,11 +211,6 @@ def upgrade(debian: StockDebian) -> None:
     version = ask(debian, "GET", "/version")["Components"][-1]["Version"]
     claim("the new version runs", held=version == VERSION, shown=version)
     claim("the same tasks run", held=debian.run(RUNNING) == tasks)
-    # Unlike OLD_COMMIT, the API returns the defaults that a stack's services have in swarm mode.
-    (store,) = (spec for spec in specs.values() if spec.get("Name") == "shop_store")
-    store["EndpointSpec"]["Mode"] = "vip"
-    privileges = {"CredentialSpec": None, "SELinuxContext": None, "NoNewPrivileges": False}
-    store["TaskTemplate"]["ContainerSpec"]["Privileges"] = privileges
     after = read_specs(debian)
     claim("every object is unchanged", held=after == specs, shown=f"{specs} became {after}")
     debian.run("shoal service update --quiet --force --no-resolve-image shop_store")

@@ -1,6 +1,6 @@
 """The members of all requests to the leader, a line for each type: `python -m tests.formats.commands`.
 
-`commands_of_levels` has what it printed for earlier versions, by their feature levels.
+`COMMIT/commands.txt` has what it printed for the previous release.
 """
 
 import sys

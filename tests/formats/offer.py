@@ -12,7 +12,6 @@ import sys
 from collections.abc import Callable, Iterator
 from unittest.mock import MagicMock
 
-import click
 from click.testing import CliRunner
 
 from manager.controlapi.cluster.clusters import REBALANCE_LABEL
@@ -48,17 +47,12 @@ def daemon_page(path: tuple[str, ...]) -> str:
 
 
 def flag_aliases(program: str, path: tuple[str, ...]) -> list[str]:
-    """Return the aliases of a command's flags, and the former spellings that are now hidden flags."""
-    if program == "shoal":
-        if path[:2] == ("swarm", "adopt"):
-            return flag_aliases("shoald", path[1:])
-        flags = resolve_command(RootCommand(), program, path).command.flags
-        hidden = [flag.name for flag in flags if flag.hidden and flag.name == "timeout"]
-        return [f"--{name}" for name in (*hidden, *(alias for flag in flags for alias in flag.aliases))]
-    command = shoald
-    for word in path:
-        command = command.get_command(click.Context(command), word)
-    return [alias for option in command.params for alias in getattr(option, "aliases", ())]
+    """Return the spellings of a command's flags that Compose accepts, and that the help omits."""
+    if program != "shoal" or path[:2] == ("swarm", "adopt"):
+        return []
+    flags = resolve_command(RootCommand(), program, path).command.flags
+    hidden = [flag.name for flag in flags if flag.hidden and flag.name == "timeout"]
+    return [f"--{name}" for name in (*hidden, *(alias for flag in flags for alias in flag.aliases))]
 
 
 def commands(
