@@ -7,7 +7,6 @@ docs/design/networking.md#ingress-certificates explains why no library is used.
 import asyncio
 import base64
 import enum
-import hmac
 import json
 import os
 import ssl
@@ -19,7 +18,6 @@ from typing import Any, NamedTuple, Protocol
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 from msgspec.structs import replace
 
 from shoal_common.aio.clock import Clock
@@ -202,6 +200,19 @@ def _b64url(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
+def _sign_jws(
+    payload: bytes, key: ec.EllipticCurvePrivateKey | bytes, algorithm: str, header: Mapping[str, object]
+) -> dict[str, str]:
+    """Return a JWS in the flattened JSON serialization (RFC 7515, section 7.2.2)."""
+    import jwt  # noqa: PLC0415 - only a leader that orders certificates needs it
+
+    try:
+        token = jwt.PyJWS().encode(payload, key, algorithm, headers={**header, "typ": None})
+    except jwt.InvalidKeyError as error:
+        raise AcmeError("malformed", str(error)) from error
+    return dict(zip(("protected", "payload", "signature"), token.split("."), strict=True))
+
+
 class JwsSigner:
     """Signs requests with the account key (ES256)."""
 
@@ -220,21 +231,14 @@ class JwsSigner:
     def sign(self, payload: object, *, url: str, nonce: str, account: str) -> bytes:
         """Return a JWS request body. A `payload` of None makes it a POST-as-GET."""
         key_header = {"kid": account} if account else {"jwk": self.jwk}
-        protected = _b64url(json.dumps({"alg": "ES256", "nonce": nonce, "url": url, **key_header}).encode())
-        body = "" if payload is None else _b64url(json.dumps(payload).encode())
-        r, s = decode_dss_signature(self._key.sign(f"{protected}.{body}".encode(), ec.ECDSA(hashes.SHA256())))
-        signature = _b64url(r.to_bytes(32, "big") + s.to_bytes(32, "big"))
-        return json.dumps({"protected": protected, "payload": body, "signature": signature}).encode()
+        body = b"" if payload is None else json.dumps(payload).encode()
+        return json.dumps(
+            _sign_jws(body, self._key, "ES256", {"nonce": nonce, "url": url, **key_header})
+        ).encode()
 
     def build_eab(self, eab: EabKey, *, url: str) -> Mapping[str, str]:
         """Return the external account binding for this key (RFC 8555, section 7.3.4)."""
-        protected = _b64url(json.dumps({"alg": "HS256", "kid": eab.kid, "url": url}).encode())
-        body = _b64url(json.dumps(self.jwk).encode())
-        return {
-            "protected": protected,
-            "payload": body,
-            "signature": _b64url(hmac.digest(eab.key, f"{protected}.{body}".encode(), "sha256")),
-        }
+        return _sign_jws(json.dumps(self.jwk).encode(), eab.key, "HS256", {"kid": eab.kid, "url": url})
 
     def parse_challenge(self, name: str, challenge: Mapping[str, Any]) -> Challenge:
         kind, token = challenge["type"], challenge["token"]
