@@ -5,7 +5,6 @@
 
 import json
 import re
-from codecs import BOM_UTF8
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.errors import InvalidArgument, InvalidValue, MissingField
 from shoal_common.api.features import FEATURE_LEVEL, MIN_FEATURE_LEVEL
+from shoal_common.text.decoding import NotUtf8, decode_text
 from shoal_common.text.ports import is_port
 
 DEFAULT_CONFIG_FILE = "/etc/shoal/daemon.json"
@@ -106,12 +106,10 @@ def config_keys() -> frozenset[str]:
 
 
 # -- parsing -------------------------------------------------------------------------------------------------
-def _locate_syntax_error(content: bytes) -> str:
+def _locate_syntax_error(text: str) -> str:
     """Describe the first JSON syntax error with its line and cause, or return "" if there is none."""
     try:
-        json.loads(content.decode())
-    except UnicodeDecodeError:
-        return "the file is not encoded in UTF-8. Save it as UTF-8"
+        json.loads(text)
     except json.JSONDecodeError as error:
         before, rest, cause = error.doc[: error.pos].rstrip(), error.doc[error.pos :], error.msg
         if rest.startswith(("#", "//", "/*")):
@@ -128,13 +126,17 @@ def merge_config(content: bytes, flags: Mapping[str, object], *, path: str = DEF
     Raises InvalidArgument if the configuration is invalid.
     """
     error_prefix = f"unable to configure the daemon with file {path}"
-    # Some Windows editors write a byte order mark.
-    content = content.removeprefix(BOM_UTF8)
     try:
-        keys = msgspec.json.decode(content, type=dict[str, object]) if content.strip() else {}
+        text = decode_text(content)
+    except NotUtf8 as error:
+        raise InvalidArgument(
+            f"{error_prefix}: {error}", code="invalid_config_file", path=str(path)
+        ) from None
+    try:
+        keys = msgspec.json.decode(text, type=dict[str, object]) if text.strip() else {}
     except msgspec.MsgspecError as error:
         raise InvalidArgument(
-            f"{error_prefix}: expected a JSON object: {_locate_syntax_error(content) or error}",
+            f"{error_prefix}: expected a JSON object: {_locate_syntax_error(text) or error}",
             code="invalid_config_file",
             path=str(path),
         ) from error

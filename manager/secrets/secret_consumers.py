@@ -40,6 +40,7 @@ from shoal_common.api.storage.backup_settings import (
     parse_restic_environment,
 )
 from shoal_common.formats.age import parse_identities
+from shoal_common.text.decoding import decode_text
 
 SecretParser = Callable[[bytes], object]
 """Parses secret data. Raises ValueError, whose message must not include any of the data."""
@@ -156,12 +157,12 @@ def get_credential_parser(repository: Repository) -> SecretParser:
 
 # -- parsers for formats not handled elsewhere ---------------------------------------------------------------
 def parse_receiver(data: bytes) -> object:
-    return parse_receiver_address(_decode_text(data))
+    return parse_receiver_address(decode_text(data).strip())
 
 
 def parse_token(data: bytes) -> str:
     """Parse a single-line token or password."""
-    text = _decode_text(data)
+    text = decode_text(data).strip()
     if len(text.splitlines()) != 1:
         raise ValueError("expected a token or password on a single line")
     return text
@@ -175,7 +176,7 @@ def parse_webhook_secret(data: bytes) -> bytes:
 
 
 def parse_ssh_key(data: bytes) -> str:
-    text = _decode_text(data)
+    text = decode_text(data).strip()
     header = text.partition("\n")[0]
     if not header.startswith("-----BEGIN ") or "PRIVATE KEY-----" not in header:
         raise ValueError("expected an SSH private key, such as id_ed25519")
@@ -196,18 +197,10 @@ def parse_ssh_key(data: bytes) -> str:
 
 
 def parse_age_key(data: bytes) -> object:
-    keys = parse_identities(_decode_text(data))
+    keys = parse_identities(decode_text(data).strip())
     if not keys:
         raise ValueError("expected an age identity starting with AGE-SECRET-KEY-1")
     return keys
-
-
-def _decode_text(data: bytes) -> str:
-    try:
-        # Windows editors may add a byte order mark.
-        return data.decode("utf-8-sig").strip()
-    except UnicodeDecodeError:
-        raise ValueError("expected UTF-8 text") from None
 
 
 # -- validation and version fallback -------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from shoal_common.api.specs import SECOND
+from shoal_common.text.decoding import decode_text
 
 _PEM_BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----.+?-----END \1-----", re.DOTALL)
 """Matches a PEM block and captures its label."""
@@ -28,8 +29,7 @@ def parse_basic_auth(data: bytes) -> tuple[str, ...]:
 
     Raises ValueError if the data is invalid.
     """
-    # Windows editors may add a byte order mark.
-    lines = [line for line in data.decode("utf-8-sig").splitlines() if line.strip()]
+    lines = [line for line in decode_text(data).splitlines() if line.strip()]
     for number, line in enumerate(lines, 1):
         user, colon, password = line.partition(":")
         if not (user and colon and password):

@@ -3,7 +3,7 @@
 import msgspec
 
 from shoal.client.errors import CliError
-from shoal.client.util.files import open_output_file, read_file
+from shoal.client.util.files import open_output_file, read_text_file
 from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.storage.cluster_backups import RecoveryFile
 from shoal_common.formats.age import derive_recipient
@@ -11,7 +11,7 @@ from shoal_common.formats.age import derive_recipient
 
 def read_recovery_file(name: str) -> RecoveryFile:
     try:
-        recovery = msgspec.json.decode(read_file(name).removeprefix(b"\xef\xbb\xbf"), type=RecoveryFile)
+        recovery = msgspec.json.decode(read_text_file(name), type=RecoveryFile)
         derive_recipient(recovery.key)
     except (ValueError, msgspec.MsgspecError, InvalidArgument) as error:
         raise CliError(f"{name} is not a valid recovery file: {error}") from None

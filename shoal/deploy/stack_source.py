@@ -18,7 +18,7 @@ from shoal.client.errors import CliError
 from shoal.deploy.manifest import StackFile
 from stack_specs.conversion import convert
 from stack_specs.errors import StackError
-from stack_specs.syntax.document import decode_source
+from stack_specs.syntax.yaml_text import decode_yaml
 from stack_specs.writing.redact import make_secret_predicate
 
 _MERGED_PREFIX = "# Merged by Shoal from "
@@ -69,7 +69,7 @@ def build_stack_file(
     """
     # Store a single file verbatim, because merging drops comments.
     if len(sources) == 1:
-        text = decode_source(*sources.values())
+        text = decode_yaml(*sources.values())
     else:
         from stack_specs.loading.loader import load  # noqa: PLC0415 - Compose projects do not need it
 

@@ -11,12 +11,13 @@ Stacks parse these files differently and treat quotes as part of the value (`sta
 """
 
 import re
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TypeAlias
 
+from shoal_common.text.decoding import decode_text
 from stack_specs.compose.interpolation import InterpolationError, Lookup, substitute
-from stack_specs.syntax.document import decode_source
 from stack_specs.syntax.encrypted_files import reject_encrypted_env_file
 from stack_specs.syntax.limits import SizeBudget
 
@@ -49,6 +50,17 @@ _ESCAPE_VALUES = {
 }
 
 
+class StoredFile(bytes):
+    """The content of a file that the cluster stores. Shoal 1.5.0 stored env files in UTF-16, too."""
+
+
+def decode_dotenv(source: bytes) -> str:
+    """Return the text with LF line endings. Raises ValueError."""
+    if isinstance(source, StoredFile) and source.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
+        source = source.decode("utf-16").encode()
+    return decode_text(source).replace("\r\n", "\n")
+
+
 def parse_dotenv(
     source: bytes, lookup: Lookup, inherited: Mapping[str, str], warn: UnsetCallback, budget: SizeBudget
 ) -> dict[str, str]:
@@ -59,12 +71,7 @@ def parse_dotenv(
     """
     budget.charge_env_file(source)
     reject_encrypted_env_file(source)
-    try:
-        text = decode_source(source)
-    except UnicodeDecodeError as error:
-        raise ValueError(
-            f"line {_line_number_at(source, error.start)}: invalid UTF-8; save the file as UTF-8"
-        ) from error
+    text = decode_dotenv(source)
     if "\n" not in text.rstrip("\n"):
         text = text.replace("\r", "\n")  # for quoted values and line numbers
     variables = dict(inherited)
@@ -108,10 +115,6 @@ def _quote(value: str) -> str:
         return f"'{value}'"
     escaped = re.sub(r'[\\"$]', r"\\\g<0>", value).replace("\n", r"\n").replace("\r", r"\r")
     return f'"{escaped}"'
-
-
-def _line_number_at(source: bytes, position: int) -> int:
-    return source.count(b"\n", 0, position) + 1
 
 
 def _skip_pattern(pattern: re.Pattern[str], text: str, start: int) -> int:

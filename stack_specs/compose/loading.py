@@ -84,7 +84,8 @@ class Loader:
         # Many services may extend from the same file.
         if path not in self._layers:
             name = "standard input" if path == "-" else path.removeprefix(f"{self._directory}/")
-            self.sources[path] = read_compose_file(path, name, self._files)
+            # PyYAML and msgspec accept no subclass of bytes, such as StoredFile.
+            self.sources[path] = bytes(read_compose_file(path, name, self._files))
             self._layers[path] = list(document.parse_layers(name, self.sources[path]))
         return self._layers[path]
 

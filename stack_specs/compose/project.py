@@ -11,11 +11,12 @@ from typing import Any
 import msgspec
 
 from shoal_common.api.stacks.variables import StoredUse
+from stack_specs.compose.dotenv import StoredFile
 from stack_specs.compose.model import EnvFile, Model, Service
 from stack_specs.compose.model_codec import encode_struct
 from stack_specs.compose.source_map import SourceMap
 from stack_specs.errors import FieldError, KeyPath, StackError
-from stack_specs.syntax.document import decode_source
+from stack_specs.syntax.yaml_text import decode_yaml
 
 
 class ProjectOutline(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +69,7 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(file for files in self.service_env_files.values() for file in files)
 
     def with_stored_files(self, read: Callable[[str], bytes]) -> Callable[[str], bytes]:
-        return lambda path: self.stored_files[path] if path in self.stored_files else read(path)
+        return lambda path: StoredFile(self.stored_files[path]) if path in self.stored_files else read(path)
 
     def get_environment(self, path: KeyPath) -> Mapping[str, str]:
         """Return the variables from which the secret or config at `path` can take its data."""
@@ -80,7 +81,7 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
 
     def source_text(self) -> str:
         """Return the concatenated source of the Compose files."""
-        texts = [decode_source(source).strip() for source in self.sources.values()]
+        texts = [decode_yaml(source).strip() for source in self.sources.values()]
         if len(texts) == 1:
             return texts[0] + "\n"
         named = [f"# {name}\n{text}\n" for name, text in zip(self.sources, texts, strict=True)]

@@ -176,13 +176,6 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
 
 # -- parsing -------------------------------------------------------------------------------------------------
-def decode_source(source: bytes) -> str:
-    """Decode UTF-8 or UTF-16 source, stripping any BOM and normalizing CRLF line endings."""
-    is_utf16 = source[:2] in (b"\xff\xfe", b"\xfe\xff")
-    text = source.decode("utf-16" if is_utf16 else "utf-8-sig")
-    return text.replace("\r\n", "\n")
-
-
 def parse(name: str, source: bytes) -> Document:
     """Parse the first document of a YAML file. Like Docker, ignores any others."""
     with _translate_errors(name, source):

@@ -5,12 +5,11 @@ Lines are NAME=value or comments. As in Docker, quotes and spaces are part of th
 
 from collections.abc import Iterable, Mapping
 
+from shoal_common.text.decoding import decode_text
 from stack_specs.syntax.encrypted_files import reject_encrypted_env_file
 from stack_specs.syntax.limits import check_env_file_size
 
 _MAX_LINE_BYTES = 64 * 1024
-_UTF16_BOMS = (b"\xff\xfe", b"\xfe\xff")
-_ENCODING_HINT = "save the file as UTF-8"
 
 
 def parse_env_file(source: bytes, env: Mapping[str, str]) -> list[tuple[str, str]]:
@@ -25,18 +24,16 @@ def parse_env_file(source: bytes, env: Mapping[str, str]) -> list[tuple[str, str
     """
     check_env_file_size(source)
     reject_encrypted_env_file(source)
-    if source.startswith(_UTF16_BOMS):
-        raise ValueError(
-            f"line 1: unsupported UTF-16 encoding (typical of Notepad and PowerShell); {_ENCODING_HINT}"
-        )
-    if b"\n" not in source.strip() and b"\r" in source.strip():
+    text = decode_text(source)
+    if "\n" not in text.strip() and "\r" in text.strip():
         raise ValueError(
             "line 1: unsupported CR (classic Mac OS) line endings; save the file with LF line endings"
         )
     variables = []
-    # Windows editors may add a byte order mark.
-    for line_number, raw in enumerate(source.removeprefix(b"\xef\xbb\xbf").split(b"\n"), 1):
-        line = _decode_line(raw.removesuffix(b"\r"), line_number).lstrip()
+    for line_number, raw in enumerate(text.replace("\r\n", "\n").removesuffix("\r").split("\n"), 1):
+        if len(raw.encode()) >= _MAX_LINE_BYTES:
+            raise ValueError(f"line {line_number}: exceeds the maximum length of {_MAX_LINE_BYTES - 1} bytes")
+        line = raw.lstrip()
         if not line or line.startswith("#"):
             continue
         name, separator, value = line.partition("=")
@@ -70,16 +67,3 @@ def find_quoted_or_commented(variables: Iterable[tuple[str, str]]) -> list[str]:
         if is_quoted or " #" in value:
             names.append(name)
     return names
-
-
-def _decode_line(raw: bytes, line_number: int) -> str:
-    if len(raw) >= _MAX_LINE_BYTES:
-        raise ValueError(f"line {line_number}: exceeds the maximum length of {_MAX_LINE_BYTES - 1} bytes")
-    if b"\0" in raw:
-        raise ValueError(
-            f"line {line_number}: unexpected NUL character (the file may be UTF-16); {_ENCODING_HINT}"
-        )
-    try:
-        return raw.decode()
-    except UnicodeDecodeError as error:
-        raise ValueError(f"line {line_number}: invalid UTF-8; {_ENCODING_HINT}") from error

@@ -11,7 +11,10 @@ from typing import NamedTuple
 
 from yaml import MarkedYAMLError, YAMLError
 from yaml._yaml import CParser
+from yaml.reader import ReaderError
 from yaml.tokens import ScalarToken
+
+from stack_specs.syntax.yaml_text import decode_yaml
 
 ENCODING_HINT = "save the file as UTF-8"
 _UNICODE_SPACE = "[\u00a0\u1680\u2000-\u200b\u202f\u205f\u2060\u3000\ufeff]"
@@ -48,10 +51,10 @@ class Diagnosis(NamedTuple):
 def diagnose_yaml_error(source: bytes, error: YAMLError) -> Diagnosis:
     """Return the most likely cause of a parser error."""
     try:
-        text = source.decode("utf-16" if source[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
-    except UnicodeDecodeError as decode_error:
-        line = source.count(b"\n", 0, decode_error.start) + 1
-        return Diagnosis(line, "invalid UTF-8", ENCODING_HINT)
+        text = decode_yaml(source)
+    except ReaderError as decode_error:
+        line = source.count(b"\n", 0, decode_error.position) + 1
+        return Diagnosis(line, f"invalid {decode_error.encoding.upper()}", ENCODING_HINT)
     # Scan the whole file for content that is never valid YAML before examining the error position.
     if control := _CONTROL_CHAR.search(text):
         return _diagnose_control_char(text, control)

@@ -24,6 +24,7 @@ from shoal.client.services.create_spec import (
     omit_empty,
 )
 from shoal.client.util.cwd import get_working_directory
+from shoal.client.util.files import decode_file
 from stack_specs.conversion import capabilities
 from stack_specs.options.seccomp import inline_seccomp_profile
 
@@ -57,7 +58,7 @@ def build_create_request(
     labels: list[str] = []
     # --label comes last so that it overrides --label-file.
     for path in flags.get_list("label-file"):
-        labels += _parse_label_file(read(path))
+        labels += _parse_label_file(decode_file(path, read(path)))
     labels += flags.get_list("label")
     fields: Request = {
         "Entrypoint": [flags.text("entrypoint")] if "entrypoint" in flags else None,
@@ -208,9 +209,7 @@ def _set_field(request: Request, field_path: str, value: object) -> None:
     request[field] = value
 
 
-def _parse_label_file(source: bytes) -> list[str]:
+def _parse_label_file(text: str) -> list[str]:
     """Return the lines of a label file, skipping blank lines and comments."""
-    # Windows editors may add a UTF-8 BOM.
-    text = source.removeprefix(b"\xef\xbb\xbf").decode("utf-8", "replace")
     lines = [line.strip() for line in text.splitlines()]
     return [line for line in lines if line and not line.startswith("#")]

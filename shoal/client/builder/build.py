@@ -20,7 +20,12 @@ from pathlib import Path
 from typing import BinaryIO, TextIO
 
 from shoal.client import plugins
-from shoal.client.builder.context import BuildContext, is_remote_context, prepare_build_context
+from shoal.client.builder.context import (
+    BuildContext,
+    find_dockerignore,
+    is_remote_context,
+    prepare_build_context,
+)
 from shoal.client.builder.local_docker import builds_locally
 from shoal.client.builder.progress import BuildDisplay, display_trace_messages
 from shoal.client.connection.client import iter_json_stream
@@ -41,6 +46,7 @@ from shoal.client.flags.build import (
 from shoal.client.flags.parser import Flags, parse_args
 from shoal.client.images import registry_auth
 from shoal.client.images.progress import display_progress, notify_if_slow
+from shoal.client.util.files import read_text_file
 from shoal.client.util.names import short_id
 from shoal_common.text.escape import escape_control_chars
 
@@ -131,6 +137,9 @@ def uses_other_builder(session: ClientContext, arguments: Iterable[str]) -> bool
 def run_buildx(
     session: ClientContext, flags: Flags, source: str, *, capture: bool
 ) -> subprocess.CompletedProcess[bytes]:
+    dockerfile = os.path.abspath(flags.text("file")) if flags.text("file") else "Dockerfile"
+    if os.path.isdir(source) and (path := find_dockerignore(source, dockerfile)):
+        read_text_file(str(path))  # buildx would exclude nothing, and say nothing, if the file were UTF-16
     # The node fetches registry tokens: this machine may neither reach nor trust the token server.
     env = {"BUILDKIT_NO_CLIENT_TOKEN": "1", **session.env}
     # As with `docker build`, the image must end up on the node, whatever `buildx use` has selected.

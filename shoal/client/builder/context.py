@@ -18,7 +18,7 @@ from shoal.client.archive.tar import EntryFilter, stream_tar
 from shoal.client.archive.upload import iter_chunks
 from shoal.client.builder.dockerignore import IgnoreMatcher
 from shoal.client.errors import CliError
-from shoal.client.util.files import read_file
+from shoal.client.util.files import read_text_file
 
 EXTERNAL_DOCKERFILE_NAME = ".dockerfile-from-outside"
 """Name in the archive for a Dockerfile from outside the context directory."""
@@ -97,20 +97,21 @@ def _read_dockerfile(file: BinaryIO, name: str = "standard input") -> bytes:
     return content
 
 
-def read_dockerignore(directory: str, dockerfile: str) -> IgnoreMatcher:
-    """Read the Dockerfile-specific ignore file, falling back to .dockerignore.
+def find_dockerignore(directory: str, dockerfile: str) -> Path | None:
+    """Return the Dockerfile-specific ignore file, falling back to .dockerignore.
 
     Dockerfiles that share a build context may each need to exclude different paths from it.
     """
-    for name in (f"{dockerfile}.dockerignore", ".dockerignore"):
-        path = Path(directory, name)
-        if path.is_file():
-            try:
-                # utf-8-sig strips the byte order mark that Windows editors may add.
-                return IgnoreMatcher(read_file(str(path)).decode("utf-8-sig", "replace").splitlines())
-            except ValueError as error:
-                raise CliError(f"{path}: {error}") from error
-    return IgnoreMatcher(())
+    paths = (Path(directory, name) for name in (f"{dockerfile}.dockerignore", ".dockerignore"))
+    return next((path for path in paths if path.is_file()), None)
+
+
+def read_dockerignore(directory: str, dockerfile: str) -> IgnoreMatcher:
+    path = find_dockerignore(directory, dockerfile)
+    try:
+        return IgnoreMatcher(read_text_file(str(path)).splitlines() if path else ())
+    except ValueError as error:
+        raise CliError(f"{path}: {error}") from error
 
 
 def _make_entry_filter(ignore_matcher: IgnoreMatcher, *, dockerfile: str) -> EntryFilter:

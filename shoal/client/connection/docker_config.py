@@ -13,6 +13,7 @@ from typing import Any
 
 from shoal.client.errors import CliError
 from shoal_common.text.bearer import is_team_token
+from shoal_common.text.decoding import decode_text
 
 PROXY_CONFIG_KEYS = {
     "ALL_PROXY": "allProxy",
@@ -36,8 +37,8 @@ def read_config(config_dir: str | PathLike[str]) -> Mapping[str, Any]:
 
     path = config_path(config_dir)
     try:
-        with open(path, encoding="utf-8-sig") as file:  # Windows editors may add a BOM
-            content = file.read()
+        with open(path, "rb") as file:
+            content = decode_text(file.read())
         config = json.loads(content) if content.strip() else {}  # the Docker CLI accepts an empty file
     except FileNotFoundError:
         return {}

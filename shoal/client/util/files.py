@@ -12,6 +12,7 @@ from typing import BinaryIO
 from shoal.client.errors import CliError
 from shoal_common.system import output_file
 from shoal_common.system.output_file import OutputIsTerminal
+from shoal_common.text.decoding import NotUtf8, decode_text
 
 MAX_LINE_BYTES = 64 * 1024
 """For the answer to a prompt."""
@@ -43,12 +44,21 @@ def read_stdin(stdin: BinaryIO) -> bytes:
         raise CliError(f"cannot read standard input: {error.strerror or error}") from error
 
 
-def decode_text_file(data: bytes) -> str:
-    """Decode UTF-8 or UTF-16 text, honoring the byte order marks that Notepad and PowerShell write.
+def decode_file(name: str, data: bytes) -> str:
+    """Return the text of the file with this name. Raises CliError unless it is UTF-8."""
+    try:
+        return decode_text(data)
+    except NotUtf8 as error:
+        raise CliError(f"{name}: {error}") from None
 
-    Raises UnicodeDecodeError.
-    """
-    return data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
+
+def read_text_file(name: str) -> str:
+    return decode_file(name, read_file(name))
+
+
+def read_stdin_value(stdin: BinaryIO) -> str:
+    """Return the text on standard input. As in the shell's $(...), the final line break is omitted."""
+    return decode_file("standard input", read_stdin(stdin)).removesuffix("\n").removesuffix("\r")
 
 
 @contextmanager

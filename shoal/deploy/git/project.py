@@ -44,6 +44,7 @@ from shoal_common.api.stacks.gitops import list_named_files
 from shoal_common.api.stacks.variables import StoredUse
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.values import Value
+from stack_specs.compose.dotenv import StoredFile
 from stack_specs.compose.files import NoProjectFiles, ProjectOptions, find_project_files
 from stack_specs.compose.model import Build, EnvFile, Model, Service
 from stack_specs.compose.project import Project
@@ -73,7 +74,7 @@ class _CommitTree:
         """Return a file's contents. Raises OSError."""
         path = self._locate(path)
         if path in self.local:
-            return self.local[path].data
+            return StoredFile(self.local[path].data)
         if not is_within(self.root, path):
             raise OSError(errno.EINVAL, f"path is outside the repository. {UNCOMMITTED_REMEDY}")
         return self._files.read(f"/{os.path.relpath(path, self.root)}")

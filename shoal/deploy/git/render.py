@@ -16,6 +16,7 @@ from posixpath import dirname
 
 import msgspec
 from msgspec.structs import replace
+from yaml.reader import ReaderError
 
 from shoal.client.errors import CliError
 from shoal.deploy.git.checkout import list_tree
@@ -30,6 +31,7 @@ from shoal_common.api.stacks.gitops import list_named_files
 from stack_specs.compose.files import DEFAULT_FILE_NAMES
 from stack_specs.paths import resolve_path
 from stack_specs.syntax.limits import MAX_MEMORY
+from stack_specs.syntax.yaml_text import decode_yaml
 
 _MAX_SUGGESTIONS = 3
 """Maximum number of alternative files suggested in an error."""
@@ -49,15 +51,17 @@ def render_commit(job: RenderJob, files: RepositoryFiles) -> RenderedCommit:
         if path in job.local.files:  # its text would be shown
             raise CliError(f"{path} is not committed")
         try:
-            text = files.read(f"/{path}").decode("utf-8", "replace")
+            source = files.read(f"/{path}")
         except (FileNotFoundError, IsADirectoryError):
             raise CliError(format_missing_file(path, [*list_tree(job.commit)])) from None
         except OSError as error:
             result = RenderedCommit(path=path)
             raise CliError(f"{path}: {error.strerror}") from error
-        result = RenderedCommit(
-            path=path, text=text, variables=find_used_variables(text, job.shell | job.local.stored.variables)
-        )
+        result = RenderedCommit(path=path)
+        with suppress(ReaderError):  # the parser reports it
+            text = decode_yaml(source)
+            variables = find_used_variables(text, job.shell | job.local.stored.variables)
+            result = replace(result, text=text, variables=variables)
         result = _parse(job, files, result)
     except CliError as error:
         refusal = sanitize_message(error.message, job)

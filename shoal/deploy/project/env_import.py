@@ -13,8 +13,7 @@ from urllib.parse import quote, unquote
 from shoal.client.context import ClientContext
 from shoal.client.errors import CliError
 from shoal_common.api.stacks.variables import LOCAL_VARIABLES, is_file_key
-from stack_specs.compose.dotenv import format_dotenv, parse_dotenv
-from stack_specs.syntax.document import decode_source
+from stack_specs.compose.dotenv import decode_dotenv, format_dotenv, parse_dotenv
 from stack_specs.syntax.limits import SizeBudget
 
 _PADDED_BASE64 = re.compile(rb"[\w-]{16,}==?")
@@ -37,14 +36,14 @@ def format_export(project: str, values: Mapping[str, bytes]) -> str:
 
 
 def is_export(data: bytes) -> bool:
-    with suppress(UnicodeDecodeError):
-        return decode_source(data).lstrip().startswith(_HEADER)
+    with suppress(ValueError):
+        return decode_dotenv(data).lstrip().startswith(_HEADER)
     return False
 
 
 def _iter_encoded(data: bytes) -> Iterator[tuple[str, bytes]]:
     """Raises ValueError."""
-    for number, line in enumerate(re.split("[\r\n]", decode_source(data)), 1):
+    for number, line in enumerate(re.split("[\r\n]", decode_dotenv(data)), 1):
         if (line := line.strip()).startswith(_ENCODED):
             try:
                 key, text = line.removeprefix(_ENCODED).split()

@@ -21,7 +21,7 @@ from shoal.deploy.project.variable_uses import find_service_uses
 from shoal.deploy.stack_source import RecordingEnvironment, find_used_variables
 from shoal_common.api.stacks.variables import ApplyOutcome, StoredUse, StoredValues, is_file_key
 from shoal_common.api.variable_uses import ServiceUses
-from stack_specs.compose.dotenv import format_dotenv
+from stack_specs.compose.dotenv import StoredFile, decode_dotenv, format_dotenv
 from stack_specs.compose.files import (
     FileReader,
     ProjectOptions,
@@ -34,7 +34,6 @@ from stack_specs.compose.model import Config, FileMount, Secret, Service
 from stack_specs.compose.project import Project
 from stack_specs.compose.project_loader import read_merged_files, read_project, read_project_name
 from stack_specs.errors import StackError
-from stack_specs.syntax.document import decode_source
 
 _PATH_VARIABLES = ("HOME", "PWD")
 """They locate the checkout's files, so a stored value reaches only `env_file`."""
@@ -149,7 +148,7 @@ class StoredView:
 
     def read(self, path: str) -> bytes:
         data = self._contents.get(self._locate(path))
-        return self._files.read(path) if data is None else data
+        return self._files.read(path) if data is None else StoredFile(data)
 
     def is_file(self, path: str) -> bool:
         return self._locate(path) in self._contents or (
@@ -217,9 +216,9 @@ def _file_error(path: str, problem: str, remedy: str) -> StackError:
 
 def _read_text(path: str, files: FileReader) -> str:
     try:
-        return decode_source(read_compose_file(path, path, files))
-    except UnicodeDecodeError as error:
-        raise _file_error(path, "invalid UTF-8", "save the file as UTF-8") from error
+        return decode_dotenv(read_compose_file(path, path, files))
+    except ValueError as error:
+        raise _file_error(path, str(error), "") from error
 
 
 def _mount_as_secrets(project: Project, contents: Mapping[str, bytes]) -> Project:

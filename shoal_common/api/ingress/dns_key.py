@@ -98,6 +98,7 @@ def parse_dns_key(data: bytes) -> DnsKey:
 
 def iter_settings(data: bytes) -> Iterator[tuple[str, str]]:
     """Yield the lowercase name and the value of each NAME=VALUE line. Accepts shell syntax."""
+    # Shoal 1.5.0 stored credentials in UTF-16, or with comments in another encoding.
     encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
     for line in data.decode(encoding, "replace").splitlines():
         name, equals, value = line.partition("=")

@@ -23,6 +23,7 @@ class EabKey(NamedTuple):
 def parse_eab_key(data: bytes) -> EabKey:
     """Parse the secret's data. Raises ValueError, whose message never includes key material."""
     parts: dict[str, str] = {}
+    # Shoal 1.5.0 stored keys with surrounding text in any encoding.
     for name, value in _ENTRY.findall(data.decode("utf-8-sig", "replace")):
         # lego prefixes its variables with LEGO_.
         normalized = name.lower().replace("_", "").replace("-", "").removeprefix("lego")

@@ -16,6 +16,7 @@ import msgspec
 
 from shoal_common.api.ids import Id
 from shoal_common.api.values import Value
+from shoal_common.text.decoding import decode_text
 
 NOTIFY_LABEL = "io.shoal.notify"
 """Cluster label: a space-separated list of receivers, each in the form `[EVENT,...=]ADDRESS`."""
@@ -241,10 +242,7 @@ def parse_secret_address(secret: str, data: bytes | None) -> ReceiverAddress:
     if data is None:
         raise ValueError(f"secret {secret} does not exist. Create it with the receiver URL as its content")
     try:
-        # `utf-8-sig` strips the byte order mark that some editors add.
-        return parse_receiver_address(data.decode("utf-8-sig").strip())
-    except UnicodeDecodeError:
-        raise ValueError(f"secret {secret} is not valid UTF-8") from None
+        return parse_receiver_address(decode_text(data).strip())
     except ValueError as error:
         raise ValueError(f"secret {secret}: {error}") from None
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from urllib.parse import quote, urlsplit
 
 from shoal_common.api.storage.cluster_backups import RepositoryAccess
+from shoal_common.text.decoding import decode_text
 
 BACKUP_REPOSITORY_LABEL = "io.shoal.backup-repository"
 BACKUP_KEYS_LABEL = "io.shoal.backup-keys"
@@ -83,14 +84,8 @@ def parse_restic_environment(data: bytes, *, password: str = "") -> Mapping[str,
 
     Raises ValueError. The message never includes a value.
     """
-    try:
-        # Some editors write a byte order mark.
-        lines = data.decode("utf-8-sig").splitlines()
-    except UnicodeDecodeError:
-        # The UnicodeDecodeError holds the secret data, which must not reach the logs.
-        raise ValueError("content is not valid UTF-8") from None
     environment = {RESTIC_PASSWORD_VAR: password}
-    for line_number, line in enumerate(lines, 1):
+    for line_number, line in enumerate(decode_text(data).splitlines(), 1):
         if not line.strip() or line.startswith("#"):
             continue
         # Accept shell syntax.

@@ -22,7 +22,7 @@ from shoal.client.connection.client import Json
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import LONG_DURATION, SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util import humanize
-from shoal.client.util.files import read_stdin
+from shoal.client.util.files import read_stdin_value
 from shoal.client.util.names import natural_sort_key, short_id
 from shoal_common.text.suggestion import Suggestion
 
@@ -149,7 +149,7 @@ def _set_password(session: Session, parsed: ParsedArguments) -> None:
             raise CliError("password not changed: the passwords do not match")
     else:
         # Strip the trailing newline that `echo` adds.
-        password = read_stdin(session.stdin).decode().removesuffix("\n").removesuffix("\r")
+        password = read_stdin_value(session.stdin)
     session.client.post(f"/shoal/users/{username}/password", {"Password": password})
     session.print_line(username)
 

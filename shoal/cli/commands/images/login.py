@@ -18,7 +18,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags.key_values import FILTER, group_filters
 from shoal.client.flags.parser import INT, SWITCH, TEXT, Flag, ParsedArguments
 from shoal.client.images import credential_store, registry_auth
-from shoal.client.util.files import MAX_LINE_BYTES, read_stdin
+from shoal.client.util.files import MAX_LINE_BYTES, read_stdin_value
 from shoal_common.text.registries import HUB_LOGIN_KEY
 
 COLUMNS = (
@@ -89,7 +89,7 @@ def _read_password(session: Session, parsed: ParsedArguments) -> str:
         if not flags.text("username"):
             raise CliError("Must provide --username with --password-stdin")
         # Strip the trailing newline that `echo` adds.
-        return read_stdin(session.stdin).decode().removesuffix("\n").removesuffix("\r")
+        return read_stdin_value(session.stdin)
     if "password" in flags:
         session.warn("WARNING! Using --password via the CLI is insecure. Use --password-stdin.")
         return flags.text("password")

@@ -132,6 +132,14 @@ def test_switch_stops_before_it_loses_a_value_and_otherwise_restarts_nothing(sho
     assert shop.list_stored("Status") == {"COLOR": "deployed", "EXTRA": extra_state, "KEY": "deployed"}
 
 
+def test_env_file_that_is_stored_in_utf16_keeps_working(shop):
+    shop.edit("env_file: web.env")
+    shop.run("project env import --as web.env -", stdin="CITY=Köln\r\n".encode("utf-16"))
+    shop.run("project env set KEY=stored")
+    shop.run("up -d")
+    assert shop.deployed["CITY"] == "Köln"
+
+
 def test_stored_files_serve_a_checkout_that_lacks_them_or_has_others(shop):
     shop.edit("env_file: web.env\n    volumes: ['./tls.key:/tls.key:ro', './.env:/app/.env']")
     Path("web.env").write_text("URL=db://${KEY}")

@@ -294,11 +294,10 @@ def test_a_public_key_is_given_as_it_is_or_in_a_file_and_never_the_private_one(t
         load_public_keys("nothing")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_key_is_read_as_windows_saves_it_and_no_key_is_refused(tmp_path: Path, encoding: str) -> None:
+def test_a_key_is_read_as_windows_saves_it_and_no_key_is_refused(tmp_path: Path) -> None:
     public, empty = tmp_path / "public", tmp_path / "empty"
-    public.write_bytes("# für uns\r\nage1x\r\n".encode(encoding))
-    empty.write_bytes("# later\r\n".encode(encoding))
+    public.write_bytes("# für uns\r\nage1x\r\n".encode("utf-8-sig"))
+    empty.write_bytes("# later\r\n".encode("utf-8-sig"))
     assert (load_public_keys(str(public)), load_public_keys(" age1x ")) == ("age1x", "age1x")
     with pytest.raises(ValueError) as caught:
         load_public_keys(str(empty))

@@ -19,6 +19,7 @@ from shoal_common.api.stacks.local_files import LocalFile, LocalFiles
 from stack_specs.compose.project import Project
 from stack_specs.errors import FieldError
 from stack_specs.syntax.limits import MAX_MEMORY
+from testkit.assertions import mentions
 from testkit.git_server import Repository
 from tests.unit.manager.orchestrator.conftest import World
 from tests.unit.stack_specs.compose.compose_projects import FOLDER, project
@@ -64,6 +65,29 @@ def test_ignored_project_name_is_reported(tmp_path, monkeypatch, *, name, dotenv
         rendered = render_commit(job, files)
     assert msgspec.json.decode(rendered.content, type=ParsedProject).model.name == "shop"
     assert ["-p chat" in warning for warning in rendered.warnings] == ([True] if is_reported else [])
+
+
+@pytest.mark.slow
+def test_utf16_works_in_yaml_and_in_stored_env_files(tmp_path):
+    repository = Repository(tmp_path)
+    text = "services: {web: {image: 'nginx:$TAG', labels: {city: Köln}}}\n"
+    (repository.tree / "compose.yaml").write_text(text, encoding="utf-16")
+    (repository.tree / "base.yaml").write_text("services: {db: {image: postgres}}", encoding="utf-16")
+    stored = {".env": "TAG=2", "compose.override.yaml": "include: [base.yaml]"}
+    local = LocalFiles(files={name: LocalFile(data=data.encode("utf-16")) for name, data in stored.items()})
+    commit = repository.push("First")
+    rendered = render(repository, commit, is_project=True, local=local, files=("compose.override.yaml",))
+    services = msgspec.json.decode(rendered.content, type=ParsedProject).model.services
+    assert (rendered.text, services["web"].image, services["db"].image) == (text, "nginx:2", "postgres")
+    stack = render(repository, commit, variables={"TAG": "2"})
+    assert (stack.refusal, stack.text, stack.variables) == ("", text, {"TAG": True})
+
+
+def test_committed_env_file_must_be_utf8(tmp_path):
+    repository = Repository(tmp_path)
+    (repository.tree / ".env").write_text("TAG=2", encoding="utf-16")
+    commit = repository.push("First", compose__yaml="services: {web: {image: nginx}}")
+    assert mentions(render(repository, commit, is_project=True).refusal, ".env", "UTF-8")
 
 
 @pytest.mark.slow

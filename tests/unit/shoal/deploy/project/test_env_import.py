@@ -43,9 +43,8 @@ def test_largest_values_survive_an_export(values):
     assert read(format_export("shop", values).encode()) == values
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_export_that_windows_has_saved_is_read(encoding):
-    assert read(format_export("shop", SAMPLE).replace("\n", "\r\n").encode(encoding)) == SAMPLE
+def test_export_that_windows_has_saved_is_read():
+    assert read(format_export("shop", SAMPLE).replace("\n", "\r\n").encode("utf-8-sig")) == SAMPLE
 
 
 def test_damaged_file_is_rejected_by_its_line():
