@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from shoal.cli.formatting import template_types
+from shoal_common.api.features import FEATURE_LEVEL
 
 EVIL = "x\x1b]0;title\x07\x1b[31m\r\nFORGED \x9b2J\u202egnp"
 
@@ -386,6 +387,7 @@ class HostileDaemon(http.server.BaseHTTPRequestHandler):
         body = found if isinstance(found, bytes) else json.dumps(found).encode()
         self.send_response(500 if self.refuses else 200)
         self.send_header("Content-Length", str(len(body)))
+        self.send_header("Shoal-Feature-Level", str(FEATURE_LEVEL))
         with suppress(ConnectionError):  # the command may have ended
             self.end_headers()
             self.wfile.write(body)
