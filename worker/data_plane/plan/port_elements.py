@@ -156,6 +156,9 @@ def _list_dispatch_elements(pools: _PortPools, settings: PortSettings) -> list[t
     port = pools.port
     key, verdict = f"{port.protocol} . {port.port}", f"goto {get_stage_name(ANY_TASK, port)}"
     elements = [("web", str(port.port), ""), ("seatless", str(port.port), verdict)] if port.web else []
+    if port.host_ip:
+        elements.append(("bound", key, ""))
+        elements += (("detours", f"{node} . {key}", "") for node in port.non_mesh_nodes - {port.host_ip})
     # Even if the port has a local conflict, because the ingress node has already chosen this node.
     for ip, name in (("ip", "arrived"), ("ip6", "arrived6")):
         if (LOCAL_TASK, ip) in pools.stages and pools.stages[LOCAL_TASK, ip][1].destinations.size:

@@ -134,10 +134,12 @@ class Balancer:
         # Only connections to the relay port start with a PROXY header.
         try:
             if key not in _get_relay_ports(self._selector.plan):
-                request, lane = (
-                    self._build_client_request(key, client),
-                    parse_lane(connection.getsockname()[0]),
-                )
+                address = connection.getsockname()[0]
+                request, lane = self._build_client_request(key, client), parse_lane(address)
+                # Another node keeps its containers away from a backend port only at the data path address.
+                is_guarded = not request.from_peer or self._selector.plan.local_address in ("", address)
+                if not is_guarded and self._selector.is_from_proxy(request):
+                    return []
             else:
                 async with asyncio.timeout(_HEADER_TIMEOUT):
                     request, lane = (

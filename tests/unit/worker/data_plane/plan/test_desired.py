@@ -476,7 +476,7 @@ def test_an_encrypted_overlay_has_no_vxlan_device_that_anything_could_leave_by_i
     assert wanted.node_table is not None
     rules = wanted.node_table.chains["c_tunnel"].rules
     assert "4097" not in rules[0], "the kernel has no device for it, and takes such packets from nobody"
-    assert rules[1] == "udp dport 4791 ip saddr != @nodes drop"
+    assert rules[-1] == "udp dport 4791 ip saddr != @nodes drop"
 
 
 def test_keys_are_no_part_of_what_is_written_down() -> None:

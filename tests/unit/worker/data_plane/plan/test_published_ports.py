@@ -113,7 +113,7 @@ def test_an_address_that_somebody_listens_at_is_left_to_them_alone() -> None:
     assert collect_elements(table, "besides") == {"127.0.0.53 . tcp . 8080": ""}
     assert collect_elements(table, "published") == {"tcp . 8080": "goto n_tcp"}
     assert (
-        build_published_port_chains([WEB], mark_base=20)["c_out"].rules[1]
+        build_published_port_chains([WEB], mark_base=20)["c_out"].rules[3]
         == "ip daddr . meta l4proto . th dport @besides accept"
     )
 
@@ -170,9 +170,9 @@ def test_a_routing_table_is_known_as_ours_by_its_number() -> None:
 # -- the firewall --------------------------------------------------------------------------------------------
 def test_a_task_is_reached_from_its_bridge_by_translation_or_not_at_all() -> None:
     rules = build_isolation_chains(vxlan_port=4789, vnis=[4097])["c_forward"].rules
-    assert rules[-2:] == ('oifname "sb-*" drop', 'oifname "shoal_gw" drop')
+    assert rules[-3:] == ('oifname "sb-*" drop', 'oifname "shoal_gw" drop', 'oifname "shoal_link" drop')
     closed = "iifname @internal reject with icmp type net-unreachable"
-    assert rules[:-2] == (
+    assert (*rules[:3], rules[-4]) == (
         "ct state established,related accept",
         "iifname . oifname @same_bridge accept",
         closed,
@@ -186,7 +186,7 @@ def test_a_task_is_reached_from_its_bridge_by_translation_or_not_at_all() -> Non
 
 def test_only_nodes_of_the_cluster_may_send_into_an_overlay() -> None:
     chains = build_isolation_chains(vxlan_port=4790, vnis=[4098, 4096])
-    assert chains["c_tunnel"].rules == ("udp dport 4790 @th,96,24 { 4096, 4098 } ip saddr != @nodes drop",)
+    assert chains["c_tunnel"].rules[0] == "udp dport 4790 @th,96,24 { 4096, 4098 } ip saddr != @nodes drop"
     assert build_isolation_chains(vxlan_port=4790, vnis=[])["c_tunnel"].rules == ()
 
 
