@@ -36,20 +36,38 @@ run_logged() {
     "$@" >>$LOG 2>&1 9>&- || { tail -n +$start $LOG | tail -n 15 >&2; exit 1; }
 }
 
-# Reports each rule as the command that adds it.
+# Turns the zones that firewall-cmd lists into the commands that configure them, which begin with $1.
+list_zone_rules() {
+    $1 --list-all-zones | awk -v command="$1" '
+        /^[^ \t]/ { add = command " --zone=" $1 " --add-" }
+        $1 ~ /^(port|interface|source|service)s:$/ {
+            for (i = 2; i <= NF; i++) print add substr($1, 1, length($1) - 2) "=" $i
+        }
+        $1 == "rule" { $1 = $1; print add "rich-rule=" $0 }'
+}
+
+# Reports each rule as the command that adds it, and the ports of the applications and services that they name.
 inspect_firewall() {
     if ufw status 2>/dev/null | grep -q '^Status: active'; then
         report firewall ufw
-        ufw show added | sed -n "s/ comment '.*//; /^ufw /p" | report_each firewall_rule
+        rules=$(ufw show added | sed -n "s/ comment '.*//; /^ufw /p")
+        ufw app list | sed -n 's/^  //p' | while read -r name; do
+            case $rules in *"$name"*)
+                report firewall_service "$name=$(ufw app info "$name" | sed '1,/^Ports*:/d' | xargs)" ;;
+            esac
+        done
+        # ufw doesn't list what before.rules and after.rules add.
+        { iptables -S; ip6tables -S; } 2>/dev/null | grep -E '^-A (INPUT|ufw6?-(before|after)-input) .*--dport' |
+            sed 's/^/iptables /' | report_each firewall_rule
     elif firewall-cmd --state >/dev/null 2>&1; then
         report firewall firewalld
         report default_zone "$(firewall-cmd --get-default-zone)"
-        firewall-cmd --list-all-zones | awk '
-            /^[^ \t]/ { zone = $1 }
-            $1 == "ports:" || $1 == "interfaces:" {
-                for (i = 2; i <= NF; i++) print "firewall-cmd --zone=" zone " --add-" substr($1, 1, length($1) - 2) "=" $i
-            }' | report_each firewall_rule
+        rules=$(list_zone_rules firewall-cmd; list_zone_rules "firewall-cmd --permanent")
+        echo "$rules" | sed -n 's/.*--add-service=//p; s/.* service name="\([^"]*\)".*/\1/p' | sort -u | while read -r name; do
+            report firewall_service "$name=$(firewall-cmd --permanent --service="$name" --get-ports)"
+        done
     fi
+    echo "${rules:-}" | grep . | report_each firewall_rule
 }
 
 inspect() {

@@ -5,7 +5,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -14,7 +14,7 @@ from shoal_common.aio.clock import ManualClock
 from shoal_common.kernel.netlink import Netlink
 from shoal_common.kernel.netns import enter_netns
 from testkit.netlab import Host, Lab
-from testkit.waits import scale_for_load
+from testkit.waits import WAIT_TIMEOUT, scale_for_load
 from tests.firewalls.samples import HEALTHY, UFW
 from worker.data_plane.kernel.change_monitor import FirewallWatch
 from worker.data_plane.kernel.firewall_checker import FirewallChecker
@@ -361,6 +361,90 @@ def test_tasks_resolve_names_despite_a_default_deny(way: Way, name: str) -> None
             host.run("iptables", "-I", "INPUT", "-i", "sb-+", "-j", "REJECT")
         assert ["DNS" in text for text in firewall.apply(HERE, rules).problems] == [True]
         assert not way.has_names()
+
+
+# -- allowlists for the ports of the HTTP ingress ------------------------------------------------------------
+OFFICE = "10.97.0.128/25"
+ALLOWLISTS = {
+    "one port": f"iptables -A INPUT -s {OFFICE} -p tcp --dport 443 -j ACCEPT",
+    "port list": f"iptables -A INPUT -s {OFFICE} -p tcp -m multiport --dports 22,400:500 -j ACCEPT",
+    "either port": f"iptables -A INPUT -s {OFFICE} -p tcp -m multiport --ports 443 -j ACCEPT",
+    "address range": (
+        "iptables -A INPUT -m iprange --src-range 10.97.0.128-10.97.0.250 -p tcp --dport 443:450 -j ACCEPT"
+    ),
+    "port in the jump": (
+        f"iptables -N WEB; iptables -A WEB -s {OFFICE} -j ACCEPT; iptables -A INPUT -p tcp --dport 443 -j WEB"
+    ),
+    "source in the jump": (
+        f"iptables -N VPN; iptables -A VPN -p tcp --dport 443 -j ACCEPT; iptables -A INPUT -s {OFFICE} -g VPN"
+    ),
+    "early returns": (
+        "iptables -N WEB; iptables -A WEB -p tcp ! --dport 443 -j RETURN; "
+        f"iptables -A WEB ! -s {OFFICE} -j RETURN; iptables -A WEB -j ACCEPT; iptables -A INPUT -j WEB"
+    ),
+    "ufw": f"iptables -A ufw-user-input -s {OFFICE} -p tcp -m multiport --dports 443,8443 -j ACCEPT",
+    "interface": "iptables -A INPUT -i tailscale0 -p tcp --dport 443 -j ACCEPT",
+    "IPv6": "ip6tables -P INPUT DROP; ip6tables -A INPUT -s 2001:db8::/32 -p tcp --dport 443 -j ACCEPT",
+    "nftables sets": (
+        f"nft 'table inet filter {{ set office {{ type ipv4_addr; flags interval; elements = {{ {OFFICE} }}; }}; }}'; "
+        + format_input_chain(
+            "policy drop; tcp dport 80 accept; ip saddr @office tcp dport { 22, 443 } accept"
+        )
+    ),
+}
+NO_ALLOWLISTS = {
+    "trusted subnet": f"iptables -A INPUT -s {OFFICE} -j ACCEPT",
+    "other port": f"iptables -A INPUT -s {OFFICE} -p tcp --dport 22 -j ACCEPT",
+    "other protocol": f"iptables -A INPUT -s {OFFICE} -p udp --dport 443 -j ACCEPT",
+    "forwarded": f"iptables -A FORWARD -s {OFFICE} -p tcp --dport 443 -j ACCEPT",
+    "open for IPv6": "ip6tables -P INPUT DROP; ip6tables -A INPUT -p tcp --dport 443 -j ACCEPT",
+    "fail2ban": (
+        "iptables -N f2b; iptables -A f2b -s 192.0.2.7 -j REJECT; iptables -A f2b -j RETURN; "
+        "iptables -I INPUT -p tcp -m multiport --dports 80,443 -j f2b"
+    ),
+}
+
+
+@pytest.mark.parametrize("name", [*ALLOWLISTS, *NO_ALLOWLISTS])
+def test_ingress_port_is_closed_again_if_a_rule_allows_it_only_for_some(way, tmp_path, name):
+    host, serving = way.host, HostTraffic(uplink="eth0", has_http_ingress=True)
+    (tmp_path / "rules").write_text(UFW.snapshots)
+    host.run("iptables-restore", str(tmp_path / "rules"))
+    way.client.run("ip", "address", "add", "10.97.0.200/24", "dev", "eth0")
+    with ExitStack() as cleanup:
+        rules = cleanup.enter_context(closing(open_ruleset(host.namespace)))
+        watch = cleanup.enter_context(closing(FirewallWatch(host.namespace, ManualClock())))
+        firewall = HostFirewall(host.namespace, watch=watch)
+        with host.inside():
+            for port in (80, 443):
+                cleanup.enter_context(socket.create_server((host.address, port)))
+        for _ in range(2):
+            firewall.apply(serving, rules)
+        assert way.is_open(443)
+
+        host.run("sh", "-ec", (ALLOWLISTS | NO_ALLOWLISTS)[name])
+        assert firewall.apply(serving, rules).problems == ()
+        assert way.is_open(80)
+        with way.client.inside():
+            if name not in ("interface", "IPv6"):
+                socket.create_connection((host.address, 443), WAIT_TIMEOUT, ("10.97.0.200", 0)).close()
+            if name in NO_ALLOWLISTS:
+                assert _connects(host.address, 443)
+            else:
+                with pytest.raises(TimeoutError):
+                    socket.create_connection((host.address, 443), 0.3)
+
+
+def test_allowlist_outlasts_a_reload_but_not_its_removal(host):
+    firewall, serving = HostFirewall(host.namespace), HostTraffic(uplink="eth0", has_http_ingress=True)
+    host.run("iptables", "-P", "INPUT", "DROP")
+    opened = []
+    with closing(open_ruleset(host.namespace)) as rules:
+        for command in (ALLOWLISTS["one port"], "iptables -F INPUT") * 2 + ("true", "true"):
+            host.run(*command.split())
+            firewall.apply(serving, rules)
+            opened.append("--dport 443" in host.run("iptables", "-S", "SHOAL-INPUT"))
+    assert (opened[:4], opened[-1]) == ([False] * 4, True)
 
 
 # -- blocklists ----------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from shoal_common.api.network.endpoint import OverlayNetwork, Peer, ServiceEndpo
 from shoal_common.api.network.wireguard import WireGuardStatus
 from shoal_common.api.specs import PortConfig
 from shoal_common.api.values import Value
+from worker.data_plane.plan.allowlists import find_allowlisted_ports
 from worker.data_plane.plan.encryption import get_crypt_port
 from worker.data_plane.plan.host_firewall import (
     ALLOW_DNS,
@@ -21,7 +22,7 @@ from worker.data_plane.plan.host_firewall import (
     build_published_ports_rule,
     format_allow_command,
 )
-from worker.data_plane.plan.iptables_placement import USER_CHAIN, add_accept_chains
+from worker.data_plane.plan.iptables_placement import USER_CHAIN, add_accept_chains, remove_managed_rules
 from worker.data_plane.plan.marks import shoal_mark
 from worker.data_plane.plan.node_state import LocalTask
 from worker.data_plane.plan.object_names import GATEWAY_BRIDGE, ROUTING_MESH_DEVICE, bridge_name_for
@@ -114,7 +115,12 @@ def check_web_ports(facts: HostFacts) -> Iterator[Finding]:
     peer = facts.member and facts.network_state.view.peers.get(facts.member.node_id)
     if not peer or not peer.serves_http_ingress:
         return
+    bare = [remove_managed_rules(table, facts.network_state.view.mark_base) for table in facts.firewalls]
+    allowlisted = find_allowlisted_ports(bare, PROXY_PORTS, uplink=facts.underlay.uplink)
     for port in PROXY_PORTS:
+        if port in allowlisted:
+            yield ok("web ports", f"the host firewall allows port {port} only for some clients")
+            continue
         rule = build_proxy_rule(port)
         accepts = {"INPUT": [f"{rule.iptables} -j ACCEPT"]}  # the daemon adds this once it serves a hostname
         firewalls = [table if table.table else add_accept_chains(table, accepts) for table in facts.firewalls]

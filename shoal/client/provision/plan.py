@@ -62,6 +62,8 @@ class HostFacts(NamedTuple):
     firewall: str = ""
     firewall_rules: Sequence[str] = ()
     """Each as the command that adds it."""
+    firewall_services: Mapping[str, Sequence[str]] = {}
+    """The ports, such as `80,443/tcp`, of the ufw applications or firewalld services in those rules."""
     default_zone: str = ""
     is_booting: bool = False
     """True while cloud-init is running."""
@@ -107,6 +109,10 @@ def parse_facts(reported: Mapping[str, Sequence[str]]) -> HostFacts:
         interfaces={line.split()[0]: line.split()[-1] for line in reported.get("interface", ())},
         firewall=first("firewall"),
         firewall_rules=reported.get("firewall_rule", ()),
+        firewall_services={
+            name: ports.split()
+            for name, _, ports in (line.rpartition("=") for line in reported.get("firewall_service", ()))
+        },
         default_zone=first("default_zone"),
         is_booting="booting" in reported,
         node_id=first("node_id"),

@@ -281,7 +281,8 @@ class FirewallWatch:
             self._socket = _open_event_socket(NETLINK_NETFILTER, _NFNLGRP_NFTABLES)
         if own_port_id:
             _ignore_sender(self._socket, own_port_id)
-        self._families = {INET: "inet", IPV4 if ip == "ip" else _IPV6: ip}
+        # An IPv6 allowlist also keeps a port closed for IPv4.
+        self._families = {INET: "inet", _IPV6: "ip6"} | ({IPV4: "ip"} if ip == "ip" else {})
         self._clock = clock
         self._deferred = set[str]()
         self._caught_up_at = clock.monotonic()

@@ -18,6 +18,7 @@ from shoal_common.kernel.netns import build_nsenter_prefix, enter_netns
 from worker.data_plane.kernel.change_monitor import FirewallWatch
 from worker.data_plane.kernel.nft import NftError, Ruleset
 from worker.data_plane.plan import default_deny, iptables_rules, nft_rules
+from worker.data_plane.plan.allowlists import find_allowlisted_ports
 from worker.data_plane.plan.host_firewall import (
     ENGINE_RULES_FLUSHED,
     ENGINE_TABLE,
@@ -36,6 +37,7 @@ from worker.data_plane.plan.host_firewall import (
     render_rule_removal,
 )
 from worker.data_plane.plan.packet_filter import Firewall, Packet, list_unknown_rules
+from worker.data_plane.plan.published_ports import PROXY_PORTS
 
 log = logging.getLogger(__name__)
 _PROC_NET = Path("/proc/thread-self/net")
@@ -84,6 +86,8 @@ class HostFirewall:
         self._sizes: dict[str, int] = {}
         """The length of the last listing of each table."""
         self._unknown_rules: Sequence[str] = ()
+        self._allowlisted = frozenset[int]()
+        """The ports of the HTTP ingress that had an allowlist since the rules were last stable."""
 
     def apply(self, traffic: HostTraffic, nft: Ruleset) -> HostFirewallReport:
         """Check and repair the firewall. Return the cached report if nothing changed since the last call."""
@@ -150,6 +154,7 @@ class HostFirewall:
         if f"table {self._engine_table} {{" in chains:
             self.ensure_engine_accept_rule(nft, traffic.mark_base)
             self._nft_tables.pop(self._engine_table, None)
+        previous = dict(self._iptables)
         iptables = self._parse_iptables(saved, f"{self._ip}tables")
         others = self._read_nft_tables(chains, iptables)
         # A second attempt follows a change that referred to a ban that has been lifted meanwhile.
@@ -162,7 +167,13 @@ class HostFirewall:
         legacy = self._run(f"{self._ip}tables-legacy-save", "-t", "filter") if has_legacy else None
         if legacy and not has_same_rules(legacy, saved):
             others.insert(0, self._parse_iptables(legacy, f"{self._ip}tables-legacy"))
-        analysis = analyze_firewall(iptables, others, traffic)
+        in_ipv6 = self._find_ipv6_allowlists(traffic)
+        # An allowlist is missing for a moment during a reload, so it counts until two checks agree.
+        earlier = frozenset[int]() if self._iptables == previous else self._allowlisted
+        analysis = analyze_firewall(iptables, others, traffic, withheld=in_ipv6 | earlier)
+        self._allowlisted = analysis.allowlisted | in_ipv6 | earlier
+        if self._allowlisted != analysis.allowlisted | in_ipv6:
+            self._checked = None
         self._log_unknown_rules(analysis.firewalls)
         flushed = are_engine_rules_flushed(saved, others, had_rules=self.had_engine_rules)
         self.had_engine_rules = self.had_engine_rules or has_engine_rules(saved, others)
@@ -185,6 +196,13 @@ class HostFirewall:
             firewalled=analysis.firewalled,
             restricted=() if traffic.ipv6 else find_restricted_ports(analysis.firewalls, traffic),
         )
+
+    def _find_ipv6_allowlists(self, traffic: HostTraffic) -> frozenset[int]:
+        """Return the proxy's ports that ip6tables allows for some clients, which IPv4 must not widen."""
+        if traffic.ipv6 or not traffic.has_http_ingress:
+            return frozenset()
+        table = self._parse_iptables(self._run("ip6tables-save", "-t", "filter") or "", "ip6tables")
+        return find_allowlisted_ports([table], PROXY_PORTS, uplink=traffic.uplink, ipv6=True)
 
     def _log_unknown_rules(self, firewalls: Sequence[Firewall]) -> None:
         logged, self._unknown_rules = self._unknown_rules, list_unknown_rules(firewalls)[:_MAX_LOGGED_RULES]

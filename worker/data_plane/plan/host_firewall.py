@@ -12,7 +12,7 @@ For the same reason, `default_deny` adds rules for internal traffic to the host'
 """
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from ipaddress import IPv4Address
 from itertools import pairwise
 from typing import NamedTuple
@@ -24,6 +24,7 @@ from shoal_common.api.network.addresses import derive_ipv6
 from shoal_common.api.values import Value
 from worker.data_plane.plan import default_deny, iptables_placement, iptables_rules, nft_rules
 from worker.data_plane.plan.address_lists import STRANGER
+from worker.data_plane.plan.allowlists import find_allowlisted_ports
 from worker.data_plane.plan.marks import shoal_mark
 from worker.data_plane.plan.object_names import GATEWAY_BRIDGE, ROUTING_MESH_DEVICE, WIREGUARD_DEVICE
 from worker.data_plane.plan.packet_filter import DROP, Firewall, Packet, PacketVerdict, evaluate_packet
@@ -85,14 +86,21 @@ class FirewallAnalysis(Value, frozen=True, kw_only=True):
     problems: tuple[str, ...] = msgspec.field(default=(), name="Trouble")
     firewalled: bool = msgspec.field(default=False, name="Deaf")
     """True if the firewall drops traffic from other nodes to local tasks."""
+    allowlisted: frozenset[int] = frozenset()
+    """The ports of the HTTP ingress that iptables allows only for some clients."""
 
 
 def analyze_firewall(
-    saved: str | Firewall, other_firewalls: Sequence[Firewall], traffic: HostTraffic
+    saved: str | Firewall,
+    other_firewalls: Sequence[Firewall],
+    traffic: HostTraffic,
+    *,
+    withheld: Collection[int] = (),
 ) -> FirewallAnalysis:
     """Compute the rules to add to the host firewall, and find the traffic that remains blocked.
 
     `saved` is the output of `iptables-save -t filter`, parsed or not. `other_firewalls` are never modified.
+    `withheld` are further ports of the HTTP ingress that must not be opened.
     """
     tool = "ip6tables" if traffic.ipv6 else "iptables"
     before = iptables_rules.parse_filter_table(saved, tool=tool) if isinstance(saved, str) else saved
@@ -102,7 +110,12 @@ def analyze_firewall(
     bare = iptables_placement.bypass_docker_drops(bare, traffic.mark_base)
 
     # Add accept rules only for traffic that would otherwise be dropped.
-    checks = list(_iter_checks(traffic))
+    proxy_ports = PROXY_PORTS if traffic.has_http_ingress and not traffic.ipv6 else ()
+    allowlisted = find_allowlisted_ports([bare], proxy_ports, uplink=traffic.uplink)
+    public = [port for port in proxy_ports if port not in allowlisted and port not in withheld]
+    # An allowlist in another table works whatever Shoal accepts here, and is no problem either.
+    elsewhere = find_allowlisted_ports(other_firewalls, public, uplink=traffic.uplink)
+    checks = list(_iter_checks(traffic, [port for port in public if port not in elsewhere]))
     dropped = [
         check
         for check in (*checks, *_iter_relay_checks(traffic))
@@ -110,7 +123,7 @@ def analyze_firewall(
     ]
     accepts = {"FORWARD": _build_forward_rules(traffic, dropped)}
     if not traffic.ipv6:
-        accepts["INPUT"] = _build_input_rules(traffic, bare, dropped)
+        accepts["INPUT"] = _build_input_rules(traffic, bare, dropped, public)
     after = iptables_placement.add_accept_chains(bare, accepts)
     after = iptables_placement.add_internal_chain(after, list_internal_packets(traffic))
 
@@ -121,6 +134,7 @@ def analyze_firewall(
         restore_input=iptables_placement.render_restore_input(before, after, traffic.mark_base),
         problems=tuple(problems.values()),
         firewalled=_MESH_BLOCKED in problems,
+        allowlisted=allowlisted,
     )
 
 
@@ -365,15 +379,15 @@ class _TrafficCheck(Value, frozen=True, kw_only=True):
     allow_rule: AllowRule = msgspec.field(name="Wanted")
 
 
-def _iter_checks(traffic: HostTraffic) -> Iterator[_TrafficCheck]:
+def _iter_checks(traffic: HostTraffic, proxy_ports: Iterable[int] = ()) -> Iterator[_TrafficCheck]:
     """Yield a check for each kind of required traffic."""
     for bridge in traffic.bridges:
         if not traffic.ipv6:
             yield _build_dns_check(bridge)
         if bridge.ipv6_subnet or not traffic.ipv6:
             yield from _iter_task_checks(bridge, traffic)
-    if traffic.has_http_ingress and traffic.uplink and not traffic.ipv6:
-        for port in PROXY_PORTS:
+    if traffic.uplink:
+        for port in proxy_ports:
             request = Packet(protocol="tcp", port=port, enters=traffic.uplink)
             symptom = f"HTTP ingress traffic on port {port}"
             yield _TrafficCheck(packet=request, symptom=symptom, allow_rule=build_proxy_rule(port))
@@ -506,7 +520,7 @@ def list_internal_packets(traffic: HostTraffic) -> list[Packet]:
 
 
 def _build_input_rules(
-    traffic: HostTraffic, table: Firewall, dropped: Sequence[_TrafficCheck]
+    traffic: HostTraffic, table: Firewall, dropped: Sequence[_TrafficCheck], proxy_ports: Iterable[int]
 ) -> tuple[str, ...]:
     """Return the rules of SHOAL-INPUT, in iptables-save syntax.
 
@@ -520,8 +534,7 @@ def _build_input_rules(
         return ()
     rules = ["-i lo -j ACCEPT", "-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"]
     rules += map(default_deny.format_iptables_rule, list_internal_packets(traffic))
-    if traffic.has_http_ingress:
-        rules += [f"-p tcp -m tcp --dport {port} -j ACCEPT" for port in PROXY_PORTS]
+    rules += [f"-p tcp -m tcp --dport {port} -j ACCEPT" for port in proxy_ports]
     return tuple(rules)
 
 

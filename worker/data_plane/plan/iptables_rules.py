@@ -26,6 +26,7 @@ _FIELDS = {
     "-o": "leaves",
     "--dport": "port",
     "--dports": "port",
+    "--ports": "port",  # also matches the source port, which a client chooses at random
     "--ctstate": "state",
     "--state": "state",
     "--ctorigdstport": "asked",
@@ -143,6 +144,11 @@ def _parse_conditions(tokens: list[str]) -> Iterator[Condition]:
             continue
         if option == "--match-set" and tokens[index + 2 : index + 3] == ["src"]:
             yield Condition(field="source", values=(f"@{tokens[index + 1]}",), negated=negated)
+            negated, index = False, index + 3
+            continue
+        if option == "--match-set" and "dst" in "".join(tokens[index + 2 : index + 3]).split(","):
+            # The set may hold ports. Its name makes the match uncertain.
+            yield Condition(field="port", values=(f"@{tokens[index + 1]}",), negated=negated)
             negated, index = False, index + 3
             continue
         value = tokens[index + 1] if index + 1 < len(tokens) else ""

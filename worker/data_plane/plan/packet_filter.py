@@ -51,7 +51,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """One match condition of a rule."""
 
     field: str
-    """The packet property to test. `_match_condition` lists the supported names; others are uncertain."""
+    """The packet property to test. `match_condition` lists the supported names; others are uncertain."""
     values: tuple[str, ...] = ()
     """Alternatives, any of which can match: addresses or CIDRs, ports such as `80` or `80-90`, interface
     names with an optional trailing `*`, or marks as `value/mask`.
@@ -235,7 +235,7 @@ def _evaluate_chain(
     for rule in chain.select_rules(packet):
         if next(steps, None) is None or depth > _MAX_DEPTH:
             return dict.fromkeys((ACCEPT, DROP), "too many rules to evaluate") | outcomes
-        matches = [_match_condition(condition, packet, hook) for condition in rule.conditions]
+        matches = [match_condition(condition, packet, hook) for condition in rule.conditions]
         if False in matches:
             continue
         is_certain = None not in matches
@@ -278,7 +278,7 @@ def list_unknown_rules(firewalls: Sequence[Firewall]) -> list[str]:
 
 
 # -- Conditions ----------------------------------------------------------------------------------------------
-def _match_condition(condition: Condition, packet: Packet, hook: str) -> bool | None:
+def match_condition(condition: Condition, packet: Packet, hook: str) -> bool | None:
     """Return whether the packet matches the condition, or None if that cannot be determined."""
     values = condition.values
     matched: bool | None

@@ -33,7 +33,7 @@ from shoal.client.errors import ApiError, CliError, DaemonUnavailable, UsageErro
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.flags.swarm import JOIN_FLAGS, merge_swarm_flags
 from shoal.client.provision import plan
-from shoal.client.provision.firewall import NodePorts, plan_rules
+from shoal.client.provision.firewall import NodePorts, find_restricted_ports, plan_rules
 from shoal.client.provision.plan import Blocked, HostFacts, Step
 from shoal.client.provision.public_address import find_public_address, record_public_address
 from shoal.client.provision.remote_host import ConnectionLost, RemoteHost, connect, parse_destination
@@ -542,6 +542,8 @@ def _plan_firewall(
             address=_find_node_address(host, facts, flags),
             data_address=_resolve_address(host, facts, flags, "data-path-addr"),
         )
+        for port, rule in find_restricted_ports(facts, ports).items():
+            print_wrapped(session, f"Leaving port {port} of {host.name} to your rule: {rule}")
         commands = plan_rules(facts, ports)
         if not commands:
             return

@@ -156,6 +156,49 @@ def test_a_private_cluster_opens_its_ports_only_on_the_private_network():
     assert (zones["--add-port=5000/udp"], zones["--add-port=80/tcp"]) == ("--zone=internal", "--zone=public")
 
 
+RICH_RULE = 'firewall-cmd --zone=public --add-rich-rule=rule family="ipv4"'
+INTERNAL_ZONE = "firewall-cmd --zone=internal --add"
+
+
+@pytest.mark.parametrize(
+    ("rules", "closed"),
+    [
+        (["ufw allow from 198.51.100.0/24 to any port 80,443 proto tcp"], {80, 443}),
+        (["ufw allow from 2001:db8::/32 to any app 'Nginx Full'"], {80, 443}),
+        (["ufw allow log from 10.0.0.0/8 port 80 to any port 2000:8000 proto tcp"], {2377, 7946}),
+        (["ufw limit from 10.0.0.0/8 to any port 4789"], {4789}),
+        (["ufw allow in on tailscale0 to any port 443"], {443}),
+        (["ufw allow to 100.64.0.1 port 443"], {443}),
+        (["ufw deny 80/tcp"], {80}),
+        (
+            ["iptables -A ufw-before-input -p tcp -m set --match-set cdn src -m tcp --dport 443 -j ACCEPT"],
+            {443},
+        ),
+        (["ufw allow from 10.1.0.0/16", "ufw allow from 10.2.0.0/16 port 80", "ufw allow in on eth1"], set()),
+        (["ufw deny from 192.0.2.7 to any port 443", "ufw deny out 80", "ufw allow 'Nginx Full'"], set()),
+        (["ufw route allow from 10.3.0.0/16 to any port 80"], set()),
+        (["ufw allow from 10.0.0.0/8 to any port 443 proto udp"], set()),
+        ([f'{RICH_RULE} source address="198.51.100.0/24" service name="https" accept'], {443}),
+        ([f'{RICH_RULE} source ipset="cdn" port port="80-443" protocol="tcp" accept'], {80, 443}),
+        ([f'{RICH_RULE} source address="192.0.2.7" service name="https" reject'], set()),
+        ([f'{RICH_RULE} service name="https" accept'], set()),
+        ([f"{INTERNAL_ZONE}-source=10.0.0.0/8", f"{INTERNAL_ZONE}-service=https"], {443}),
+        ([f"{INTERNAL_ZONE}-interface=wg0", f"{INTERNAL_ZONE}-port=2377/tcp"], {2377}),
+        ([f"{INTERNAL_ZONE}-service=https"], set()),
+    ],
+)
+def test_a_port_that_the_administrator_has_restricted_is_not_opened(rules, closed):
+    facts = HOST._replace(
+        firewall="firewalld" if rules[0].startswith("firewall-cmd") else "ufw",
+        firewall_rules=rules,
+        firewall_services={"Nginx Full": ["80,443/tcp"], "https": ["443/tcp"]},
+        default_zone="public",
+    )
+    commands = plan_rules(facts, NodePorts(listen=2377, data_path=4789, wireguard=None))
+    opened = {int(port) for command in commands for port in re.findall(r"(\d+)/", command[-1])}
+    assert opened == {80, 443, 2377, 4789, 4790, 7946} - closed
+
+
 def test_a_worker_needs_one_manager_and_a_manager_needs_all():
     required = plan.list_required_ports(["10.0.0.1:2377", "10.0.0.2:2377"], uses_wireguard=False)
     blocked = {("10.0.0.1", 2377 + BOOTSTRAP_PORT_OFFSET)}

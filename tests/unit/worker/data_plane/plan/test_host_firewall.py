@@ -98,6 +98,16 @@ def test_on_a_healthy_host_all_our_traffic_passes_and_nothing_is_complained_of(s
     )
 
 
+@pytest.mark.parametrize(
+    "match", ["-m set --match-set cdn src -m tcp --dport 443", "-m set --match-set web src,dst"]
+)
+def test_a_port_that_an_ipset_restricts_is_not_opened(match):
+    saved = after(UFW.snapshots, f"-A ufw-before-input -p tcp {match} -j ACCEPT")
+    serving = replace(HERE, has_http_ingress=True)
+    assert "SHOAL-INPUT -p tcp -m tcp --dport 443" not in kept(saved, UFW, serving)
+    assert analyze_firewall(saved, [], serving).problems == ()
+
+
 def test_what_other_nodes_send_comes_in_through_the_tunnel_only() -> None:
     here = replace(HERE, wireguard_ports=(("udp", 4789), ("tcp", 2377)))
     for sample in (UFW, UFW_REJECTS):
