@@ -383,6 +383,41 @@ async def test_passwords_are_asked_for(host: Host, proxy: WebProxy) -> None:
     assert await asyncio.to_thread(status, host, "http://api.example.org/") == "200"
 
 
+async def test_with_acme_no_password_is_asked_for_before_the_certificate_is_issued(host, proxy):
+    def guarded(name, **rules):
+        route = WebRoute(host=f"{name}.example.org", rules=WebRules(port=80, **rules))
+        return WebSite(routes=(route,), ports={80: API})
+
+    sites = [
+        site(APP, "app.example.org", users=(ANN,)),
+        replace(site(APP, "plain.example.org", users=(ANN,)), plain=True),
+        guarded("labels", users=("ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=",)),
+        guarded("login", login=WebLogin(service="open.example.org")),
+        guarded("office", allow=(f"{host.address}/32",)),
+        site(API, "open.example.org"),
+    ]
+
+    def get_statuses(*flags):
+        names = ("app", "labels", "login", "plain", "office", "open")
+        return [int(status(host, f"http://{name}.example.org/", *flags)[:3]) for name in names]
+
+    config, https = WebProxyConfig(uses_acme=True, thumbprint="key"), ("-H", "X-Forwarded-Proto: https")
+    await proxy.configure(sites, config)
+    assert await asyncio.to_thread(get_statuses) == [503, 503, 503, 401, 200, 200]
+    assert await asyncio.to_thread(get_statuses, "-u", "ann:secret", *https) == [503, 503, 503, 200, 200, 200]
+    challenge = "http://app.example.org/.well-known/acme-challenge/token"
+    assert await asyncio.to_thread(curl, host, challenge) == "token.key"
+
+    await proxy.configure(sites, replace(config, trusted_proxies={host.address: "headers"}))
+    assert await asyncio.to_thread(get_statuses, *https) == [401, 401, 200, 401, 200, 200]
+    assert (await asyncio.to_thread(get_statuses))[:3] == [503] * 3
+
+    certificate = WebCertificate(names=("app.example.org",), pem=self_signed("app"))
+    await proxy.configure(sites, replace(config, certificates=(certificate,)))
+    assert (await asyncio.to_thread(get_statuses))[0] == 308
+    assert await asyncio.to_thread(status, host, "https://app.example.org/", "-u", "ann:secret") == "200"
+
+
 async def test_a_sign_on_service_decides_who_passes_and_without_it_nobody_does(
     host: Host, proxy: WebProxy
 ) -> None:

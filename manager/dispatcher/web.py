@@ -12,6 +12,7 @@ from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web import routes as web_routes
 from manager.web.certificates import challenges
+from manager.web.certificates.plan import get_acme_settings
 from shoal_common.api.ids import Id
 from shoal_common.api.ingress.web import (
     WebCertificate,
@@ -67,6 +68,7 @@ def build_ingress_config(snapshot: Snapshot) -> WebProxyConfig | None:
     return WebProxyConfig(
         certificates=tuple(certificates.values()),
         thumbprint=challenges.get_account_thumbprint(snapshot),
+        uses_acme=get_acme_settings(snapshot) is not None,
         trusted_proxies=trusted_proxies,
         console=console,
     )

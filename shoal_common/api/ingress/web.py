@@ -329,7 +329,8 @@ class WebProxyConfig(Value, frozen=True, kw_only=True):
     It lets the proxy respond to any HTTP-01 challenge without knowing the token in advance (RFC 8555, section
     8.3).
     """
-
+    uses_acme: bool = False
+    """True if certificates come from an ACME CA, even if the cluster has no account there yet."""
     trusted_proxies: Mapping[str, str] = field(default={}, name="Balancers")
     """See `parse_trusted_proxies`."""
     console: str = ""

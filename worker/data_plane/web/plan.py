@@ -50,6 +50,8 @@ SECURE_FLAG, PLAIN_FLAG, BASIC_AUTH_FLAG, COMPRESS_FLAG, STICKY_FLAG, HTTP2_FLAG
     "tls",
 )
 """Per-route flags that follow the port in `SITES_MAP` values."""
+UNCERTIFIED_FLAG = "uncertified"
+"""Marks a route that asks for credentials, and whose certificate has yet to be issued."""
 LOG_FLAG = "log="
 """Precedes the site's log mode, if it has one."""
 RATE_FLAG = "rate@"
@@ -103,9 +105,7 @@ def build_proxy_maps(
     blocked_routes: dict[str, str] = {}
     routes: dict[str, str] = {}
     users: dict[str, str] = {}
-    encode_target = partial(
-        _encode_target, tls_hosts=tls_hosts, sites_by_name=sites_by_name, console=config.console
-    )
+    encode_target = partial(_encode_target, tls_hosts=tls_hosts, sites_by_name=sites_by_name, config=config)
     for site in sites:
         for route in site.routes:
             if route.to:
@@ -203,7 +203,12 @@ def _has_certificate(host: str, tls_hosts: Collection[str]) -> bool:
 
 
 def _encode_target(
-    site: WebSite, route: WebRoute, *, tls_hosts: Collection[str], sites_by_name: SitesByName, console: str
+    site: WebSite,
+    route: WebRoute,
+    *,
+    tls_hosts: Collection[str],
+    sites_by_name: SitesByName,
+    config: WebProxyConfig,
 ) -> str:
     """Encode a route's map value: its loopback port, followed by its rules and flags."""
     rules = route.rules
@@ -212,11 +217,13 @@ def _encode_target(
         target += f":{PLAIN_FLAG}"
     elif _has_certificate(route.host, tls_hosts):
         target += f":{SECURE_FLAG}"
+    elif config.uses_acme and (site.users or (rules is not None and (rules.users or rules.login))):
+        target += f":{UNCERTIFIED_FLAG}"
     target += _encode_log_mode(site)
     if site.rate_limit is not None:
         requests, seconds = site.rate_limit
         target += f":{RATE_FLAG}{requests}@{seconds}@"
-    if rules is not None and (text := encode_rules(rules, sites_by_name, console)):
+    if rules is not None and (text := encode_rules(rules, sites_by_name, config.console)):
         target += f"{RULES_MARKER}{text}"
     options = {
         BASIC_AUTH_FLAG: bool(site.users),

@@ -167,7 +167,7 @@ def _find_failure(certificate: Certificate, settings: AcmeSettings | None, now: 
 
 def _describe_fallback(certificate: Certificate, state: CertificateState) -> str:
     if not certificate.pem:
-        return "serving over plain HTTP"
+        return "serving over plain HTTP, except routes that have a login"
     if state is MISSING:
         return (
             f"using a certificate from {urlsplit(certificate.server).hostname} until "

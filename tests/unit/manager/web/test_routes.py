@@ -362,6 +362,14 @@ def console_at(host: str) -> UpdateCluster:
     return UpdateCluster(request_id=host, version=9, spec=ClusterSpec(labels={CONSOLE_LABEL: host}))
 
 
+def test_nodes_know_of_acme_before_the_cluster_has_an_account():
+    command = console_at("console.example.org")
+    assert not told(done(SWARM, command)).web.uses_acme
+    spec = ClusterSpec(labels={**command.spec.labels, "io.shoal.acme-email": "ann@example.org"})
+    config = told(done(SWARM, UpdateCluster(request_id="acme", version=9, spec=spec))).web
+    assert (config.uses_acme, config.thumbprint) == (True, "")
+
+
 def test_the_console_has_its_host_name_alone() -> None:
     """Every node gets it, in one form, and it has a certificate without any service."""
     snapshot = done(SWARM, console_at("https://Console.Example.org./"))
