@@ -22,7 +22,7 @@ _HOST, _INGRESS = "host", "ingress"
 
 
 def publish_host_ports(api: PlannerApi, manifest: Manifest, deployed: Mapping[str, Json]) -> Manifest:
-    """Return the manifest with the ports converted, and with a note on those that open on only some nodes."""
+    """Return the manifest with the ports converted, and with notes that say where they open."""
     candidates = [request for request in manifest.objects.services if _has_movable_host_ports(request.body)]
     # Docker's routing mesh hides the client's address.
     if not manifest.file.is_project or not candidates:
@@ -39,6 +39,9 @@ def publish_host_ports(api: PlannerApi, manifest: Manifest, deployed: Mapping[st
             notes += _describe_nodes(api, request, service)
         else:
             converted[request.name] = _convert(request)
+            if len(_list_nodes(api)) != 1:
+                text = "`mode: host` opens the port on every node. To limit it, add a placement constraint"
+                notes.append(PlanNote(path=("services", request.stack_name, "ports"), text=text))
     services = tuple(converted.get(request.name, request) for request in manifest.objects.services)
     return replace(
         manifest, objects=replace(manifest.objects, services=services), notes=(*manifest.notes, *notes)
@@ -81,9 +84,13 @@ def _convert(request: ServiceRequest) -> ServiceRequest:
     return replace(request, body=body)
 
 
+def _list_nodes(api: PlannerApi) -> Sequence[Json]:
+    return get_or_none(api, "/nodes", not_found_statuses=(403, 404)) or ()
+
+
 def _describe_nodes(api: PlannerApi, request: ServiceRequest, service: Json) -> Iterator[PlanNote]:
     """Yield a note that says where the ports are open, unless the cluster has a single node."""
-    nodes = get_or_none(api, "/nodes", not_found_statuses=(403, 404)) or ()
+    nodes = _list_nodes(api)
     if len(nodes) == 1:
         return
     tasks = api.list("/tasks", {"service": [service["ID"]], "desired-state": ["running"]}) if service else ()

@@ -30,8 +30,8 @@ def get_mode(rig):
 @pytest.mark.parametrize(
     ("keys", "mode", "has_note"),
     [
-        ({}, "ingress", False),
-        ({"scale": 2, "platform": "linux/amd64"}, "ingress", False),
+        ({}, "ingress", True),
+        ({"scale": 2, "platform": "linux/amd64"}, "ingress", True),
         ({"deploy": {"mode": "global"}}, "host", False),
         ({"network_mode": "host"}, "host", False),
         ({"deploy": {"endpoint_mode": "dnsrr"}}, "host", True),
@@ -39,7 +39,7 @@ def get_mode(rig):
     ],
     ids=str,
 )
-async def test_host_port_opens_on_every_node_or_the_plan_says_so(tmp_path, keys, mode, has_note):
+async def test_plan_says_where_a_host_port_opens(tmp_path, keys, mode, has_note):
     manifest = project_manifest(with_host_port(**keys))
     async with plan_rig(tmp_path, INGRESS) as rig:
         plan = await rig.plan(manifest)
