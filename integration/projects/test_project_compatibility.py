@@ -3,11 +3,13 @@
 import json
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 import pytest
 
 from integration.projects import test_project_replicas as replicas
+from node_agent.inventory import REFRESH_INTERVAL
 from testkit.assertions import fails_with
 from testkit.cluster_rig import Cluster
 from testkit.forked_cli import shoal
@@ -157,6 +159,51 @@ def test_sidecar_shares_the_ipc_namespace_of_another_sidecar(project):
     project("exec inner touch /dev/shm/note")
     assert project("exec outer ls /dev/shm") == "note"
     assert "root" in project("exec outer wget -qO- 127.0.0.1/passwd")
+
+
+def test_external_network_is_converted_only_whole_and_for_a_valid_plan(project):
+    manager, networks = project.manager, {"lan": {"external": True}}
+    subnet = ("--subnet", "10.231.7.0/24", "--gateway", "10.231.7.2")
+    for flags, address, error in (
+        (("--driver", "macvlan", "--opt", "parent=eth0"), "10.231.7.53", "macvlan"),
+        (("--internal", "--label", "owner=me"), "10.231.8.53", "outside"),
+    ):
+        before = manager.docker("network", "create", *flags, *subnet, "lan").strip()
+        project.write({"dns": {"networks": {"lan": {"ipv4_address": address}}}}, networks=networks)
+        with pytest.raises(AssertionError, match=error):
+            project("up -d -y")
+        assert manager.get("/networks/lan")["Id"] == before
+        if error == "macvlan":
+            manager.docker("network", "rm", "lan")
+
+    project.write({"dns": {"networks": {"lan": {"ipv4_address": "10.231.7.53"}}}}, networks=networks)
+    project("up -d -y")
+    network = manager.get("/networks/lan")
+    assert (network["Scope"], network["Internal"], network["Labels"]) == ("swarm", True, {"owner": "me"})
+    assert network["IPAM"]["Config"] == [{"Subnet": "10.231.7.0/24", "Gateway": "10.231.7.2"}]
+    assert "root" in project("exec dns wget -qO- 10.231.7.53/passwd")
+
+
+@pytest.mark.soak
+def test_plain_bridge_becomes_an_overlay(cluster, project):
+    # Both engines choose the same subnet.
+    for node in cluster.daemons.values():
+        node.docker("network", "create", f"proxy-{node.name}")
+    project.write({"web": {"networks": ["proxy-m1"]}}, networks={"proxy-m1": {"external": True}})
+    project("up -d -y")
+    assert "root" in project("exec web wget -qO- web/passwd")
+
+
+@pytest.mark.soak
+def test_bridge_whose_subnet_another_node_uses_is_put_back(cluster, project):
+    for node in cluster.daemons.values():
+        node.docker("network", "create", "--subnet", "10.231.9.0/24", f"taken-{node.name}")
+    time.sleep(REFRESH_INTERVAL + 5)  # the API doesn't show when a node has reported its routes
+    project.write({"web": {"networks": ["taken-m1"]}}, networks={"taken-m1": {"external": True}})
+    with pytest.raises(AssertionError, match="overlaps"):
+        project("up -d -y")
+    network = project.manager.get("/networks/taken-m1")
+    assert (network["Driver"], network["IPAM"]["Config"][0]["Subnet"]) == ("bridge", "10.231.9.0/24")
 
 
 @pytest.mark.soak
