@@ -35,7 +35,7 @@ import msgspec
 from bench.report import Measurement, describe_machine, save_results, wait_for_idle_cpu
 from manager.ca.authority import create_root_ca, issue_node_certificate
 from node_agent.process.system import generate_id, tune_gc
-from shoal_common.aio.byte_stream import BULK_FLOW, INTERACTIVE_FLOW, FlowControl
+from shoal_common.aio.byte_stream import BULK_FLOW, INTERACTIVE_FLOW, MAX_CHUNK_SIZE, FlowControl
 from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.assignment import (
@@ -93,7 +93,7 @@ HEARTBEATS = 3
 PAUSE = 0.001
 """Seconds between operations, so that each one wakes an idle process, as it does in a cluster."""
 
-PAYLOAD = os.urandom(BULK_FLOW.chunk_size)
+PAYLOAD = os.urandom(MAX_CHUNK_SIZE)
 TIMESTAMP = struct.Struct("d")
 STATUS = ReportedStatus(
     task_id=generate_id(),
@@ -209,7 +209,7 @@ class Server(Peer):
             if chunk.content:
                 remaining = int(chunk.stream)
                 yield StreamChunk(credit=len(chunk.content))
-            while size := min(remaining, window, pace.chunk_size):
+            while size := min(remaining, window, MAX_CHUNK_SIZE):
                 window, remaining = window - size, remaining - size
                 yield StreamChunk(content=PAYLOAD[:size])
             if chunk.end:

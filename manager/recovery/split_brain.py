@@ -92,7 +92,6 @@ def should_claimant_continue(claim: SplitBrainClaim, snapshot: Snapshot) -> bool
         return False
     if not recoveries:  # this state is the older one
         return True
-    # An older manager doesn't say what it has changed.
     return claim.last_change is None or has_own_changes(claim.recoveries, claim.last_change, snapshot)
 
 

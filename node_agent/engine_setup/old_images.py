@@ -1,7 +1,7 @@
 """Removes a stack's old images from a node. Implements `manager.deployments.images.RemoveImages`.
 
 Other nodes expose only listing and pruning. The images are listed first, and the prune names the obsolete
-ones. Nodes before feature level 15 ignore those names, so it also names the images to keep.
+ones.
 """
 
 import json
@@ -34,28 +34,18 @@ class OldImageRemover:
 
     async def remove(self, connect: ConnectEngine, cleanup: ImageCleanup) -> None:
         for label in (STACK_LABEL, DIRECTORY_IMAGE_LABEL):
-            filters = {"label": [f"{label}={cleanup.stack}"]}
+            filters = {"filters": json.dumps({"label": [f"{label}={cleanup.stack}"]})}
             images = parse_engine_list(await self._request(connect, "GET", "/images/json", filters))
-            keep = [image["Id"] for image in images if not is_obsolete(image, cleanup)]
-            if len(keep) < len(images):
-                # `until` also spares images that appear after the listing.
-                filters |= {"dangling": ["false"], "until": [str(cleanup.created_before // SECOND)]}
-                obsolete = (image for image in images if image["Id"] not in keep)
-                only = [name for image in obsolete for name in list_names(image, "RepoTags") or [image["Id"]]]
-                names = {"keep": keep, ONLY_PARAMETER: only}
-                await self._request(connect, "POST", IMAGE_PRUNE_PATH, filters, names=names)
+            obsolete = (image for image in images if is_obsolete(image, cleanup))
+            names = [name for image in obsolete for name in list_names(image, "RepoTags") or [image["Id"]]]
+            if names:
+                await self._request(connect, "POST", IMAGE_PRUNE_PATH, {ONLY_PARAMETER: names})
 
     async def _request(
-        self,
-        connect: ConnectEngine,
-        method: str,
-        path: str,
-        filters: Mapping[str, list[str]],
-        *,
-        names: Mapping[str, Collection[str]] = {},
+        self, connect: ConnectEngine, method: str, path: str, parameters: Mapping[str, str | Collection[str]]
     ) -> EngineResponse:
         self._hangups = self._hangups or HangupMonitor()
-        query = urlencode({"filters": json.dumps(filters), **names}, doseq=True)
+        query = urlencode(parameters, doseq=True)
         with closing(RemoteEngineClient("node", connect, self._hangups)) as engine:
             response = await engine.request(method, path, query=query)
         if not response.ok:

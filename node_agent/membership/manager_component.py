@@ -445,7 +445,7 @@ async def _request_member_removal(
     except (ShoalError, TimeoutError) as error:
         raise LogLost(state.raft_dir, str(error) or "no response") from error
     if node.node_id in response.members:
-        raise LogLost(state.raft_dir, "the leader runs an older version that does not support this operation")
+        raise LogLost(state.raft_dir, "the leader still counts this manager as a member")
     log.warning(
         "Raft log missing from %s: this manager was removed from Raft and is rejoining with an empty log",
         state.raft_dir,

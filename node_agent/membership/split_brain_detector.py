@@ -206,22 +206,12 @@ class SplitBrainDetector:
             return None
         if not response.leader:
             return RivalCluster(addr=address, should_step_down=True), False
-        if not _is_leader_report(response):
+        if response.claim is None or not response.claim.has_quorum:
             # Its leader may have become a manager after the split, and is then no probe target.
             if is_redirect or response.leader not in response.managers:
                 return None
             return await self._probe_manager(
                 snapshot, node_id, response.managers[response.leader], is_redirect=True
             )
-        rival_wins = response.claim is not None and should_recommend_claimant(response.claim, snapshot)
+        rival_wins = should_recommend_claimant(response.claim, snapshot)
         return RivalCluster(addr=address, should_step_down=not rival_wins), True
-
-
-def _is_leader_report(response: ManagerReport) -> bool:
-    """Return True if the report comes from the leader, which alone is authoritative.
-
-    Older versions do not identify the responder.
-    """
-    if response.claim is not None:
-        return response.claim.has_quorum
-    return bool(response.leader) and not response.name

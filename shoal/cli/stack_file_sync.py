@@ -30,7 +30,7 @@ def sync_change_to_stack_file(session: Session, previous_service: Json, flags: F
             {"since": previous_service["Version"]["Index"]},
         )
     except ApiError as error:
-        # Older daemons do not have this endpoint.
+        # The service was removed in the meantime.
         if error.status == 404:
             return
         # The service update already succeeded, so only warn.

@@ -141,7 +141,7 @@ class Console:
     async def _fetch_user(self, daemon: DaemonClient) -> Any:
         """Fetch the current user and teams, so that the frontend can hide forbidden actions.
 
-        Returns {} for an older daemon, or for an unreachable one, which the frontend reports separately.
+        Returns {} for an unreachable daemon, which the frontend reports separately.
         """
         try:
             async with asyncio.timeout(WHOAMI_TIMEOUT):

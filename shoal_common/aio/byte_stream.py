@@ -27,12 +27,10 @@ class FlowControl(NamedTuple):
 
     window: int = DEFAULT_WINDOW_SIZE
     """Initial send credit, in bytes."""
-    chunk_size: int = CHUNK_SIZE
-    """Bytes by which an older peer may exceed its credit."""
 
 
 INTERACTIVE_FLOW = FlowControl()
-BULK_FLOW = FlowControl(window=4 << 20, chunk_size=512 * 1024)
+BULK_FLOW = FlowControl(window=4 << 20)
 """Flow control for large one-way transfers, such as images."""
 LINGER_TIMEOUT = 2.0
 """Seconds allowed to forward the remaining data after the local peer disconnects."""
@@ -224,8 +222,7 @@ class _Relay:
                 continue
             if chunk.content:
                 self._buffered_bytes += len(chunk.content)
-                # Older peers may exceed their credit by one chunk.
-                if self._buffered_bytes > self._flow.window + self._flow.chunk_size:
+                if self._buffered_bytes > self._flow.window:
                     raise TooLarge("peer exceeded the flow control window", code="flow_control_violation")
                 self._inbound.put_nowait(chunk.content)
             if chunk.end:

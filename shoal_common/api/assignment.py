@@ -296,11 +296,7 @@ class LogRange(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
 class LogStreamRequest(
     LogRange, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=7, tag_field="t"
 ):
-    """Requests that a node publish task logs to the manager at `addr`, with stream ID `stream`.
-
-    A node that supports `format` batches many lines per chunk. Older nodes ignore the field and older
-    managers drop it, which falls back to one line per chunk. No version negotiation is needed.
-    """
+    """Requests that a node publish task logs to the manager at `addr`, with stream ID `stream`."""
 
     stream: Id
     addr: str
@@ -308,9 +304,9 @@ class LogStreamRequest(
     """Task IDs. A node ID selects that node's retained logs."""
     stop: bool = False
     """Cancels the stream after the reader has disconnected."""
-    format: LogFormat | None = msgspec.field(default=None, name="form")
+    format: LogFormat = msgspec.field(name="form")
     task_options: Mapping[Id, TaskLogOptions] = msgspec.field(default={}, name="parts")
-    """Keyed by task ID. Used only with `format`."""
+    """Keyed by task ID."""
 
 
 class NodeImageRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -545,9 +541,7 @@ class LogChunk(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, 
     error: str = ""
     """Description of a gap at this position. With `end`, the reason the task's log is unreadable."""
     formatted: bool = False
-    """True if `content` holds complete lines in the requested `format`. Otherwise it holds one line, or a
-    fragment of up to 64 KiB.
-    """
+    """True if `content` holds complete lines in the requested `format`. Other chunks have no content."""
     seen: int = 0
     """For a formatted chunk, the number of lines at `timestamp` that the reader has received. 0 if reading
     cannot resume from here.
@@ -557,10 +551,7 @@ class LogChunk(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, 
 
     @property
     def cost(self) -> int:
-        """Flow control credit that the chunk consumes, which approximates its size in memory.
-
-        Single-line chunks count only their content, as in older versions.
-        """
+        """Flow control credit that the chunk consumes, which approximates its size in memory."""
         return len(self.content) + (LOG_CHUNK_OVERHEAD if self.formatted else 0)
 
 

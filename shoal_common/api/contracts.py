@@ -26,7 +26,7 @@ from shoal_common.api.images.image_gc import RetentionRequest, RetentionResponse
 from shoal_common.api.ingress.traffic import TrafficSample
 from shoal_common.api.network.endpoint import NetworkAttachment, OverlayNetwork, Peer
 from shoal_common.api.network.wireguard import WireGuardStatus
-from shoal_common.api.operations.recoveries import LastChange, Outage
+from shoal_common.api.operations.recoveries import LastChange
 from shoal_common.api.operations.recoveries import Recovery as RecoveryRecord
 from shoal_common.api.outcome import Outcome
 from shoal_common.api.states import Kind, Role
@@ -250,12 +250,6 @@ class SplitBrainClaim(Struct, frozen=True, kw_only=True, gc=False):
     has_quorum: bool = field(name="leads")
     recoveries: tuple[RecoveryRecord, ...] = ()
     last_change: LastChange | None = None
-    """None from a manager below feature level 18."""
-    outages: tuple[Outage, ...] = (Outage(since=1, until=0),)
-    now: int = 0
-    """Only a recovered manager below feature level 18 reads this field and `outages`. It takes their defaults
-    for an outage that includes its recovery, and therefore doesn't step down.
-    """
 
 
 class SplitBrainVerdict(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

@@ -80,9 +80,7 @@ class NodeDescription(Value, frozen=True, kw_only=True):
     routing mesh and supports overlays; see `endpoint.Peer`.
     """
     firewalled: bool = field(default=False, name="Deaf")
-    """Shoal extension: True if the host firewall drops traffic from other nodes to local tasks. Not feature
-    gated, like `in_routing_mesh`.
-    """
+    """Shoal extension: True if the host firewall drops traffic from other nodes to local tasks."""
     unreachable: tuple[Id, ...] = ()
     """Shoal extension: nodes with tasks that this node cannot connect to, according to
     `worker.data_plane.peer_monitor`. Not feature gated, like `in_routing_mesh`.

@@ -86,6 +86,7 @@ async def test_each_new_leader_begins_its_windows_anew_and_changes_nothing_that_
         cloud.load = 240
         await cloud.clock.advance(30)
         assert (cloud.replicas, len(cloud.running("s"))) == (5, 5)
+        await cloud.clock.advance(100)  # until the verdict is stored
     before = cloud.store.snapshot
     async with cloud.scaling():
         await cloud.clock.advance(60)

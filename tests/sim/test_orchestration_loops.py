@@ -192,7 +192,7 @@ async def test_a_new_leader_finds_everything_in_order_and_writes_nothing() -> No
         for number in range(3):
             spec = spec_of(f"web{number}", replicas=4, networks=("net",))
             await cloud.proposer.propose([Put(object=Service(id=f"s{number}", spec=spec))])
-        await cloud.clock.advance(1)
+        await cloud.clock.advance(100)  # until the verdicts are stored
     before = cloud.store.snapshot
     async with cloud.leading():
         await cloud.clock.advance(100)

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from shoal_common.aio.byte_stream import DEFAULT_WINDOW_SIZE, split_chunks
+from shoal_common.aio.byte_stream import DEFAULT_WINDOW_SIZE
 from shoal_common.api.assignment import LogChunk, LogFormat
 from shoal_common.api.ids import Id
 from shoal_common.formats.docker_logs import SYSTEM_ERROR, pack_frame_header
@@ -166,16 +166,6 @@ def _join_fragments(fragments: Sequence[LogLine]) -> LogLine:
 
 
 # -- chunk encoding ------------------------------------------------------------------------------------------
-def encode_line_chunks(lines: Sequence[LogLine], *, stream: Id, task_id: Id) -> Iterator[LogChunk]:
-    """Yield one chunk per line, for managers that do not support formatted chunks."""
-    for line in lines:
-        if line.source == SYSTEM_ERROR:
-            yield make_error_chunk(stream, task_id, line)
-            continue
-        for fragment in split_chunks(line.line):
-            yield LogChunk(
-                stream=stream, task_id=task_id, source=line.source, timestamp=line.timestamp, content=fragment
-            )
 
 
 def encode_formatted_chunks(

@@ -32,7 +32,6 @@ from worker.logs.chunks import (
     MatchFilter,
     ResumeFilter,
     encode_formatted_chunks,
-    encode_line_chunks,
 )
 from worker.logs.requests import RequestLogs
 from worker.logs.retention import RetainedBatch, RetainedLogs, format_retained_prefix
@@ -325,8 +324,6 @@ class _Subscription:
         try:
             if task_id in request.task_options and request.task_options[task_id].retained_id:
                 await self._stream_retained(task_id, request, request.task_options[task_id], connection)
-            elif request.format is None:
-                await self._stream_lines(task_id, request, connection)
             else:
                 await self._stream_formatted(task_id, request, request.format, connection)
         except (EngineUnavailable, InvalidArgument) as stream_error:
@@ -339,12 +336,6 @@ class _Subscription:
         self._sent[task_id].set()
         self._active_readers -= 1
         self._changes.set(self._changes.value + 1)
-
-    async def _stream_lines(self, task_id: Id, request: LogStreamRequest, connection: PublishStream) -> None:
-        """Send one chunk per line, for older managers."""
-        async for _, lines in self._read_task_log(task_id, request):
-            for chunk in encode_line_chunks(lines, stream=request.stream, task_id=task_id):
-                await self._send(chunk, connection)
 
     async def _stream_formatted(
         self, task_id: Id, request: LogStreamRequest, log_format: LogFormat, connection: PublishStream
@@ -396,7 +387,7 @@ class _Subscription:
         self, node_id: Id, request: LogStreamRequest, options: TaskLogOptions, connection: PublishStream
     ) -> None:
         """Send this node's retained logs of removed tasks, tagged with their origin."""
-        log_format = request.format or LogFormat()
+        log_format = request.format
         async with AsyncExitStack() as stack:
             log = await stack.enter_async_context(
                 aclosing(self._read_retained_log(options.retained_id, request))

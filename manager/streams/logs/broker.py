@@ -49,11 +49,9 @@ class LogBroker:
 
     # -- client API ------------------------------------------------------------------------------------------
     async def subscribe(self, request: LogRequest) -> AsyncGenerator[LogChunk, None]:
-        """Yield log lines as they arrive, without line terminators.
+        """Yield chunks of log lines as they arrive, in the request's format.
 
         A chunk with `error` set describes missing output. Closing the generator stops the nodes' streams.
-
-        Older nodes send single lines, in chunks that are not `formatted`.
         """
         stream_id = self._generate_id()
         subscription = self._subscriptions[stream_id] = Subscription(stream_id, request, addr=self._addr())

@@ -83,7 +83,6 @@ class _LogCursor:
         "lines_at_timestamp",
         "node_id",
         "prefix",
-        "resume_after",
         "retained_id",
     )
 
@@ -95,9 +94,7 @@ class _LogCursor:
         self.last_timestamp = 0
         """Timestamp of the last line received."""
         self.lines_at_timestamp = 0
-        """Number of lines received with that timestamp. 0 for older nodes, which do not count them."""
-        self.resume_after = 0
-        """Timestamp of the last line received before the current request."""
+        """Number of lines received with that timestamp."""
         self.has_ended = False
         self.last_requested_at = 0.0
         self.attempts = 0
@@ -113,7 +110,6 @@ class _LogCursor:
         self.has_received = False
         """True if any lines have arrived since the request."""
         self.first_requested_at: float | None = None
-        self.resume_after = self.last_timestamp
 
     @property
     def is_open(self) -> bool:
@@ -132,23 +128,19 @@ class _LogCursor:
     def advance(self, chunk: LogChunk) -> None:
         self.has_ended = chunk.end
         self.has_received = self.has_received or bool(chunk.content)
-        if not chunk.formatted:
-            self.last_timestamp, self.lines_at_timestamp = max(self.last_timestamp, chunk.timestamp), 0
-        elif chunk.seen:
+        if chunk.seen:
             self.last_timestamp, self.lines_at_timestamp = chunk.timestamp, chunk.seen
 
     def build_options(self) -> TaskLogOptions:
         """Return the options that request the whole log, or the remainder after the last line received."""
         if not self.last_timestamp:
             return TaskLogOptions(prefix=self.prefix, retained_id=self.retained_id)
-        # Lines can share a timestamp. Without a count, only later timestamps are guaranteed to be new.
-        since = self.last_timestamp if self.lines_at_timestamp else self.last_timestamp + 1
-        return TaskLogOptions(prefix=self.prefix, since=since, seen=self.lines_at_timestamp)
+        return TaskLogOptions(prefix=self.prefix, since=self.last_timestamp, seen=self.lines_at_timestamp)
 
     def is_request_due(self, at: float, *, has_stream: bool) -> bool:
         """Return True if the request should be sent or resent.
 
-        A node that streams other logs but not this one may be an older version, so retries back off.
+        A node that streams other logs but not this one is reachable, so retries back off.
         """
         if self.has_ended or self.is_acknowledged:
             return False
@@ -257,7 +249,6 @@ class Subscription:
 
         new: dict[Id, TaskLogOptions] = {}
         resumed: dict[Id, TaskLogOptions] = {}
-        resume_times = []
         for task_id, cursor in self._cursors.items():
             if not _is_node_up(snapshot, cursor.node_id) or not cursor.is_request_due(
                 at, has_stream=cursor.node_id in self._node_streams
@@ -265,10 +256,9 @@ class Subscription:
                 continue
             cursor.record_request(at)
             options = replace(cursor.build_options(), requests_of=self._request.requests_of)
-            if cursor.resume_after:
+            if cursor.last_timestamp:
                 # Do not resend lines that the client has already received.
                 resumed[task_id] = options
-                resume_times.append(cursor.resume_after + 1)
             else:
                 new[task_id] = options
         requests = []
@@ -276,15 +266,7 @@ class Subscription:
             new = _link_successive_tasks(snapshot, new)
             requests.append(replace(self._base_request, tasks=tuple(new), task_options=new))
         if resumed:
-            # Older nodes support only one `since` for all tasks. `receive_chunk` drops the duplicates.
-            resume_request = replace(
-                self._base_request,
-                tasks=tuple(resumed),
-                task_options=resumed,
-                since=min(resume_times),
-                tail=-1,
-            )
-            requests.append(resume_request)
+            requests.append(replace(self._base_request, tasks=tuple(resumed), task_options=resumed, tail=-1))
         return requests
 
     def _format_prefix(self, node_id: Id, task: Task | None = None) -> str:
@@ -384,29 +366,14 @@ class Subscription:
                 task=chunk.task_id,
             )
         self._is_dirty = self._is_dirty or not cursor.is_acknowledged or (chunk.end and not cursor.has_ended)
-        if self._request.format.pattern and chunk.content and not chunk.formatted:
-            self._reject_search(node_stream)
         cursor.record_ack()
-        is_duplicate = not chunk.formatted and 0 < chunk.timestamp <= cursor.resume_after
         # Drop the chunk, but return its credit to the node.
-        if cursor.has_ended or is_duplicate:
+        if cursor.has_ended:
             node_stream.record_consumed(chunk.cost)
             return
         node_stream.record_received(chunk.cost)
         cursor.advance(chunk)
         self._enqueue(chunk, node_stream)
-
-    def _reject_search(self, node_stream: NodeLogStream) -> None:
-        """Fail a pattern search if the leader or node is too old to filter, and would send every line."""
-        cursors = self._unfinished_cursors(node_stream.node_id)
-        if cursors:
-            self._fail_node_logs(
-                node_stream.node_id,
-                "log search requires a newer version of Shoal: upgrade node "
-                f"{self._format_stream_node(node_stream)} or the leader",
-            )
-        for cursor in cursors:
-            cursor.has_ended = True
 
     def _unfinished_cursors(self, node_id: Id) -> list[_LogCursor]:
         return [

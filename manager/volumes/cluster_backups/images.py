@@ -11,7 +11,7 @@ from typing import NamedTuple
 from manager.deployments.images import list_current_images
 from manager.store.snapshot import Snapshot
 from manager.streams.image_broker import ImageLocation, select_sources
-from manager.volumes.backups.nodes import RepositoryBackup, checks_images
+from manager.volumes.backups.nodes import RepositoryBackup
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import IMAGE_INCOMPLETE, directory_image_tag
@@ -67,24 +67,16 @@ class ImageSaver(NamedTuple):
 
     async def _save_from_nodes(self, reference: str, sources: Sequence[ImageLocation]) -> str:
         """Return "" if the archive of every source is incomplete."""
-
-        def rank(source: ImageLocation) -> tuple[bool, bool]:
-            return not checks_images(self.snapshot, source.node_id), source.node_id != self.reader_id
-
-        for source in sorted(sources, key=rank):
+        for source in sorted(sources, key=lambda source: source.node_id != self.reader_id):
             name = image_entry_name(reference, source.image.id)
             backup = await self._try(
                 source.node_id, self.build_request(OP_SAVE_IMAGE, name, image=source.image.id)
             )
-            if backup is not None and (
-                checks_images(self.snapshot, source.node_id) or await self._has_all_layers(backup.id)
-            ):
+            if backup is not None:
                 return backup.id
         return ""
 
     async def _has_all_layers(self, backup_id: str) -> bool:
-        if not checks_images(self.snapshot, self.reader_id):
-            return True  # the entry stays marked as unchecked until an upgraded node reaches the repository
         return (
             await self._try(self.reader_id, self.build_request(OP_CHECK_IMAGE, backup=backup_id)) is not None
         )

@@ -67,12 +67,11 @@ def attach_and_wait(
     *,
     start: Callable[[], None] = lambda: None,
     auto_remove: bool = False,
-    already_started: bool = False,
 ) -> int:
     """Stay attached until the process exits or the user detaches. Return the exit code, or 0 on detach.
 
     `start` is called once attached, so that no output is missed. With `auto_remove` (`run --rm`), the exit
-    code is collected on container removal. With `already_started`, earlier output is replayed.
+    code is collected on container removal.
     """
     keys = DetachKeyFilter(parse_key_sequence(options.detach_keys))
     query: dict[str, object] = {
@@ -80,11 +79,9 @@ def attach_and_wait(
         **dict.fromkeys(options.stream_names, True),
         "detachKeys": options.detach_keys,
     }
-    if already_started:
-        query["logs"] = True
     attach_response = session.client.hijack(f"/containers/{container}/attach", query=query)
     # `next-exit` also works for a container that has not started yet.
-    condition = "removed" if auto_remove else "not-running" if already_started else "next-exit"
+    condition = "removed" if auto_remove else "next-exit"
     wait_response = session.client.stream(
         f"/containers/{container}/wait", {"condition": condition}, method="POST"
     )

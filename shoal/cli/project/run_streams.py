@@ -1,21 +1,16 @@
 """Standard stream attachment for `project run` containers on any node.
 
 The node creates the container but holds it at a start gate (`worker.tasks.start_gate`). The client attaches
-and then releases it, so no input or output is lost. Nodes below feature level 13 start the container
-immediately. During an upgrade, their output is read from the logs instead, with a warning.
+and then releases it, so no input or output is lost.
 """
 
 from __future__ import annotations
 
-import fcntl
-import sys
-import termios
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import partial
 
-from shoal.cli.containers import attach, terminal
+from shoal.cli.containers import attach
 from shoal.cli.containers.attach import AttachOptions, exit_code_for_start_error
 from shoal.cli.session import Session
 from shoal.client.connection.client import get_or_none
@@ -23,7 +18,6 @@ from shoal.client.errors import ApiError, CliError
 from shoal.client.waiting import Pace, Waiter
 from shoal.deploy.deployed import TERMINAL_STATES, ProjectTask
 from shoal_common.text.escape import escape_control_chars
-from shoal_common.text.suggestion import Suggestion
 
 _EXIT_NOT_RUN = 125
 """Exit code if the command did not run, as in `docker run`."""
@@ -35,13 +29,10 @@ _FORWARDED_SIGNALS = ("SIGINT", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 """SIGHUP and SIGTERM are not forwarded. They terminate the client, which stops the container."""
 
 
-def run_attached(
-    session: Session, service_id: str, *, is_held: bool, tty: bool, interactive: bool, quiet: bool
-) -> int:
+def run_attached(session: Session, service_id: str, *, tty: bool, interactive: bool, quiet: bool) -> int:
     """Attach to the job's container until it exits, and return its exit code.
 
-    `is_held` means that the node delays the start until this client attaches. `quiet` suppresses "Waiting"
-    messages.
+    `quiet` suppresses "Waiting" messages.
     """
     streams = AttachOptions(
         ("stdin", "stdout", "stderr"), tty, signals=_FORWARDED_SIGNALS, forward_stdin=interactive
@@ -49,7 +40,7 @@ def run_attached(
     tasks = _poll_task(session, service_id, quiet=quiet)
     while True:
         task = next(tasks)
-        if is_held and task.container and task.state == "starting":
+        if task.container and task.state == "starting":
             release = partial(_release, session, task.container)
             try:
                 return attach.attach_and_wait(session, task.container, streams, start=release)
@@ -57,7 +48,10 @@ def run_attached(
                 if error.status not in _NOT_HELD_STATUSES:
                     raise
         elif _check_started(session, task):
-            return _stream_started_container(session, task.container, streams)
+            raise CliError(
+                "cannot attach: another client has started the container. Run the command again",
+                code=_EXIT_NOT_RUN,
+            )
 
 
 def wait_until_started(session: Session, service_id: str, *, quiet: bool) -> None:
@@ -120,44 +114,3 @@ def _release(session: Session, container: str) -> None:
 
 def _fetch_container_status(session: Session, container: str) -> str:
     return str(session.client.get(f"/containers/{container}/json")["State"]["Status"])
-
-
-# -- older nodes ---------------------------------------------------------------------------------------------
-
-
-class _ContainerExitedError(Exception):
-    """The process exited before the client attached. The engine would never close the stream."""
-
-
-def _stream_started_container(session: Session, container: str, streams: AttachOptions) -> int:
-    """Stream the output of a container that started before the client attached, and return its exit code."""
-
-    def check_running() -> None:
-        if _fetch_container_status(session, container) != "running":
-            raise _ContainerExitedError
-
-    if streams.tty:
-        with suppress(_ContainerExitedError):
-            return attach.attach_and_wait(
-                session, container, streams, start=check_running, already_started=True
-            )
-    else:
-        session.warn(
-            "WARNING: a node runs an older version of Shoal, so stdin is not forwarded and binary output may "
-            f"be corrupted. Upgrade all nodes, or use `{Suggestion('project exec -T')}`"
-        )
-    query = {"follow": True, "stdout": True, "stderr": True}
-    with session.client.stream(f"/containers/{container}/logs", query) as response:
-        terminal.copy_output(response, framed=not streams.tty)
-    code = int(session.client.post(f"/containers/{container}/wait")["StatusCode"])
-    if not code and not streams.tty and streams.forward_stdin and has_unread_input(session.stdin.fileno()):
-        raise CliError("stdin was not forwarded to the command", code=_EXIT_NOT_RUN)
-    return code
-
-
-def has_unread_input(fd: int) -> bool:
-    """Return True if the file or pipe has bytes available to read."""
-    try:
-        return int.from_bytes(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)), sys.byteorder) > 0
-    except OSError:
-        return False

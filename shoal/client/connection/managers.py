@@ -31,7 +31,7 @@ def read_managers(path: str, host: str) -> KnownManagers:
 def parse_remote_managers(swarm: Any) -> tuple[dict[str, str], set[str]]:
     """Return each manager's host for clients, or "", and the managers' addresses in the WireGuard mesh.
 
-    `swarm` is the `Swarm` section of a manager's `/info`. An older daemon reports only mesh addresses.
+    `swarm` is the `Swarm` section of a manager's `/info`.
     """
     labels = ((swarm.get("Cluster") or {}).get("Spec") or {}).get("Labels") or {}
     has_mesh = labels.get("io.shoal.wireguard") == "true"

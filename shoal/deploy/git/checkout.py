@@ -23,7 +23,7 @@ SYMLINK_MODE, SUBMODULE_MODE = "120000", "160000"
 _BASE_MTIME = 10**9
 """Base for file modification times. Each file adds an offset derived from its content hash."""
 _UMASK, _LEGACY_UMASK = 0o022, 0o002
-"""Changing a sync's umask would rebuild its images."""
+"""A sync from before 1.3 keeps its umask, because a change would rebuild its images."""
 _MAX_PATH_BYTES = 4000
 """`realpath` does not see the symlinks in a path that exceeds the kernel's limit."""
 

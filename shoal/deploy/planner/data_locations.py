@@ -40,7 +40,7 @@ _MAX_LISTED_NAMES = 3
 _TEMPORARY_DIRECTORIES = ("/tmp", "/var/tmp")
 """Every node has files there, but no data. Services that share one only need to be on the same node."""
 _UNKNOWN_CONTENTS = HostPathInfo(kind="folder", size=1)
-"""Fallback for older nodes, which do not report volume contents."""
+"""Assumed for a volume whose contents the node did not report."""
 
 
 NewGroup = tuple[Set[str], Sequence[NodeDataReport]]
@@ -228,9 +228,7 @@ def _resolve_overrides(overrides: Mapping[str, str], nodes: Iterable[NodeDataRep
     for name, node_id in overrides.items():
         # The path may be inside a directory that already has a primary node.
         enclosing = next((primary_path for primary_path in primaries if is_subpath(name, primary_path)), name)
-        if not is_host_path(name) or (
-            not sticky_path_error(enclosing) and all(node.keeps_paths for node in nodes)
-        ):
+        if not is_host_path(name) or not sticky_path_error(enclosing):
             assignments[enclosing] = node_id
     return assignments
 
@@ -449,11 +447,10 @@ def _select_sticky_paths(
 ) -> tuple[str, ...]:
     """Return the outermost paths to pin to the selected node.
 
-    The result is empty if several nodes are eligible, the swarm does not support sticky paths, or any path is
-    a system directory.
+    The result is empty if several nodes are eligible, or any path is a system directory.
     """
     first = selected_nodes[0]
-    if len(selected_nodes) > 1 or not first.keeps_paths:
+    if len(selected_nodes) > 1:
         return ()
     names = []
     for source in paths:

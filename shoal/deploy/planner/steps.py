@@ -447,6 +447,6 @@ def _normalize_networks(
 
 
 def get_desired_task_count(service: Json) -> int:
-    """Return a service's desired task count. Assumes 1 if an older daemon does not report it."""
+    """Return a service's desired task count. Assumes 1 if its status was not requested."""
     status = service.get("ServiceStatus")
     return 1 if status is None else int(status.get("DesiredTasks") or 0)

@@ -20,6 +20,7 @@ from shoal_common.api.assignment import (
     EndpointsSettled,
     FromNode,
     Hello,
+    LogFormat,
     LogStreamRequest,
     ManagerAddr,
     ManagersChanged,
@@ -203,7 +204,7 @@ async def test_assignments_reach_the_worker_and_statuses_the_manager(tmp_path: P
 async def test_the_data_planes_share_is_passed_on_and_acknowledged_once_applied(tmp_path: Path) -> None:
     async with play(tmp_path) as acted:
         endpoints = Endpoints(update=EndpointUpdate(version=7))
-        order = LogStreamRequest(stream="l", addr="a", tasks=("t1",))
+        order = LogStreamRequest(stream="l", addr="a", tasks=("t1",), format=LogFormat())
         acted.manager.says(endpoints, order, EndpointsSettled(version=7))
         await acted.pass_time()
         assert acted.ears.heard == [WELCOME, endpoints, order]

@@ -7,7 +7,6 @@ from manager.queries.nodes.messages import Message
 from manager.store.snapshot import Snapshot
 from manager.web.auth_checks import find_auth_errors
 from manager.web.routes import (
-    OUTDATED_NODE_REASON,
     find_ingress_port_conflict,
     get_allocated_routes,
     get_console_hostname,
@@ -69,12 +68,6 @@ def check_ingress_nodes(snapshot: Snapshot) -> Iterator[Problem]:
             remediation = Remediation(
                 code="upgrade_haproxy",
                 text="Upgrade HAProxy on the affected nodes, or select different ingress nodes",
-                command=Suggestion("swarm update --web-nodes CONDITION"),
-            )
-        elif reason == OUTDATED_NODE_REASON:
-            remediation = Remediation(
-                code="upgrade_node",
-                text="Upgrade Shoal on the affected nodes, or select different ingress nodes",
                 command=Suggestion("swarm update --web-nodes CONDITION"),
             )
         if is_total_outage:

@@ -5,7 +5,6 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from shoal_common.api.errors import Unavailable
 from shoal_common.api.stacks.project_data import HostPathInfo
 from worker.engines.docker.client import EngineClient
 from worker.volumes.host_paths import inspect_host_paths
@@ -35,8 +34,6 @@ async def fetch_host_paths(
     parameters = {"paths": paths, "dated": [*mtime_paths], "unscanned": [*unscanned]}
     query = urlencode({name: msgspec.json.encode(value).decode() for name, value in parameters.items()})
     reply = await engine.request("GET", HOST_PATHS_ENDPOINT, query=query)
-    if reply.status == 404:
-        raise Unavailable("the node runs an older version of Shoal", code="node_too_old")
     if not reply.ok:
         raise reply.error
     return msgspec.convert(reply.json(), dict[str, HostPathInfo])

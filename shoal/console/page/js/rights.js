@@ -5,7 +5,7 @@ import { series } from "./words.js";
 
 const { changes, person, place } = document.documentElement.dataset;
 const LABEL = "com.docker.stack.namespace";
-/** From `GET /shoal/whoami`. An older daemon does not say it: it only answers administrators. */
+/** From `GET /shoal/whoami`. */
 const who = person ? JSON.parse(person) : {};
 export const teams = who.Teams ?? [];
 const roleIn = (team) => team.Members?.[who.Name] ?? "view";

@@ -1,7 +1,4 @@
-"""Uploads whole directories as images, for nodes that cannot take incremental uploads.
-
-The tags are those of version 1.0.0, so a newer client restarts nothing in an older cluster.
-"""
+"""Uploads whole directories as images, to fill volumes whose driver keeps the files elsewhere."""
 
 from __future__ import annotations
 

@@ -188,7 +188,7 @@ def _iter_narrowed(transfer: Transfer) -> Iterator[bytes]:
 
 
 def _iter_kept(transfer: Transfer) -> Iterator[bytes]:
-    """An older node also reports the files that are left out on purpose."""
+    """Yield the kept paths, except those that are left out on purpose."""
     excluded = {*transfer.listing.excluded}
     yield from (
         path for path in transfer.comparison.kept if excluded.isdisjoint((path, *iter_ancestors(path)))

@@ -31,7 +31,7 @@ class Store(NamedTuple):
     is_file: bool = False
     """True for a volume that holds a single file."""
     is_legacy: bool = False
-    """True for a volume that has its own copy of any nested tree."""
+    """True for a volume from 1.0.0, which has its own copy of any nested tree."""
 
     @property
     def is_volume(self) -> bool:

@@ -21,6 +21,7 @@ from shoal_common.api.assignment import (
     EndpointsApplied,
     EndpointsSettled,
     FromNode,
+    LogFormat,
     LogStreamRequest,
     ManagerAddr,
     ManagersChanged,
@@ -487,7 +488,11 @@ async def test_log_requests_are_routed_to_the_nodes_of_their_tasks(swarm: Swarm)
             one.say(HELLO)
         await swarm.clock.advance(0.1)
         order = LogStreamRequest(
-            stream="x", addr="10.0.0.1:2377", tasks=("t1", "t2", "t3", "gone"), follow=True
+            stream="x",
+            addr="10.0.0.1:2377",
+            tasks=("t1", "t2", "t3", "gone"),
+            follow=True,
+            format=LogFormat(),
         )
         await dispatcher.order(Caller(node_id="m1", role=Role.MANAGER), order)
         await swarm.clock.advance(0.1)
@@ -504,7 +509,9 @@ async def test_stream_request_is_sent_after_the_assignment_of_its_task(swarm: Sw
         line.heard.clear()
         manager = Caller(node_id="m1", role=Role.MANAGER)
         await swarm.put(task("t1"))
-        await dispatcher.order(manager, LogStreamRequest(stream="x", addr="a", tasks=("t1",), follow=True))
+        await dispatcher.order(
+            manager, LogStreamRequest(stream="x", addr="a", tasks=("t1",), follow=True, format=LogFormat())
+        )
         await swarm.put(task("t2"))
         await dispatcher.reach(manager, OpenStreamRequest(stream="y", addr="a", task_id="t2"))
         await swarm.clock.advance(0.1)
@@ -538,7 +545,7 @@ async def test_request_that_cannot_be_encoded_is_rejected_and_not_sent(swarm: Sw
         with raises_code(InvalidArgument, "invalid_node_request", node="n1"):
             await dispatcher.order(
                 Caller(node_id="m1", role=Role.MANAGER),
-                LogStreamRequest(stream="x", addr="a", tasks=("t1",), since=1 << 70),
+                LogStreamRequest(stream="x", addr="a", tasks=("t1",), since=1 << 70, format=LogFormat()),
             )
         await swarm.clock.advance(0.1)
         assert line.pop_usage(LogStreamRequest) == []

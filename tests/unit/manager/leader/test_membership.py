@@ -11,7 +11,6 @@ from shoal_common.api.errors import Fenced, NodeRemoved
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Node, RaftMember
 from shoal_common.api.operations.recoveries import LastChange, Recovery
-from shoal_common.api.reports import NodeDescription
 from shoal_common.api.specs import NodeSpec
 from shoal_common.api.states import Role
 from testkit.fakes.memory_proposer import MemoryProposer
@@ -25,7 +24,6 @@ def manager(node_id: str) -> Node:
         id=node_id,
         spec=NodeSpec(role=Role.MANAGER),
         certified_role=Role.MANAGER,
-        description=NodeDescription(feature_level=FEATURE_LEVEL),
         member=RaftMember(addr=f"{node_id}:2377"),
     )
 
@@ -114,12 +112,14 @@ def test_a_manager_whose_log_is_lost_is_counted_out_before_it_begins_anew() -> N
             )
             caller = Caller(node_id=lost.id, role=Role.MANAGER)
             for _ in range(2):  # the answer may be lost, and it asks again
-                answer = await keeper.join(caller, MemberRequest(addr=lost.address, log_lost=True))
+                answer = await keeper.join(
+                    caller, MemberRequest(addr=lost.address, log_lost=True, feature_level=FEATURE_LEVEL)
+                )
                 assert set(answer.members) == set(group.nodes) - {lost.id}
             assert lost.id not in leader.raft.configuration.value.voters
             assert store.snapshot.nodes[lost.id].member is None
             anew = group.join(lost.id)
-            answer = await keeper.join(caller, MemberRequest(addr=anew.address))
+            answer = await keeper.join(caller, MemberRequest(addr=anew.address, feature_level=FEATURE_LEVEL))
             assert set(answer.members) == set(group.nodes)
             await group.until(
                 lambda: len(leader.raft.configuration.value.voters) == 3 and anew.ledger.entries == [b"kept"]

@@ -108,7 +108,7 @@ def test_two_recovered_sides_recommend_the_same_one(base, overrules):
     assert should_recommend_claimant(claim(other), one) is not overrules
 
 
-def test_an_older_leader_that_may_have_changes_keeps_its_log():
+def test_a_leader_whose_changes_are_unknown_keeps_its_log():
     older = msgspec.convert({"addr": "m2:2377", "leads": True, "voters": ["m2"], "now": 5}, SplitBrainClaim)
     assert should_claimant_continue(older, recover(SHARED))
     assert not should_claimant_continue(older, recover(SHARED, overrules=True))

@@ -96,4 +96,4 @@ async def test_a_node_that_ignores_the_port_does_not_expose_its_engine_api(code)
     else:
         with pytest.raises(NodeRejected) as rejected:
             await connecting
-        assert (rejected.value.reason, replies) == ("node_too_old", [])
+        assert (rejected.value.reason, replies) == ("protocol_error", [])

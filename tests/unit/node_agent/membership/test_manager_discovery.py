@@ -137,7 +137,7 @@ def test_only_a_leader_can_say_that_its_swarm_is_another_one() -> None:
     """Any other manager may still be reading its log, and not know yet that this swarm was recovered."""
     reading = ManagerReport(leader="m2", managers={"m2": "y:1"})
     other, same = (
-        ManagerReport(leader="m2", claim=SplitBrainClaim(addr="y:1", has_quorum=True, recoveries=past, now=1))
+        ManagerReport(leader="m2", claim=SplitBrainClaim(addr="y:1", has_quorum=True, recoveries=past))
         for past in ((), (FORCED,))
     )
     assert follows(other) == ["x:1"]

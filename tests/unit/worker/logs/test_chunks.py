@@ -16,7 +16,6 @@ from worker.logs.chunks import (
     MatchFilter,
     ResumeFilter,
     encode_formatted_chunks,
-    encode_line_chunks,
 )
 
 SECOND = 1_700_000_000 * 10**9
@@ -97,9 +96,9 @@ def test_chunks_have_a_size_and_each_says_where_its_reader_is() -> None:
 
 def test_what_is_missing_is_said_at_its_place() -> None:
     lines = [line(b"a\n"), line(b"lost\n", source=SYSTEM_ERROR), line(b"b\n")]
-    for before, gap, after in (chunks(lines), encode_line_chunks(lines, stream="s", task_id="t")):
-        assert gap == LogChunk(stream="s", task_id="t", source=2, error="lost")
-        assert (before.content[-2:], after.content[-2:]) == (b"a\n", b"b\n")
+    before, gap, after = chunks(lines)
+    assert gap == LogChunk(stream="s", task_id="t", source=2, error="lost")
+    assert (before.content[-2:], after.content[-2:]) == (b"a\n", b"b\n")
 
 
 def test_a_place_counts_the_lines_of_its_time() -> None:

@@ -22,6 +22,7 @@ from worker.logs.publisher import REMOVAL_TIMEOUT, LogPublisher
 from worker.logs.retention import RetainedLogs
 
 GOLDEN = GoldenTable("task_logs")
+RAW = LogFormat(framed=False)
 
 
 class Client:
@@ -54,7 +55,9 @@ class Client:
 
     @property
     def lines(self) -> list[tuple[str, bytes]]:
-        return [(chunk.task_id, chunk.content) for chunk in self.chunks if chunk.content]
+        return [
+            (chunk.task_id, line) for chunk in self.chunks for line in chunk.content.splitlines(keepends=True)
+        ]
 
     @property
     def ended(self) -> list[tuple[str, str]]:
@@ -90,7 +93,9 @@ class Scene:
 
     async def order(self, *tasks: str, follow: bool = False, tail: int = -1, stop: bool = False) -> None:
         self.reader.submit(
-            LogStreamRequest(stream="s", addr="a", tasks=tasks, follow=follow, tail=tail, stop=stop)
+            LogStreamRequest(
+                stream="s", addr="a", tasks=tasks, follow=follow, tail=tail, stop=stop, format=RAW
+            )
         )
         await self.stage.clock.advance(0.5)
 
@@ -156,7 +161,9 @@ async def test_a_running_task_does_not_delay_the_log_of_its_successor(tmp_path: 
 
 def request_in_sequence(*, follow: bool) -> LogStreamRequest:
     options = {"t2": TaskLogOptions(after="t1")}
-    return LogStreamRequest(stream="s", addr="a", tasks=("t2", "t1"), follow=follow, task_options=options)
+    return LogStreamRequest(
+        stream="s", addr="a", tasks=("t2", "t1"), follow=follow, task_options=options, format=RAW
+    )
 
 
 @asynccontextmanager
@@ -188,7 +195,7 @@ async def slow_removal(directory, *, step):
 
 def request_with_retained_logs(service, *tasks):
     options = {"node": TaskLogOptions(retained_id=service)}
-    return LogStreamRequest(stream="s", addr="a", tasks=("node", *tasks), task_options=options)
+    return LogStreamRequest(stream="s", addr="a", tasks=("node", *tasks), task_options=options, format=RAW)
 
 
 @pytest.mark.parametrize("tasks", [("t1",), ()], ids=["known to the manager", "deleted by the manager"])
@@ -241,19 +248,16 @@ async def test_a_stream_names_itself_and_its_tasks_before_anything_is_said(tmp_p
 
 
 async def test_a_reader_that_stops_reading_stops_the_log(tmp_path: Path) -> None:
-    line = b"x" * CHUNK_SIZE
+    line = b"x" * CHUNK_SIZE + b"\n"
     async with scene(tmp_path, *[line] * 40) as acted:
         await acted.order("t1")
-        assert sum(len(content) for _, content in acted.client.lines) == DEFAULT_WINDOW_SIZE
-        acted.client.grants(Credit(bytes=2 * CHUNK_SIZE))
+        count = len(acted.client.lines)
+        assert 0 < count * len(line) <= 2 * DEFAULT_WINDOW_SIZE
+        await acted.stage.clock.advance(5)
+        assert len(acted.client.lines) == count
+        acted.client.grants(Credit(bytes=DEFAULT_WINDOW_SIZE // 2))
         await acted.stage.clock.advance(0.1)
-        assert sum(len(content) for _, content in acted.client.lines) == DEFAULT_WINDOW_SIZE + 2 * CHUNK_SIZE
-
-
-async def test_a_long_line_comes_in_pieces(tmp_path: Path) -> None:
-    async with scene(tmp_path, b"y" * (CHUNK_SIZE + 1)) as acted:
-        await acted.order("t1")
-        assert [len(content) for _, content in acted.client.lines] == [CHUNK_SIZE, 1]
+        assert count < len(acted.client.lines) < 40
 
 
 async def test_a_reader_has_all_the_time_that_it_takes(tmp_path: Path) -> None:
@@ -302,12 +306,9 @@ async def test_only_lines_that_match_are_sent(tmp_path: Path) -> None:
         ]
 
 
-@pytest.mark.parametrize("form", [None, LogFormat(framed=False)])
-async def test_a_follower_that_a_rotation_has_passed_is_told_where(
-    tmp_path: Path, form: LogFormat | None
-) -> None:
+async def test_a_follower_that_a_rotation_has_passed_is_told_where(tmp_path: Path) -> None:
     async with scene(tmp_path, b"one\n") as acted:
-        acted.reader.submit(LogStreamRequest(stream="s", addr="a", tasks=("t1",), follow=True, format=form))
+        acted.reader.submit(LogStreamRequest(stream="s", addr="a", tasks=("t1",), follow=True, format=RAW))
         await acted.stage.clock.advance(0.5)
         container = acted.stage.engine.container_of("t1")
         assert container is not None
@@ -385,7 +386,9 @@ async def test_a_task_that_is_ready_ahead_of_its_start_is_followed_from_there(tm
 async def test_who_follows_until_a_moment_that_is_over_is_done(tmp_path: Path) -> None:
     async with scene(tmp_path, b"one\n") as acted:
         acted.reader.submit(
-            LogStreamRequest(stream="s", addr="a", tasks=("t1",), follow=True, until=acted.stage.clock.wall())
+            LogStreamRequest(
+                stream="s", addr="a", tasks=("t1",), follow=True, until=acted.stage.clock.wall(), format=RAW
+            )
         )
         await acted.daemon.step(assigned("t2", slot=2, desired=TaskState.SHUTDOWN))
         acted.stage.engine.exit(acted.stage.engine.container_of("t1").id, 0)
@@ -402,6 +405,6 @@ async def test_each_task_is_read_as_the_order_that_named_it_says(tmp_path: Path)
 
 async def test_a_defect_in_one_stream_ends_no_other(tmp_path: Path) -> None:
     async with scene(tmp_path, b"one\n") as acted:
-        acted.reader.submit(LogStreamRequest(stream="other", addr="defect", tasks=("t1",)))
+        acted.reader.submit(LogStreamRequest(stream="other", addr="defect", tasks=("t1",), format=RAW))
         await acted.order("t1")
         assert acted.client.lines == [("t1", b"one\n")]

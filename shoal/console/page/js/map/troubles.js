@@ -8,7 +8,6 @@
 // `volumes`: names of volumes; `choices(there)` gets the IDs of the nodes that have one of them.
 
 import { path } from "../api.js";
-import { legacyRemediation } from "../legacy.js";
 import { lossOf } from "../nodes/lost.js";
 import { isAdmin, maySend } from "../rights.js";
 import { homesOf, keepsData, movable, startsThere, whereIs } from "../service/data.js";
@@ -80,7 +79,7 @@ function markOf({ IDs: ids }, tiles, nodes) {
 function cureOf(cure, { IDs: ids, Reason: reason = "" }, model) {
   const { services, nodes } = model;
   if (!cure) return [];
-  const { Code: code, Details: details = {} } = cure.Code ? cure : legacyRemediation(cure.Command);
+  const { Code: code, Details: details = {} } = cure;
   if (code === "remove_node" || code === "demote_node") {
     return [
       { label: sentence(cure.Text), command: "" },

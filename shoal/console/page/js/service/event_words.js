@@ -59,8 +59,7 @@ export function told(event) {
         : changed(kind, facts);
   const failed =
     facts["state.new"] === "down" ||
-    (/paused$|rollback_started/.test(facts["updatestate.new"]) &&
-      isFailure(facts["updatestate.code"], facts.reason));
+    (/paused$|rollback_started/.test(facts["updatestate.new"]) && isFailure(facts["updatestate.code"]));
   const name = facts.name || event.Actor?.ID || ""; // a joining node has no name yet
   return {
     at,

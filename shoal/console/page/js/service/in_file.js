@@ -91,7 +91,7 @@ export function createInFile({ api, id }) {
       return;
     }
     timer = setTimeout(async () => {
-      const found = await ask(make).catch(() => ({})); // an older daemon writes no file
+      const found = await ask(make).catch(() => ({}));
       if (wanted === asked) draw(found);
     }, PAUSE);
   }
@@ -130,7 +130,7 @@ export function createInFile({ api, id }) {
   async function write({ Spec: spec, Version: version }) {
     const stack = spec.Labels?.[STACK];
     if (!stack || leave.checked) return "";
-    // The service is changed already, so a refusal only concerns its file. An older daemon writes none.
+    // The service is changed already, so a refusal only concerns its file.
     const found = await api
       .post(`${path`/shoal/services/${id}/file`}?since=${version.Index}`)
       .catch(({ status, message }) => (status === 404 ? {} : { Stack: stack, Problem: message }));

@@ -233,7 +233,7 @@ export function createMadeOf({ api, id, model, tasks }) {
 
   async function readStored({ Spec: spec }) {
     const stack = spec.Labels?.["com.docker.stack.namespace"];
-    // A stack's stored variables can be closed to a member, and an older daemon has none.
+    // A stack's stored variables can be closed to a member.
     const listing =
       stack && may() && (await api.get(path`/shoal/stacks/${stack}/variables`).catch(() => undefined));
     return { stack, names: listing?.Environments?.[spec.Name] ?? {} };

@@ -4,7 +4,6 @@
 import { path } from "../api.js";
 import { deeds } from "../deeds.js";
 import { element } from "../dom.js";
-import { legacyCauses } from "../legacy.js";
 import { createAsking } from "../nodes/asking.js";
 import { mayDeploy } from "../rights.js";
 import { count, plain, series } from "../words.js";
@@ -76,7 +75,7 @@ const PAUSE = 250;
  * of `why`. Pure.
  */
 export const certificatesOf = (why) =>
-  (why.Causes ?? legacyCauses(why.Reasons))
+  (why.Causes ?? [])
     .filter((cause) => cause.Code?.startsWith("certificate_"))
     .map((cause) => [cause.Details.Hostname, cause.Message, cause.Code]);
 

@@ -1,7 +1,5 @@
 // Calculates the progress of an update, from its service and tiles. Pure.
 
-import { legacyUpdateCode } from "../legacy.js";
-
 const FAILURES = new Set([
   "task_failed",
   "crash_loop",
@@ -11,7 +9,7 @@ const FAILURES = new Set([
 ]);
 
 /** True if a failed task, a pre-start hook or HTTP errors stopped the update. */
-export const isFailure = (code, message) => FAILURES.has(code ?? legacyUpdateCode(message));
+export const isFailure = (code) => FAILURES.has(code);
 
 /** With more tasks than this, the progress is shown in batches. */
 const EACH = 30;
@@ -51,7 +49,7 @@ export function updateOf(service, tiles, fresh, now) {
     state,
     back,
     held,
-    failed: held || (state === "paused" && isFailure(status.Code, status.Message)),
+    failed: held || (state === "paused" && isFailure(status.Code)),
     message: status.Message ?? "",
     total,
     done,

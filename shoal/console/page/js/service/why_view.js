@@ -2,7 +2,6 @@
 
 import { path } from "../api.js";
 import { element } from "../dom.js";
-import { legacyCauses } from "../legacy.js";
 import { plain, series } from "../words.js";
 import { renew } from "./rows.js";
 
@@ -60,8 +59,8 @@ export function createWhyView({ api, id }) {
       const said = await api.get(path`/shoal/services/${id}/why`);
       const tasks = said.Tasks ?? [];
       // Another part of the page shows the update.
-      const causes = said.Causes ?? legacyCauses(said.Reasons);
-      const reasons = (said.Reasons ?? []).filter((_, index) => !causes[index].Details.UpdateState);
+      const causes = said.Causes ?? [];
+      const reasons = (said.Reasons ?? []).filter((_, index) => !causes[index]?.Details.UpdateState);
       renew(body, said, () => [
         ...byReason(tasks).map(([names, { reasons, nodes }]) =>
           element(

@@ -164,7 +164,6 @@ async function partsOf(api, name) {
  * Return the file that the stack was deployed from, or null if the daemon wrote it from the running services.
  */
 async function fileOf(api, name) {
-  // Older daemons store no files.
   const file = await api.get(`${path`/shoal/stacks/${name}/file`}?services=true`).catch(() => null);
   return file?.Written ? null : file;
 }

@@ -1,6 +1,6 @@
 // Follows a stack's revisions and the progress of the current one. No event reports them, so it polls.
 //
-// It reads them from the stack list, which also responds if the stack was removed or the cluster is too old.
+// It reads them from the stack list, which also responds if the stack was removed.
 
 import { path } from "../api.js";
 import { createAsking } from "../nodes/asking.js";

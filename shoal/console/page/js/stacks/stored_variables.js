@@ -8,7 +8,7 @@ import { createTable } from "../ui/table.js";
 import { few, plain, sentence } from "../words.js";
 
 /**
- * The daemon's listing. An older one has neither `Unused` nor `Users`.
+ * The daemon's listing.
  * @typedef {object} Stored
  * @property {string[]} Keys
  * @property {string[]} Waiting

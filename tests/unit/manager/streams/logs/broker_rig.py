@@ -46,7 +46,9 @@ class Publisher:
 
     def say(self, task_id: str, *lines: bytes, stream: str = "x1", end: bool = False, at: int = 0) -> None:
         for line in lines:
-            self._chunks.put_nowait(LogChunk(stream=stream, task_id=task_id, content=line, timestamp=at))
+            self._chunks.put_nowait(
+                LogChunk(stream=stream, task_id=task_id, content=line, formatted=True, timestamp=at, seen=1)
+            )
         if end:
             self._chunks.put_nowait(LogChunk(stream=stream, task_id=task_id, end=True))
 

@@ -225,11 +225,14 @@ async def test_a_follower_goes_on_after_the_last_line_once_a_node_is_back(scene:
         one.close()
         await scene.clock.advance(1.0)
         again = scene.attempts[-1]
-        assert (again.tasks, again.since, again.tail, client.errors) == (("t1",), 6, -1, [])
+        assert (again.task_options, again.tail, client.errors) == (
+            {"t1": TaskLogOptions(since=5, seen=1)},
+            -1,
+            [],
+        )
         back = Publisher(scene.broker, "n1")
         async with background(back.run):
             back.greet("t1")
-            back.say("t1", b"a\n", at=5)
             back.say("t1", b"b\n", at=7)
             await scene.clock.advance(0.1)
             assert client.read_lines == [("t1", b"a\n"), ("t1", b"b\n")]
@@ -274,7 +277,7 @@ async def test_a_node_gets_credit_for_what_was_read(scene: Scene) -> None:
     one = Publisher(scene.broker, "n1")
     async with background(one.run, client.run):
         await scene.clock.advance(0.1)
-        one.say("t1", *[b"x" * (MIN_CREDIT_BYTES // 2)] * 5)
+        one.say("t1", *[b"x" * (MIN_CREDIT_BYTES // 2 - LOG_CHUNK_OVERHEAD)] * 5)
         await scene.clock.advance(0.1)
         assert (len(client.read_lines), one.credit) == (1, 0)
         client.reads(1)
@@ -358,7 +361,7 @@ async def test_a_stream_that_breaks_off_goes_on_once(scene: Scene) -> None:
         one.close()
         await scene.clock.advance(1.1)
         again = scene.attempts[-1]
-        assert (again.tasks, again.tail, again.since, client.over) == (("t1",), -1, 6, False)
+        assert (again.tasks, again.tail, client.over) == (("t1",), -1, False)
         assert again.task_options == {
             "t1": TaskLogOptions(
                 prefix=format_log_context(node_id="n1", service_id="s", task_id="t1"), since=5, seen=3
@@ -376,15 +379,6 @@ async def test_a_stream_that_breaks_off_goes_on_once(scene: Scene) -> None:
 def test_many_small_messages_take_their_memory_of_the_credit() -> None:
     ready = LogChunk(stream="x1", task_id="t1", content=b"a\n", formatted=True)
     assert (ready.cost, replace(ready, formatted=False).cost) == (2 + LOG_CHUNK_OVERHEAD, 2)
-
-
-async def test_a_node_that_cannot_search_is_said_once_and_not_read(scene: Scene) -> None:
-    request = LogRequest(selector=TaskSelector("t1"), format=LogFormat(pattern="x"), follow=True)
-    async with scene.reading(request, "n1") as (client, [one]):
-        one.say("t1", b"all\n", b"that\n", b"there is\n")
-        await scene.clock.advance(100)
-        assert client.read_lines == []
-        GOLDEN.check("node too old to search", client.errors)
 
 
 async def test_a_moment_without_a_leader_is_waited_out(scene: Scene) -> None:
@@ -409,7 +403,7 @@ async def test_a_node_speaks_for_its_own_tasks_only(scene: Scene) -> None:
 
 
 async def test_orders_of_other_managers_are_passed_on(scene: Scene) -> None:
-    order = LogStreamRequest(stream="y", addr="a", tasks=("t1",))
+    order = LogStreamRequest(stream="y", addr="a", tasks=("t1",), format=LogFormat())
     assert await scene.broker.order(Caller(node_id="m1", role=Role.MANAGER), order) == Ack()
     assert scene.attempts == [order]
 

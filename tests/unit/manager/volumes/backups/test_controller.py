@@ -181,17 +181,11 @@ async def test_the_first_backup_makes_the_repository_alone() -> None:
     "last",
     [
         BackupProgress(done=5, ended=True, error="no space"),
-        BackupProgress(ended=True, error="exit code 127: sh: pgsql: not found"),
-        BackupProgress(
-            ended=True, error="the command ended without the dump, which it gets on its standard input"
-        ),
         BackupProgress(ended=True, error="any message", code="command_not_executable"),
         BackupProgress(ended=True, error="any message", code="dump_not_read"),
     ],
     ids=[
         "read in part",
-        "legacy no such program",
-        "legacy reads nothing",
         "no such program",
         "reads nothing",
     ],

@@ -12,7 +12,7 @@ from node_agent.docker_api.http.messages import ApiResponse, EnginePassthrough
 from node_agent.docker_api.passthrough.remote_containers import RemoteContainers, find_remote_task
 from node_agent.docker_api.passthrough.scoped_proxy import ScopedProxy
 from shoal_common.api.changes import Remove
-from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NoLeader
+from shoal_common.api.errors import InvalidArgument, NoLeader
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
 from shoal_common.api.specs import ServiceSpec
@@ -102,17 +102,6 @@ async def test_what_would_end_a_container_is_refused_with_its_place() -> None:
     passed = await elsewhere.resolve("GET", "/containers/web.1.t1/logs", EnginePassthrough(query="tail=3"))
     assert isinstance(passed, EnginePassthrough)
     assert (passed.path, passed.query) == (f"/containers/{ID}/logs", "tail=3")
-
-
-async def test_an_older_node_that_knows_no_signals_has_not_killed_anything() -> None:
-    elsewhere = RemoteContainers(Manager(swarm(task("t1", "n2", ID))))  # type: ignore[arg-type]
-    passed = await elsewhere.resolve("POST", f"/containers/{ID}/kill", EnginePassthrough())
-    assert isinstance(passed, EnginePassthrough)
-    assert passed.transform_response is not None
-    with raises_code(FailedPrecondition, "node_too_old", node="w2"):
-        await passed.transform_response(answer("page not found"))
-    # The container has ended meanwhile.
-    assert (await passed.transform_response(answer(f"No such container: {ID}"))).status == 404
 
 
 def answer(message: str) -> EngineResponse:

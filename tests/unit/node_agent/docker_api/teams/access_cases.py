@@ -424,7 +424,6 @@ MEMBER_ROUTES = {
         lambda x: stack_path(x, "variables/apply"), with_deployed_variables
     ),
     "POST /shoal/stacks/{name}/variables/read": variable_cases(lambda x: stack_path(x, "variables/read")),
-    "GET /shoal/stacks/{name}/fingerprint": [read(lambda x: stack_path(x, "fingerprint"))],
     "GET /shoal/stacks/{name}/deployments": [read(lambda x: stack_path(x, "deployments?check=1&drift=1"))],
     "GET /shoal/stacks/{name}/deployments/{revision}": [read(lambda x: stack_path(x, "deployments/2"))],
     "GET /shoal/stacks/{name}/deployments/{revision}/diff": [

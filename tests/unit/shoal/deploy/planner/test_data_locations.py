@@ -29,6 +29,11 @@ def node(name: str, *, tasks: int = 0, fits: tuple[str, ...] = ("db", "web"), **
     )
 
 
+def map_nodes(placement):
+    """Return the node that each service is pinned to by its first sticky path."""
+    return {name: placement.volumes[paths[0]] for name, paths in placement.sticky_paths.items() if paths}
+
+
 def least_loaded(groups):
     selected = []
     for _, candidates in groups:
@@ -36,8 +41,7 @@ def least_loaded(groups):
     return selected
 
 
-REMEMBERS = node("w1", keeps_paths=True)
-"""A node of a swarm that knows the homes of paths."""
+REMEMBERS = node("w1")
 
 
 def homes(
@@ -56,33 +60,26 @@ def homes(
 
 
 def test_a_service_runs_on_the_node_that_has_its_folder() -> None:
-    found = homes([REMEMBERS, node("w2", tasks=9, there={"a": FULL}, keeps_paths=True)])
+    found = homes([REMEMBERS, node("w2", tasks=9, there={"a": FULL})])
     assert (found.sticky_paths, found.volumes) == ({"db": ("/srv/a",)}, {"/srv/a": "id-w2"})
     assert found.constraints == {"db": ()}
     GOLDEN.check("placement follows a directory", [note.text for note in found.notes])
     assert not found.directories
 
 
-def test_an_older_swarm_keeps_services_with_their_folders_by_constraints() -> None:
-    found = homes([node("w1"), node("w2", there={"a": FULL})])
-    assert (found.constraints, found.sticky_paths, found.volumes) == ({"db": ("node.id == id-w2",)}, {}, {})
-
-
 def test_the_swarm_remembers_where_a_folder_is() -> None:
     others = node("w1", there={"a": FULL}, tasks=0)
-    silent = NodeDataReport(
-        id="id-w2", name="w2", error="is down", fits=("db",), homes=("/srv/a",), keeps_paths=True
-    )
+    silent = NodeDataReport(id="id-w2", name="w2", error="is down", fits=("db",), homes=("/srv/a",))
     found = homes([others, silent], own="id-w1")
     assert (found.sticky_paths, found.volumes, found.data_warnings) == ({"db": ("/srv/a",)}, {}, ())
-    there = node("w2", there={"tv": FULL}, homes=("/srv/a",), keeps_paths=True)
+    there = node("w2", there={"tv": FULL}, homes=("/srv/a",))
     part = homes([others, there], db=("/srv/a/tv:/tv",))
     assert part.sticky_paths == {"db": ("/srv/a",)}, "a folder around it has the home"
 
 
 def test_data_that_has_left_a_node_does_not_count() -> None:
-    old = node("w1", there={"a": FULL}, old_copies=("/srv/a",), keeps_paths=True)
-    found = homes([old, node("w2", tasks=9, keeps_paths=True)], own="id-w1")
+    old = node("w1", there={"a": FULL}, old_copies=("/srv/a",))
+    found = homes([old, node("w2", tasks=9)], own="id-w1")
     assert found.volumes == {"/srv/a": "id-w2"}
     with GOLDEN.raises(FieldError, "only a stale copy") as refused:
         homes([old])
@@ -90,7 +87,7 @@ def test_data_that_has_left_a_node_does_not_count() -> None:
 
 
 def test_a_share_does_not_move_with_the_folders_beside_it() -> None:
-    first = node("w1", there={"a": SHARED, "b": FULL}, keeps_paths=True)
+    first = node("w1", there={"a": SHARED, "b": FULL})
     nodes = [first, node("w2", there={"a": SHARED}), node("w3")]
     silent = NodeDataReport(id="id-w4", name="w4", error="is down", fits=("db",))
     found = homes([*nodes, silent], db=("/srv/a:/media", "/srv/b:/config"))
@@ -137,7 +134,7 @@ def test_new_volumes_of_several_services_get_one_node():
 
 def test_an_empty_folder_is_no_data() -> None:
     found = homes([node("w1", there={"a": EMPTY}), node("w2", there={"a": FULL})])
-    assert found.constraints == {"db": ("node.id == id-w2",)}
+    assert map_nodes(found) == {"db": "id-w2"}
 
 
 def test_a_share_is_used_on_any_node_that_has_it() -> None:
@@ -150,7 +147,7 @@ def test_different_data_on_two_nodes_needs_a_word_of_a_person() -> None:
     with GOLDEN.raises(FieldError, "directory on two nodes"):
         homes(nodes)
     only_second = [node("w1", there={"a": FULL}, fits=()), nodes[1]]
-    assert homes(only_second).constraints == {"db": ("node.id == id-w2",)}
+    assert map_nodes(homes(only_second)) == {"db": "id-w2"}
 
 
 def test_what_is_only_read_may_be_on_several_nodes() -> None:
@@ -162,7 +159,7 @@ def test_what_is_only_read_may_be_on_several_nodes() -> None:
 
 def test_new_data_begins_on_the_least_busy_node_and_different_services_spread() -> None:
     found = homes([node("w1", tasks=1), node("w2", tasks=1)], web=("/srv/b:/b",))
-    assert found.constraints == {"db": ("node.id == id-w1",), "web": ("node.id == id-w2",)}
+    assert map_nodes(found) == {"db": "id-w1", "web": "id-w2"}
     assert found.directories == {"/srv/a": "id-w1", "/srv/b": "id-w2"}
 
 
@@ -181,15 +178,15 @@ def test_a_new_folder_beside_the_file_begins_there() -> None:
 def test_services_with_a_common_folder_run_together() -> None:
     nodes = [node("w1", tasks=5, there={"b": FULL}), node("w2")]
     found = homes(nodes, db=("/srv/a:/a", "/srv/b:/b"), web=("/srv/a:/a",))
-    assert found.constraints == {"db": ("node.id == id-w1",), "web": ("node.id == id-w1",)}
+    assert map_nodes(found) == {"db": "id-w1", "web": "id-w1"}
     assert found.directories == {"/srv/a": "id-w1"}
 
 
 def test_a_folder_and_one_inside_of_it_are_on_one_node() -> None:
     found = homes([node("w1"), node("w2")], db=("/srv/a:/media",), web=("/srv/a/tv:/tv",))
-    assert found.constraints == {"db": ("node.id == id-w1",), "web": ("node.id == id-w1",)}
+    assert map_nodes(found) == {"db": "id-w1", "web": "id-w1"}
     apart = homes([node("w1"), node("w2")], db=("/srv/a:/media",), web=("/srv/ab:/tv",))
-    assert apart.constraints == {"db": ("node.id == id-w1",), "web": ("node.id == id-w2",)}
+    assert map_nodes(apart) == {"db": "id-w1", "web": "id-w2"}
 
 
 def test_companions_have_their_folders_on_the_node_of_their_main_service() -> None:
@@ -204,10 +201,10 @@ def test_companions_have_their_folders_on_the_node_of_their_main_service() -> No
     fits = ("vpn", "db", "web", "other")
     nodes = [node("w1", fits=fits), node("w2", fits=fits), node("w3", fits=("db", "web"))]
     found = plan_placement(collect_mount_sources(read.model, read.directory), nodes, least_loaded)
-    assert found.constraints == {
-        "db": ("node.id == id-w1",),
-        "web": ("node.id == id-w1",),
-        "other": ("node.id == id-w2",),
+    assert map_nodes(found) == {
+        "db": "id-w1",
+        "web": "id-w1",
+        "other": "id-w2",
     }
 
 
@@ -227,7 +224,7 @@ def test_a_silent_node_may_have_the_data() -> None:
 def test_a_deployed_folder_keeps_its_node_also_while_that_is_down() -> None:
     silent = NodeDataReport(id="id-w2", name="w2", error="is down", fits=("db", "web"))
     found = homes([node("w1", there={"a": FULL}), silent], used={"/srv/a": "id-w2"})
-    assert found.constraints == {"db": ("node.id == id-w2",)}
+    assert map_nodes(found) == {"db": "id-w2"}
     assert not found.directories
 
 
@@ -295,8 +292,8 @@ def test_data_beside_an_empty_volume_needs_no_choice() -> None:
 
 def test_a_folder_that_others_have_as_well_needs_a_choice_only_after_a_change() -> None:
     def nodes(there: HostPathInfo) -> list[NodeDataReport]:
-        home = node("w1", there={"a": FULL}, homes=("/srv/a",), keeps_paths=True)
-        return [home, node("w2", there={"a": there}, decided={"/srv/a": 7}, keeps_paths=True)]
+        home = node("w1", there={"a": FULL}, homes=("/srv/a",))
+        return [home, node("w2", there={"a": there}, decided={"/srv/a": 7})]
 
     assert homes(nodes(FULL)).sticky_paths == {"db": ("/srv/a",)}
     with pytest.raises(AmbiguousLocationError):

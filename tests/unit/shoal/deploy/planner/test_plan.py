@@ -287,9 +287,7 @@ async def test_new_directory_is_created_only_by_apply(tmp_path):
     )
     paths = {"/srv/data": HostPathInfo(), "/srv": HostPathInfo(kind="folder")}
     async with plan_rig(tmp_path, Node(id="n1")) as rig:
-        rig.locations.reports = [
-            NodeDataReport(id="n1", name="n1", is_free=True, fits=("db",), paths=paths, keeps_paths=True)
-        ]
+        rig.locations.reports = [NodeDataReport(id="n1", name="n1", is_free=True, fits=("db",), paths=paths)]
         assert (await rig.plan(manifest)).placement.directories == {"/srv/data": "n1"}
         assert not rig.locations.directories
         await rig.apply(manifest)

@@ -20,7 +20,7 @@ class Daemon:
 
     def __init__(self, directory):
         self.directory, self.services, self.volumes, self.requests = directory, {}, {}, 0
-        self.can_upload, self.image_users = True, {}
+        self.image_users = {}
 
     def get(self, path, query=None):
         self.requests += 1
@@ -32,7 +32,7 @@ class Daemon:
             {"Name": name, "HasData": True, "Beside": beside, "Home": {"NodeID": "n2"}}
             for name, beside in self.volumes.items()
         ]
-        return {"Services": self.services, "Volumes": volumes, "CanUpload": self.can_upload, "NodeID": "n1"}
+        return {"Services": self.services, "Volumes": volumes, "NodeID": "n1"}
 
     def post(self, path, body):
         self.requests += 1
@@ -131,9 +131,6 @@ def test_mounts_that_would_be_empty_are_rejected(daemon):
     with pytest.raises(CliError, match="each node"):
         daemon.up("./web:/a", deploy={"mode": "global"})
     assert daemon.up("./web:/a:ro", deploy={"mode": "global"}) == ["image"]
-    daemon.can_upload = False
-    with pytest.raises(CliError, match="older version"):
-        daemon.up("./f:/a")
 
 
 def test_checkout_without_a_read_only_source_keeps_the_deployed_one(daemon):

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from shoal.cli.commands.projects.project_run import make_one_off_transform
-from shoal.cli.project.run_streams import has_unread_input
 from shoal.client.context import ClientContext
 from shoal.client.flags.parser import Flags
 from shoal.deploy.deployed import DeployedProject
@@ -163,15 +161,6 @@ def test_one_off_container_inherits_only_applicable_options(separator):
 def test_a_run_publishes_the_service_s_ports_only_if_asked() -> None:
     run = make_one_off_transform(Flags({"service-ports": True}), [], tty=False)(request())
     assert run.body["EndpointSpec"] == {"Ports": [{"TargetPort": 80, "PublishMode": "host"}]}
-
-
-def test_a_pipe_that_nothing_has_read_is_noticed() -> None:
-    reading, writing = os.pipe()
-    with open(reading, "rb"), open(writing, "wb", buffering=0) as pipe:
-        assert not has_unread_input(reading)
-        pipe.write(b"select")
-        assert has_unread_input(reading)
-    assert not has_unread_input(reading)
 
 
 def test_a_run_without_dependencies_does_not_wait_for_them() -> None:

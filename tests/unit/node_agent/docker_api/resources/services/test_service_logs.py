@@ -90,7 +90,13 @@ def test_what_is_no_number_is_refused(text: str) -> None:
 def test_whatever_is_let_pass_fits_into_an_order(text: str) -> None:
     request = read(text)
     order = LogStreamRequest(
-        stream="x", addr="a", tasks=(), tail=request.tail, since=request.since, until=request.until
+        stream="x",
+        addr="a",
+        tasks=(),
+        tail=request.tail,
+        since=request.since,
+        until=request.until,
+        format=LogFormat(),
     )
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(order), type=LogStreamRequest) == order
 
@@ -121,16 +127,12 @@ async def answered(swarm: Swarm, form: LogFormat | None = None) -> list[bytes]:
 
 
 MANY = LogChunk(stream="x", task_id="t", content=b"what the node made", formatted=True)
-OF_AN_OLDER_NODE = LogChunk(stream="x", task_id="t", content=b"one\n")
 LOST = LogChunk(stream="x", task_id="t", source=2, error="n1 broke off")
 NO_LOG = LogChunk(stream="x", task_id="t", error="No such container: c", end=True)
 
 
 async def test_what_a_node_made_ready_is_passed_on_as_it_is() -> None:
-    assert await answered(Swarm(MANY, OF_AN_OLDER_NODE)) == [
-        b"what the node made",
-        encode_log_frame(1, b"one\n"),
-    ]
+    assert await answered(Swarm(MANY)) == [b"what the node made"]
 
 
 async def test_what_is_missing_is_said_there_and_ends_clients_with_an_error() -> None:

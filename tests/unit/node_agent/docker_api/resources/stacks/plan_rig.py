@@ -42,6 +42,7 @@ from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.changes import Put
+from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.errors import NotFound
 from shoal_common.api.images.images import ImageOffer
 from shoal_common.api.operations.membership import LocalState
@@ -222,10 +223,12 @@ def with_file(manifest, **changes):
 
 
 @asynccontextmanager
-async def plan_rig(directory, *objects, threads=None, **cluster_fields):
+async def plan_rig(directory, *objects, threads=None, is_upgraded=False, **cluster_fields):
     """Serve the API to an administrator (`admin`) and to each member of `TEAMS`."""
     clock, store, engine, locations = ManualClock(), Store(), Engine(), Locations()
     cluster = new_cluster(**{"teams": Teams(teams=TEAMS), **cluster_fields})
+    if is_upgraded:  # it lacks the initial settings
+        cluster = replace(cluster, spec=ClusterSpec())
     await MemoryProposer(store, clock).propose([Put(object=item) for item in (cluster, *objects)])
     swarm, threads = Swarm(store, clock), threads or PlannerThreads()
     client = EngineClient(EngineAddress("docker", path=str(directory / "engine.sock")))

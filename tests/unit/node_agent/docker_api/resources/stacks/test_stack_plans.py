@@ -330,8 +330,6 @@ async def test_member_deploys_only_own_stack(rig_of):
                 assert (await send(shop(3), user)).status == 403
         # Authorization comes before validation.
         assert (await rig.send("POST", "/shoal/stacks/shop/plan", {"Manifest": 1}, "bob")).status == 403
-        for user, status in {"ann": 200, "bob": 403, "vic": 403}.items():
-            assert (await rig.send("GET", "/shoal/stacks/shop/fingerprint", None, user)).status == status
         assert not rig.engine.lookups
 
 

@@ -5,7 +5,6 @@ import json
 import pytest
 
 from shoal_common.api.changes import Put
-from shoal_common.api.cluster_spec import WEB_DEFAULTS_LABEL, ClusterSpec
 from shoal_common.api.objects import Network, Task
 from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.specs import NetworkSpec, UpdateConfig
@@ -17,7 +16,6 @@ from tests.unit.node_agent.docker_api.resources.stacks.plan_rig import (
     stack_manifest,
 )
 
-ENABLED = ClusterSpec(labels={WEB_DEFAULTS_LABEL: "true"})
 INGRESS = Network(id="ingress", spec=NetworkSpec(name="ingress", ingress=True))
 ROUTE = {"web": ["a.example=80"]}
 ALL = ("start-first", "start-first", "rollback", "any")
@@ -66,7 +64,7 @@ def get_note(plan):
 )
 async def test_defaults_are_planned_applied_and_stable(tmp_path, keys, expected):
     manifest = project_manifest(write_file(keys))
-    async with plan_rig(tmp_path, INGRESS, spec=ENABLED) as rig:
+    async with plan_rig(tmp_path, INGRESS) as rig:
         plan = await rig.plan(manifest)
         assert ("start-first" in get_note(plan)) == (expected[0] == "start-first")
         await rig.apply(manifest)
@@ -77,7 +75,7 @@ async def test_defaults_are_planned_applied_and_stable(tmp_path, keys, expected)
 
 @pytest.mark.parametrize("keys", [{}, {"x-shoal": {}, "deploy": {"update_config": {"order": "start-first"}}}])
 async def test_plan_says_stop_first_if_the_image_has_a_volume(tmp_path, keys):
-    async with plan_rig(tmp_path, INGRESS, spec=ENABLED) as rig:
+    async with plan_rig(tmp_path, INGRESS) as rig:
         await rig.apply(project_manifest(write_file(keys)))
         service = rig.service("web")
         status = TaskStatus(
@@ -98,7 +96,7 @@ async def test_plan_says_stop_first_if_the_image_has_a_volume(tmp_path, keys):
 
 async def test_main_service_of_a_sidecar_stays_stop_first(tmp_path):
     manifest = project_manifest(write_file({}, php={"image": "php:1", "network_mode": "service:web"}))
-    async with plan_rig(tmp_path, INGRESS, spec=ENABLED) as rig:
+    async with plan_rig(tmp_path, INGRESS) as rig:
         assert mentions(get_note(await rig.plan(manifest)), "stop-first", "sidecar")
         await rig.apply(manifest)
         assert get_settings(rig) == RESTART_ONLY
@@ -106,23 +104,23 @@ async def test_main_service_of_a_sidecar_stays_stop_first(tmp_path):
 
 @pytest.mark.parametrize(("config", "monitor"), [({"delay": "1s"}, None), ({"monitor": "1ms"}, 10**6)])
 async def test_partial_update_config_keeps_the_default_monitor_period(tmp_path, config, monitor):
-    async with plan_rig(tmp_path, INGRESS, spec=ENABLED) as rig:
+    async with plan_rig(tmp_path, INGRESS) as rig:
         await rig.apply(project_manifest(write_file({"deploy": {"update_config": config}})))
         assert rig.service("web").spec.update_config.monitor == monitor
 
 
 async def test_team_member_gets_the_defaults(tmp_path):
-    async with plan_rig(tmp_path, INGRESS, spec=ENABLED) as rig:
+    async with plan_rig(tmp_path, INGRESS) as rig:
         assert "start-first" in get_note(await rig.plan(project_manifest(write_file({})), "ann"))
 
 
 async def test_upgraded_cluster_gets_no_defaults(tmp_path):
-    async with plan_rig(tmp_path, INGRESS) as rig:
+    async with plan_rig(tmp_path, INGRESS, is_upgraded=True) as rig:
         await rig.apply(project_manifest(write_file({})))
         assert get_settings(rig) == NONE
 
 
 async def test_stack_file_gets_no_defaults(tmp_path):
-    async with plan_rig(tmp_path, INGRESS, spec=ENABLED) as rig:
+    async with plan_rig(tmp_path, INGRESS) as rig:
         await rig.apply(stack_manifest(write_file({})))
         assert rig.service("web").spec.update_config is None
