@@ -78,6 +78,7 @@ from node_agent.docker_api.resources.stack_check import StackCheckHandlers
 from node_agent.docker_api.resources.stacks.gitops import GitOpsResource
 from node_agent.docker_api.resources.stacks.gitops_setup import GitOpsSetupResource
 from node_agent.docker_api.resources.stacks.planner_api import PlannerThreads, ReadOnlyRoutes
+from node_agent.docker_api.resources.stacks.project_files import ProjectFileHandlers
 from node_agent.docker_api.resources.stacks.stack_deploys import StackDeployHandlers
 from node_agent.docker_api.resources.stacks.stack_plans import StackDeployer, StackPlanHandlers
 from node_agent.docker_api.resources.stacks.stack_revisions import StackRevisionHandlers
@@ -116,6 +117,7 @@ from shoal_common.api.specs import SECOND, NetworkSpec, Reservations
 from shoal_common.api.states import Kind, NodeState, Role, TaskState
 from shoal_common.rpc import loop
 from shoal_common.rpc.environment import configure_grpc_environment
+from testkit.fakes.log_chunks import build_log_chunk
 from testkit.scale.scale_process import SessionStats, SimulatedNode, SimulatedTasks, rng
 from testkit.scale.scale_rig import StandaloneLeader, clock
 from worker.engines.docker.address import EngineAddress
@@ -233,7 +235,7 @@ class FakeSwarm:
                     or f"GET /basket/{number} 200 in {task.slot * 3 + 2} ms"
                 )
                 line = text.encode() + b"\n"
-                yield LogChunk(stream="", task_id=task_id, timestamp=time.time_ns(), content=line)
+                yield build_log_chunk(request, task, line, time.time_ns())
             await clock.sleep(1)
 
     async def check_network(self, name: str) -> None:
@@ -459,6 +461,7 @@ async def run_fake_swarm(
                 AuditResource(api, clock),
                 StackCheckHandlers(api, swarm.check_network),
                 StackFileHandlers(api),
+                ProjectFileHandlers(api, cast("Any", None), cast("Any", None)),
                 VariableHandlers(api, clock),
                 StackDeployHandlers(api),
                 StackRevisionHandlers(api),

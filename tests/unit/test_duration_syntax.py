@@ -1,4 +1,4 @@
-"""Every setting takes the same durations, and stores only spellings that version 1.4.0 reads."""
+"""Every setting takes the same durations, and stores only spellings that version 1.5.0 reads."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -8,14 +8,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from manager.controlapi.specs.validate_extensions import check_extensions
 from manager.jobs.cron import parse_schedule_or_never, validate_schedule
 from node_agent.docker_api.http.timestamps import parse_timestamp
 from shoal.client.flags import parser
 from shoal.client.flags.swarm import SETTINGS, merge_swarm_flags
+from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.node_timeouts import parse_down_after
+from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.log_retention import LogLimits, log_limits_from_labels, parse_log_limits
+from shoal_common.api.services.schedules import Schedule
+from shoal_common.api.specs import ReplicatedJobMode, ServiceMode, ServiceSpec
 from shoal_common.api.storage.snapshot_settings import snapshot_settings_from_labels
 from shoal_common.api.storage.volume_replicas import replication_settings_from_labels
+from shoal_common.text.stored_durations import respell_settings
 from stack_specs.options.service_options import parse_service_options
 from tests.unit.stack_specs.compose.compose_projects import project
 from tests.unit.stack_specs.stack_files import container
@@ -64,6 +70,7 @@ STORED = {
 def test_every_setting_reads_a_duration_alike(text: str, seconds: int) -> None:
     for flag, setting in STORED.items():
         assert setting.read_seconds(store(flag, setting.prefix + text)) == seconds, flag
+        assert setting.read_seconds({f"io.shoal.{flag}": setting.prefix + text}) == seconds, flag
     for flag_type in (parser.DURATION, parser.POSITIVE_DURATION):
         assert flag_type.parse(text) == seconds * SECOND
     for flag_type in (parser.LONG_DURATION, parser.SECONDS, parser.TIME_LIMIT):
@@ -99,10 +106,11 @@ _PARTS = st.tuples(
 
 @pytest.mark.parametrize("flag", STORED)
 @given(st.lists(_PARTS.map("".join), min_size=1, max_size=4).map("".join))
-def test_a_manager_accepts_only_what_older_nodes_read(flag: str, text: str) -> None:
+def test_a_manager_stores_only_what_the_previous_release_reads(flag: str, text: str) -> None:
     """This holds whether or not the client has converted the value."""
     setting = STORED[flag]
-    for labels in (store(flag, setting.prefix + text), {f"io.shoal.{flag}": setting.prefix + text}):
+    for sent in (store(flag, setting.prefix + text), {f"io.shoal.{flag}": setting.prefix + text}):
+        labels = respell_settings(sent)  # as the leader stores them
         try:
             setting.read_seconds(labels)
         except ValueError:
@@ -128,3 +136,17 @@ def test_a_manager_accepts_only_what_older_nodes_read(flag: str, text: str) -> N
 )
 def test_only_new_spellings_are_converted(flag: str, text: str, stored: str) -> None:
     assert store(flag, text) == {f"io.shoal.{flag}": stored}
+
+
+@pytest.mark.parametrize(
+    ("options", "stored"),
+    [
+        (Extensions(keep_logs="1.5h"), "2h"),
+        (Extensions(schedule=Schedule(expression="@every 1d")), "@every 24h"),
+        (Extensions(backup_schedule="@every 1d"), "@every 24h"),
+    ],
+)
+def test_a_service_option_needs_a_spelling_that_the_previous_release_reads(options, stored) -> None:
+    spec = ServiceSpec(name="job", mode=ServiceMode(replicated_job=ReplicatedJobMode()))
+    with pytest.raises(InvalidArgument, match=f"as {stored},"):
+        check_extensions(spec, options)

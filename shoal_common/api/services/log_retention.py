@@ -47,9 +47,9 @@ def parse_log_limits(text: str) -> LogLimits | None:
 def _parse_limit(part: str) -> tuple[str, int]:
     """Parse one limit into a `LogLimits` field name and value."""
     size = _STORED_SIZE.fullmatch(part)
-    if size is None and (age := LOG_AGE.parse(part)):
+    is_ambiguous = re.fullmatch(r"[\d.]+m", part)  # minutes or megabytes
+    if size is None and not is_ambiguous and (age := LOG_AGE.parse(part)):
         return "seconds", age // SECOND
-    # Reject `5m`, which could mean minutes.
     if size is None or part.endswith("m"):
         raise ValueError(
             f"invalid log retention limit {part[:80]!r}: expected an age, a size or both, such as 14d,5GB"

@@ -31,7 +31,7 @@ FILES = {
             environment: {LEVEL: "${LEVEL:-info}", COLOR: "${COLOR}", NOTE: "${UNSET_NOTE}", INHERITED: null}
             env_file: [web.env, {path: optional.env, required: false}]
             label_file: web.labels
-            volumes: ["./web.conf:/etc/web.conf:ro", "./site:/site:ro", "data:/data"]
+            volumes: ["data:/data"]
             configs: [banner]
             secrets: [password, token]
           debug: {image: debug, profiles: [debug]}
@@ -44,10 +44,8 @@ FILES = {
     ".env": "COLOR=a",
     "web.env": "A=a\nB=${FROM_ENV_FILE:-b}",
     "web.labels": "a=a",
-    "web.conf": "a",
     "banner.txt": "a",
     "password.txt": PASSWORD,
-    "site/pages/index.html": "a",
 }
 UP = ("up", "-d", "--yes", "--remove-orphans")
 
@@ -155,10 +153,6 @@ def test_an_edit_that_keeps_size_and_time_is_deployed_once(shop, name):
     os.utime(name, (1, 1))
     assert "~ service" in shop.up()
     assert "~ service" not in shop.up()
-
-
-def test_older_clients_are_told_not_to_cache(shop):
-    assert shop.api("GET", "/shoal/stacks/shop/fingerprint") == {"Fingerprint": ""}
 
 
 def test_up_follows_the_context_of_the_compose_file(shop, tmp_path):

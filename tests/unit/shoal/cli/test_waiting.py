@@ -9,9 +9,9 @@ import pytest
 from shoal.cli.project import failures
 from shoal.client.waiting import Waiter
 from shoal.deploy.wait import wait_for_outcome
-from shoal_common.api.assignment import LogChunk
 from testkit.api_client import send_request
 from testkit.assertions import mentions
+from testkit.fakes.log_chunks import build_log_chunk
 from tests.unit.shoal.cli import test_redeploy, test_repeated_up
 
 swarm, shoal = test_redeploy.swarm, test_redeploy.shoal
@@ -165,7 +165,7 @@ def test_up_shows_the_logs_if_it_first_sees_the_rollback_of_the_stack(shoal, nam
         snapshot = self.local_snapshot()
         for task_id in request.selector.tasks(snapshot):
             text = f"output of a {snapshot.tasks[task_id].state.api_name} task\n"
-            yield LogChunk(stream="", task_id=task_id, timestamp=1, content=text.encode())
+            yield build_log_chunk(request, snapshot.tasks[task_id], text.encode(), 1)
 
     def wait_late(session, targets, options, show):
         wait_for_outcome(session, options)

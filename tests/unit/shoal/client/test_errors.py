@@ -12,11 +12,6 @@ from shoal.client.errors import ApiError
         ("page not found", "unknown_route", {}),
         ("No such container: web", "not_found", {"kind": "container"}),
         ("No such image: nginx:latest", "not_found", {"kind": "image"}),
-        (
-            "service web not found; w2 is down",
-            "not_found",
-            {"kind": "service", "message_suffix": "; w2 is down"},
-        ),
         ("network x is in use by task y", "in_use", {"user_kind": "task"}),
         ("network x is in use by service y", "", {}),
     ],

@@ -411,7 +411,9 @@ class Swarm:
 
     async def logs(self, request):
         for task_id in request.selector.tasks(self.snapshot):
-            yield LogChunk(stream="", task_id=task_id, content=_find_tenant(task_id).data.encode())
+            yield LogChunk(
+                stream="", task_id=task_id, formatted=True, content=_find_tenant(task_id).data.encode()
+            )
         for tenant in TENANTS:
             if request.retained_id in (tenant.stack, tenant.name("app")):
                 origin = LogOrigin(
@@ -424,7 +426,9 @@ class Swarm:
                         for secret in tenant.spec()["TaskTemplate"]["ContainerSpec"]["Secrets"]
                     ),
                 )
-                yield LogChunk(stream="", task_id="old", content=tenant.data.encode(), writer=origin)
+                yield LogChunk(
+                    stream="", task_id="old", formatted=True, content=tenant.data.encode(), writer=origin
+                )
 
     async def list_backups(self, volume=""):
         snapshot = build_history()[-1]

@@ -42,7 +42,7 @@ class Swarm:
 
     async def logs(self, _: LogRequest) -> AsyncIterator[LogChunk]:
         while True:
-            yield LogChunk(stream="x", task_id="t", content=b"line")
+            yield LogChunk(stream="x", task_id="t", formatted=True, content=b"line")
 
 
 async def test_a_log_ends_before_a_secret_of_others_is_in_it() -> None:
@@ -103,7 +103,9 @@ class Removed(Swarm):
 
     async def logs(self, _: LogRequest) -> AsyncIterator[LogChunk]:
         for writer in self.writers:
-            yield LogChunk(stream="x", task_id="n", content=writer.task_id.encode(), writer=writer)
+            yield LogChunk(
+                stream="x", task_id="n", formatted=True, content=writer.task_id.encode(), writer=writer
+            )
 
 
 async def test_of_removed_tasks_only_those_are_read_that_could_print_nothing_of_others() -> None:

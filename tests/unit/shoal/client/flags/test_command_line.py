@@ -4,7 +4,9 @@ it posts.
 
 import pytest
 
+from shoal.client.flags import swarm
 from shoal.client.flags.values import split_command
+from shoal_common.api.cluster_settings import CLUSTER_SETTINGS, SettingKind
 
 
 @pytest.mark.parametrize(
@@ -39,3 +41,11 @@ def test_a_command_is_divided(text: str, words: list[str]) -> None:
 def test_what_has_no_end_is_refused(text: str, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         split_command(text)
+
+
+def test_every_flag_of_the_swarm_changes_its_spec():
+    plain = {
+        setting.flag_name for setting in CLUSTER_SETTINGS.values() if setting.kind is not SettingKind.OTHER
+    }
+    special = {"allow-host-path", "forbid-host-path", "dns-adopt", "notify", "notify-rm"}
+    assert {flag.name for flag in swarm.SETTINGS} == plain | special | swarm._SPEC_FIELDS.keys()

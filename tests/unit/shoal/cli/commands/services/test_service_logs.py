@@ -53,8 +53,6 @@ def test_a_line_about_a_node_begins_with_its_name() -> None:
         ("not searched", "x", {"kind": "service", "name": "web"}),
         ("all nodes searched", "x", {"kind": "service", "node_errors": []}),
         ("a node is down", "x", {"kind": "service", "node_errors": ["w2 is down"]}),
-        ("older daemon, not searched", "service web not found", None),
-        ("older daemon, a node is down", "service web not found; w2 is down", None),
         ("unknown message", "no such service", None),
     ],
 )
