@@ -4,7 +4,7 @@ Tasks mount secrets as opaque files, but these options each require a specific f
 passwords or a key. The data is validated when an option references the secret, and again when the secret is
 updated, so that an update cannot break a working option.
 
-If a secret still has invalid data, for example because an older Shoal release accepted it, the newest valid
+If a secret still has invalid data, for example because a build before 1.0 accepted it, the newest valid
 version remains in use.
 """
 

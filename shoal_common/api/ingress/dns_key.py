@@ -83,7 +83,7 @@ def parse_dns_key(data: bytes) -> DnsKey:
     try:
         ttl = parse_ttl(settings.get("ttl", ""))
     except ValueError:
-        ttl = DEFAULT_TTL  # existing secrets may have any value, which earlier versions ignored
+        ttl = DEFAULT_TTL  # existing secrets may have any value, which 1.0 ignored
     return DnsKey(
         host=host,
         port=port,

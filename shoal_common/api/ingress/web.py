@@ -290,7 +290,7 @@ def find_forward_auth_port(login: WebLogin, sites: Iterable[WebSite]) -> int:
 def encode_route_fail_closed(route: WebRoute) -> WebRoute:
     """Return the route as sent to nodes, with its port moved into its rules if it has any.
 
-    Older nodes ignore rules and would allow everyone. Without a port, they deny all requests instead.
+    Code that overlooks the rules then finds no port, and denies all requests.
     """
     if route.rules is None:
         return route
@@ -334,7 +334,7 @@ class WebProxyConfig(Value, frozen=True, kw_only=True):
     trusted_proxies: Mapping[str, str] = field(default={}, name="Balancers")
     """See `parse_trusted_proxies`."""
     console: str = ""
-    """See `parse_console_hostname`. Older nodes ignore this field."""
+    """See `parse_console_hostname`."""
 
     def diff(self, previous: "WebProxyConfig | None") -> "WebProxyConfig":
         """Return the incremental update that turns `previous` into this configuration."""
