@@ -21,12 +21,13 @@ from pathlib import Path
 from bench.network.endpoints import SHAPES
 from bench.network.simulated_cluster import measured_node, one_machine
 from bench.report import Measurement, publish_partial_results
-from bench.source_trees import copy_benchmarks, export_commit
+from bench.source_trees import export_commit
 from shoal_common.api.ingress.web import WebProxyConfig, WebRoute, WebSite
 from shoal_common.api.specs import PortConfig
 from shoal_common.rpc import loop
 from testkit.cluster_rig import REPOSITORY
 from testkit.plane_rig import Machines, network, rig
+from testkit.releases import PREVIOUS_RELEASE, RELEASES
 from testkit.wrk import parse_wrk_output
 
 _HOSTNAME = "app.example.org"
@@ -126,7 +127,9 @@ def main() -> None:
         default=("3", "30", "medium"),
         help="numbers of replicas, or shapes of bench.network.endpoints",
     )
-    parser.add_argument("--against", default="0b4512d2e", help="the control (default: release 1.3.0)")
+    parser.add_argument(
+        "--against", default=RELEASES[PREVIOUS_RELEASE], help="the control (default: the previous release)"
+    )
     parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--worker", help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -141,7 +144,6 @@ def main() -> None:
             )
         else:
             control = cleanup.enter_context(export_commit(args.against))
-            copy_benchmarks(control)
             publish_partial_results(
                 "ingress_costs", [row for case in args.cases for row in _compare(case, control, args.rounds)]
             )

@@ -1,9 +1,10 @@
-"""Compare what a node, a manager and the client cost in the working tree and in release 1.1.0.
+"""Compare what a node, a manager and the client cost in the working tree and in the previous release.
 
     make bench-speed                              the whole table, saved in bench/results/speed.json
     python -m bench.resources.speed endpoints --no-save     only the rows of bench/resources/costs/endpoints.py
 
-The two versions take turns, and the table shows the median of their rounds. See `bench.resources.costs` for the measurements.
+Each version runs its own copy of the benchmarks. They take turns, and the table shows the median of their
+rounds. See `bench.resources.costs` for the measurements.
 """
 
 import argparse
@@ -23,14 +24,13 @@ from pathlib import Path
 from bench.report import Measurement, publish_partial_results, wait_for_idle_cpu
 from bench.resources import costs
 from bench.resources.costs import Row
-from bench.source_trees import copy_benchmarks, export_commit, translate_imports
+from bench.source_trees import export_commit
 from testkit.cluster_rig import REPOSITORY
+from testkit.releases import PREVIOUS_RELEASE, RELEASES
 
-RELEASE, RELEASE_COMMIT = "1.1.0", "639618d"
 _MEASURE_SCRIPT = """
 import importlib, json, pathlib, sys
 values = importlib.import_module(sys.argv[1]).measure(pathlib.Path(sys.argv[2]))
-assert pathlib.Path("shoal_common").exists() or "shoal_common" not in sys.modules, "imported the working tree"
 pathlib.Path(sys.argv[3]).write_text(json.dumps(values))
 """
 
@@ -55,7 +55,12 @@ def compare(name: str, release: Path, rounds: int) -> Iterator[tuple[Row, Measur
             wait_for_idle_cpu(timeout=2.0, window=0.2)
             samples[tree].append(measure_in_tree(module.__name__, tree))
             values = ", ".join(f"{key} {value:.4g}" for key, value in samples[tree][-1].items())
-            print(time.strftime("%X"), RELEASE if tree == release else "working tree", values, flush=True)
+            print(
+                time.strftime("%X"),
+                PREVIOUS_RELEASE if tree == release else "working tree",
+                values,
+                flush=True,
+            )
     for row in module.ROWS:
         ours, theirs = ([sample[row.key] for sample in samples[tree]] for tree in (REPOSITORY, release))
         yield row, Measurement(f"speed.{row.key}", row.unit, ours, theirs, row.goal)
@@ -63,7 +68,7 @@ def compare(name: str, release: Path, rounds: int) -> Iterator[tuple[Row, Measur
 
 def format_table(results: Sequence[tuple[Row, Measurement]]) -> str:
     """Return the manual's table."""
-    lines = [f"| | {RELEASE} | Now | Ratio | Goal |", "|---|---|---|---|---|"]
+    lines = [f"| | {PREVIOUS_RELEASE} | Now | Ratio | Goal |", "|---|---|---|---|---|"]
     for row, result in results:
         before, now = (
             f"{float(f'{value:.3g}'):,g} {'times' if row.unit == 'x' else row.unit}".rstrip()
@@ -87,10 +92,7 @@ def main() -> int:
     if unknown := set(options.subjects) - set(available):
         parser.error(f"unknown subjects: {', '.join(sorted(unknown))}")
     results, failed = list[tuple[Row, Measurement]](), list[str]()
-    with export_commit(RELEASE_COMMIT) as release:
-        copy_benchmarks(release)
-        for path in (release / "bench").rglob("*.py"):
-            path.write_text(translate_imports(path.read_text()))
+    with export_commit(RELEASES[PREVIOUS_RELEASE]) as release:
         # Otherwise, the first round would include compilation.
         for tree in (REPOSITORY, release):
             for path in tree.glob("*/__init__.py"):

@@ -5,7 +5,7 @@ and to a follower, which forwards them. Also compares the time of one creation a
 
     make bench-api
     .venv/bin/python -m bench.scalability.api --rounds 1 --managers 3 --engine 28
-    .venv/bin/python -m bench.scalability.api --baseline caf11fb    # also measure an earlier commit, in the same run
+    .venv/bin/python -m bench.scalability.api --baseline 1e9549a    # also measure an earlier commit, in the same run
 """
 
 import argparse

@@ -15,4 +15,4 @@ class Row(NamedTuple):
     title: str
     unit: str
     goal: str
-    """A limit for the value, such as "<= 38", or for its ratio to the older version, such as "ratio <= 0.25"."""
+    """A limit for the value, such as "<= 38", or for its ratio to the older version, such as "ratio <= 1.1"."""

@@ -11,8 +11,8 @@ from testkit.api_client import Connection
 from testkit.cluster_rig import Cluster, Daemon
 
 ROWS = (
-    Row(80, "creation_1", "CPU per service creation, 1 connection", "ms", "ratio <= 0.87"),
-    Row(81, "creation_8", "CPU per service creation, 8 connections", "ms", "ratio <= 0.87"),
+    Row(80, "creation_1", "CPU per service creation, 1 connection", "ms", "ratio <= 1.1"),
+    Row(81, "creation_8", "CPU per service creation, 8 connections", "ms", "ratio <= 1.1"),
 )
 ROUNDS = 2
 BATCHES, BATCH_SIZE = 5, 160

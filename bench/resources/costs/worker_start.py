@@ -12,7 +12,7 @@ from testkit.waits import wait_until
 
 ROWS = (
     Row(70, "worker_memory", "Anonymous memory of an idle worker", "MiB", "<= 38"),
-    Row(71, "worker_start", "CPU of a worker's start, until it has a session", "ms", "ratio <= 0.6"),
+    Row(71, "worker_start", "CPU of a worker's start, until it has a session", "ms", "ratio <= 1.1"),
 )
 ROUNDS = 1
 STARTS = 5
