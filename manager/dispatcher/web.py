@@ -34,7 +34,7 @@ def build_web_site(snapshot: Snapshot, service: Service) -> WebSite | None:
     routes = tuple(map(encode_route_fail_closed, site.routes))
     site = replace(site, service=service.spec.name, routes=routes)
     if not all(route.has_target for route in routes):
-        # Older nodes ignore a route unless its port is in `ports`, and deny-all routes have port 0.
+        # A node ignores a route with rules unless its port is in `ports`, and deny-all routes have port 0.
         site = replace(site, ports={**site.ports, 0: 0})
     if (web := service.extensions.web) is not None:
         site = replace(site, rate_limit=parse_rate_limit(web.rate_limit), log=web.log)

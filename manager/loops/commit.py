@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 
 from manager.store.proposer import Proposer
 from shoal_common.api.changes import Change
-from shoal_common.api.errors import StaleSnapshot, Unavailable
+from shoal_common.api.errors import FeatureLevelTooLow, StaleSnapshot, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -52,12 +52,12 @@ async def commit_with_retry(decide: Callable[[], D], proposer: Proposer, *, conf
 
 
 async def try_commit(changes: Sequence[Change], proposer: Proposer) -> bool:
-    """Attempt one commit. Return False on a conflict or if the cluster is unavailable."""
+    """Attempt one commit. Return False on a conflict or if the cluster cannot accept changes yet."""
     if not changes:
         return True
     try:
         await proposer.propose(changes)
-    except (StaleSnapshot, Unavailable) as error:
+    except (StaleSnapshot, Unavailable, FeatureLevelTooLow) as error:
         log.debug("commit failed, will retry on the next reconcile pass: %s", error)
         return False
     return True

@@ -12,13 +12,14 @@ from typing import Generic, Protocol, TypeVar, runtime_checkable
 
 from msgspec import Struct
 
+from manager.loops.features import has_old_level
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Changes, Snapshot
 from manager.store.store import Store
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.stall_detector import StallDetector
 from shoal_common.api.changes import Change
-from shoal_common.api.errors import FeatureLevelTooLow, ShoalError, StaleSnapshot, TooLarge, Unavailable
+from shoal_common.api.errors import ShoalError, StaleSnapshot, TooLarge, Unavailable
 from shoal_common.api.objects import Service
 
 log = logging.getLogger(__name__)
@@ -158,6 +159,8 @@ class LeaderLoop(Generic[K]):
         self._can_defer = controller.can_defer if isinstance(controller, DeferringController) else None
 
     async def run(self) -> None:
+        # Until then a controller could stop a task, but not create its replacement.
+        await self._store.latest.wait_until(lambda snapshot: not has_old_level(snapshot))
         # Force a resync, because the controller may have lost keys if the previous run crashed.
         self._last_snapshot = None
         while True:
@@ -207,7 +210,7 @@ class LeaderLoop(Generic[K]):
             # Quorum may be lost, so start backing off immediately.
             self._conflicts += CONFLICT_BACKOFF_THRESHOLD
             self._controller.enqueue(keys)
-        except (TooLarge, FeatureLevelTooLow) as error:
+        except TooLarge as error:
             self._shrink_batch(keys, error)
         else:
             self._conflicts = 0
@@ -216,8 +219,7 @@ class LeaderLoop(Generic[K]):
     def _shrink_batch(self, keys: Sequence[K], error: ShoalError) -> None:
         """Requeue a rejected batch with half the batch size.
 
-        A single key is logged and dropped: its changes exceed the entry size limit or are unsupported by
-        older managers.
+        A single key is logged and dropped: its changes exceed the entry size limit.
         """
         if len(keys) > 1:
             # Bisect, so that one oversized service does not block the rest.

@@ -18,7 +18,6 @@ from manager.store.store import Store
 from shoal_common.aio.clock import Clock, align_interval
 from shoal_common.aio.stall_detector import StallDetector
 from shoal_common.api.changes import Change
-from shoal_common.api.errors import FeatureLevelTooLow
 
 log = logging.getLogger(__name__)
 
@@ -44,8 +43,6 @@ class ReconcilerLoop:
         self._store = store
         self._proposer = proposer
         self._clock = clock
-        self._last_upgrade_warning = ""
-        """Last feature gate error that was logged, to avoid repeating it."""
 
     async def run(self) -> None:
         while True:
@@ -62,12 +59,6 @@ class ReconcilerLoop:
 
     async def _reconcile(self, reconciler: Reconciler) -> None:
         changes = reconciler.plan(self._store.snapshot)
-        try:
-            committed = await try_commit(changes, self._proposer)
-        except FeatureLevelTooLow as error:  # not fatal: any other leader would hit the same feature gate
-            if str(error) != self._last_upgrade_warning:
-                self._last_upgrade_warning = str(error)
-                log.warning("change deferred until the managers are upgraded: %s", error)
-            return
+        committed = await try_commit(changes, self._proposer)
         if changes and committed and reconciler.log_message:
             log.info("%s", reconciler.log_message)

@@ -5,7 +5,7 @@ independently. Credit-based flow control bounds the memory buffered for a slow r
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
@@ -99,12 +99,6 @@ class SendWindow:
     async def wait_drained(self) -> None:
         """Wait, without a timeout, until the peer has acknowledged all data."""
         await self._available.wait_until(lambda available: available >= self._size)
-
-
-def split_chunks(content: bytes, size: int = CHUNK_SIZE) -> Iterator[bytes]:
-    """Yield chunks of at most `size` bytes. Empty content yields one empty chunk."""
-    for offset in range(0, max(1, len(content)), size):
-        yield content[offset : offset + size]
 
 
 # -- Relay between a stream and an RPC -----------------------------------------------------------------------

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.allocator.controller import Allocator
+from manager.loops.features import GatedProposer
 from manager.loops.leader_loop import LeaderLoop
 from manager.orchestrator.controller import Orchestrator
 from manager.scheduler.controller import Scheduler
@@ -19,6 +20,7 @@ from manager.store.store import Store
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put, Remove, TaskChange
 from shoal_common.api.errors import StaleSnapshot
+from shoal_common.api.features import FEATURE_LEVEL, MIN_FEATURE_LEVEL
 from shoal_common.api.objects import Network, Node, NodeStatus, Service, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.services.extensions import Extensions
@@ -94,7 +96,8 @@ class Cloud:
             Allocator(),
             Scheduler(self.clock),
         )
-        loops = [LeaderLoop(stage, self.store, self.proposer, self.clock).run for stage in stages]
+        gated = GatedProposer(self.proposer, self.store)
+        loops = [LeaderLoop(stage, self.store, gated, self.clock).run for stage in stages]
         async with background(self.nodes.run, *loops):
             yield
 
@@ -247,3 +250,23 @@ async def test_so_many_tasks_come_and_go_and_every_address_is_free_again(rounds:
         snapshot = cloud.store.snapshot
         assert list(snapshot.tasks) == []
         assert dict(snapshot.addresses("net")) == {1: 1}, "the gateway's is left"
+
+
+async def test_old_state_is_left_alone_until_its_level_rises_and_then_repaired_at_once() -> None:
+    async def set_level(level: int) -> None:
+        cluster = cloud.store.snapshot.cluster
+        await cloud.proposer.propose(
+            [Put(object=replace(cluster, feature_level=level), base=cluster.version)]
+        )
+
+    cloud = Cloud(nodes=3)
+    await cloud.build()
+    await cloud.proposer.propose([Put(object=Service(id="s", spec=spec_of("web", replicas=3)))])
+    await set_level(MIN_FEATURE_LEVEL - 1)
+    before = cloud.store.snapshot
+    async with cloud.leading():
+        await cloud.clock.advance(5)
+        assert cloud.store.snapshot is before
+        await set_level(FEATURE_LEVEL)
+        await cloud.clock.advance(1)
+        assert len(cloud.running("s")) == 3

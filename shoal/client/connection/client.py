@@ -486,8 +486,8 @@ def build_api_error(status: int, reason: str, text: str) -> ApiError:
     except (ValueError, KeyError, TypeError):
         body, message = {}, text or f"HTTP {status} {reason}"
     error = ApiError(status, _GRPC_ERROR_PREFIX.sub("", message), body.get("code", ""), body.get("details"))
-    # Docker and older Shoal daemons return this for unknown routes. The bare message would confuse users of a
-    # newer command.
+    # Docker and the previous release return this for unknown routes. The bare message would confuse users of
+    # a newer command.
     if error.status == 404 and error.has_code("unknown_route"):
         return ApiError(error.status, f"unsupported request: {UNSUPPORTED_DAEMON}", error.error_code)
     return error

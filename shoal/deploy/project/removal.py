@@ -589,23 +589,6 @@ def _remove_image(session: ClientContext, path: str, description: str) -> None:
         session.report_progress(f"Removing image {description}")
 
 
-def prune_unused_images(session: ClientContext, project: DeployedProject) -> None:
-    """Remove project images that are in no service's current or previous spec.
-
-    The build node keeps images that have not been deployed yet, so only uploaded directories are pruned
-    there.
-    """
-    local_node_id = str(session.swarm_info.get("NodeID"))
-    tasks = fetch_project_tasks(session, project, project.resolve_targets(()))
-    other_node_ids = {str(task.task["NodeID"]) for task in tasks if task.container} - {local_node_id}
-    _prune_images(session, other_node_ids, _build_prune_filter(f"{NAMESPACE_LABEL}={project.name}"))
-    _prune_images(
-        session,
-        {local_node_id, *other_node_ids},
-        _build_prune_filter(f"{DIRECTORY_IMAGE_LABEL}={project.name}"),
-    )
-
-
 def has_uploaded_directories(project: DeployedProject) -> bool:
     """Return True if any service mounts a directory that was uploaded with the project."""
     for service in project.services.values():

@@ -46,7 +46,7 @@ def format_variables_path(project: str) -> str:
 
 
 def fetch_stored_keys(client: Client, project: str) -> StoredValues:
-    """Return the listing. It is empty if the daemon is older or in no cluster, or if the user cannot deploy.
+    """Return the listing. It is empty if the daemon is in no cluster, or if the user cannot deploy.
 
     Raises ApiError if no manager can answer, because the project may well have stored values.
     """

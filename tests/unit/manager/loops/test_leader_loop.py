@@ -23,7 +23,7 @@ from manager.store.store import Store
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put
-from shoal_common.api.errors import FeatureLevelTooLow, ShoalError, StaleSnapshot, Unavailable
+from shoal_common.api.errors import ShoalError, StaleSnapshot, Unavailable
 from shoal_common.api.objects import Config, Node, Secret
 from shoal_common.api.specs import ConfigSpec, SecretSpec
 from testkit.assertions import mentions
@@ -186,20 +186,6 @@ async def test_what_no_entry_holds_ends_no_leader_and_holds_up_nothing_else(
     first, second = caplog.messages
     assert mentions(first, "numbers", "'a'", "1 changes")
     assert mentions(second, "numbers", "'b'", "1 changes")
-
-
-async def test_what_older_managers_could_not_apply_ends_no_leader_either(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    leader = Leader(FeatureLevelTooLow, 2)
-    await leader.add("a", "b")
-    async with background(leader.loop.run):
-        await leader.clock.advance(1)
-        assert leader.numbered == ["b"]
-        await leader.clock.advance(RESYNC_INTERVAL)
-        assert leader.numbered == ["a", "b"]
-    [message] = caplog.messages
-    assert mentions(message, "numbers", "'a'", "not now")
 
 
 async def test_a_round_is_bounded_and_the_rest_comes_next() -> None:

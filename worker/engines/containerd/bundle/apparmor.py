@@ -44,7 +44,7 @@ def is_apparmor_enabled(root: Path = Path("/")) -> bool:
 def ensure_profile_loaded(name: str, root: Path, parser: str | None) -> None:
     """Reload a Shoal profile if it was unloaded, for example by an AppArmor upgrade.
 
-    Exec fails in a container whose profile is missing. A profile from an older Shoal version is reloaded with
+    Exec fails in a container whose profile is missing. A profile from any earlier release is reloaded with
     the current rules. Raises EngineError.
     """
     if parser is None or not name.startswith(_PROFILE_PREFIX) or name in _read_loaded_profiles(root):
