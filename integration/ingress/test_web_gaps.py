@@ -155,3 +155,43 @@ async def test_only_a_limited_number_of_requests_wait_for_one_site(host, proxy, 
     assert status(host, "http://other/") == "200"
     start_task()
     assert sorted(await asyncio.gather(*responses)) == [200] * 20 + [503] * 30
+
+
+async def test_response_to_an_upload_that_has_waited_for_continue_arrives_whole(host, proxy):
+    """Before 3.2, HAProxy cuts off a response that it reads together with a 100."""
+
+    async def respond(reader, writer):
+        head = await reader.readuntil(b"\r\n\r\n")
+        if b"/rejected" in head:
+            writer.write(b"HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n")
+        else:
+            await reader.readexactly(300_000)
+            interim = b"HTTP/1.1 100 Continue\r\n\r\n" if b"expect:" in head.lower() else b""
+            writer.write(interim + b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n")
+            await asyncio.sleep(0.3)
+            writer.write(b"whole")
+        writer.close()
+
+    async def announce_upload(path):
+        with host.inside():
+            connection = socket.create_connection((host.address, 80), WAIT_TIMEOUT)
+        reader, writer = await asyncio.open_connection(sock=connection)
+        writer.write(
+            b"POST %s HTTP/1.1\r\nHost: shop\r\nAccept-Encoding: gzip\r\nContent-Length: 300000\r\n"
+            b"Expect: 100-continue\r\n\r\n" % path
+        )
+        return reader, writer
+
+    await open_gap(proxy)
+    reader, writer = await announce_upload(b"/")
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 100 ")
+        writer.write(bytes(300_000))
+        with host.inside():
+            listener = socket.create_server(("0.0.0.0", APP))
+        async with await asyncio.start_server(respond, sock=listener):
+            assert (await reader.readuntil(b"whole")).startswith(b"HTTP/1.1 200 ")
+            writer.close()
+            # Outside a gap, the task decides whether the client sends its body.
+            await open_gap(proxy, seconds=0)
+            assert await read_status(await announce_upload(b"/rejected")) == 413

@@ -212,11 +212,15 @@ def check_http_ingress(facts: HostFacts) -> Iterator[Finding]:
 
 
 def check_haproxy_version(facts: HostFacts) -> Iterator[Finding]:
-    """Name the limits of HAProxy 2 even without a hostname, while a new host is still easy to replace."""
+    """Name HAProxy's limits even without a hostname, while a new host is still easy to replace."""
+    early_hints = "a response that closely follows status 103 (Early Hints) may be cut off"
     if facts.haproxy_version[:1] == (2,):
         yield warn(
             "software",
             f"with HAProxy 2.{facts.haproxy_version[1]}, an upload that an application rejects early may get "
-            "no response, and a download that it cuts off may look complete over HTTP/2",
-            "install HAProxy 3.0 or later, which Debian 13 includes",
+            f"no response, a download that it cuts off may look complete over HTTP/2, and {early_hints}",
+            "install HAProxy 3.0 or later, which Debian 13 includes. Early Hints need 3.2",
         )
+    elif (3,) <= facts.haproxy_version < (3, 2):
+        # No warning, because Debian has no later version, and few applications send them.
+        yield ok("software", f"with HAProxy 3.{facts.haproxy_version[1]}, {early_hints}")

@@ -36,8 +36,10 @@ async def test_an_old_version_is_not_started(tmp_path, monkeypatch):
         await WebProxy(control=tmp_path / "web.sock", directory=tmp_path / "web").ensure_running()
 
 
-@pytest.mark.parametrize(("version", "levels"), [("2.6.12", ["warn"]), ("3.0.11", []), ("unknown", [])])
-def test_doctor_names_the_limits_of_version_2(tmp_path, version, levels):
+@pytest.mark.parametrize(
+    ("version", "levels"), [("2.6.12", ["warn"]), ("3.0.11", ["ok"]), ("3.2.26", []), ("unknown", [])]
+)
+def test_doctor_names_the_limits_of_the_version(tmp_path, version, levels):
     facts = SimpleNamespace(
         haproxy_version=probe_version(install_haproxy(tmp_path, f"HAProxy version {version}"))
     )
