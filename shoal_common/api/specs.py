@@ -81,6 +81,11 @@ class TmpfsOptions(Value, frozen=True, kw_only=True):
     options: tuple[tuple[str, ...], ...] = ()
 
 
+NO_CLUSTER_VOLUMES = (
+    "Shoal doesn't support cluster volumes (CSI). Use a named volume, with a volume driver for shared storage"
+)
+
+
 class Mount(Value, frozen=True, kw_only=True):
     type: str = ""
     source: str = ""

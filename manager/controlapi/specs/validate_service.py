@@ -32,6 +32,7 @@ from shoal_common.api.services.templates import (
     expand_template,
 )
 from shoal_common.api.specs import (
+    NO_CLUSTER_VOLUMES,
     STACK_LABEL,
     START_FIRST,
     ContainerSpec,
@@ -648,14 +649,48 @@ def _expand_shortest_hostname(hostname: str, spec: ServiceSpec) -> str:
 
 
 def check_paths(spec: ServiceSpec, *, before: ServiceSpec | None = None) -> None:
-    """Reject mount paths and OOM score adjustments that no engine accepts, unless `before` had them.
+    """Reject mounts and container options that no node can provide, unless `before` had them.
 
     Otherwise an update would replace running tasks with tasks that cannot start.
     """
-    existing_errors = set() if before is None else set(_find_path_errors(before))
-    for field, value, message in _find_path_errors(spec):
-        if (field, value, message) not in existing_errors:
-            raise InvalidValue(message, field, value)
+    for find_errors in (_find_unsupported_options, _find_path_errors):
+        existing_errors = set() if before is None else set(find_errors(before))
+        for field, value, message in find_errors(spec):
+            if (field, value, message) not in existing_errors:
+                raise InvalidValue(message, field, value)
+
+
+def _find_unsupported_options(spec: ServiceSpec) -> Iterator[_FieldError]:
+    container, prefix = spec.task_template.container, "TaskTemplate.ContainerSpec"
+    windows_only = "only for Windows containers, which Shoal doesn't support"
+    for mount in container.mounts:
+        if mount.type in ("cluster", "npipe"):
+            reason = NO_CLUSTER_VOLUMES if mount.type == "cluster" else f"named pipes are {windows_only}"
+            yield f"{prefix}.Mounts.Type", mount.type, f"invalid mount at {mount.target}: {reason}"
+    if container.isolation not in ("", "default"):
+        yield f"{prefix}.Isolation", container.isolation, f"isolation is {windows_only}. Remove the option"
+    for entry in container.hosts:
+        if len(entry.split()) < 2:
+            yield (
+                f"{prefix}.Hosts",
+                entry,
+                f"invalid hosts entry {entry!r}: expected an address and a hostname",
+            )
+    if (privileges := container.privileges) is None:
+        return
+    if privileges.credential_spec is not None:
+        yield (
+            f"{prefix}.Privileges.CredentialSpec",
+            "",
+            f"credential specs are {windows_only}. Remove the option",
+        )
+    for name, profile, modes in (
+        ("Seccomp", privileges.seccomp, ("default", "unconfined", "custom")),
+        ("AppArmor", privileges.app_armor, ("default", "disabled")),
+    ):
+        if profile is not None and profile.mode not in ("", *modes):
+            message = f"invalid {name} mode {profile.mode!r}: use one of {', '.join(modes)}"
+            yield f"{prefix}.Privileges.{name}.Mode", profile.mode, message
 
 
 def _find_path_errors(spec: ServiceSpec) -> Iterator[_FieldError]:

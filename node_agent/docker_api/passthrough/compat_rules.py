@@ -81,12 +81,6 @@ def detect_disabled_ipv4(request: EngineRequest) -> str | None:
     return None
 
 
-def detect_cluster_volume(request: EngineRequest) -> str | None:
-    if request.json.get("ClusterVolumeSpec"):
-        return "a cluster volume (ClusterVolumeSpec)"
-    return None
-
-
 def detect_import_architecture(request: EngineRequest) -> str | None:
     """Detect an import that specifies an architecture. Older engines would use the host's instead."""
     platform = request.query.get("platform")

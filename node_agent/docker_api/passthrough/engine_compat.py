@@ -167,7 +167,7 @@ _LOGS, _ATTACH = "GET /containers/[^/]+/logs", "POST /containers/[^/]+/attach"
 _ATTACH_WEBSOCKET, _WAIT = "GET /containers/[^/]+/attach/ws", "POST /containers/[^/]+/wait"
 _EXEC, _START_EXEC = "POST /containers/[^/]+/exec", "POST /exec/[^/]+/start"
 _NETWORK, _CONNECT = "POST /networks/create", "POST /networks/.+/connect"
-_VOLUME, _PRUNE_VOLUMES = "POST /volumes/create", "POST /volumes/prune"
+_PRUNE_VOLUMES = "POST /volumes/prune"
 _IMAGES, _IMAGE, _IMPORT = "GET /images/json", "GET /images/.+/json", "POST /images/create"
 _PRUNE_BUILDS = "POST /build/prune"
 
@@ -242,7 +242,6 @@ OLD_ENGINE_RULES: tuple[CompatRule, ...] = (
         Emulate(emulate.prune_anonymous_volumes),
         podman=(6, 0),
     ),
-    _rule("ClusterVolumeSpec", "1.42", _VOLUME, Reject(change.detect_cluster_volume)),
     # Images
     _rule("shared-size", "1.42", _IMAGES, Emulate(emulate.list_images_with_shared_size)),
     _rule("architecture on image import", "1.42", _IMPORT, Reject(change.detect_import_architecture)),
@@ -302,7 +301,7 @@ PODMAN_RULES: tuple[CompatRule, ...] = (
 
 _JSON_BODY_PATHS = re.compile(
     r"/containers/(create|[^/]+/(update|exec))|/exec/[^/]+/start"
-    r"|/networks/(create|.+/connect)|/volumes/create"
+    r"|/networks/(create|.+/connect)"
 )
 """Paths whose JSON body a rule may inspect. Other bodies are streamed, without a size limit."""
 

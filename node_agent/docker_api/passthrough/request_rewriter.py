@@ -44,7 +44,8 @@ from node_agent.docker_api.passthrough.prune import (
     reject_native_prune,
 )
 from shoal_common.aio.clock import Clock
-from shoal_common.api.errors import Conflict, MissingField
+from shoal_common.api.errors import Conflict, MissingField, NotSupported
+from shoal_common.api.specs import NO_CLUSTER_VOLUMES
 from shoal_common.api.storage.system_paths import is_engine_socket
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.responses import EngineResponse
@@ -106,6 +107,8 @@ class RequestRewriter:
             Route("POST", "/containers/{id}/update", self.update),
             Route("POST", "/containers/prune", prune_containers),
             Route("POST", "/networks/prune", prune_networks),
+            Route("POST", "/volumes/create", self.create_volume),
+            Route("PUT", "/volumes/{name}", self.update_volume),
             Route("POST", "/volumes/prune", make_volume_prune_handler(self._client, self._sticky_volumes)),
             *(Route("POST", f"/libpod/{kind}/prune", reject_native_prune) for kind in ("volumes", "system")),
             Route("POST", "/networks/{id:*}/connect", self.connect),
@@ -145,6 +148,16 @@ class RequestRewriter:
             return to_api_response(reply)
 
         return EnginePassthrough(body=msgspec.json.encode(rewritten), transform_response=finish_create)
+
+    async def create_volume(self, request: ApiRequest) -> Response:
+        """Create a volume. For a cluster volume, the engine would say that it isn't a swarm manager."""
+        if (await request.json(dict[str, Any])).get("ClusterVolumeSpec") is not None:
+            raise NotSupported(NO_CLUSTER_VOLUMES)
+        return EnginePassthrough()
+
+    async def update_volume(self, _: ApiRequest) -> Response:
+        """Docker can update only cluster volumes."""
+        raise NotSupported(f"cannot update the volume: {NO_CLUSTER_VOLUMES}")
 
     async def start(self, request: ApiRequest) -> Response:
         """Start or restart a container, which first gets its addresses back."""

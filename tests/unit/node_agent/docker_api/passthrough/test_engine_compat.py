@@ -128,12 +128,9 @@ def test_parameters_that_an_older_engine_would_ignore_are_refused(
             {"EndpointConfig": {"DriverOpts": {"com.docker.network.endpoint.ifname": "x"}}},
             "ifname",
         ),
-        ("/volumes/create", {"Name": "v", "ClusterVolumeSpec": {"Group": "g"}}, "ClusterVolumeSpec"),
     ],
 )
-def test_networks_and_volumes_of_a_newer_kind_are_refused(
-    path: str, body: dict[str, Any], thing: str
-) -> None:
+def test_networks_of_a_newer_kind_are_refused(path: str, body: dict[str, Any], thing: str) -> None:
     with pytest.raises(InvalidArgument, match=thing):
         adapted("POST", path, body=body)
 

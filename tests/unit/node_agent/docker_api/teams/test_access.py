@@ -215,7 +215,7 @@ async def test_routes_reach_only_the_callers_objects(tmp_path):
 async def test_other_routes_are_denied_to_every_member(tmp_path):
     async with access_rig(tmp_path) as rig:
         rig.nodes.requests.clear()
-        for route in (*CLOSED, "GET /images/json", "POST /volumes/create", "DELETE /containers/{id}"):
+        for route in (*CLOSED, "GET /images/json", "DELETE /containers/{id}"):
             method, path = re.sub(r"\{[^}]*\}", "shop", route).split()
             for user in USERS:
                 status, response = await rig.send(user, method, path, {})
