@@ -154,7 +154,9 @@ def test_receivers_are_added_tested_and_removed(
     page.get_by_label("Receiver URL", exact=True).fill(f"{url}/hunter2")
     page.get_by_role("button", name="Add", exact=True).click()
     expect(rows.filter(has_text="Secret notify-url")).to_contain_text("Service updates")
-    assert read_setting(manager, "notify") == f"nodes={url}/swordfish problems,soon,deploys=secret:notify-url"
+    masked, added = read_setting(manager, "notify").split()
+    assert masked.startswith(f"nodes={url}/redacted-")
+    assert added == "problems,soon,deploys=secret:notify-url"
 
     page.get_by_role("button", name="Send test notification").click()
     expect(page.get_by_text("Delivered to")).to_have_count(2)

@@ -39,11 +39,13 @@ def strip_url_credentials(url: str) -> str:
 
 def parse_url(url: str, *, schemes: Collection[str] = ("https",)) -> ParsedUrl:
     """Parse a URL whose scheme is one of `schemes`. Raises InvalidArgument."""
+    # In an invalid URL, the password can contain any character, and the parser's error can quote it.
+    shown = re.sub(r"(?<=//).*@", "", url)
     try:
         parts = urlsplit(url)
         if parts.scheme not in schemes or not parts.hostname:
             raise InvalidArgument(
-                f"{strip_url_credentials(url)} is not a valid {' or '.join(map(str.upper, schemes))} URL",
+                f"{shown} is not a valid {' or '.join(map(str.upper, schemes))} URL",
                 code="unsupported_url_scheme",
                 schemes=list(schemes),
             )
@@ -54,9 +56,8 @@ def parse_url(url: str, *, schemes: Collection[str] = ("https",)) -> ParsedUrl:
             host = parts.hostname.encode("idna").decode()
         port = DEFAULT_PORTS[parts.scheme] if parts.port is None else parts.port
     except ValueError as error:
-        raise InvalidArgument(
-            f"{strip_url_credentials(url)} is not a valid URL: {error}", code="invalid_url"
-        ) from error
+        reason = error if shown == url else "percent-encode the credentials, and check the host and port"
+        raise InvalidArgument(f"{shown} is not a valid URL: {reason}", code="invalid_url") from None
     query = f"?{quote(parts.query, safe=_SAFE_CHARACTERS)}" if parts.query else ""
     credentials = ""
     if parts.username is not None:

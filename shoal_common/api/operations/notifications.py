@@ -17,6 +17,7 @@ import msgspec
 from shoal_common.api.ids import Id
 from shoal_common.api.values import Value
 from shoal_common.text.decoding import decode_text
+from shoal_common.text.receiver_entries import split_receiver_entry
 
 NOTIFY_LABEL = "io.shoal.notify"
 """Cluster label: a space-separated list of receivers, each in the form `[EVENT,...=]ADDRESS`."""
@@ -144,10 +145,10 @@ def parse_receivers(entries: Iterable[str], team: str = "") -> tuple[Receiver, .
 
 def _parse_receiver(entry: str) -> Receiver:
     """Parse `[EVENT,...=]ADDRESS`. The address may itself contain `=`."""
-    events, equals, rest = entry.partition("=")
-    # Event names contain no colon, so one before the `=` indicates a URL such as `https://HOST/?key=value`.
-    if not equals or ":" in events:
+    prefix, rest = split_receiver_entry(entry)
+    if not prefix:
         return Receiver(entry)
+    events = prefix.removesuffix("=")
     try:
         return Receiver(rest, frozenset(map(NotificationEvent, events.split(","))), has_explicit_events=True)
     except ValueError:

@@ -40,6 +40,7 @@ from shoal_common.api.objects import (
     UpdateStatus,
 )
 from shoal_common.api.operations.membership import ManagerView
+from shoal_common.api.setting_credentials import mask_credentials
 from shoal_common.api.specs import (
     SECOND,
     STACK_LABEL,
@@ -581,8 +582,8 @@ def _iter_network_tasks(network: Network, service: Service, snapshot: Snapshot) 
 
 # -- cluster -------------------------------------------------------------------------------------------------
 def cluster_to_json(cluster: Cluster, *, tls_info: Json) -> Json:
-    """Return `ClusterInfo` as in `/info`, without private keys. `/swarm` adds the join tokens."""
-    spec: Json = msgspec.to_builtins(cluster.spec)
+    """Return `ClusterInfo` as in `/info`, without keys or credentials. `/swarm` adds the join tokens."""
+    spec: Json = msgspec.to_builtins(mask_credentials(cluster))
     ca_config = spec["CAConfig"]
     ca_config.pop("SigningCAKey", None)
     ca_config.setdefault("NodeCertExpiry", cluster.spec.ca_config.node_cert_expiry)
