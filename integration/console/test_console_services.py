@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
@@ -12,6 +13,7 @@ from integration.console.conftest import follow, sign_in
 from integration.console.tables import table_rows
 from testkit.api_client import filtered
 from testkit.cluster_rig import Daemon
+from testkit.commands import CommandFailed
 from testkit.console_rig import console
 from testkit.waits import wait_until
 
@@ -100,6 +102,39 @@ def test_an_update_that_fails_is_gone_back_from(page: Page, first: Daemon, made:
 
 
 @pytest.mark.soak
+def test_rollback_says_that_it_restores_an_old_secret(page: Page, first: Daemon, made: list[str]) -> None:
+    def wait_for_value(value: str) -> None:
+        def read() -> str:
+            with suppress(CommandFailed):
+                return first.shoal("exec", "keyed.1", "cat", "/run/secrets/api-key")
+            return ""
+
+        wait_until(lambda: read() == value, what=f"the container has the {value} value", every=0.5)
+
+    first.shoal("secret", "create", "api-key", "-", stdin=b"old")
+    create(first, "keyed", "--secret=api-key", "--update-monitor=100ms", "--stop-grace-period=0s")
+    made.append("keyed")
+    first.shoal("service", "update", "-d", "--env-add=A=1", "keyed")
+    first.shoal("secret", "update", "-d", "api-key", "-", stdin=b"new")
+    wait_for_value("new")
+    page.goto("/services/keyed")
+    page.get_by_role("tab", name="History").click()
+    table_rows(page, "History").last.get_by_role("button", name="Roll back").click()
+    confirmation = page.locator(".asked:visible")
+    expect(confirmation).to_contain_text("restores an old value of secret api-key (version 1)")
+    confirmation.get_by_role("button", name="Roll back").click()
+    wait_for_value("old")
+
+    page.get_by_role("link", name="Secrets", exact=True).click()
+    row = page.get_by_role("row").filter(has_text="api-key").first
+    expect(row).to_contain_text("keyed uses version 1")
+    row.get_by_role("button", name="Update").click()
+    page.get_by_label("Content", exact=True).fill("new")
+    confirmation.get_by_role("button", name="Update api-key").click()
+    wait_for_value("new")
+    expect(row).not_to_contain_text("uses version")
+
+
 def test_an_update_is_held_and_goes_on_batch_by_batch(page: Page, first: Daemon, made: list[str]) -> None:
     create(first, "steps", "--replicas", "3", "--update-delay", "1h")
     made.append("steps")

@@ -23,6 +23,7 @@ from manager.controlapi.references import check_not_needed_for_rollback
 from manager.controlapi.specs.validate_extensions import check_hot_reload
 from manager.controlapi.specs.validate_web import check_middlewares
 from manager.controlapi.stacks.revisions import list_stack_services
+from manager.queries.services.secret_versions import find_held_back_services, stop_skipping
 from manager.secrets.secret_consumers import SecretConsumer, iter_secret_consumers, validate_secret_data
 from manager.store.kinds import kind_of
 from manager.store.secret_history import get_version_data
@@ -123,8 +124,17 @@ def update(snapshot: Snapshot, kind: Kind, command: UpdateSecret | UpdateConfigO
             code="immutable_field",
             field="Data" if requested.name in ("", name) else "Name",
         )
+    is_repeated = command.renewal is not None and after is before
     after = replace(after, spec=replace(after.spec, labels=requested.labels))
-    return admit_update(before, after, command.request_id)
+    admission = admit_update(before, after, command.request_id)
+    if not is_repeated:
+        return admission
+    # Like new data, the current data reaches the services that were rolled back from it.
+    releases = (
+        Put(object=replace(stop_skipping(service, {before.id}), history=()), base=service.version)
+        for service, _ in find_held_back_services(snapshot, kind, before.id)
+    )
+    return replace(admission, changes=(*admission.changes, *releases))
 
 
 def remove(snapshot: Snapshot, kind: Kind, command: RemoveSecret | RemoveConfig) -> Admission:

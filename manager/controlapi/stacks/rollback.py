@@ -31,7 +31,7 @@ from manager.deployments.probation import end_probation
 from manager.orchestrator.starts.dependencies import find_all_dependencies
 from manager.orchestrator.versions.downgrades import find_downgrades
 from manager.queries.services.references import PREDEFINED_NETWORKS
-from manager.queries.services.secret_versions import get_file_references, with_data_versions
+from manager.queries.services.secret_versions import get_file_references, warn_old_secrets, with_data_versions
 from manager.queries.services.stopped import is_stopped
 from manager.queries.stacks.revisions import RevisionContent, list_releases, require_revision, unpack_content
 from manager.secrets.secret_consumers import iter_secret_consumers
@@ -105,6 +105,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     else:
         warnings += (f"this rollback downgrades a database: {reason}" for reason in downgrades.values())
         warnings += warn_lost_access(snapshot, services)
+    warnings += warn_old_secrets(snapshot, (service.spec for service in services.values()))
     # Derived IDs make the admission of a retry identical to the first.
     counter = count()
 

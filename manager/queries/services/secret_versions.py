@@ -2,16 +2,18 @@
 
 A spec pins one version of each, so a replacement task gets the version in its template, and rolling back a
 spec also rolls back its data. A service tracks the latest version. After rolling back from a version, it
-skips that version and waits for a newer one, or for the next deploy of its stack.
+skips that version and waits for a newer one, for the same data to be entered again, or for the next deploy of
+its stack.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import TypeVar
 
 from msgspec.structs import replace
 
 from manager.store.secret_history import get_version_data
 from manager.store.snapshot import Snapshot
+from shoal_common.api.errors import Conflict
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Config, Secret, Service
 from shoal_common.api.secret_references import ConfigReference, FileReference, SecretReference
@@ -105,6 +107,12 @@ def skip_newer_versions(snapshot: Snapshot, service: Service) -> Service:
     return replace(service, skipped_data_versions=skipped, client_version=0)
 
 
+def stop_skipping(service: Service, file_ids: Collection[Id]) -> Service:
+    """Return the service marked to follow the latest versions of these secrets and configs again."""
+    skipped = {key: number for key, number in service.skipped_data_versions.items() if key not in file_ids}
+    return replace(service, skipped_data_versions=skipped)
+
+
 def list_held_back_files(snapshot: Snapshot, service: Service) -> list[FileReference]:
     """Return the references whose data differs from the latest version because of a rollback."""
     return [
@@ -114,6 +122,39 @@ def list_held_back_files(snapshot: Snapshot, service: Service) -> list[FileRefer
         and (file := resolve_file_reference(snapshot, reference)) is not None
         and get_version_data(snapshot, file, reference.data_version) != file.spec.data
     ]
+
+
+def find_held_back_services(snapshot: Snapshot, kind: Kind, file_id: Id) -> Iterator[tuple[Service, int]]:
+    """Yield each service that a rollback has left with older data of the file, and the version it uses."""
+    for _, service in sorted(snapshot.users_of(kind, file_id).items()):
+        versions = {item.file_id: item.data_version for item in list_held_back_files(snapshot, service)}
+        if file_id in versions:
+            yield service, versions[file_id]
+
+
+def warn_old_secrets(snapshot: Snapshot, targets: Iterable[ServiceSpec]) -> list[str]:
+    """Return a warning for each replaced secret value that a rollback to the specs would bring back."""
+    users: dict[tuple[str, int], set[str]] = {}
+    for spec in targets:
+        live = snapshot.get_by_name(Kind.SERVICE, spec.name)
+        in_use = _get_current_versions(live) if isinstance(live, Service) else {}
+        for reference in spec.task_template.container.secrets:
+            if (secret := snapshot.secrets.get(reference.file_id)) is None:
+                continue
+            current = get_version_data(snapshot, secret, in_use.get(secret.id, secret.versions.number))
+            if get_version_data(snapshot, secret, reference.data_version) not in (current, secret.spec.data):
+                users.setdefault((secret.spec.name, reference.data_version), set()).add(spec.name)
+    return [
+        f"this rollback restores an old value of secret {name} (version {version}) for "
+        f"{', '.join(sorted(services))}, which may have been revoked"
+        for (name, version), services in sorted(users.items())
+    ]
+
+
+def check_no_old_secrets(snapshot: Snapshot, targets: Iterable[ServiceSpec]) -> None:
+    """Raise Conflict if a rollback to the specs would bring back a replaced secret value."""
+    if warnings := warn_old_secrets(snapshot, targets):
+        raise Conflict("; ".join(warnings), code="old_secret")
 
 
 def get_hot_reload_option(service: Service) -> tuple[str, ...]:

@@ -6,6 +6,7 @@ Secret data is never returned, so clients post back specs without data. Such a s
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from manager.queries.services.secret_versions import find_held_back_services
 from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.filters import Filters
@@ -77,7 +78,9 @@ class SecretConfigHandlers:
         consumers = _consumers_by_secret(snapshot)
         items = sort_by_creation(objects_by_id(snapshot, self._kind).values())
         item_views = (
-            _add_consumers(self._view(item), consumers) for item in items if _matches(item, filters)
+            _add_consumers(self._describe(snapshot, item), consumers)
+            for item in items
+            if _matches(item, filters)
         )
         return await encode_list_response(item_views, snapshot)
 
@@ -85,7 +88,13 @@ class SecretConfigHandlers:
         """Inspect a secret or config. Secret data is omitted."""
         snapshot = await self._swarm.read()
         item = resolve_object(snapshot, self._kind, request.params["id"])
-        return json_response(_add_consumers(self._view(item), _consumers_by_secret(snapshot)))
+        return json_response(_add_consumers(self._describe(snapshot, item), _consumers_by_secret(snapshot)))
+
+    def _describe(self, snapshot: Snapshot, item: Secret | Config) -> dict[str, Any]:
+        view = self._view(item)
+        if item.versions.number > 1 and (held := [*find_held_back_services(snapshot, self._kind, item.id)]):
+            view["Shoal"]["OldVersions"] = {service.spec.name: version for service, version in held}
+        return view
 
     async def versions(self, request: ApiRequest) -> ApiResponse:
         """List the stored versions, newest first."""

@@ -58,6 +58,11 @@ def read_payload(session: Session, kind: str, path: str) -> bytes:
     return data
 
 
+def get_old_versions(item: Json) -> dict[str, int]:
+    """Return the versions of the services that a rollback has left with older data, by service name."""
+    return (item.get("Shoal") or {}).get("OldVersions") or {}
+
+
 # -- command definitions -------------------------------------------------------------------------------------
 def _make_command_group(kind: str) -> CommandGroup:
     """Build the command group for `kind` ("secret" or "config")."""
@@ -78,12 +83,14 @@ def _make_command_group(kind: str) -> CommandGroup:
         )
 
     def ls(session: Session, parsed: ParsedArguments) -> None:
-        show_listing(
-            session,
-            listing,
-            session.client.list(f"/{plural}", group_filters(parsed.flags.get_list("filter"))),
-            parsed.flags,
-        )
+        items = session.client.list(f"/{plural}", group_filters(parsed.flags.get_list("filter")))
+        show_listing(session, listing, items, parsed.flags)
+        for item in () if parsed.flags.is_enabled("quiet") else items:
+            for service, version in get_old_versions(item).items():
+                session.warn_once(
+                    f"{service} was rolled back to version {version} of {kind} {item['Spec']['Name']}. "
+                    f"The latest version is {item['Shoal']['DataVersion']}"
+                )
 
     def inspect(session: Session, parsed: ParsedArguments) -> None:
         def fetch(name_or_id: str) -> Json:
@@ -222,6 +229,7 @@ def format_secret_or_config(item: Json, *, is_secret: bool) -> str:
     # Docker daemons don't report a data version.
     if data_version := (item.get("Shoal") or {}).get("DataVersion"):
         lines.append(f"Data version:\t\t{data_version}")
+        lines += (f" - {name} uses version {old}" for name, old in get_old_versions(item).items())
     if not is_secret:
         lines += ["Data:", *base64.b64decode(spec.get("Data") or "").decode("utf-8", "replace").split("\n")]
     return format_page(lines)

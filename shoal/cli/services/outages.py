@@ -1,11 +1,11 @@
-"""Confirmation of a change that the managers expect to take a stateful service down."""
+"""Confirmation of a change that the managers expect to take a service down."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
-from shoal.cli.prompts import YES, confirm_destructive_action
+from shoal.cli.prompts import YES, confirm_destructive_action, has_keyboard
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError
@@ -13,6 +13,11 @@ from shoal.client.flags.parser import Flags
 from shoal_common.text.escape import escape_control_chars
 
 T = TypeVar("T")
+_ROLLBACK_QUESTIONS = {
+    "database_downgrade": ("rejectDowngrade", "Downgrade it anyway?"),
+    "old_secret": ("rejectOldSecrets", "Roll back anyway?"),
+}
+"""By error code, the query parameter that makes the daemon reject a rollback, and the question to ask."""
 
 
 def send_confirmed(
@@ -35,3 +40,23 @@ def send_confirmed(
         session, warning, "Scale down anyway?", non_interactive_hint="use --yes to scale down anyway"
     )
     return send({})
+
+
+def send_rollback(
+    session: Session, flags: Flags, send: Callable[[Mapping[str, str]], T], service: Json = None
+) -> T:
+    """Like `send_confirmed`, but on a terminal, also ask before old secrets or databases are restored."""
+    can_ask = has_keyboard(session) and not flags.is_enabled(YES.name)
+    questions = dict(_ROLLBACK_QUESTIONS) if can_ask else {}
+
+    def send_guarded(guard: Mapping[str, str]) -> T:
+        while True:
+            try:
+                return send({**guard, **{parameter: "1" for parameter, _ in questions.values()}})
+            except ApiError as error:
+                if error.error_code not in questions:
+                    raise
+                _, question = questions.pop(error.error_code)
+                confirm_destructive_action(session, escape_control_chars(error.cause), question)
+
+    return send_confirmed(session, flags, send_guarded, service)

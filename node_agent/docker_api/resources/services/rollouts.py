@@ -9,6 +9,7 @@ import msgspec
 
 from manager.orchestrator.drift import make_up_to_date_predicate
 from manager.orchestrator.secret_versions.usage import get_versions_by_name
+from manager.queries.services.secret_versions import warn_old_secrets
 from manager.queries.stacks.revisions import find_service_revision
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
@@ -64,6 +65,9 @@ class RolloutHandlers:
                 # The service and its stack can each have changed without the other.
                 if row["Outcome"] in (RevisionOutcome.LIVE, RevisionOutcome.REPLACED):
                     row["Outcome"] = RevisionOutcome.LIVE if spec is current else RevisionOutcome.REPLACED
+            target = service.previous_spec if spec is current else spec.spec
+            if target and (warnings := warn_old_secrets(snapshot, [target])):
+                row["RollbackWarnings"] = warnings
             rows.append(row)
         return json_response(rows)
 

@@ -5,7 +5,7 @@ They work for any stack that Shoal deployed: from a stack file, a Compose projec
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from functools import partial
 
 from shoal.cli.formatting.columns import CellContext, Column, print_objects
@@ -20,15 +20,15 @@ from shoal.cli.formatting.render import (
     truncate,
 )
 from shoal.cli.framework.command import Command, Names, Waits
-from shoal.cli.prompts import YES, confirm_destructive_action, has_keyboard
+from shoal.cli.prompts import YES
 from shoal.cli.services.convergence import wait_for_convergence
 from shoal.cli.services.deployment_progress import build_service_table, format_headline, watch_deployment
-from shoal.cli.services.outages import send_confirmed
+from shoal.cli.services.outages import send_rollback
 from shoal.cli.services.verdict import wait_for_verdict
 from shoal.cli.services.wrapping import print_wrapped
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, Query
-from shoal.client.errors import ApiError, CliError, ConvergenceError, DaemonUnavailable
+from shoal.client.errors import CliError, ConvergenceError, DaemonUnavailable
 from shoal.client.flags.parser import SWITCH, UINT, Flag, Flags, ParsedArguments
 from shoal.client.util import humanize
 from shoal.deploy.origin import get_local_user
@@ -262,21 +262,9 @@ def roll_back(session: Session, stack: str, flags: Flags, *, is_project: bool = 
     subject = f"project {stack} on {session.cluster_name}" if is_project else f"stack {stack}"
     is_dry_run, is_quiet = flags.is_enabled("dry-run"), flags.is_enabled("quiet")
     body = {"To": _get_revision_number(flags, "to"), "DryRun": is_dry_run, "User": get_local_user()}
-    path, must_ask = f"{stack_path(stack)}/rollback", has_keyboard(session) and not flags.is_enabled(YES.name)
-
-    def send(guard: Mapping[str, str]) -> Json:
-        nonlocal must_ask
-        try:
-            return session.client.post(path, body, {**guard, "rejectDowngrade": "1"} if must_ask else guard)
-        except ApiError as error:
-            if error.error_code != "database_downgrade":
-                raise
-            confirm_destructive_action(session, escape_control_chars(error.cause), "Downgrade it anyway?")
-        must_ask = False
-        return session.client.post(path, body, guard)
-
+    path = f"{stack_path(stack)}/rollback"
     try:
-        response = send_confirmed(session, flags, send)
+        response = send_rollback(session, flags, lambda guard: session.client.post(path, body, guard))
     except DaemonUnavailable as error:
         if is_dry_run:
             raise

@@ -110,9 +110,21 @@ export function apply(model, events, copied = new Set()) {
       own(kind).set(id, changedTask(next.tasks.get(id), id, told, event, next.services));
     } else {
       next.stale.add(`${kind}/${id}`);
+      if (kind === "services") listVersionedFiles(next, id).forEach((key) => next.stale.add(key));
     }
   }
   return next;
+}
+
+/** Return the keys of a service's secrets and configs that name the services on their old versions. */
+function listVersionedFiles(model, id) {
+  const { Secrets = [], Configs = [] } = model.services.get(id)?.Spec?.TaskTemplate?.ContainerSpec ?? {};
+  return [
+    ...Secrets.map((one) => ["secrets", one.SecretID]),
+    ...Configs.map((one) => ["configs", one.ConfigID]),
+  ]
+    .filter(([kind, key]) => model[kind].get(key)?.Shoal?.DataVersion)
+    .map(([kind, key]) => `${kind}/${key}`);
 }
 
 /** Handle the daemon's sign of life, which says each second whether there is a leader. */

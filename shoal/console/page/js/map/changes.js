@@ -134,9 +134,10 @@ function update(service, tiles, model) {
   };
 }
 
+/** The button has no confirmation, so the daemon refuses to restore an old secret value. */
 const rollback = ({ ID: id, Version: version }) => ({
   method: "POST",
-  path: path`/services/${id}/update?version=${version.Index}&rollback=previous`,
+  path: path`/services/${id}/update?version=${version.Index}&rollback=previous&rejectOldSecrets=1`,
   body: {},
 });
 

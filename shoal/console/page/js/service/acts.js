@@ -10,7 +10,7 @@ import { LEAVES_DATA, leavesData } from "./data.js";
 import { RESTARTED, commitChange, differences, imageOf, summary, whole } from "./differences.js";
 import { createLookup, pinned } from "./images.js";
 import { createInFile } from "./in_file.js";
-import { fetchOutcome } from "./outcome.js";
+import { fetchWarnings } from "./outcome.js";
 import { all } from "./standing.js";
 import { createStaying } from "./staying.js";
 
@@ -332,11 +332,11 @@ export function backTo({ api, id, model, spec, shoal, version, release, main, ta
   };
 
   function stepping(stay, sharingOf, renew) {
-    let warning;
-    fetchOutcome(api, service(), version)
-      .catch(() => "")
-      .then((text) => {
-        warning = text;
+    let warnings;
+    fetchWarnings(api, service(), version)
+      .catch(() => [])
+      .then((sentences) => {
+        warnings = sentences;
         renew();
       });
     const inFile = createInFile({ api, id });
@@ -351,17 +351,17 @@ export function backTo({ api, id, model, spec, shoal, version, release, main, ta
         const sharing = sharingOf(service(), { Spec: spec, headers });
         const commits = version ? [] : commitChange(service().ImageCommit, service().PreviousImageCommit);
         const lines = [
-          ...(warning ? [element("div", { class: "failed" }, `${warning}.`)] : []),
+          ...(warnings ?? []).map((text) => element("div", { class: "failed" }, plain(text))),
           ...summary([...commits, ...present]).map((line) => element("div", {}, plain(line))),
           element("div", {}, goingBack(service().Spec, tasks())),
           isLeft ? element("div", {}, LEAVES_DATA) : element("div", {}, stay.says()),
           ...(sharing ? [element("div", { class: "failed" }, plain(sharing))] : []),
         ];
-        if (sharing === undefined || warning === undefined) return { will: lines };
+        if (sharing === undefined || warnings === undefined) return { will: lines };
         return {
           will: lines,
           name: version || isOther ? name : "Confirm rollback",
-          danger: isLeft || Boolean(sharing || warning) || !stay.isSafe(),
+          danger: isLeft || Boolean(sharing || warnings.length) || !stay.isSafe(),
         };
       },
       act: () =>

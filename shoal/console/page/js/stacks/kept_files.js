@@ -22,7 +22,11 @@ const COLUMNS = [
     key: "version",
     title: "Version",
     sortBy: (row) => row.version,
-    cell: (row) => [row.version, note(row.driver && `Driver: ${row.driver}`)],
+    cell: (row) => [
+      row.version,
+      ...Object.entries(row.oldVersions).map(([name, version]) => note(`${name} uses version ${version}`)),
+      note(row.driver && `Driver: ${row.driver}`),
+    ],
   },
   { ...timeColumn("created", "Created"), class: "nowrap optional" },
   timeColumn("updated", "Updated"),
@@ -47,6 +51,7 @@ export function showKeptFiles(root, context, kind) {
         labels: one.Spec.Labels,
         keywords: one.Spec.Driver?.Name,
         version: one.Shoal?.DataVersion || 1,
+        oldVersions: one.Shoal?.OldVersions ?? {},
         created: timeOf(one.CreatedAt, now.heard),
         updated: timeOf(one.UpdatedAt, now.heard),
         users: usersOf(
@@ -208,9 +213,10 @@ function renewal(api, model, kind, { id, name }, renew) {
         ...data,
       });
       const { Shoal: after } = await api.get(address);
-      return before?.DataVersion === after?.DataVersion
-        ? "Content is unchanged."
-        : `Updated to version ${after.DataVersion}.`;
+      if (before?.DataVersion !== after?.DataVersion) return `Updated to version ${after.DataVersion}.`;
+      return before?.OldVersions
+        ? `Updating ${series(Object.keys(before.OldVersions))} to version ${after.DataVersion}.`
+        : "Content is unchanged.";
     },
   };
 }

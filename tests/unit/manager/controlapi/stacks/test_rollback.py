@@ -147,8 +147,9 @@ def test_secret_that_another_stack_uses_keeps_its_data(rig):
     rig.deploy(KEY, web)
     rig.deploy(rig.rotate("shop_key", b"two"), web)
     rig.run(rig.put(spec("api", secret="shop_key", stack="bank")))
-    (warning,) = rig.roll_back().warnings
-    assert mentions(warning, "shop_key")
+    restored, shared = rig.roll_back().warnings
+    assert mentions(restored, "shop_key", "shop_web")
+    assert mentions(shared, "shop_key")
     assert rig.now.secrets["shop_key"].spec.data == b"two"
     assert (secret_version(rig.service("web")), secret_version(rig.service("api", "bank"))) == (1, 2)
 
