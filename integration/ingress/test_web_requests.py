@@ -84,6 +84,8 @@ class Application(Echo):
             self.wfile.write(f"HTTP/1.1 200 OK\r\nRemote-User: {hosts}\r\nContent-Length: 0\r\n\r\n".encode())
         elif self.path == "/auth":
             self.check_user(self.headers["X-User"])
+        elif self.path.startswith("/page?"):
+            self.wfile.write(f"HTTP/1.1 {self.path[6:]} X\r\nContent-Length: 0\r\n\r\n".encode())
         elif self.path[1:4].isdigit():
             self.wfile.write(f"HTTP/1.1 {self.path[1:4]} X\r\nContent-Length: 0\r\n\r\n".encode())
         else:
@@ -209,6 +211,18 @@ async def test_every_response_is_counted_once_whoever_generates_it(host, proxy, 
     assert [status(host, f"http://{name}/") for name in ("app", "locked")] == ["200", "401"]
     after = await (await serve(proxy, monitor, app=sites["app"], new=site(API, "new"))).fetch_metrics()
     assert (after["app"].requests, after["new"].requests) == (before["app"].requests + 1, 0)
+
+
+async def test_next_daemon_knows_the_paths_that_have_worked(host, proxy):
+    monitor = await serve(proxy, app=site(APP, "app"))
+    assert [status(host, f"http://app/{path}") for path in ("page?200", "500")] == ["200", "500"]
+    await read_log(monitor, "/500")
+    assert not (await monitor.fetch_metrics())["app"].known_paths
+
+    monitor = await serve(proxy, app=site(APP, "app"))
+    assert [status(host, f"http://app/{path}") for path in ("page?500", "500")] == ["500", "500"]
+    await read_log(monitor, "/500")
+    assert [path.errors for path in (await monitor.fetch_metrics())["app"].known_paths.values()] == [1]
 
 
 async def test_failed_and_slow_requests_are_logged_once_without_credentials(host, proxy):

@@ -69,7 +69,8 @@ def measure_stall(reports: Iterable[tuple[float, RequestCounts]]) -> Stall:
 
 
 class TrafficHistory:
-    def __init__(self) -> None:
+    def __init__(self, started_at: float = 0.0) -> None:
+        self._started_at = started_at
         self._samples: dict[float, TrafficSample] = {}
 
     def record(self, report: NodeTraffic, *, now: float) -> None:
@@ -92,6 +93,14 @@ class TrafficHistory:
     @property
     def updated_at(self) -> float:
         return next((sample.end for sample in reversed(self._samples.values())), 0.0)
+
+    @property
+    def began_at(self) -> float:
+        """The time before which this manager knows of no requests, because it wasn't running."""
+        return min(self._started_at, next((sample.start for sample in self._samples.values()), inf))
+
+    def count_samples(self, since: float) -> int:
+        return sum(sample.start >= since for sample in self._samples.values())
 
     def get_page(self, after: float) -> tuple[TrafficSample, ...]:
         """Return the oldest samples that a manager lacks whose history was updated at `after`."""

@@ -14,7 +14,7 @@ from urllib.parse import quote
 from shoal.client.connection.client import Json, get_or_none
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError, ConvergenceError
-from shoal.client.waiting import Waiter
+from shoal.client.waiting import RolloutWaiter, Waiter
 from shoal.deploy.progress import (
     PROGRESS_DEADLINE_EXCEEDED,
     Progress,
@@ -80,7 +80,7 @@ def wait_for_services(
     ongoing = describe_ongoing(options.stack, [target.id for target in targets.values()])
     source, tracker = _ProgressSource(context, targets, options), Tracker(options, clock())
     with (
-        Waiter(context, ongoing, clock=clock, sleep=sleep) as waiter,
+        RolloutWaiter(context, ongoing, clock=clock, sleep=sleep) as waiter,
         _explain_removal(options.stack, waiter),
     ):
         while True:
@@ -233,8 +233,8 @@ def wait_for_deployment(
     rollback is awaited before the failure is raised. Without `revision`, follows the current revision.
     With `until_promotion`, also returns once only canaries that await promotion remain.
     """
-    waiter = Waiter(context, describe_ongoing(stack), clock=clock, sleep=sleep)
-    waiter.has_reached_manager = False
+    waiter = RolloutWaiter(context, describe_ongoing(stack), clock=clock, sleep=sleep)
+    waiter.has_reached_manager = bool(revision)
 
     def fetch() -> Json:
         nonlocal revision

@@ -16,11 +16,7 @@ from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.drift import is_task_unreachable
 from manager.orchestrator.releases.outages import has_excuse, list_needed_nodes
 from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD
-from manager.orchestrator.releases.scope import (
-    find_outside_change,
-    may_await_backend,
-    may_be_upgrading_data,
-)
+from manager.orchestrator.releases.scope import may_await_backend, may_be_upgrading_data
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_allocated_routes
 from manager.web.traffic import MIN_ERRORS, PROPAGATION_DELAY, TrafficHistory, list_failing_paths
@@ -111,6 +107,17 @@ def has_recovered(snapshot: Snapshot, failure: Failure, traffic: TrafficHistory)
     paths = (path for _, counts in reports[max(0, last) :] for path in counts.known_paths.values())
     completed = sum(counts.completed for _, counts in reports[last + 1 :])
     return completed >= MIN_SUCCESSES and any(not path.failing_since for path in paths)
+
+
+def is_responding(snapshot: Snapshot, failure: Failure, traffic: TrafficHistory) -> bool:
+    """Return True if the site's latest requests mostly succeeded. Without a report, nothing shows that."""
+    site = snapshot.get_by_name(Kind.SERVICE, failure.site)
+    if not isinstance(site, Service) or not _is_site(site):
+        return True
+    for _, counts in reversed([*traffic.iter_counts(site.id, 0.0)]):
+        if counts.completed > 0 or counts.known_errors or counts.abandoned:
+            return counts.completed > 0 and not _is_failing(counts)
+    return False
 
 
 def list_sites(snapshot: Snapshot, stack: str) -> list[Service]:
@@ -248,13 +255,13 @@ def find_failure(
         reports = [*traffic.iter_counts(site.id, 0.0)]
         if (finding := _assess_site(context, deployment, site, reports, watch.excused_until)) is None:
             continue
-        # A manual change can be the cause of new errors, but not of those that were known before it.
-        if has_excuse(snapshot, site, deployment.created_at) or (
-            revision and not deployment.code and find_outside_change(snapshot, deployment)
-        ):
-            watch.excused_until = context.timestamp.wall / SECOND
-            continue
         code, severity, text = finding
+        if has_excuse(snapshot, site, deployment.created_at):
+            watch.excused_until = context.timestamp.wall / SECOND
+            if code == PATHS_FAILING:
+                continue
+            # An outage prevents the blame, but doesn't show that the release works.
+            severity = Severity.SUSPECTED
         message = f"after the rollout, {text}"
         found.append(Failure(code=code, message=message, severity=severity, site=site.spec.name))
     return max(found, key=lambda failure: (failure.code != PATHS_FAILING, failure.severity), default=None)

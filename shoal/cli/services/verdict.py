@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
-from contextlib import suppress
-from math import inf
 
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
-from shoal.client.errors import ApiError, ConvergenceError, DaemonUnavailable
-from shoal.client.waiting import Waiter
+from shoal.client.errors import ApiError, ConvergenceError
+from shoal.client.waiting import RolloutWaiter
 from shoal.deploy.wait import describe_ongoing, fetch_deployment, wait_for_deployment
 from shoal_common.api.stacks.deployments import REQUESTS_FAILING, RevisionHealth
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
 
-_DECISION_TIMEOUT = 15.0
-"""Seconds to wait for the leader to act on failures that the status already shows."""
+_VERDICT_TIMEOUT = 60.0
+"""Seconds to wait for a verdict. They start again after an outage, as the leader's probation does."""
 
 
 def wait_for_verdict(
@@ -25,41 +23,35 @@ def wait_for_verdict(
 ) -> None:
     """Raise ConvergenceError if one of the services, by default any, fails nearly all requests.
 
-    This waits only if one was doing so before, or if the first responses may still lead to a rollback.
-    `revision` is the one that the command created, if any.
+    This waits only if one was doing so before, or if the managers have yet to judge the first responses. If
+    no verdict comes, that is a failure too. `revision` is the one that the command created, if any.
     """
-    deadline, downtime = inf, None
-    with Waiter(session, describe_ongoing(stack)) as waiter:
-        while status := _fetch_status(session, stack, revision):
+    deadlines: dict[int, float] = {}
+    with RolloutWaiter(session, describe_ongoing(stack)) as waiter:
+        while status := waiter.poll(lambda: _fetch_status(session, stack, revision)):
             if revision and _has_failed(status):
                 wait_for_deployment(session, stack, revision)  # raises, after any automatic rollback
             health = status.get("Health")
             if not health or (services is not None and health["Service"] not in services):
                 health = {}
-            name, state = health.get("Service"), health.get("State")
+            state, may_be_undone = health.get("State"), revision and _may_be_undone(status)
+            if state == RevisionHealth.DOWN and not may_be_undone:
+                raise _describe_downtime(health)
             is_pending = revision and status.get("IsVerdictPending")
-            if state == RevisionHealth.DOWN:
-                if not (revision and _may_be_undone(status)):
-                    raise _describe_downtime(health)
-                deadline = min(deadline, time.monotonic() + _DECISION_TIMEOUT)
-                follow = Suggestion("stack status", stack)
-                advice = f". The release may still be rolled back. To check, run `{follow}`"
-                downtime = _describe_downtime(health, advice)
-            elif not _may_be_undone(status):
-                downtime = None
-            is_undecided = time.monotonic() < deadline if downtime else state == RevisionHealth.CHECKING
-            if waiter.is_expired or not (is_pending or is_undecided):
-                break
+            if not (is_pending or may_be_undone or state == RevisionHealth.CHECKING):
+                return
+            deadline = deadlines.setdefault(waiter.outages, time.monotonic() + _VERDICT_TIMEOUT)
+            if waiter.is_expired or time.monotonic() >= deadline:
+                raise _describe_missing_verdict(stack, status, health)
             if state == RevisionHealth.CHECKING:
+                name = health["Service"]
                 session.warn_once(f"Requests to {name} were failing. Checking whether they succeed now.")
             waiter.pause()
-    if downtime:  # a missing status or report is no sign of a recovery
-        raise downtime
 
 
 def _has_failed(status: Json) -> bool:
     """Return True if requests failed the revision, or if any failure of it leads to a rollback."""
-    return status["State"] == "failed" and bool(
+    return status["State"] in ("failed", "superseded") and bool(
         status["Code"] == REQUESTS_FAILING or status.get("RollbackOnFailure")
     )
 
@@ -76,7 +68,21 @@ def _describe_downtime(health: Json, advice: str = "") -> ConvergenceError:
     return ConvergenceError(escape_control_chars(message))
 
 
+def _describe_missing_verdict(stack: str, status: Json, health: Json) -> ConvergenceError:
+    outlook = ". The release may still be rolled back" if status.get("RollbackOnFailure") else ""
+    advice = f"{outlook}. To check, run `{Suggestion('stack status', stack)}`"
+    if health.get("State") == RevisionHealth.DOWN:
+        return _describe_downtime(health, advice)
+    reason = health.get("Message") or status.get("Message") or "no request is known to have succeeded"
+    message = f"cannot tell whether revision {status['Revision']} of stack {stack} works: {reason}{advice}"
+    return ConvergenceError(escape_control_chars(message))
+
+
 def _fetch_status(session: Session, stack: str, revision: int) -> Json:
-    with suppress(ApiError, DaemonUnavailable):  # the stack may have no revisions
+    """Return None for a stack without revisions."""
+    try:
         return fetch_deployment(session, stack, revision)
+    except ApiError as error:
+        if revision or error.status != 404:
+            raise
     return None

@@ -159,6 +159,7 @@ class WebProxy:
         self._channel = CommandChannel(control)
         self.request_pipe = RequestPipe(control.with_suffix(".requests"))
         self.totals_path = directory / "totals"
+        self.known_paths_path = directory / "known-paths"
 
     @property
     def console_socket(self) -> Path:

@@ -8,8 +8,10 @@ and path is kept, because a path can hold a token.
 import re
 from collections import OrderedDict
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from zlib import crc32
 
+import msgspec
 from msgspec.structs import replace
 
 from shoal_common.api.ids import Id
@@ -25,8 +27,15 @@ _MAX_BATCH_LINES = 1000
 
 
 class KnownPaths:
-    def __init__(self) -> None:
+    def __init__(self, saved: bytes = b"") -> None:
+        """`saved` is the result of `encode` in an earlier daemon."""
         self._services: dict[Id, OrderedDict[int, PathFailures]] = {}
+        with suppress(msgspec.DecodeError):
+            services = msgspec.msgpack.decode(saved, type=dict[Id, list[tuple[int, PathFailures]]])
+            self._services = {key: OrderedDict(paths) for key, paths in services.items()}
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode({key: [*paths.items()] for key, paths in self._services.items()})
 
     def observe(self, content: bytes, owners: Mapping[int, Id]) -> None:
         """Record the responses in a part of the request log."""

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
@@ -37,7 +38,9 @@ class RequestMonitor:
         """Also has the ports that were released."""
         self._verbose = self._muted = frozenset[Id]()
         self._sampler = RequestSampler()
-        self._paths = KnownPaths()
+        self._paths, self._has_unsaved_paths = KnownPaths(), False
+        with suppress(OSError):
+            self._paths = KnownPaths(proxy.known_paths_path.read_bytes())
         self._services = NO_SERVICES
         self._reserve_ports = frozenset[int]()
         self._reserve_totals = RequestTotals()
@@ -87,6 +90,10 @@ class RequestMonitor:
         """Return the metrics of each service that has hostnames."""
         if self._owners:
             await self._update_totals()
+        if self._has_unsaved_paths:
+            # Without them, the next daemon could not tell that a release has broken a site.
+            self._has_unsaved_paths = False
+            _save(self._proxy.known_paths_path, self._paths.encode())
         return {
             service_id: replace(
                 summarize_counters(self._totals.by_service.get(service_id, {})),
@@ -112,10 +119,8 @@ class RequestMonitor:
                 replace(reading, counts=counts), self._owners
             )
             self._totals = self._totals.add(reading, self._owners)
-            # The file is in memory. Without it, the next daemon starts from HAProxy's own counters.
-            with suppress(OSError):
-                self._proxy.totals_path.touch(mode=0o600)
-                self._proxy.totals_path.write_bytes(msgspec.msgpack.encode(self._totals))
+            # Without them, the next daemon starts from HAProxy's own counters.
+            _save(self._proxy.totals_path, msgspec.msgpack.encode(self._totals))
 
     async def read_requests(self) -> RequestBatch:
         """Wait for the next lines of the request log."""
@@ -123,7 +128,15 @@ class RequestMonitor:
         await self._proxy.request_pipe.wait()
         content, has_overflowed = self._proxy.request_pipe.read()
         self._paths.observe(content, self._owners)
+        self._has_unsaved_paths = True
         batch = self._sampler.sample(
             content, self._owners, verbose=self._verbose, muted=self._muted, at=self._clock.monotonic()
         )
         return replace(batch, has_overflowed=has_overflowed)
+
+
+def _save(path: Path, content: bytes) -> None:
+    """Write a file for the next daemon. Its directory is in memory, so this doesn't block."""
+    with suppress(OSError):
+        path.touch(mode=0o600)
+        path.write_bytes(content)

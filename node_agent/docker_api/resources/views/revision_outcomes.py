@@ -16,7 +16,7 @@ from manager.orchestrator.releases.rollback import can_roll_back, predict_hold
 from manager.orchestrator.releases.scope import is_rollback_requested
 from manager.orchestrator.versions.working_version import PROBATION_PERIOD
 from manager.store.snapshot import Snapshot
-from manager.web.traffic import REPORT_DELAY, TrafficHistory
+from manager.web.traffic import REPORT_DELAY, SAMPLE_SECONDS, TrafficHistory
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.specs import SECOND, STACK_LABEL
@@ -31,6 +31,10 @@ from shoal_common.api.stacks.deployments import (
 from shoal_common.api.states import UpdateState
 
 _MAX_EVIDENCE_AGE = 60.0
+_MAX_VERDICT_DELAY = 2 * PROBATION_PERIOD
+"""Seconds after a deployment by which every client has given up, unless an outage prolonged the probation."""
+_STEADY_VISITS, _QUIET_REPORTS = 3, 5
+"""A site that had requests in three recent reports has lost its visitors only after five without any."""
 
 
 def get_outcome(snapshot: Snapshot, revision: Revision) -> RevisionOutcome:
@@ -128,28 +132,36 @@ def describe_health(
 
 
 def is_verdict_pending(snapshot: Snapshot, revision: Revision, traffic: TrafficHistory, at: int) -> bool:
-    """Return True for up to a minute if the first responses of a release are errors, which would undo it.
+    """Return True while a release's first responses are errors, or have yet to be reported.
 
-    A site that had visitors a moment ago also counts until its first responses have been reported.
+    Only a report ends this while a client waits, because time also passes during an outage of the managers.
     """
-    deployment, now = snapshot.deployments.get(revision.id), at / SECOND
-    if deployment is None or deployment.state is not DeploymentState.SUCCESSFUL or not deployment.probation:
+    deployment = snapshot.deployments.get(revision.id)
+    if deployment is None or deployment.state is not DeploymentState.SUCCESSFUL or not deployment.services:
         return False
-    if (
-        abs(at - deployment.finished_at) > PROBATION_PERIOD * SECOND
-        or not choose_rollback(snapshot, deployment).to
-    ):
+    if not revision.options.rollback_on_failure or revision.options.rollback_to:
+        return False
+    if not deployment.probation and abs(at - deployment.finished_at) > _MAX_VERDICT_DELAY * SECOND:
         return False
     ready_at = get_ready_time(snapshot, deployment)
-    is_reported = now > ready_at + REPORT_DELAY or any(
-        item.start >= ready_at for item in traffic.get_page(ready_at)
+    return any(
+        _is_unproven(site, traffic, deployment.created_at / SECOND, ready_at)
+        for site in list_sites(snapshot, revision.stack)
+        if site.created_at < deployment.created_at
     )
-    for site in list_sites(snapshot, revision.stack):
-        counts = traffic.count(site.id, ready_at)
-        is_visited = traffic.count(site.id, deployment.created_at / SECOND - REPORT_DELAY).requests > 0
-        if counts.known_errors > max(0, counts.completed) or (is_visited and not is_reported):
-            return True
-    return False
+
+
+def _is_unproven(site: Service, traffic: TrafficHistory, released_at: float, ready_at: float) -> bool:
+    counts = traffic.count(site.id, ready_at)
+    if counts.requests or counts.abandoned:
+        is_hanging = counts.abandoned > 0 and counts.completed <= 0
+        return is_hanging or counts.known_errors > max(0, counts.completed)
+    since = released_at - REPORT_DELAY - SAMPLE_SECONDS
+    visits = sum(1 for _ in traffic.iter_counts(site.id, since))
+    is_history_lost = traffic.began_at > max(since, site.created_at / SECOND)
+    # A report without requests proves little, because the visitors' node may be restarting.
+    needed = _QUIET_REPORTS if is_history_lost or visits >= _STEADY_VISITS else min(visits, 1)
+    return traffic.count_samples(ready_at) < needed
 
 
 def assess_site(

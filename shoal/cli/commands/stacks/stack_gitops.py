@@ -212,6 +212,7 @@ def _fetch_stack(session: Session, name: str) -> Json:
 
 def _wait_for_rollout(session: Session, stack: str, revision: int, *, show_progress: bool = False) -> None:
     """Raise ConvergenceError unless the revision succeeds, after printing the logs of its failed tasks."""
+    from shoal.cli.services.verdict import wait_for_verdict  # noqa: PLC0415 - as below
     from shoal.deploy.wait import wait_for_deployment  # noqa: PLC0415 - `stack ls` imports this module
 
     if not revision:
@@ -223,6 +224,7 @@ def _wait_for_rollout(session: Session, stack: str, revision: int, *, show_progr
             follow_revision(session, stack, revision)
         else:
             wait_for_deployment(session, stack, revision, until_promotion=True)
+            wait_for_verdict(session, stack, revision)
     except ConvergenceError:
         from shoal.cli.project.failures import print_logs_of_failed_tasks  # noqa: PLC0415 - slow import
 

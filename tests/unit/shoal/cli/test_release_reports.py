@@ -6,7 +6,8 @@ import pytest
 
 from shoal.cli.services import verdict
 from shoal.cli.session import Session
-from shoal.client.errors import ConvergenceError
+from shoal.client import waiting
+from shoal.client.errors import ApiError, CliError, ConvergenceError, DaemonUnavailable
 from shoal.deploy import wait
 from shoal.deploy.planner.exited_services import find_failed_updates
 from shoal.deploy.planner.steps import _describe_effects
@@ -34,7 +35,7 @@ def test_plan_tells_an_added_login_from_a_removed_one(before, after, verb):
     assert note.startswith(verb)
 
 
-LIVE = {"State": "successful", "Code": "", "RollbackOnFailure": True}
+LIVE = {"Revision": 2, "State": "successful", "Code": "", "RollbackOnFailure": True}
 PENDING = LIVE | {"IsVerdictPending": True}
 DOWN = LIVE | {
     "Code": REQUESTS_FAILING,
@@ -46,9 +47,16 @@ DOWN = LIVE | {
 def wait_for_verdict(monkeypatch, tmp_path):
     def run(*statuses, timeout):
         remaining = [*statuses]
+
+        def fetch(*_):
+            if isinstance(status := remaining.pop(0), Exception):
+                raise status
+            return status
+
         for module in (verdict, wait):
-            monkeypatch.setattr(module, "fetch_deployment", lambda *_: remaining.pop(0))
-        monkeypatch.setattr(verdict, "_DECISION_TIMEOUT", timeout)
+            monkeypatch.setattr(module, "fetch_deployment", fetch)
+        monkeypatch.setattr(verdict, "_VERDICT_TIMEOUT", timeout)
+        monkeypatch.setattr(waiting, "RETRY_INTERVAL", 0)
         session = Session(
             host=f"unix://{tmp_path}/none.sock", tls=None, env={}, config_dir=tmp_path, out=io.StringIO()
         )
@@ -73,15 +81,33 @@ def test_failure_during_the_wait_is_reported_with_its_rollback(wait_for_verdict,
 
 
 @pytest.mark.parametrize(
-    "last", [DOWN, DOWN | {"Health": None}, None], ids=["still down", "no reports", "no status"]
+    ("last", "reason"),
+    [(DOWN, "21 of 21 requests failed"), (DOWN | {"Health": None}, "cannot tell"), (PENDING, "cannot tell")],
+    ids=["still down", "suspected", "no reports"],
 )
-def test_site_that_is_not_seen_to_recover_fails_the_command_without_a_verdict(wait_for_verdict, last):
-    with pytest.raises(ConvergenceError, match=r"21 of 21 requests failed.*may still be rolled back"):
-        wait_for_verdict(PENDING | DOWN, last, timeout=0)
+def test_command_fails_without_a_verdict(wait_for_verdict, last, reason):
+    with pytest.raises(ConvergenceError, match=rf"{reason}.*may still be rolled back"):
+        wait_for_verdict(last, timeout=0)
 
 
 def test_site_that_recovers_before_the_verdict_does_not_fail_the_command(wait_for_verdict):
-    assert wait_for_verdict(PENDING | DOWN, PENDING, LIVE, timeout=0) == []
+    assert wait_for_verdict(PENDING | DOWN, PENDING, LIVE, timeout=60) == []
+
+
+OUTAGES = [DaemonUnavailable("connection refused"), ApiError(503, "no leader")]
+
+
+@pytest.mark.parametrize("outage", OUTAGES, ids=["restart", "election"])
+def test_command_waits_through_an_outage(wait_for_verdict, outage):
+    assert wait_for_verdict(outage, PENDING, outage, outage, PENDING, LIVE, timeout=60) == []
+
+
+@pytest.mark.parametrize("outage", OUTAGES, ids=["restart", "election"])
+def test_outage_that_lasts_exits_with_2(wait_for_verdict, monkeypatch, outage):
+    monkeypatch.setattr(waiting, "OUTAGE_TIMEOUT", 0)
+    with pytest.raises(CliError, match="lost contact") as error:
+        wait_for_verdict(PENDING, outage, timeout=60)
+    assert error.value.code == 2
 
 
 @pytest.mark.parametrize("code", [ProgressCode.CRASH_LOOP, ProgressCode.TASK_UNHEALTHY])

@@ -63,7 +63,7 @@ def test_survives_a_daemon_restart_and_an_election():
 def test_gives_up_on_a_lasting_outage():
     with pytest.raises(CliError, match="shoal stack status --wait shop") as caught:
         Script(status("running"), DaemonUnavailable("unix:///none")).wait()
-    assert caught.value.code == 1
+    assert caught.value.code == 2
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_gives_up_on_a_lasting_outage():
 def test_daemon_that_cannot_serve_the_first_request_is_not_retried(error):
     script = Script(error)
     with pytest.raises(ApiError):
-        script.wait()
+        script.wait(revision=0)
     assert script.now == 0
 
 
