@@ -63,7 +63,7 @@ services:
     init: true
     command: [sh, -c, "${COMMAND}"]
     secrets: [key]
-    x-shoal: {web: {routes: [forum.example=80], allow: ["${ALLOW}"]}}
+    x-shoal: {web: {routes: [forum.example=80], allow: ["${ALLOW}"]}, update_reserve: true}
   api:
     image: shoal-lab
     init: true

@@ -58,6 +58,7 @@ class Row(NamedTuple):
     systems: Sequence[str] = tuple(SYSTEMS)
 
 
+_FRAGILE: dict[str, Any] = {"replaces_process": False, "systems": ["shoal"]}
 ROWS = {
     "release": Row("A good release", changes={"release": "new"}),
     "volume": Row("The same with a writable volume", Site(has_volume=True), {"release": "new"}),
@@ -67,6 +68,8 @@ ROWS = {
         changes={"release": "crashing"},
         duration=2 * CRASH_AFTER + 12,
     ),
+    "fragile": Row("A release that crashes on its first request", changes={"release": "fragile"}, **_FRAGILE),
+    "reserve": Row("The same with a reserve", Site(has_reserve=True), {"release": "fragile"}, **_FRAGILE),
     "failing": Row(
         "A release that answers 500",
         Site(has_health_check=True),
@@ -170,7 +173,7 @@ def run_system(name: str, rows: Sequence[str], starts: Sequence[int], results_lo
                 ]
                 with results_lock:
                     save_partial_results("downtime", measurements, ComparedVersions(system.version, ""))
-                is_ok &= not errors or name != "shoal" or row == "unchecked"
+                is_ok &= not errors or name != "shoal" or row in ("unchecked", "fragile", "reserve")
             if ROWS[row].starts_on_worker:
                 system.set_availability()
             system.down()

@@ -3,7 +3,8 @@
 A single file that uses only the standard library, because it runs in a minimal image. Each response names the
 release, the value of `GREETING` and the process. These variables control it:
 
-    RELEASE         `crashing` exits after 20 s, and `failing` answers every request with 500
+    RELEASE         `crashing` exits after 20 s, `fragile` exits on its first request, and `failing` answers
+                    every request with 500
     START_SECONDS   the time until it listens
     UPSTREAM        a host to which it passes each request, except for the health check
 
@@ -55,6 +56,8 @@ class Handler(BaseHTTPRequestHandler):
         self.do_GET()
 
     def _build_response(self, body: bytes) -> tuple[int, bytes]:
+        if RELEASE == "fragile" and self.path == "/":
+            os._exit(1)
         if self.path == "/crash":
             threading.Thread(target=crash).start()
         if self.path != "/" or "UPSTREAM" not in os.environ:

@@ -28,7 +28,7 @@ TRAEFIK = ROOT / ".engines/traefik/bin/traefik"
 COMPOSE = ROOT / ".engines/compose/bin/docker-compose"
 SUBNET = "10.92.0"
 PROJECT = "shop"
-RELEASES = ("old", "new", "crashing", "failing")
+RELEASES = ("old", "new", "crashing", "fragile", "failing")
 ROLLED_BACK = 2
 TRAEFIK_IMAGE = "localhost/traefik:1"
 HEALTH_CHECK = {
@@ -64,6 +64,7 @@ class Site(NamedTuple):
     has_frontend: bool = False
     has_health_check: bool = False
     """Only Shoal ever runs without one."""
+    has_reserve: bool = False
 
 
 class System(ABC):
@@ -152,6 +153,8 @@ class Shoal(System):
     def _configure(self, file: dict[str, Any], site: Site) -> None:
         file["name"] = PROJECT
         file["services"]["web"]["x-shoal"] = {"web": [f"{HOSTNAME}={downtime_app.PORT}"]}
+        if site.has_reserve:
+            file["services"]["web"]["x-shoal"]["update_reserve"] = True
         if site.has_health_check:
             file["services"]["web"]["healthcheck"] = HEALTH_CHECK
 

@@ -74,20 +74,12 @@ class Run:
                 self._record("recovery", recovery, has_blocklist=has_blocklist)
 
     def _measure_up(self, project: int) -> tuple[float, int]:
-        """The reserves of earlier rounds may end meanwhile, so their inspections are counted separately."""
-        reserves = {
-            task["Status"].get("ContainerStatus", {}).get("ContainerID", "").encode()
-            for task in self._node.get("/tasks")
-            if task.get("Shoal", {}).get("Reserve")
-        }
         with (self._node.folder / "data/engine/dockerd.log").open("rb") as log:
             log.seek(0, os.SEEK_END)
             before = self._read_cpu_seconds()
             self._server.deploy(project)
             time.sleep(SETTLE_SECONDS)
-            cpu, inspected = self._read_cpu_seconds() - before, _INSPECTION.findall(log.read())
-        inspections = sum(container not in reserves for container in inspected)
-        say(f"{len(inspected) - inspections} inspections of earlier reserves")
+            cpu, inspections = self._read_cpu_seconds() - before, len(_INSPECTION.findall(log.read()))
         assert inspections, "dockerd's log no longer shows inspections"
         return cpu, inspections
 

@@ -41,7 +41,7 @@ CHANGED_PROJECTS = (1, 2, 3, 4)
 REST_SECONDS, DOWNTIME_SECONDS = 10, 5
 MAX_GROWTH_MIB = 1
 FILES_PER_TASK = 6
-"""These don't count as growth, because the number of reserve tasks depends on the pace of the run."""
+"""These don't count as growth, because the number of stopping tasks depends on the pace of the run."""
 LOG = REPOSITORY / "build" / "full_server_soak.log"
 
 

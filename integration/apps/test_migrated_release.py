@@ -100,7 +100,7 @@ def render_file(name: str) -> str:
         "django": {
             **app,
             "command": "gunicorn --bind 0.0.0.0:8000 wsgi",
-            "x-shoal": {"web": {"routes": f"{name}.test=8000", "plain": True}},
+            "x-shoal": {"web": {"routes": f"{name}.test=8000", "plain": True}, "update_reserve": True},
             "deploy": {"update_config": {"failure_action": ACTIONS[name]}} if ACTIONS[name] else {},
         },
     }

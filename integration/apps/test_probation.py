@@ -79,6 +79,8 @@ class Site:
         self.rig, self.observer, self._directory = rig, observer, directory
         extract_page("tutorial.md", directory, SUBSTITUTIONS)
         (directory / ".env").write_text("DB_PASSWORD=tutorial\n")
+        file = directory / "compose.yaml"
+        file.write_text(file.read_text().replace("x-shoal:", "x-shoal:\n      update_reserve: true", 1))
         self._originals = {name: (directory / name).read_text() for name in ("app.py", "Dockerfile")}
         self._numbers = count(1)
 

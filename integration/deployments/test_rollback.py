@@ -23,7 +23,6 @@ TIMING = {"monitor": "500ms"}
 WEB = {
     "command": "httpd -f -p 80 -h /",
     "ports": ["8080:80"],
-    "x-shoal": {"update_no_reserve": True},  # its container would keep the old image for a minute
     "stop_grace_period": "0s",
     "deploy": {
         "placement": {"constraints": ["node.role == manager"]},

@@ -34,6 +34,7 @@ def test_late_rollback_takes_place_only_if_it_helps(archive, tmp_path):
                 },
                 "x-shoal": {
                     "web": {"routes": f"{name}.test=80", "plain": True},
+                    "update_reserve": True,
                     "readiness": {"cmd": CHECKS[name], "interval": "1s", "timeout": "10s", "retries": 1},
                 },
             }

@@ -3,6 +3,7 @@
 import json
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import pairwise
 
@@ -27,6 +28,9 @@ for name in $BACKENDS; do nc -w 1 $name 80 </dev/null >/dev/null 2>&1 || STATUS=
 printf 'HTTP/1.1 %s X\r\nConnection: close\r\nContent-Length: %s\r\n\r\n%s' $STATUS ${#VERSION} $VERSION
 """
 """Responds to `/` with `STATUS`. Every other path fails, and so does `/` if /outage exists or a backend is down."""
+QUEUE = "read -r version; for job in /tmp/*.job; do mv $job ${job%.job}.$version; break; done 2>/dev/null"
+"""Gives one job to the version that connects."""
+CONSUMER = "trap 'exit 0' TERM; httpd -p 80; while true; do echo $VERSION | nc -w 1 jobs 80; sleep 0.2; done"
 
 
 @pytest.fixture(scope="module")
@@ -49,13 +53,15 @@ class Project:
         (self.directory / "compose.yaml").write_text(json.dumps({"services": services}))
         return self.run("up", "-d", *flags)
 
-    def release(self, version, status, *flags, lifetime=0, **backends):
+    def release(self, version, status, *flags, lifetime=0, has_reserve=False, **backends):
         web = {
             "command": ["nc", "-ll", "-p", "80", "-e", "sh", "-c", SERVER.replace("$", "$$")],
             "environment": {"VERSION": version, "STATUS": status, "BACKENDS": " ".join(backends)},
             "depends_on": [*backends],
             "x-shoal": {"web": {"routes": f"{self.name}.test=80", "plain": True}},
         }
+        if has_reserve:
+            web["x-shoal"]["update_reserve"] = True
         if lifetime:
             web["command"] = ["sh", "-c", f'"$$@" & sleep {lifetime}; exit 1', "sh", *web["command"]]
         return self.up(web, *flags, **backends)
@@ -95,7 +101,7 @@ def keep_reserve_of_dead_release(project):
     with project.visit() as traffic:
         wait_for_body(traffic, "one")
         with suppress(CommandFailed):
-            project.release("two", 500)
+            project.release("two", 500, has_reserve=True)
         end = time.monotonic() + PROBATION_PERIOD + 10
         wait_until(lambda: project.states[1:] == ["failed"], what="the verdict", every=1)
         time.sleep(max(0, end - time.monotonic()))
@@ -119,6 +125,38 @@ def skip_crashing_release(project):
         assert "revision 1" in project.run("rollback", "--dry-run")
         project.run("rollback")
         wait_for_body(traffic, "one", count=2)
+
+
+def stop_old_consumer(project):
+    """Each version also takes jobs from a queue, and marks them with its name."""
+    jobs = {"command": ["nc", "-ll", "-p", "80", "-e", "sh", "-c", QUEUE.replace("$", "$$")]}
+
+    def release(version):
+        web = {
+            "command": ["sh", "-c", CONSUMER.replace("$", "$$")],
+            "environment": {"VERSION": version},
+            "stop_grace_period": "10s",
+            "x-shoal": {"web": {"routes": f"{project.name}.test=80", "plain": True}},
+        }
+        return project.up(web, jobs=jobs)
+
+    def process(*names):
+        """Queue the jobs, and return the versions that took them."""
+        project.run("exec", "-T", "jobs", "sh", "-c", f"cd /tmp; rm -f *; touch {'.job '.join(names)}.job")
+
+        def list_takers():
+            takers = {
+                name.partition(".")[2] for name in project.run("exec", "-T", "jobs", "ls", "/tmp").split()
+            }
+            return "job" not in takers and takers
+
+        return wait_until(list_takers, what="the queue is empty", every=1, seconds=30)
+
+    release("old")
+    assert process("first") == {"old"}
+    assert "reserve" not in release("new") + project.run("history")
+    assert process(*(f"later{number}" for number in range(20))) == {"new"}
+    project.run("down")
 
 
 def restart_at_once(project):
@@ -221,7 +259,24 @@ def run_side_by_side(manager, directory, *scenarios):
 
 def test_bad_releases_keep_the_way_back(manager, tmp_path):
     scenarios = (undo_dead_release, keep_reserve_of_dead_release, skip_crashing_release, restart_at_once)
-    run_side_by_side(manager, tmp_path, *scenarios)
+    run_side_by_side(manager, tmp_path, *scenarios, stop_old_consumer)
+
+
+@pytest.mark.soak
+def test_command_waits_for_the_verdict_through_a_restart_of_the_daemon(manager, tmp_path):
+    project = Project(manager, tmp_path, "restarted")
+    project.release("one", 200)
+    with project.visit() as traffic, ThreadPoolExecutor(1) as pool:
+        wait_for_body(traffic, "one", count=16)
+        release = pool.submit(project.release, "two", 500, "--rollback-on-failure")
+        wait_until(lambda: project.states[1:] == ["successful"], what="the release is deployed")
+        manager.kill()
+        manager.start()
+        with pytest.raises(CommandFailed, match="5xx") as failure:
+            release.result()
+        assert failure.value.status == 2
+        wait_until(lambda: project.states[1:] == ["failed", "successful"], what="the rollback", every=1)
+        wait_for_body(traffic, "one", count=2)
 
 
 @pytest.mark.soak

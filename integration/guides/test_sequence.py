@@ -57,7 +57,7 @@ def earlier_results_still_hold(site):
 @contextmanager
 def restarting_nothing(site):
     def list_containers():
-        """Return each replica's newest container, because an earlier release's reserve can end at any time."""
+        """Return each replica's newest container, because an earlier one may still be stopping."""
         script = "shoal ps -q | xargs -r shoal inspect -f '{{.State.StartedAt}} {{.Name}}'"
         rows = sorted(row for name in site.nodes for row in site.servers[name].run(script).splitlines())
         return {row.partition(" ")[2].rsplit(".", 1)[0]: row for row in rows}

@@ -33,7 +33,10 @@ def test_stopping_task_does_not_wait_for_idle_connections(cluster: Cluster, mana
             "command": ["/bin/python", "-S", "/server.py", "80"],
             "environment": {"VERSION": str(version)},
             "volumes": ["data:/data"],
-            "deploy": {"placement": {"constraints": [f"node.hostname=={worker.name}"]}},
+            "deploy": {
+                "placement": {"constraints": [f"node.hostname=={worker.name}"]},
+                "update_config": {"monitor": "500ms"},
+            },
             "x-shoal": {"web": [f"{site.host}=80"], "drain_timeout": "1m"},
         }
         file = {"name": site.name, "services": {"web": web}, "volumes": {"data": {}}}

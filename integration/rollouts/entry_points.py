@@ -52,6 +52,7 @@ class EntryPoint:
     """The command watches new tasks for longer than three seconds."""
     has_safeguards = False
     """The service gets the web defaults, so a release that never starts must not fail any request."""
+    has_reserve = False
     shares_deadline = False
     """The working version has the release's short progress deadline too, and must start within it."""
     rejects_repeat = False
@@ -91,7 +92,8 @@ class EntryPoint:
         """The old version returns without a person, even if the release fails after the command has ended."""
         release = self.new.release
         is_noticed = not release.works and (release.has_error_limit or not release.hangs)
-        return is_noticed and (self.reverts or self.has_safeguards)
+        may_go_back = self.has_safeguards and (self.has_reserve or not release.fails_late)
+        return is_noticed and (self.reverts or may_go_back)
 
     @property
     def is_rejected(self) -> bool:
@@ -313,18 +315,23 @@ class Up(EntryPoint):
         "project rollback",
     )
     is_stack = checks_image = True
-    monitors = False
     has_safeguards = True
     flags: tuple[str, ...] = ()
 
     def deploy(self, version: Version) -> int:
         (self.directory / FILE).write_text(
-            version.render_file(is_project=True, has_safeguards=self.has_safeguards)
+            version.render_file(
+                is_project=True, has_safeguards=self.has_safeguards, has_reserve=self.has_reserve
+            )
         )
         return self.run("up", "-d", *self.flags)
 
     def run_rollback(self) -> int:
         return self.run("rollback")
+
+
+class UpWithReserve(Up):
+    has_reserve = True
 
 
 class UpStopFirst(Up):
@@ -360,7 +367,7 @@ class EnvApply(Up):
 
 class UpAutoRollback(Up):
     flags = ("--rollback-on-failure",)
-    reverts = monitors = True
+    reverts = True
 
 
 class Git(EntryPoint):

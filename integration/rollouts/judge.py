@@ -182,7 +182,7 @@ class Judge:
             during = self._observer.get_responses(start + get_propagation_time())
             self.require(during == {entry.old.response}, f"visitors saw {during} despite the web defaults")
         if entry.undoes_release and release.serves_briefly and not entry.reverts:
-            self._judge_automatic_rollback(end)  # the release is held until its reserve has answered
+            self._judge_automatic_rollback(end)  # a reserve may have to answer first
         elif entry.undoes_release:
             self.require(seen == {entry.old.response}, f"visitors see {seen} after the automatic rollback")
         revision = self._check_console_during_outage().get("revision")
@@ -204,7 +204,7 @@ class Judge:
         entry.record(f"the release failed {time.monotonic() - broke_at:.1f} s ago")
         if entry.undoes_release:
             self._judge_automatic_rollback(broke_at)
-            if entry.has_safeguards and not (release.hangs or release.cycle):
+            if entry.has_reserve and not (release.hangs or release.cycle):
                 lost = observer.list_losses(broke_at + 3 * get_propagation_time(), entry.new.response)
                 self.require(not lost, f"requests failed despite the reserve: {lost}")
         else:
@@ -224,7 +224,7 @@ class Judge:
             broke_at, AGREEMENT_SECONDS, lambda: is_undone() or self._list_problems(), "`status` agrees"
         )
         assert self._require_by(broke_at + 3, ROLLBACK_SECONDS, is_undone, "the old version responds"), "down"
-        # The reserve answers between restarts, and the next crash fails the release.
+        # A reserve answers between restarts, and the next crash fails the release.
         limit = ROLLBACK_SECONDS + entry.new.release.cycle
         self._require_by(broke_at + 3, limit, lambda: is_restored() and is_undone(), "the release is gone")
         seen = observer.watch(time.monotonic())

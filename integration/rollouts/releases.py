@@ -138,7 +138,9 @@ class Version(NamedTuple):
             flags += ["--constraint", ON_MANAGER, "--mount", f"source={self.app},target=/db"]
         return [*flags, "--name", self.app, "--init", "--web", f"{self.hostname}=80"]
 
-    def render_file(self, *, is_project: bool, has_safeguards: bool = True, **keys: object) -> str:
+    def render_file(
+        self, *, is_project: bool, has_safeguards: bool = True, has_reserve: bool = False, **keys: object
+    ) -> str:
         """Return a Compose or stack file. `keys` are set in the web service.
 
         The safeguards are the default update order and restart policy.
@@ -155,6 +157,8 @@ class Version(NamedTuple):
             web["networks"], file["networks"] = NETWORKS, {name: {} for name in NETWORKS}
         if self.release.has_error_limit:
             options["update_max_error_rate"] = MAX_ERROR_RATE
+        if has_reserve:
+            options["update_reserve"] = True
         if self.deadline:
             options["update_progress_deadline"] = f"{self.deadline}s"
         if self.release.has_readiness_check:

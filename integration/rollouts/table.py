@@ -13,6 +13,7 @@ ENTRY_POINTS: Mapping[str, type[entry_points.EntryPoint]] = {
     "stack_deploy": entry_points.StackDeploy,
     "stack_status": entry_points.StackStatus,
     "compose_up": entry_points.Up,
+    "compose_reserve": entry_points.UpWithReserve,
     "compose_stop_first": entry_points.UpStopFirst,
     "env_apply": entry_points.EnvApply,
     "git_sync": entry_points.Git,

@@ -24,7 +24,11 @@ from testkit.sampling import sample_table
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(2400)]
 
 CONCURRENCY = int(os.environ.get("ROLLOUTS_AT_ONCE", "20"))
-IN_CI = (("compose_up", "stops_listening"), ("compose_up", "never_listens"))
+IN_CI = (
+    ("compose_up", "stops_listening"),
+    ("compose_reserve", "stops_listening"),
+    ("compose_up", "never_listens"),
+)
 CELLS = [
     (entry, release)
     for release in RELEASES

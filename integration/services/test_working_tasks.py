@@ -187,7 +187,7 @@ def test_reserve_that_exits_is_not_restarted(cluster: Cluster, manager: Daemon) 
     skip_without_dockerd()
     flags = ("--publish", "8006:80", "--update-order", "start-first", "--update-failure-action", "rollback")
     # The long monitor period keeps the release on probation, however slow the machine is.
-    create(manager, "site", *flags, "--update-monitor", "10m")
+    create(manager, "site", *flags, "--update-reserve", "--update-monitor", "10m")
     wait_for_answer(manager, 8006, "w1")
     manager.shoal("service", "update", "--detach", "--env-add", "V=2", "site")
 

@@ -23,9 +23,6 @@ from manager.loops.commit import try_commit
 from manager.orchestrator.releases.record import is_under_review
 from manager.orchestrator.releases.state import ReleaseState
 from manager.orchestrator.volatile_state import ClockReading
-from manager.queries.availability.reserves import find_reserve
-from manager.queries.services.rollback_decisions import get_hold
-from manager.queries.stacks.revisions import is_blamed
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Changes, Snapshot
 from manager.store.store import Store
@@ -35,7 +32,6 @@ from shoal_common.api.changes import Change, Put
 from shoal_common.api.errors import ShoalError, StaleSnapshot, Unavailable
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
-from shoal_common.api.services.rollback_decisions import RESERVE_HINT
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import Deployment, DeploymentState, describe_kept_databases
 
@@ -212,16 +208,6 @@ class DeploymentController:
 
     async def _record_failure(self, snapshot: Snapshot, status: Deployment) -> None:
         """Store a failure, along with its rollback if one was requested and is possible."""
-        blamed = (
-            key
-            for name, key in status.services.items()
-            if is_blamed(status, name) and key in snapshot.services
-        )
-        needs_hint = any(
-            find_reserve(snapshot, key) and not get_hold(snapshot.services[key]) for key in blamed
-        )
-        if needs_hint and RESERVE_HINT not in status.message:
-            status = replace(status, message=f"{status.message}; {RESERVE_HINT}")
         rollback = choose_rollback(snapshot, status)
         changes: list[Change] = []
         if rollback.to:

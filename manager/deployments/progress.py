@@ -41,7 +41,6 @@ from manager.orchestrator.versions.working_version import PROBATION_PERIOD, desc
 from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
 from manager.queries.availability.disruption import describe_decision
 from manager.queries.availability.readiness_checks import find_trial_failure, get_trial_result, has_trial
-from manager.queries.availability.reserves import has_failed_beside_reserve
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.nodes.messages import Message
 from manager.queries.services.rollback_decisions import get_hold, get_undone_decision
@@ -56,7 +55,6 @@ from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT, format_po
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.exit_reasons import format_task_error
 from shoal_common.api.services.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
-from shoal_common.api.services.rollback_decisions import RESERVE_HINT
 from shoal_common.api.services.schedules import RunState
 from shoal_common.api.specs import STACK_LABEL, Mode
 from shoal_common.api.states import TaskState, UpdateState
@@ -205,9 +203,7 @@ def get_service_progress(
 
 
 def _add_advice(snapshot: Snapshot, service: Service, progress: ServiceProgress) -> ServiceProgress:
-    needs_hint = progress.state is ProgressState.FAILED and not get_hold(service)  # a hold has its own advice
-    hint = RESERVE_HINT if needs_hint and has_failed_beside_reserve(service) else ""
-    message = "; ".join(filter(None, (progress.message, hint, explain_conversion(snapshot, service))))
+    message = "; ".join(filter(None, (progress.message, explain_conversion(snapshot, service))))
     return add_discovery_deadlock(snapshot, replace(progress, message=message))
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from shoal.client.connection.client import Json
 from shoal_common.api.stacks.deployments import RevisionHealth, RevisionOutcome, describe_kept_databases
@@ -64,17 +64,24 @@ def iter_probation_notes(status: Json, announced: Collection[str]) -> Iterator[s
             yield f"If {key} fails within a minute, Shoal holds it, because {reason}."
     if not (probation := status.get("Probation")):
         return
-    names, sites = (
-        " or ".join(name.removeprefix(f"{status['Stack']}_") for name in probation.get(key, ()))
-        for key in ("Services", "Sites")
-    )
+
+    def format_names(names: Iterable[str]) -> str:
+        return " or ".join(name.removeprefix(f"{status['Stack']}_") for name in names)
+
+    services, sites = probation["Services"], format_names(probation.get("Sites", ()))
     target = f"revision {probation['RollbackTo']}" if probation["RollbackTo"] else "its previous version"
-    if probation.get("NeedsEvidence"):
-        target += ", provided that it still works"
-    yield f"If {names} crashes or stops being ready within a minute, Shoal restores {target}."
+    reserves = {row["Name"] for row in status.get("Services", ()) if row.get("HasReserve")}
+    bare = [name for name in services if probation.get("NeedsEvidence") and name not in reserves]
+    if bare:
+        failure = "goes down within a minute without ever answering a request"
+        yield f"If {format_names(bare)} {failure}, Shoal restores {target}."
+    if names := format_names(name for name in services if name not in bare):
+        condition = ", provided that it still works" if probation.get("NeedsEvidence") else ""
+        yield f"If {names} crashes or stops being ready within a minute, Shoal restores {target}{condition}."
     if sites and probation["RollbackTo"]:
         yield f"It also does if 90% of all requests to {sites} begin to fail."
     elif sites and not status["RollbackOnFailure"]:
-        yield "Error responses cause a rollback only with --rollback-on-failure."
+        others = "Other failures" if bare else "Error responses"
+        yield f"{others} cause a rollback only with --rollback-on-failure."
     if kept := [name.removeprefix(f"{status['Stack']}_") for name in probation.get("Kept", ())]:
         yield f"{describe_kept_databases(kept)}."

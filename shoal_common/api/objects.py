@@ -228,7 +228,7 @@ class UpdateStatus(Value, frozen=True, kw_only=True):
     task_id: Id = ""
     """The task that caused that failure."""
     had_reserve: bool = False
-    """True if the release failed beside a reserve. Unlike the code, it outlasts the rollback."""
+    """Only in stored state. Nothing reads it."""
 
 
 class JobStatus(Value, frozen=True, kw_only=True):

@@ -9,7 +9,9 @@ from tests.formats.commands import members
 
 (RECORD,) = Path(__file__).parent.glob("*/commands.txt")
 PREVIOUS = {name: set(known) for name, *known in map(str.split, RECORD.read_text().splitlines())}
-ADDED: dict[str, str] = {}
+ADDED: dict[str, str] = {
+    "Extensions update_reserve": "rejected below the current feature level, before the request is forwarded",
+}
 """Each new command (`command-TAG`) or member (`TYPE MEMBER`), and why an older leader cannot mishandle it."""
 
 

@@ -97,6 +97,7 @@ def _generate_serving(seed):
     definition = {"image": "app:1", "replicas": 4, "order": order, "readiness.http": "80/ready"}
     if has_reserves := seed % 2:
         definition |= {"order": "start-first", "port": "ingress", "failure-action": "rollback"}
+        definition["update-reserve"] = "true"
     steps = [Step(0.5, "create_service", {"new_service": "web", "definition": definition})]
     if has_reserves:
         steps.append(Step(10, "update_service", {"service": "web", "changes": {"image": "slow:1"}}))

@@ -3,7 +3,8 @@
 - A release fails if it doesn't start, or if it fails its `probation`. Beside an unready reserve, that takes
   five minutes of failures.
 - One that never became ready is canceled by its failure action, as in Swarm. Any other is undone if the user
-  asked for that, or if its reserve works and nothing else has changed.
+  asked for that. Without a request, nothing else may have changed, and either its reserve works, or it is
+  down and failed within its monitor period or before it answered a request.
 - Otherwise it is *held*: its update pauses, and what serves keeps serving. The probation goes on, so a hold
   can still become a rollback, and it ends once the release has run for a minute without an incident.
 
@@ -58,6 +59,7 @@ from manager.queries.services.references import ROLLBACK
 from manager.queries.services.rollback_decisions import get_decision, get_hold
 from manager.queries.services.verdicts import is_proven, list_failures
 from manager.queries.stacks.revisions import was_restored
+from manager.web.traffic import REPORT_DELAY, SAMPLE_SECONDS
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, UpdateStatus
 from shoal_common.api.services.progress import ProgressCode
@@ -71,6 +73,8 @@ from shoal_common.api.update_codes import UpdateCode, UpdateFailure
 _TASK_FAILURES = (UpdateCode.TASK_FAILED, ProgressCode.CRASH_LOOP, ProgressCode.TASK_UNHEALTHY)
 """The failures whose end a probation can see."""
 _DEFAULT_HEALTH_INTERVAL = 30 * SECOND
+_IS_RESTARTING = "it still runs at times, and nothing shows that the previous version works"
+_MAY_HAVE_ANSWERED = "it may have changed data that the previous version cannot handle"
 
 
 class Judge:
@@ -136,9 +140,8 @@ class Judge:
                 if self._has_heartbeats(
                     service, progress.confirming_since, *(task.node_id for task in failed)
                 ):
-                    self._undo_or_hold(
-                        service, failure, reason, is_down=is_awaiting_release(snapshot, service)
-                    )
+                    is_down = is_awaiting_release(snapshot, service)
+                    self._undo_or_hold(service, failure, reason, doubt="" if is_down else _IS_RESTARTING)
                 else:
                     context.requeue_at(self._now + RECHECK_INTERVAL, service.id)
                 return True
@@ -161,18 +164,21 @@ class Judge:
         return True
 
     # -- the decision ----------------------------------------------------------------------------------------
-    def _undo_or_hold(self, service: Service, failure: UpdateFailure, reason: str, *, is_down: bool) -> bool:
-        """Decide about a release that has been ready. Return True if the service was modified."""
+    def _undo_or_hold(self, service: Service, failure: UpdateFailure, reason: str, *, doubt: str) -> bool:
+        """Decide about a release that has been ready. Return True if the service was modified.
+
+        `doubt` is the reason not to start the previous version again, unless the user asked for that.
+        """
         held, probation = get_hold(service), self.state.probations[service.id]
         since = held.at if held else (probation.first_incident or self._context.timestamp).wall
-        obstacle = predict_hold(self._snapshot, service) or self._find_doubt(service, since, is_down=is_down)
+        obstacle = predict_hold(self._snapshot, service) or self._find_doubt(service, since, doubt)
         if not obstacle:
             self.fail_update(service, failure, reason)
         elif held is None:
             self._context.put_service(hold(service, failure, reason, obstacle, self._context, since=since))
         return not obstacle or held is None
 
-    def _find_doubt(self, service: Service, since: int, *, is_down: bool) -> str:
+    def _find_doubt(self, service: Service, since: int, doubt_without_reserve: str) -> str:
         """Return why a rollback that nobody asked for could make things worse, or ""."""
         has_flag = _has_flag(find_open_revision(self._snapshot, service))
         if self._has_failing_reserve(service) and not has_flag:
@@ -180,7 +186,7 @@ class Judge:
         if is_rollback_requested(self._snapshot, service):
             return ""
         if self._find_witness(service) is None:
-            return "" if is_down else "no reserve shows that the previous version still works"
+            return doubt_without_reserve
         if self.state.traffic.has_reserve_worked(service.id, since / SECOND):
             return ""
         return "the previous version has yet to answer requests without errors"
@@ -231,6 +237,9 @@ class Judge:
             return self._records.store(service, self.state.get_verdict(service) or Verdict())
         release = self._describe_release(service, revision, is_own=is_own)
         failure = observe(self._snapshot, service, release, probation, self._context.timestamp)
+        if is_own and not (probation.is_over or probation.may_have_answered):
+            counts = self.state.traffic.count(service.id, probation.took_over_at)
+            probation.may_have_answered = counts.completed > 0
         if self._has_failing_reserve(service) and not probation.is_over:
             probation.started_at = self._now  # no single incident counts, so the probation goes on
             failure = find_shared_failure(probation, self._context.timestamp) or failure
@@ -242,6 +251,8 @@ class Judge:
         since = probation.incident_since if is_sudden else self._now - CONFIRMATION_PERIOD
         if failure and (has_ended or not (held or self._has_heartbeats(service, since))):
             failure = None
+        if failure and is_sudden and is_own and not held and self._awaits_responses(service, probation):
+            failure = None
         verdict = self._records.update(service, probation, failure)
         probation.is_over |= has_ended and not held
         if (wake_at := probation.get_wake_time(self._now)) < inf:
@@ -250,9 +261,24 @@ class Judge:
         has_reserve = revision is not None and find_reserve(self._snapshot, service.id)
         if failure and (is_own or (has_reserve and find_obstacle(self._snapshot, service))):
             judged, reason = self._records.attach(service, verdict), f"because {failure.message}"
-            if self._undo_or_hold(judged, UpdateFailure(failure.code), reason, is_down=probation.is_down):
+            doubt = _MAY_HAVE_ANSWERED if probation.may_have_answered else ""
+            doubt = doubt if probation.is_down else _IS_RESTARTING
+            if self._undo_or_hold(judged, UpdateFailure(failure.code), reason, doubt=doubt):
                 return True
         return self._records.store(service, verdict)
+
+    def _awaits_responses(self, service: Service, probation: Probation) -> bool:
+        """Return True if the decision depends on a visited site's responses that have yet to be reported."""
+        if probation.may_have_answered or is_rollback_requested(self._snapshot, service):
+            return False
+        traffic, age = self.state.traffic, self._now - probation.incident_since
+        failed_at = self._context.timestamp.wall / SECOND - age
+        return (
+            age < REPORT_DELAY
+            and traffic.updated_at < failed_at + SAMPLE_SECONDS
+            and traffic.count(service.id, failed_at - PROBATION_PERIOD).requests > 0
+            and not find_reserve(self._snapshot, service.id)
+        )
 
     def _resume(self, service: Service, held: RollbackDecision) -> bool:
         """End the hold of a release that has recovered."""
@@ -290,6 +316,8 @@ class Judge:
         is_settled = not failures and is_proven(service, verdict)
         if probation is None or probation.update != update:
             probation = Probation(started_at=now, last_incident_at=now, update=update)
+            is_new = status is not None and status.state is UpdateState.UPDATING and not get_decision(service)
+            probation.may_have_answered = not is_new
             # An earlier leader may have been about to reach a verdict.
             is_undecided = any(not item.site for item in failures) or find_reserve(self._snapshot, service.id)
             is_recent = self._is_recent(status, MAX_PROBATION if is_undecided else PROBATION_PERIOD)

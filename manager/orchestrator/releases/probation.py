@@ -24,6 +24,7 @@ from manager.orchestrator.volatile_state import ClockReading
 from manager.queries.nodes.messages import Message
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
+from manager.web.traffic import PROPAGATION_DELAY
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.progress import ProgressCode
@@ -70,6 +71,10 @@ class Probation(Struct, kw_only=True):
     is_watched: bool = True
     running_since: float | None = None
     """Since when the version has been rolled out, and without an incident."""
+    took_over_at: float = inf
+    """Unix time from which only this version has had the service's requests."""
+    may_have_answered: bool = False
+    """True once the version has answered a request, or if it may have done so unobserved."""
     incident: Failure | None = None
     """What was wrong at the last observation, even if it is excused."""
     incident_since: float = 0.0
@@ -138,6 +143,7 @@ def observe(
             probation.incident_since = probation.last_incident_at = now
         if probation.running_since is None and probation.serving and is_rolled_out(snapshot, service):
             probation.running_since = now
+            probation.took_over_at = min(probation.took_over_at, timestamp.wall / SECOND + PROPAGATION_DELAY)
         return None
     if not was_failing:
         if probation.first_incident is None or now - probation.incident_since > PROBATION_PERIOD:

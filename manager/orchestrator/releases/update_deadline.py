@@ -110,7 +110,7 @@ def plan(service: Service, context: ReconcileContext) -> bool:
     if job is not None and has_running_job(snapshot, job):
         # A rollback would stop the hook, possibly in the middle of a database migration.
         reason = f"because {job.spec.name} is still running after {round(timeout / 60)} minutes"
-        updated = pause(service, UpdateFailure(UpdateCode.PRE_START_TIMEOUT), reason, snapshot)
+        updated = pause(service, UpdateFailure(UpdateCode.PRE_START_TIMEOUT), reason)
     else:
         task = _find_stalled_task(service, context)
         cause = _explain_stall(service, task, context)

@@ -41,7 +41,6 @@ from shoal.deploy.project.render import UpOptions, render_project
 from shoal.deploy.revisions import describe_live, describe_url_check, iter_probation_notes
 from shoal.deploy.wait import fetch_deployment, wait_for_deployment
 from shoal_common.text.escape import escape_control_chars
-from shoal_common.text.humanize import join_names
 from stack_specs.compose.project import Project
 
 INCIDENTAL_PROMPTS = (
@@ -202,17 +201,6 @@ def _print_live_revision(
             print_wrapped(session, describe_live(status))
             for note in iter_probation_notes(status, announced_holds) if result.changed else ():
                 print_wrapped(session, note)
-            reserves = [
-                row["Name"].removeprefix(f"{stack}_")
-                for row in status.get("Services", ())
-                if row.get("HasReserve")
-            ]
-            if reserves and result.changed:
-                print_wrapped(
-                    session,
-                    f"The previous version of {join_names(reserves)} keeps running in reserve for a minute. "
-                    "If two versions cannot run at once, set `x-shoal: {update_no_reserve: true}`.",
-                )
             # These go to stderr, because scripts read the URL from the output.
             for check in status.get("URLChecks", ()):
                 text = f"! {format_problem(check)}" if "Cure" in check else describe_url_check(check)

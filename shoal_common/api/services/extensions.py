@@ -100,8 +100,10 @@ class Extensions(Value, frozen=True, kw_only=True):
     """Time the canaries must stay ready before automatic promotion. 0 requires `service promote`."""
     update_progress_deadline: int = 0
     """Time that a rollout may go without progress. 0 selects the default."""
+    update_reserve: bool = False
+    """Keep the last old task of an update in reserve, instead of stopping it like the others."""
     update_no_reserve: bool = False
-    """Stop the last old task of an update like the others, instead of keeping it in reserve."""
+    """The negation of `update_reserve`, which it overrides."""
     update_max_error_rate: str = ""
     """Increase in 5xx responses on the new tasks that fails an update, such as `5%`. Disabled by default."""
     web_error_threshold: str = ""

@@ -5,10 +5,6 @@ import enum
 from shoal_common.api.ids import Id
 from shoal_common.api.values import Value
 
-RESERVE_HINT = (
-    "if the two versions cannot run at once, for example because of a lock, set `update_no_reserve`"
-)
-
 
 class RollbackOutcome(enum.StrEnum):
     KEPT = "kept"

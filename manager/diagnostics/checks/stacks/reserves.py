@@ -7,24 +7,16 @@ from msgspec.structs import replace
 from manager.diagnostics.checks.stacks.deployments import suggest_why
 from manager.diagnostics.explain_task import describe_task_exit
 from manager.diagnostics.problem import Problem
-from manager.queries.availability.reserves import (
-    NEVER_RESTARTED,
-    find_reserve,
-    has_exited,
-    has_failed_beside_reserve,
-    is_answering,
-)
+from manager.queries.availability.reserves import NEVER_RESTARTED, find_reserve, has_exited, is_answering
 from manager.store.snapshot import Snapshot
-from shoal_common.api.services.rollback_decisions import RESERVE_HINT
 from shoal_common.api.states import Kind, TaskState
 
 _ANSWERING = "the previous version's reserve task is answering"
-_FAILED_RELEASE_CODES = ("rollback_withheld", "update_paused", "update_rolled_back")
 
 
 def add_reserves(snapshot: Snapshot, findings: Sequence[Problem]) -> list[Problem]:
     """Return the findings with the reserves. A problem that the service already has remains its only one."""
-    result = [_add_hint(snapshot, problem) for problem in findings]
+    result = [*findings]
     reserves = filter(None, (find_reserve(snapshot, key) for key in sorted(snapshot.services)))
     for reserve in (task for task in reserves if task.state is TaskState.RUNNING or has_exited(task)):
         name = snapshot.services[reserve.service_id].spec.name
@@ -34,7 +26,6 @@ def add_reserves(snapshot: Snapshot, findings: Sequence[Problem]) -> list[Proble
             ids=(reserve.service_id,),
             title=f"{name} keeps an old task in reserve on {snapshot.hostname_of(reserve.node_id)}",
             reason="it answers only if no new task can, and stops once the release has worked for a minute",
-            context=RESERVE_HINT,
             is_note=True,
             details={"service": name},
         )
@@ -63,10 +54,3 @@ def add_reserves(snapshot: Snapshot, findings: Sequence[Problem]) -> list[Proble
                 )
             )
     return result
-
-
-def _add_hint(snapshot: Snapshot, problem: Problem) -> Problem:
-    service = snapshot.services.get(problem.ids[0]) if problem.code in _FAILED_RELEASE_CODES else None
-    if service is None or not has_failed_beside_reserve(service):
-        return problem
-    return replace(problem, context="; ".join(filter(None, (problem.context, RESERVE_HINT))))

@@ -17,7 +17,6 @@ from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediati
 from manager.orchestrator.releases.scope import list_jobs
 from manager.orchestrator.versions.downgrades import explain_conversion, find_downgrades
 from manager.orchestrator.versions.working_version import describe_exit, takes_traffic
-from manager.queries.availability.reserves import has_failed_beside_reserve
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.services.rollback_decisions import get_hold, has_followed
 from manager.queries.stacks.revisions import find_rollback_cause, find_service_revision, has_failed, is_blamed
@@ -26,7 +25,7 @@ from shoal_common.api.commands import RollbackStack
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.services.exit_reasons import format_task_error
-from shoal_common.api.services.rollback_decisions import RESERVE_HINT, RollbackDecision
+from shoal_common.api.services.rollback_decisions import RollbackDecision
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentState, Revision, revision_id
 from shoal_common.api.stacks.origins import describe_commit
@@ -159,7 +158,6 @@ def _describe_hold(
         f"held, because {reason}",
         *(_describe_traffic(snapshot, service) for service in failed),
         f"to go forward, {_describe_way_forward([*filter(get_hold, failed)])}",
-        *[RESERVE_HINT] * any(get_hold(item) and has_failed_beside_reserve(item) for item in failed),
         f"to go back, run `{back.command}`" if back else f"to go back, {_REDEPLOY}",
     ]
     return [text[0].upper() + text[1:] for text in sentences]
@@ -200,7 +198,7 @@ def _name_version(snapshot: Snapshot, service: Service, version: int) -> str:
 
 def _describe_way_forward(held: Sequence[Service]) -> str:
     commands = [f"`{Suggestion('service update --continue', service.spec.name)}`" for service in held]
-    accept = f", or give up the previous version and any reserve with {' and '.join(commands)}"
+    accept = f", or give up the previous version with {' and '.join(commands)}"
     return f"deploy a fix{accept if held else ''}"
 
 

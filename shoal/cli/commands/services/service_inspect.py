@@ -116,6 +116,7 @@ _CUSTOM_LINES: Mapping[str, tuple[str, Callable[[Any], object]]] = {
     "EndpointAffinity": ("Endpoint Affinity", str),
     "EndpointPreferLocal": ("Endpoint Prefer Local", _format_value),
     "UpdateProgressDeadline": ("Progress Deadline", Duration),
+    "UpdateReserve": ("Update Reserve", _format_value),
     "UpdateNoReserve": ("Update No Reserve", _format_value),
     "ImageFrom": ("Image From", lambda source: _IMAGE_SOURCE_LABELS.get(source, source)),
     "FilesInPlace": ("Files In Place", hot_reload.format_reload_action),

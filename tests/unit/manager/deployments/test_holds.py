@@ -146,25 +146,21 @@ async def test_new_leader_goes_on_judging_a_release_beside_an_exited_reserve(rig
     assert get_hold(rig.get("web"))
 
 
-@pytest.mark.parametrize(
-    "case", [*product([*SERVICES, "held"], ["crash-3", "crash-30"], [True, False])], ids=str
-)
+@pytest.mark.parametrize("case", [*product([*SERVICES, "held"], ["crash-3", "crash-30"])], ids=str)
 @with_rig
-async def test_reports_of_a_failure_name_the_option_only_beside_a_reserve(rig, case):
-    kind, image, has_reserve = case
+async def test_reports_do_not_mention_a_reserve_that_nobody_asked_for(rig, case):
+    kind, image = case
     if kind == "held":
-        await release_by_default(rig, image, service("worker", "v2"), update_no_reserve=not has_reserve)
+        await release_by_default(rig, image, service("worker", "v2"), update_reserve=False)
     else:
-        await release(rig, SERVICES[kind][0], image, update_no_reserve=not has_reserve, **SERVICES[kind][1])
+        await release(rig, SERVICES[kind][0], image, update_reserve=False, **SERVICES[kind][1])
     await sleep(100)
-    reports = [" ".join(f"{item.reason} {item.context}" for item in list_problems(rig))]
-    if kind == "service":
-        reports.append(get_service_progress(rig.snapshot, "shop_web", rig.get("web").id, since=0).message)
-    else:
-        reports.append(
-            " ".join((rig.snapshot.deployments["shop/2"].message, *list_ways_out(rig.snapshot, "shop")))
-        )
-    assert [report.count("update_no_reserve") for report in reports] == [has_reserve] * len(reports)
+    reports = [f"{item.reason} {item.context}" for item in list_problems(rig)]
+    reports.append(get_service_progress(rig.snapshot, "shop_web", rig.get("web").id, since=0).message)
+    if kind != "service":
+        reports += (rig.snapshot.deployments["shop/2"].message, *list_ways_out(rig.snapshot, "shop"))
+    assert len(reports) > 1
+    assert "reserve" not in " ".join(reports)
 
 
 @with_rig
@@ -229,7 +225,7 @@ async def test_idle_release_is_held_until_its_reserve_has_answered(rig, case):
 VERSIONS = {
     "reserve": ({}, "get revision 1 from the reserve while revision 2 is not ready"),
     "no reserve": (
-        {"update_no_reserve": True},
+        {"update_reserve": False},
         "get revision 2 whenever it is ready, and no earlier version",
     ),
 }
@@ -254,7 +250,7 @@ DOUBTS = {
     "the reserve fails requests": ((), {}, False),
     "another service has changed": ((service("worker", "v2"),), {}, True),
     "a service is new": ((service("mail"),), {}, True),
-    "there is no reserve": ((), {"update_no_reserve": True}, True),
+    "there is no reserve": ((), {"update_reserve": False}, True),
 }
 
 
@@ -272,13 +268,6 @@ async def test_doubtful_release_is_held_until_the_user_goes_back(rig, case):
         "successful",
         [],
     )
-
-
-@with_rig
-async def test_release_without_a_reserve_or_a_ready_task_is_undone(rig):
-    await release_by_default(rig, "close-10", update_no_reserve=True)
-    await sleep(35)
-    assert rig.serving("web") == ["v1"]
 
 
 @with_rig

@@ -49,6 +49,7 @@ FAILURES = {
 
 def web(image, **fields):
     defaults = {"update_config": ROLLS_BACK, "rollback_config": START_FIRST, "restart": RestartPolicy()}
+    defaults["update_reserve"] = True
     routes = Web(routes=(WebRoute(host="a.test", port=80),), plain=True)
     return service("web", image, web=routes, **{**defaults, **fields})
 
@@ -202,6 +203,11 @@ async def lose_node(rig):
     await rig.put(rig.snapshot.nodes["n2"], status=NodeStatus(state=NodeState.DOWN))
 
 
+def assert_stays(rig, *, is_monitored):
+    """An outage prevents the rollback, but a command that is still watching the crashes reports them."""
+    assert (rig.serving("web"), rig.states[-1]) == (["v2"], "failed" if is_monitored else "successful")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "case", [(fault, at) for fault in (restart_database, crash_database, lose_node) for at in (2, 20)]
@@ -215,7 +221,7 @@ async def test_outage_of_an_undeclared_database_is_not_the_fault_of_the_release(
     await sleep(0.5)
     await crash(rig, times=6)
     await sleep(400)
-    assert (rig.serving("web"), rig.states[-1]) == (["v2"], "successful")
+    assert_stays(rig, is_monitored=at < 5)
 
 
 @pytest.mark.slow
@@ -228,7 +234,7 @@ async def test_verdict_waits_until_a_silent_node_is_marked_as_down(rig, case):
     await crash(rig, times=5)
     await lose_node(rig)
     await sleep(400)
-    assert (rig.serving("web"), rig.states[-1]) == (["v2"], "successful")
+    assert_stays(rig, is_monitored=case < 5)
 
 
 @with_rig
@@ -292,7 +298,7 @@ async def test_restored_data_is_not_the_fault_of_the_release(rig, case):
     )
     await crash(rig, times=5)
     await sleep(400)
-    assert (rig.serving("web"), rig.states[1] == "successful") == ([expected], expected == "v2")
+    assert (rig.serving("web"), rig.states[1] == "successful") == ([expected], expected == "v2" and at != 2)
 
 
 @with_rig

@@ -33,7 +33,7 @@ CHECK = {
     "retries": 5,
 }
 SAMPLES = {
-    "true": "update-no-reserve "
+    "true": "update-reserve update-no-reserve "
     "endpoint-prefer-local files-in-place stateful ordered-start web.sticky web.compress web.plain "
     "web.strip-prefix oom-kill-disable privileged",
     "1": "rebalance update-canary max-unavailable schedule.keep cpuset-cpus cpuset-mems memory-swappiness",

@@ -65,7 +65,8 @@ LOSSES = (
 
 def web(image, *, mounts=(), secrets=(), **fields):
     container = ContainerSpec(image=image, mounts=mounts, secrets=secrets)
-    return service("web", container=container, **{"update_config": ROLLS_BACK, "web": ROUTES, **fields})
+    defaults = {"update_config": ROLLS_BACK, "web": ROUTES, "update_reserve": True}
+    return service("web", container=container, **{**defaults, **fields})
 
 
 def reserving(definition, size=GIB):
@@ -144,6 +145,7 @@ async def test_one_old_task_stays_for_the_probation(rig, case):
 @pytest.mark.parametrize(
     "case",
     [
+        {"update_reserve": False},
         {"update_no_reserve": True},
         {"web": None},
         {"mounts": (Mount(type="bind", source="/srv", target="/srv"),)},
@@ -157,7 +159,7 @@ async def test_other_services_have_no_reserve(rig, case):
     assert list_running(rig) == ["v2"]
 
 
-@pytest.mark.parametrize("case", ["restart", "secret", "option", "zero", "drain"])
+@pytest.mark.parametrize("case", ["restart", "secret", "option", "negation", "zero", "drain"])
 @with_rig
 async def test_reserve_ends_early(rig, case):
     await release(rig)
@@ -170,7 +172,8 @@ async def test_reserve_ends_early(rig, case):
     elif case == "drain":
         await drain(rig, get_reserve(rig).node_id)
     else:
-        await rig.update(*web("v2", update_no_reserve=case == "option", replicas=int(case != "zero")))
+        options = {"update_reserve": case != "option", "update_no_reserve": case == "negation"}
+        await rig.update(*web("v2", replicas=int(case != "zero"), **options))
     await sleep(3)
     assert list_running(rig) == ([] if case == "zero" else ["v2"])
 

@@ -130,7 +130,7 @@ async def test_failed_commit_is_one_problem_throughout_its_rollback(rig, case):
     await deploy_commit(rig, "c1", app(replicas=1))
     async with visitors(rig, per_second=6):
         await sleep(60)
-        await deploy_commit(rig, "c2", app(image, replicas=1))
+        await deploy_commit(rig, "c2", app(image, replicas=1, update_reserve=True))
         seen = []
         for _ in range(30):
             await sleep(1)

@@ -17,6 +17,7 @@ from node_agent.docker_api.resources.views.revision_outcomes import (
 from node_agent.host.traffic_meter import TrafficMeter
 from shoal_common.aio.supervise import background
 from shoal_common.api.commands import RollbackStack
+from shoal_common.api.ingress.traffic import NodeTraffic
 from shoal_common.api.objects import Volume
 from shoal_common.api.services.extensions import Dependency
 from shoal_common.api.specs import (
@@ -41,7 +42,7 @@ pytestmark = pytest.mark.slow
 
 
 def web(image, **fields):
-    return app(image, limit="", replicas=1, **fields)
+    return app(image, limit="", replicas=1, **{"update_reserve": True, **fields})
 
 
 class Site:
@@ -54,6 +55,8 @@ class Site:
         self.statuses = {"/static": 200, "/probe": 500}
         """The paths whose status doesn't depend on the image."""
         self.skew = 0
+        self.is_reporting = True
+        """If False, the leader hears only from a node that has no visitors."""
 
     def wall(self):
         return self.rig.clock.wall() + self.skew * SECOND
@@ -81,7 +84,17 @@ class Site:
                 for path in self.paths:
                     self.request(path)
             await meter.measure()
-            self.rig.traffic.record(meter.pop_traffic(), now=self.rig.clock.wall() / SECOND)
+            report = meter.pop_traffic() if self.is_reporting else NodeTraffic(5000)
+            self.rig.traffic.record(report, now=self.rig.clock.wall() / SECOND)
+
+    async def restart_daemon(self, seconds, *, is_manager):
+        self.is_reporting = False
+        self.known = KnownPaths(self.known.encode())
+        if is_manager:
+            self.rig.traffic.__init__(started_at=self.rig.clock.wall() / SECOND)
+            await self.rig.change_leader()
+        await sleep(seconds)
+        self.is_reporting = True
 
 
 @asynccontextmanager
@@ -169,7 +182,7 @@ async def test_dead_release_keeps_its_reserve_until_it_recovers_or_is_replaced(r
 async def test_backend_keeps_its_reserve_while_nearly_all_requests_of_its_frontend_fail(rig, case):
     def api(image):
         ports = EndpointSpec(ports=(PortConfig(target_port=80, published_port=8080),))
-        return service("api", image, update_config=ROLLS_BACK, endpoint_spec=ports)
+        return service("api", image, update_config=ROLLS_BACK, endpoint_spec=ports, update_reserve=True)
 
     async with visited(rig, api("v1")) as site:
         site.paths, expected = case
@@ -193,10 +206,10 @@ async def test_release_that_hangs_keeps_its_reserve(rig):
 WAITS = {
     # The image, the requested paths, the flag, and the seconds after the release within which the wait ends.
     "errors": ("500", ["/"], True, range(20, 40)),
-    "errors that may be a slow start": ("502", ["/"], True, range(60, 70)),
+    "errors that may be a slow start": ("502", ["/"], True, range(120, 130)),
     "good responses": ("v2", ["/"], True, range(5, 15)),
     "no visitors": ("500", [], True, range(7)),
-    "no flag": ("500", ["/"], False, range(2)),
+    "no flag": ("500", ["/"], False, range(7)),
 }
 
 
@@ -216,6 +229,58 @@ async def test_command_with_the_flag_waits_for_the_verdict_on_first_errors(rig, 
             seconds += 1
     assert seconds in expected
     assert (rig.states[1] == "failed") == (case == "errors")
+
+
+async def wait_for_verdict(rig):
+    revision = rig.snapshot.current_revision("shop")
+    while True:
+        await sleep(0.2)
+        deployment = rig.snapshot.deployments[revision.id]
+        is_pending = is_verdict_pending(rig.snapshot, revision, rig.traffic, rig.clock.wall())
+        if deployment.state != "running" and not is_pending:
+            return deployment
+
+
+@pytest.mark.parametrize("case", [*product(["500", "v2"], [1, 6, 16], ["manager", "worker"])], ids=str)
+@with_rig
+async def test_restart_of_a_daemon_only_delays_the_verdict(rig, case):
+    image, after, role = case
+    async with visited(rig) as site:
+        await rig.deploy(web(image, update_reserve=False), rollback_on_failure=True)
+
+        async def restart():
+            await sleep(after)
+            await site.restart_daemon(15, is_manager=role == "manager")
+            await sleep(1000)
+
+        async with background(restart):
+            deployment = await wait_for_verdict(rig)
+            assert deployment.state == ("failed" if image == "500" else "successful")
+            await sleep(100)
+    assert list_running(rig) == ["v1" if image == "500" else "v2"]
+
+
+@with_rig
+async def test_suspicion_outlasts_the_probation_and_a_restart_of_the_manager(rig):
+    async with visited(rig) as site:
+        await rig.deploy(web("502"), rollback_on_failure=True)
+        await sleep(100)
+        await site.restart_daemon(30, is_manager=True)
+        assert rig.deployment.code == "requests_failing"
+        await sleep(540)
+    assert (rig.states[1], rig.serving("app")) == ("failed", ["v1"])
+
+
+@with_rig
+async def test_change_by_someone_else_prevents_the_rollback_but_not_the_verdict(rig):
+    async with visited(rig, service("worker")):
+        await rig.deploy(web("500"), rollback_on_failure=True)
+        await rig.update(*service("worker", replicas=2))
+        deployment = await wait_for_verdict(rig)
+        assert (deployment.state, "shop_worker" in deployment.message) == ("failed", True)
+        await sleep(100)
+        assert list_running(rig).count("v1") == 3  # the workers and the reserve
+    assert find_rollback_target(rig.snapshot, "shop").number == 2
 
 
 @with_rig
@@ -313,6 +378,9 @@ async def test_few_requests_undo_nothing(rig):
             await sleep(10)
             site.request("/")
         await sleep(700)
+        assert (rig.states, rig.deployment.code) == (["successful"] * 2, "requests_failing")
+        site.paths, site.statuses["/"] = ["/"], 200
+        await sleep(15)
     assert (rig.states, rig.deployment.code) == (["successful"] * 2, "")
 
 
@@ -420,18 +488,18 @@ async def test_release_is_successful_once_its_failed_paths_recover(rig):
 
 FORGETS_PATHS = pytest.mark.xfail(
     strict=True,
-    reason="only a path that failed can show a recovery, and a restarted daemon has forgotten those paths",
+    reason="only a path that failed can show a recovery, and a rebooted node has forgotten those paths",
 )
 
 
 @pytest.mark.parametrize("case", [pytest.param("recovery", marks=FORGETS_PATHS), "next release"])
 @with_rig
-async def test_failure_of_the_requests_ends_after_a_restart_of_the_ingress_node(rig, case):
+async def test_failure_of_the_requests_ends_after_a_reboot_of_the_ingress_node(rig, case):
     async with visited(rig) as site:
         await rig.deploy(web("500"))
         await sleep(60)
         assert (rig.deployment.state, list_running(rig)) == ("failed", ["500", "v1"])
-        site.known = KnownPaths()  # the daemon restarts, and the proxy keeps its counters
+        site.known = KnownPaths()
         await sleep(10)
         site.statuses["/"] = 200
         if case == "next release":

@@ -128,7 +128,7 @@ async def test_rollback_skips_a_release_whose_failures_were_excused_throughout_i
 async def test_quick_series_of_good_releases_goes_back_one_step(rig):
     await release(rig, "project", "v2")
     for image in ("v3", "v4"):
-        await sleep(1)
+        await sleep(6)
         await rig.deploy(web(image))
     await sleep(1)
     assert (list_running(rig), get_way_back(rig, "web")) == (["v3", "v4"], "v3")

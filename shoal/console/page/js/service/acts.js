@@ -390,7 +390,7 @@ export const endHold = (api, id) => ({
   name: "Resume",
   ask: () => ({
     plan: () => ({
-      will: "Stops the previous version, including any reserve. Requests will fail while no new task is ready.",
+      will: "Stops any task of the previous version. Requests will fail while no new task is ready.",
       name: "End the hold",
       danger: true,
     }),
