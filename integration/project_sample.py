@@ -3,8 +3,8 @@
     python -m integration.project_sample 1.0.0 1.1.0 1.2.0
 
 Each release runs on one node, with its own client. `tests/formats/projects/RELEASE/` gets the node's state
-directory and its engine's volumes, and from 1.1.0 on, a cluster backup. The images are in `registry.tar.xz`, which
-all samples share. `integration/upgrades/test_stored_projects.py` opens them.
+directory and its engine's volumes, and from 1.1.0 on, a cluster backup. The applications' images are in
+`registry.tar.xz`, which all samples share. `integration/upgrades/test_stored_projects.py` opens them.
 """
 
 import json
@@ -95,6 +95,10 @@ def write_sample(release: str, directory: Path) -> None:
                     push(node.host, image, f"{name}:{tag}")
                 pack(registry, ["data"], SAMPLES / "registry.tar.xz")
             fill(node, release, directory)
+        # A project's read-only files are in images that only its nodes have.
+        if images := node.engine("images", "--format", "{{.Repository}}:{{.Tag}}", "shoal-folder/*").split():
+            node.engine("save", "-o", str(directory / "images.tar"), *images)
+            pack(directory, ["images.tar"], target / "images.tar.xz")
         node.stop()
         parts = ["format", "swarm", "worker", "engine/data/volumes"]
         pack(node.folder / "data", parts, target / "m1.tar.xz")

@@ -12,6 +12,7 @@ from integration.state_sample import unpack
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster
+from testkit.commands import run
 from testkit.engine_choice import skip_without_dockerd
 from testkit.registry import log_in, serve_registry
 from testkit.releases import level, run_own_client
@@ -34,12 +35,14 @@ def start_node(release=""):
         with serve_registry([node.host], unpack(SAMPLES, "registry", Path(name) / "registry")):
             with engine_start_lock():
                 node.start()
+            if (SAMPLES / release / "images.tar.xz").exists():
+                node.engine("load", "-i", str(unpack(SAMPLES / release, "images", Path(name)) / "images.tar"))
             if release:
                 wait_until(lambda: level(node) == FEATURE_LEVEL, what="the feature level has risen")
             yield node
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def backups():
     """Where the samples' recovery files expect their repository."""
     shutil.rmtree(BACKUPS, ignore_errors=True)
@@ -49,10 +52,8 @@ def backups():
 
 def expect_shop(node, version):
     urls = (f"{node.address}:8080/{path}" for path in ("version", "data/book", "site/page", "key"))
-    request = ("curl", "-sSf", "-m", "5", *urls)
-    wait_until(
-        lambda: node.host.run(*request) == f"{version}\nmonday\npagekey", what=f"the shop serves {version}"
-    )
+    request = node.host.command("curl", "-sSf", "-m", "5", *urls)
+    wait_until(lambda: run(request) == f"{version}\nmonday\npagekey", what=f"the shop serves {version}")
 
 
 @pytest.mark.soak
@@ -61,11 +62,11 @@ def test_project_keeps_its_data_and_containers_and_rolls_back(release, tmp_path)
     with start_node(release) as node:
         expect_shop(node, "v2")
         containers = wait_until(
-            lambda: len(running := node.running().split()) == 2 and running, what="both services run"
+            lambda: len(running := node.running().splitlines()) == 2 and running, what="both services run"
         )
         write_shop(tmp_path, "v2")
         run_own_client(node, "up", "-d", "--yes", cwd=tmp_path)
-        assert node.running().split() == containers
+        assert node.running().splitlines() == containers
         node.shoal("stack", "rollback", "--to", "1", "shop")
         expect_shop(node, "v1")
 
