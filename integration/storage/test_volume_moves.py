@@ -79,3 +79,20 @@ def test_a_volume_moves_with_its_task_and_back_and_leaves_a_drained_node(
     last = counted(manager)
     assert last == list(range(1, len(last) + 1))
     assert len(last) >= len(after)
+
+
+def test_directory_that_two_nodes_share_is_not_removed_as_a_stale_copy(manager, tmp_path):
+    share = tmp_path / "share"
+    share.mkdir()
+    (share / "table").write_text("rows")
+    manager.shoal("volume", "set-primary", str(share), "w1")
+    try:
+        manager.shoal("volume", "set-primary", str(share), "w2")
+        assert "volume rm" not in str(manager.get("/shoal/status"))
+        for force in ((), ("--force",)):
+            with fails_with("w1", "w2", "shares its storage"):
+                manager.shoal("volume", "rm", *force, "--node", "w1", str(share))
+        wait_until(lambda: str(share) not in str(manager.get("/shoal/status")), what="there is no stale copy")
+        assert [file.read_text() for file in share.iterdir()] == ["rows"]
+    finally:
+        manager.shoal("volume", "forget", str(share))

@@ -16,18 +16,20 @@ if TYPE_CHECKING:
     from manager.streams.logs.selection import LogRequest
     from manager.streams.stream_broker import NodeStream
     from manager.volumes.backups.nodes import RepositoryBackup
+    from manager.volumes.separation import Comparison
     from manager.web.traffic import TrafficHistory
     from manager.web.url_checks.checker import UrlChecker
     from shoal_common.api.commands import Command
     from shoal_common.api.objects import Network, Task
 else:
     Command = Network = Task = Any
-    CheckImages = Forecast = ImageLocation = UsagePoint = LogRequest = Any
+    CheckImages = Comparison = Forecast = ImageLocation = UsagePoint = LogRequest = Any
     NodeStream = Problem = RepositoryBackup = Snapshot = TrafficHistory = UrlChecker = Any
 
 __all__ = [
     "CheckImages",
     "Command",
+    "Comparison",
     "Forecast",
     "ImageLocation",
     "LogRequest",

@@ -38,6 +38,7 @@ from manager.store.snapshot import Snapshot
 from manager.streams.image_broker import ImageLocation
 from manager.streams.logs.selection import LogRequest
 from manager.volumes.backups.nodes import RepositoryBackup
+from manager.volumes.separation import Comparison
 from manager.web.traffic import TrafficHistory
 from manager.web.url_checks.checker import UrlChecker
 from node_agent.docker_api.http.listeners import bind_unix
@@ -115,6 +116,7 @@ from shoal_common.api.operations.notifications import DeliveryTestResult
 from shoal_common.api.reports import ContainerStatus, NodeDescription, TaskStatus
 from shoal_common.api.specs import SECOND, NetworkSpec, Reservations
 from shoal_common.api.states import Kind, NodeState, Role, TaskState
+from shoal_common.api.storage.volumes import Separation
 from shoal_common.rpc import loop
 from shoal_common.rpc.environment import configure_grpc_environment
 from testkit.fakes.log_chunks import build_log_chunk
@@ -349,6 +351,10 @@ class FakeMetrics:
 
     async def send_test_notifications(self, team: str = "") -> Sequence[DeliveryTestResult]:
         return ()
+
+    async def compare_volume_copy(self, _node_id: Id, _name: str) -> Comparison:
+        """Simulated nodes share no storage."""
+        return Comparison(Separation.SEPARATE)
 
     async def list_backups(self, volume: str = "") -> Sequence[RepositoryBackup]:
         return ()

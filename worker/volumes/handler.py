@@ -11,7 +11,7 @@ import asyncio
 import logging
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -55,6 +55,8 @@ from shoal_common.api.storage.volume_transfer import (
     OP_FIND_MISSING,
     OP_FLUSH,
     OP_INSPECT,
+    OP_LOCATE,
+    OP_MARK,
     OP_PREPARE,
     OP_PREVIEW_FILES,
     OP_PULL,
@@ -65,19 +67,23 @@ from shoal_common.api.storage.volume_transfer import (
     OP_SEND_SNAPSHOT,
     OP_WATCH_PROGRESS,
     CopyProgress,
+    DataLocation,
+    MarkerFiles,
     MissingVolumes,
     OperationResult,
     Proceed,
     VolumeInfo,
     VolumeRequest,
 )
+from shoal_common.kernel.mountinfo import read_process_mounts
 from worker.interfaces import CopyOptions, DirectoryCopier, Engine, LocalVolume, VolumeStore
 from worker.project_files.handler import deliver_files
 from worker.project_files.volume import UploadedVolume
 from worker.subprocesses import run_subprocess
 from worker.volumes.backup.handler import BackupRequestHandler
 from worker.volumes.file_swap import VolumeFiles
-from worker.volumes.host_paths import ensure_host_file
+from worker.volumes.host_paths import FILESYSTEM_TIMEOUT, ensure_host_file
+from worker.volumes.locations import create_markers, locate_volume
 from worker.volumes.snapshot_runner import VolumeSnapshotter
 
 STREAM_BUFFER_BYTES = 1 << 20
@@ -109,8 +115,10 @@ _WRITE_OPERATIONS = (
 """Operations that write to the volume or its work directory, unless they run a container command."""
 _RSYNC_OPERATIONS = (OP_SEND, OP_SEND_SNAPSHOT, OP_RECEIVE, OP_RECEIVE_STAGED)
 """Operations whose stream carries rsync's protocol. A separate request fetches their result."""
+_ANY_TERM_OPERATIONS = (OP_PREVIEW_FILES, OP_LOCATE, OP_MARK)
+"""Operations that any manager may request."""
 
-_Response = VolumeInfo | MissingVolumes | DeliveryResult | OperationResult
+_Response = VolumeInfo | DataLocation | MissingVolumes | DeliveryResult | OperationResult
 OperationHandler = Callable[[VolumeRequest, MemoryStream], Coroutine[Any, Any, OperationResult | None]]
 """Serves one request over its stream. Handlers that write to the volume return their result."""
 
@@ -157,6 +165,8 @@ class VolumeRequestHandler:
             OP_REMOVE: partial(self._handle_unary, self._remove),
             OP_EXEC: partial(self._handle_unary, self._exec),
             OP_FIND_MISSING: partial(self._handle_unary, self._find_missing),
+            OP_LOCATE: partial(self._handle_unary, self._locate),
+            OP_MARK: self._mark,
             OP_PULL: partial(self._handle_unary, self._pull),
             OP_DELIVER_FILES: partial(self._handle_unary, partial(deliver_files, store, engine, clock)),
             OP_PREVIEW_FILES: partial(self._handle_unary, partial(deliver_files, store, engine, clock)),
@@ -209,8 +219,8 @@ class VolumeRequestHandler:
             await run_shielded(asyncio.wait([handler_task]))
 
     def _check_term(self, request: VolumeRequest) -> None:
-        """Raise Conflict if the request is from an earlier leader term. Any manager may ask for a preview."""
-        if request.term < self._terms.get(request.name, 0) and request.operation != OP_PREVIEW_FILES:
+        """Raise Conflict if the request is from an earlier leader term."""
+        if request.term < self._terms.get(request.name, 0) and request.operation not in _ANY_TERM_OPERATIONS:
             raise Conflict("request rejected: the leader has changed", code="leader_changed")
 
     async def _cancel_writer(self, name: str) -> None:
@@ -540,6 +550,31 @@ class VolumeRequestHandler:
             if is_host_path(name) and await self._store.find(name) is not None:
                 existing.add(name)
         return MissingVolumes(names=tuple(name for name in request.command if name not in existing))
+
+    async def _locate(self, request: VolumeRequest) -> DataLocation:
+        try:
+            async with self._clock.timeout(FILESYSTEM_TIMEOUT):
+                if (volume := await self._store.find(request.name)) is None:
+                    return DataLocation()
+                return await asyncio.to_thread(locate_volume, volume, read_process_mounts(), request.command)
+        except TimeoutError:
+            return DataLocation(error=f"the storage did not respond within {FILESYSTEM_TIMEOUT:g} s")
+
+    async def _mark(self, request: VolumeRequest, stream: MemoryStream) -> None:
+        if await JsonLineReader(stream).read_message(Proceed) is None:
+            return
+        cleanup = ExitStack()
+        try:
+            path = await self._find_volume_path(request.name)
+            names = await run_shielded(
+                asyncio.to_thread(create_markers, path, read_process_mounts(), cleanup)
+            )
+            await stream.send(encode_json_line(MarkerFiles(names=names)))
+            await stream.read()
+        except (ShoalError, OSError) as error:
+            await stream.send(encode_json_line(MarkerFiles(error=describe_error(error))))
+        finally:
+            await run_shielded(asyncio.to_thread(cleanup.close))
 
     async def _pull(self, request: VolumeRequest) -> OperationResult:
         await self._engine.pull(request.image, registry_auth=request.registry_auth)

@@ -11,6 +11,7 @@ from typing import Protocol
 from node_agent.docker_api.manager_types import (
     CheckImages,
     Command,
+    Comparison,
     Forecast,
     ImageLocation,
     LogRequest,
@@ -183,6 +184,10 @@ class ManagerQueries(Protocol):
 
     async def check_backup_access(self, store: BackupStore) -> bool:
         """Return False if the repository does not exist. Raises ShoalError if no node can use it."""
+        ...
+
+    async def compare_volume_copy(self, node_id: Id, name: str) -> Comparison:
+        """Find out whether a node's copy of a volume is separate from the live data. Raises Unavailable."""
         ...
 
     async def list_backups(

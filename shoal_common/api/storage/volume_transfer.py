@@ -42,6 +42,10 @@ OP_REMOVE = "remove"
 """Remove this node's copy. Responds with `OperationResult`."""
 OP_FIND_MISSING = "missing"
 """Report which of the volumes listed in `command` the engine lacks. Responds with `MissingVolumes`."""
+OP_LOCATE = "locate"
+"""Describe the volume's storage, and look for the marker files in `command`. Responds with `DataLocation`."""
+OP_MARK = "mark"
+"""Keep marker files in the volume until the stream closes. Responds with `MarkerFiles`."""
 OP_PULL = "pull"
 """Pull the image of a task that will move with the volume. Responds with `OperationResult`."""
 OP_EXEC = "run"
@@ -150,6 +154,24 @@ class VolumeInfo(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True
 
 
 class MissingVolumes(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    names: tuple[str, ...] = ()
+    error: str = ""
+
+
+class DataLocation(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """Where a node stores a volume."""
+
+    places: tuple[str, ...] = ()
+    """A cluster-wide path for each of its filesystems. Empty if a removal would delete no files."""
+    is_local: bool = False
+    """True if all of them are on the node's own disks."""
+    is_opaque: bool = False
+    """True if one of them is of an unknown type, which may show other hosts' changes late."""
+    has_marker: bool = False
+    error: str = ""
+
+
+class MarkerFiles(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     names: tuple[str, ...] = ()
     error: str = ""
 

@@ -7,6 +7,7 @@ from manager.diagnostics.admission import can_set_primary
 from manager.diagnostics.problem import Problem, Remediation
 from manager.orchestrator.drift import is_node_down
 from manager.queries.availability.disruption import get_main_service
+from manager.queries.storage.stale_copies import get_separation
 from manager.queries.storage.volume_data import is_unused_missing_path
 from manager.queries.storage.volumes import VolumeUsers, has_replica_on, has_stale_copy
 from manager.scheduler.volume_affinity import format_primary_node
@@ -15,6 +16,7 @@ from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_
 from shoal_common.api.objects import Node, Volume
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
+from shoal_common.api.storage.volumes import Separation
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -191,21 +193,31 @@ def _check_stale_copies(snapshot: Snapshot) -> Iterator[Problem]:
                 or has_replica_on(snapshot, volume.id, node.id)
             ):
                 continue
+            separation = get_separation(snapshot, volume, node)
+            if separation is Separation.SHARED:
+                continue
             node_name = node.called
             current_location = "the next task will start on another node"
             if volume.primary_node:
                 current_location = f"tasks use the copy on {format_primary_node(snapshot, volume)}"
+            reason = f"{current_location}; the stale copy will not be used"
+            remediation: Remediation | None = Remediation(
+                code="remove_stale_copy",
+                text="Save any data you need, then remove the stale copy",
+                command=Suggestion("volume rm --node", node_name, volume.id),
+                details={"volume": volume.id, "node": node_name},
+            )
+            if separation is Separation.UNKNOWN:
+                reason, remediation = (
+                    f"{current_location}; keep both, because they may be the same storage",
+                    None,
+                )
             yield Problem(
                 type_key=f"old-copy {node.id}",
                 kind=Kind.VOLUME,
                 ids=(volume.id,),
                 title=f"{node_name} has a stale copy of {describe_volume(volume.id)}",
-                reason=f"{current_location}; the stale copy will not be used",
-                remediation=Remediation(
-                    code="remove_stale_copy",
-                    text="Save any data you need, then remove the stale copy",
-                    command=Suggestion("volume rm --node", node_name, volume.id),
-                    details={"volume": volume.id, "node": node_name},
-                ),
+                reason=reason,
+                remediation=remediation,
                 details={"node": node_name},
             )

@@ -26,6 +26,7 @@ from manager.store.apply import apply_change_set
 from manager.store.snapshot import EMPTY_SNAPSHOT
 from manager.streams.stream_broker import NodeStream
 from manager.volumes.backups.nodes import RepositoryBackup
+from manager.volumes.separation import Comparison
 from manager.web.certificates.acme import generate_key
 from manager.web.traffic import TrafficHistory
 from node_agent.docker_api.http.listeners import bind_unix
@@ -53,7 +54,7 @@ from shoal_common.api.specs import STACK_LABEL, ConfigSpec, NetworkSpec, SecretS
 from shoal_common.api.stacks.gitops import GitOpsState, Repository
 from shoal_common.api.states import Kind, NodeState, TaskState
 from shoal_common.api.storage.backup_settings import BACKUP_KEYS_LABEL, BACKUP_REPOSITORY_LABEL
-from shoal_common.api.storage.volumes import VolumeBackup
+from shoal_common.api.storage.volumes import Separation, VolumeBackup
 from testkit.snapshots import apply_changes, new_cluster
 from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.engines.docker.address import EngineAddress
@@ -429,6 +430,9 @@ class Swarm:
                 yield LogChunk(
                     stream="", task_id="old", formatted=True, content=tenant.data.encode(), writer=origin
                 )
+
+    async def compare_volume_copy(self, node_id, name):
+        return Comparison(Separation.SEPARATE)
 
     async def list_backups(self, volume=""):
         snapshot = build_history()[-1]
