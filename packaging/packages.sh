@@ -188,7 +188,7 @@ for group in ${groups:-node}; do
         test)
             install $NETWORK $FEATURES $SLOW_LINKS $EXFAT $busybox age pebble redis-tools sudo wireguard-go chromium-headless-shell
             install_docker
-            TEST_SERVERS="$TEST_SERVERS prometheus pdns-server"
+            TEST_SERVERS="$TEST_SERVERS prometheus pdns-server unbound"
             install_test_servers
             SHOAL_NO_SERVICE_START=1 install pdns-backend-sqlite3
             ;;

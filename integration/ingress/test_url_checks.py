@@ -93,10 +93,9 @@ def test_reports_agree_with_visitors_behind_each_kind_of_proxy(cluster, manager,
         assert "http://missing" not in summary
 
         wait_until(
-            lambda: "Always Use HTTPS" in str(manager.get("/shoal/status")), what="the CA has given up"
+            lambda: "Always Use HTTPS" in str(manager.get("/shoal/status")), what="status names the setting"
         )
         proxy.set_mode("redirect.example.org", Mode.FULL)
-        manager.shoal("swarm", "update", "--acme-retry")
         manager.shoal("swarm", "update", "--web-trusted-proxies", edge.address)
         wait_for_states(flexible="reachable", redirect="reachable")
         assert [visit(mode) for mode in Mode] == ["200", "200", "200", "403"]

@@ -31,7 +31,6 @@ class BehindProxy(Surrounding):
         if self._mode is Mode.REDIRECT:
             wait_for_report(site, "Always Use HTTPS")
             self._proxy.set_mode(HOSTNAME, Mode.FULL)
-            site.shoal("swarm", "update", "--acme-retry")
         elif self._mode is Mode.FLEXIBLE:
             wait_for_report(site, "causes a redirect loop")
             assert "--web-trusted-proxies" in site.shoal("status")

@@ -13,6 +13,7 @@ TESTS = (
     "integration/surroundings/replacement.py",
     "integration/apps/test_gitops_guide.py",
     "integration/access/test_staging_guide.py",
+    "integration/ingress/test_site_move.py",
 )
 
 

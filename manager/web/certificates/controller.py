@@ -46,6 +46,7 @@ from manager.web.certificates.dns_updates import (
     DnsUpdateDenied,
 )
 from manager.web.certificates.messages import explain_failure
+from manager.web.certificates.pauses import PauseWatcher
 from manager.web.certificates.plan import (
     BACKOFF_SCHEDULES,
     MAX_CONCURRENT_ORDERS,
@@ -132,6 +133,7 @@ class CertificateController:
             make_dns_provider,
         )
         self._records = ChallengeRecords(store, proposer, clock, is_record_served)
+        self._pauses = PauseWatcher(store, proposer, clock, preflight)
         self._in_progress: set[str] = set()
         """Names with an order or a deletion of challenge records in progress."""
         self._cached_client: tuple[AcmeSettings, AcmeClient] | None = None
@@ -165,6 +167,7 @@ class CertificateController:
                     # Orders come first, because one that is resumed still needs its record.
                     next_due = self._start_orders(snapshot, names, group)
                     next_due = min((next_due, *self._start_deletions(group)))
+                    self._pauses.watch(names, group)
             previous = snapshot
             seconds_left = (next_due - self._clock.wall()) / SECOND
             limit = self._clock.timeout(
@@ -291,6 +294,7 @@ class CertificateController:
             raise CaUnavailable(f"the ACME order did not complete within {timeout:g} s") from None
         certificate = self._store.snapshot.certificates.get(name) or Certificate(id=name)
         await self._put_certificate(with_issued_chain(certificate, settings.server, chain, order.key))
+        self._pauses.forget(name)
         log.info("obtained a new certificate for %s", name)
 
     async def _run_preflight(self, snapshot: Snapshot, name: str, account: AcmeAccount) -> None:
@@ -301,7 +305,7 @@ class CertificateController:
                 versions.append(service.version)
         # Every node's proxy needs the hostname and the account thumbprint before validation.
         await self._wait_for_nodes(max(versions))
-        await self._preflight(snapshot, name, account.thumbprint)
+        self._pauses.record_order(name, await self._preflight(snapshot, name, account.thumbprint))
 
     async def _run_fallback_preflight(
         self, snapshot: Snapshot, name: str, account: AcmeAccount, denial: DnsUpdateDenied

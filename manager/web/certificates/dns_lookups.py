@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from manager.web.certificates.dnspython import dns, load_dnspython
 from manager.web.certificates.preflight import ValidationBlocked
+from manager.web.certificates.resolver import MAX_CNAME_DEPTH
 from shoal_common.aio.clock import Clock
 from shoal_common.api.ingress.certificates import ChallengeRecord
 from shoal_common.http.dial import resolve_host
@@ -15,8 +16,6 @@ from shoal_common.text.escape import escape_control_chars
 
 QUERY_TIMEOUT = 10.0
 """In seconds."""
-MAX_CNAME_DEPTH = 8
-"""Roughly the limit that resolvers apply."""
 _UNUSED_LABEL = "_shoal"
 
 Query = Callable[["dns.name.Name", "dns.rdatatype.RdataType"], Awaitable["dns.message.Message"]]

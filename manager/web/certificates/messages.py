@@ -8,7 +8,7 @@ from math import ceil
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.acme import EAB_REJECTED, EAB_REQUIRED, AcmeError, CaServerError, CaUnavailable
 from manager.web.certificates.plan import DAY, FailureExplanation, get_acme_settings, get_attempt
-from manager.web.certificates.preflight import ValidationBlocked
+from manager.web.certificates.preflight import STOP_REDIRECT_HINT, ValidationBlocked
 from shoal_common.api.ingress.certificates import AcmeFailure, AcmeFailureKind
 from shoal_common.api.objects import Certificate
 from shoal_common.api.specs import SECOND
@@ -22,7 +22,6 @@ RETRY_COMMAND = "shoal swarm update --acme-retry"
 _CHECK_RECORDS_HINT = (
     "Check that all DNS records for the hostname, including AAAA records, point to cluster nodes, then retry"
 )
-STOP_REDIRECT_HINT = 'Turn off the redirect in the proxy (at Cloudflare, "Always Use HTTPS"), then retry'
 _CHANGE_EMAIL_HINT = "Use a different email address"
 _FAILED_LOOKUP = re.compile(
     r"could not resolve|no such host|NXDOMAIN|SERVFAIL|\blookup \S+( on \S+)?:", re.IGNORECASE
@@ -116,7 +115,7 @@ def explain_failure(error: Exception) -> FailureExplanation:
             return FailureExplanation(
                 AcmeFailureKind.REFUSED,
                 f"a proxy in front of the cluster redirected the CA to HTTPS: {error.detail}",
-                STOP_REDIRECT_HINT,
+                f"{STOP_REDIRECT_HINT}, then retry",
                 RETRY_COMMAND,
             )
         case AcmeError():

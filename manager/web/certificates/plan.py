@@ -27,7 +27,7 @@ from shoal_common.api.specs import SECOND
 
 DAY = 24 * 3600
 BACKOFF_SCHEDULES: Mapping[AcmeFailureKind, tuple[float, ...]] = {
-    AcmeFailureKind.RECORD: (1, 2, 5, 10, 30, 60),
+    AcmeFailureKind.RECORD: (1, 2, 5, 10, 20, 30),
     AcmeFailureKind.AWAY: (10, 30, 60, 300, 900),
     AcmeFailureKind.INTERNAL: (60, 300, 3600),
     AcmeFailureKind.REFUSED: (60, 240, 900, 3600, 4 * 3600, DAY),
@@ -38,6 +38,9 @@ BACKOFF_SCHEDULES: Mapping[AcmeFailureKind, tuple[float, ...]] = {
 A public CA allows five failed validations per name per hour; this schedule makes four in the first hour.
 Longer failures need an operator, and Let's Encrypt pauses a name after a thousand of them.
 """
+REJECTIONS_PER_HOUR = 5
+MAX_EARLY_RETRIES = 100
+"""After this many rejections, a change no longer ends a pause. Some names' addresses change all the time."""
 MIN_RETRY_DELAY = 10.0
 """Lower bound, in seconds, for a delay requested by the CA."""
 MAX_CONCURRENT_ORDERS = 50
@@ -204,6 +207,30 @@ def with_failure(
     # A rejected order is final. After other failures, the order is resumed.
     order = None if is_rejection else attempt.order
     return replace(certificate, attempt=replace(attempt, failure=failure, order=order, rejections=rejections))
+
+
+def get_pause(snapshot: Snapshot, name: str, at: int) -> IssuanceAttempt | None:
+    """Return the name's attempt if it is waiting after a rejection, and a change could end that wait."""
+    settings, certificate = get_acme_settings(snapshot), snapshot.certificates.get(name)
+    attempt = None if settings is None or certificate is None else get_attempt(certificate, settings.server)
+    if attempt is None or attempt.failure is None or attempt.rejections >= MAX_EARLY_RETRIES:
+        return None
+    is_paused = attempt.failure.kind is AcmeFailureKind.REFUSED and attempt.failure.retry_at > at
+    return attempt if is_paused else None
+
+
+def with_early_retry(certificate: Certificate, at: int) -> Certificate:
+    """Return a paused certificate with the earliest retry time that the CA's limit allows.
+
+    An hour passes after every fifth rejection, so no hour has more than five.
+    """
+    attempt = certificate.attempt
+    assert attempt is not None
+    assert attempt.failure is not None
+    if attempt.rejections % REJECTIONS_PER_HOUR == 0:
+        at = max(at, certificate.updated_at + 3600 * SECOND)
+    failure = replace(attempt.failure, retry_at=min(at, attempt.failure.retry_at))
+    return replace(certificate, attempt=replace(attempt, failure=failure))
 
 
 def with_issued_chain(certificate: Certificate, server: str, chain: str, key: bytes) -> Certificate:

@@ -1,7 +1,7 @@
 """HTTP-01 self-check, run before contacting the CA because CAs rate-limit failed validations.
 
-Resolves the name and requests a test token from each address, as the CA will. NAT and load balancer addresses
-therefore need no configuration, unless the leader cannot reach them from inside the cluster.
+Resolves the name, requests a test token from each address and follows redirects, as the CA will. NAT and load
+balancer addresses therefore need no configuration, unless the leader cannot reach them from inside.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import enum
 import ssl
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from contextlib import suppress
-from ipaddress import IPv6Address, ip_address
 from typing import NamedTuple, Protocol
+from urllib.parse import urlsplit
 
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.acme import challenge_path
-from manager.web.certificates.dnspython import dns, load_dnspython
+from manager.web.certificates.resolver import Answers, HostnameResolver, is_loopback, is_routable
 from shoal_common.aio.clock import Clock
 from shoal_common.api.cluster_spec import WEB_NODES_LABEL
 from shoal_common.api.constraints import matches_constraints, parse_constraint_list
@@ -27,15 +27,23 @@ from shoal_common.api.ingress.dns_failover import parse_node_addresses
 from shoal_common.http.client import HttpResponse, send_request
 from shoal_common.http.dial import connect, describe_connection_error
 from shoal_common.http.protocol import RemoteProtocolError
+from shoal_common.http.urls import DEFAULT_PORTS
 from shoal_common.text.escape import escape_control_chars
 
 SELF_CHECK_TOKEN = "shoal"
 """Every node's proxy serves this token like a real challenge token."""
 PROBE_TIMEOUT = 3.0
-"""Seconds per address."""
-DNS_TIMEOUT = 10.0
-"""Seconds per query."""
+"""Seconds per request."""
+MAX_REDIRECTS = 10
+"""As at Let's Encrypt."""
 MAX_LISTED_ADDRESSES = 3
+ORIGIN_TLS_ERRORS = (525, 526)
+"""The statuses with which Cloudflare reports a failed TLS handshake with the server behind it."""
+STOP_REDIRECT_HINT = 'Turn off the redirect in the proxy (at Cloudflare, "Always Use HTTPS")'
+_CACHE_HINT = (
+    "If the record is already correct, wait for its TTL: the leader gets no answer from the domain's name "
+    "servers, so it depends on its resolver's cache"
+)
 
 
 class ValidationBlocked(Exception):
@@ -50,8 +58,8 @@ class ProbeOutcome(enum.Enum):
     """Classification of the response from one address."""
 
     MATCH = enum.auto()
-    REDIRECT = enum.auto()
-    """Acceptable, because the CA follows redirects."""
+    NEEDS_CERTIFICATE = enum.auto()
+    """A proxy redirects to HTTPS, where its TLS handshake with the server behind it fails."""
     MISMATCH = enum.auto()
     UNREACHABLE = enum.auto()
 
@@ -62,9 +70,20 @@ class ProbeResult(NamedTuple):
     detail: str = ""
 
 
+class _Probe(NamedTuple):
+    name: str
+    expected: str
+    public_addresses: Sequence[str]
+    is_local: bool
+    """True if the nodes have loopback addresses."""
+
+
 class PreflightCheck(Protocol):
-    async def __call__(self, snapshot: Snapshot, name: str, thumbprint: str) -> None:
-        """Raise ValidationBlocked unless the name reaches nodes that respond with this thumbprint."""
+    async def __call__(self, snapshot: Snapshot, name: str, thumbprint: str) -> Hashable:
+        """Raise ValidationBlocked unless the name reaches nodes that respond with this thumbprint.
+
+        The result differs from an earlier one if something that the CA depends on has changed.
+        """
         ...
 
 
@@ -76,6 +95,7 @@ def check_probe_results(
     nodes: Mapping[str, str],
     public_addresses: Collection[str],
     configured: Collection[str] = (),
+    may_be_cached: bool = False,
 ) -> None:
     """Raise ValidationBlocked if the CA would not reach the cluster at the probed addresses.
 
@@ -83,12 +103,15 @@ def check_probe_results(
     web traffic. Advice prefers them, because a node's recorded address may be outdated.
     """
     expected_records = _describe_records(configured or public_addresses or nodes)
+    hint = f". {_CACHE_HINT}" if may_be_cached else ""
     if not results:
-        raise ValidationBlocked(
-            f"no DNS record found for {name}",
-            f"Add {expected_records} for {name}",
-        )
+        raise ValidationBlocked(f"no DNS record found for {name}", f"Add {expected_records} for {name}{hint}")
     for address, outcome, detail in results:
+        if outcome is ProbeOutcome.NEEDS_CERTIFICATE:
+            raise ValidationBlocked(
+                f"a proxy at {address} redirects the CA to HTTPS, which needs a certificate first ({detail})",
+                STOP_REDIRECT_HINT,
+            )
         if outcome is ProbeOutcome.MISMATCH and address in nodes:
             raise ValidationBlocked(
                 f"another process is listening on port 80 of {nodes[address]} ({detail})",
@@ -102,7 +125,7 @@ def check_probe_results(
         if outcome is ProbeOutcome.MISMATCH:
             raise ValidationBlocked(
                 f"{name} resolves to {address}, which does not route to this cluster ({detail})",
-                f"Replace the DNS record with {expected_records}",
+                f"Replace the DNS record with {expected_records}{hint}",
             )
     # The CA may reach a load balancer that the cluster cannot reach from inside.
     if any(
@@ -143,12 +166,13 @@ def _describe_records(addresses: Collection[str]) -> str:
     return " and ".join(records) or "an A record pointing to a cluster node"
 
 
-def is_routable(address: str) -> bool:
-    """Return False for link-local (e.g. cloud metadata), multicast and unspecified addresses."""
-    parsed = ip_address(address)
-    if isinstance(parsed, IPv6Address):  # an AAAA record can contain an IPv4 address
-        parsed = parsed.ipv4_mapped or parsed
-    return not (parsed.is_link_local or parsed.is_multicast or parsed.is_unspecified)
+def list_views(answers: Answers, *, keep_loopback: bool = False) -> list[tuple[str, ...]]:
+    """Return the sets of addresses that a CA might get, the name servers' first. None of them is empty.
+
+    Only this host gets a loopback address from its resolver.
+    """
+    local = tuple(address for address in answers.local if keep_loopback or not is_loopback(address))
+    return [*dict.fromkeys(filter(None, (answers.authoritative, local)))]
 
 
 # -- probing -------------------------------------------------------------------------------------------------
@@ -172,20 +196,46 @@ async def fetch_path(
         connection.abort()
 
 
+def is_hostname(host: str) -> bool:
+    """Return False for an IP address, to which a CA follows no redirect."""
+    return ":" not in host and not host.replace(".", "").isdecimal()
+
+
+def make_lenient_context() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
+def parse_redirect(location: str, path: str) -> tuple[str, str] | None:
+    """Return the scheme and host of a redirect that keeps the path and uses a default port."""
+    try:
+        url = urlsplit(location)
+        is_default = url.scheme in DEFAULT_PORTS and url.port in (None, DEFAULT_PORTS[url.scheme])
+    except ValueError:
+        return None
+    return (
+        (url.scheme, url.hostname)
+        if is_default and url.hostname and url.path == path and not url.query
+        else None
+    )
+
+
 class HttpPreflight:
     """Implements `PreflightCheck` with DNS lookups and HTTP probes."""
 
     def __init__(
-        self, clock: Clock, *, port: int = 80, resolver: dns.asyncresolver.Resolver | None = None
+        self,
+        clock: Clock,
+        *,
+        ports: Mapping[str, int] = DEFAULT_PORTS,
+        resolver: HostnameResolver | None = None,
     ) -> None:
-        self._clock, self._port, self._resolver = clock, port, resolver
+        self._clock, self._ports, self._resolver = clock, ports, resolver or HostnameResolver(clock)
 
-    async def __call__(self, snapshot: Snapshot, name: str, thumbprint: str) -> None:
+    async def __call__(self, snapshot: Snapshot, name: str, thumbprint: str) -> Hashable:
         settings = snapshot.settings
         configured, recorded = set[str](), set[str]()
-        for host in parse_web_addresses(settings):
-            with suppress(ValidationBlocked):  # the name itself may still resolve
-                configured.update(await self.resolve(host))
         constraints = parse_constraint_list(settings.get(WEB_NODES_LABEL, ""))
         nodes = dict[str, str]()
         for node in snapshot.nodes.values():
@@ -196,56 +246,101 @@ class HttpPreflight:
                 nodes |= dict.fromkeys(
                     list_public_addresses(node), node.spec.name or node.description.hostname
                 )
-        addresses = await self.resolve(name)
+        is_local = any(map(is_loopback, nodes))  # a trial on one machine
+        for host in parse_web_addresses(settings):
+            with suppress(ValidationBlocked):  # the name itself may still resolve
+                configured.update(await self.resolve(host, keep_loopback=is_local))
+        answers, caa_records = await asyncio.gather(
+            self._look_up(name), self._resolver.fetch_caa_records(name)
+        )
+        views = list_views(answers, keep_loopback=is_local) or [()]
+        probe = _Probe(name, f"{SELF_CHECK_TOKEN}.{thumbprint}", sorted(configured | recorded), is_local)
         results = await asyncio.gather(
-            *(self._probe(address, name, f"{SELF_CHECK_TOKEN}.{thumbprint}") for address in addresses)
+            *(asyncio.gather(*(self._probe(probe, address, view) for address in view)) for view in views)
         )
-        check_probe_results(
-            name,
-            results,
-            nodes=dict(sorted(nodes.items())),
-            public_addresses=sorted(configured | recorded),
-            configured=sorted(configured),
-        )
-
-    async def resolve(self, name: str) -> list[str]:
-        """Resolve a name through DNS, ignoring /etc/hosts. An IP address is returned as is."""
-        if ":" in name or name.replace(".", "").isdecimal():
-            return [name]
-        await load_dnspython()
-        addresses, last_error = list[str](), ""
-        for rdtype in (dns.rdatatype.A, dns.rdatatype.AAAA):
+        # The leader cannot tell which view the CA has. A private one may share the resolver.
+        errors = []
+        for view_results in results:
             try:
-                resolver = self._resolver or dns.asyncresolver.Resolver()
-                answer = await resolver.resolve(
-                    f"{name}.", rdtype, search=False, raise_on_no_answer=False, lifetime=DNS_TIMEOUT
+                check_probe_results(
+                    name,
+                    view_results,
+                    nodes=dict(sorted(nodes.items())),
+                    public_addresses=probe.public_addresses,
+                    configured=sorted(configured),
+                    may_be_cached=answers.authoritative is None,
                 )
-            except dns.resolver.NXDOMAIN:
-                return []
-            except dns.exception.DNSException as error:
-                last_error = escape_control_chars(str(error))
-                continue
-            addresses += [str(record.address) for record in answer.rrset or ()]
-        if last_error and not addresses:  # one address family is enough for the CA as well
-            raise ValidationBlocked(
-                f"DNS lookup failed for {name}: {last_error}", "Check the domain's name servers"
-            )
-        return addresses
+            except ValidationBlocked as error:
+                errors.append(error)
+        if len(errors) == len(views):
+            raise errors[0]
+        return tuple(tuple((one.address, one.outcome) for one in view) for view in results), caa_records
 
-    async def _probe(self, address: str, name: str, expected: str) -> ProbeResult:
-        if not is_routable(address):
-            return ProbeResult(address, ProbeOutcome.MISMATCH, "the address is not routable")
+    async def resolve(self, name: str, *, keep_loopback: bool = False) -> list[str]:
+        """Return a name's addresses in any view, ignoring /etc/hosts. An IP address is returned as is."""
+        if not is_hostname(name):
+            return [name]
+        views = list_views(await self._look_up(name), keep_loopback=keep_loopback)
+        return [*dict.fromkeys(address for view in views for address in view)]
+
+    async def _look_up(self, name: str) -> Answers:
+        answers = await self._resolver.look_up(name)
+        if answers.error and answers.authoritative is None:
+            raise ValidationBlocked(
+                f"DNS lookup failed for {name}: {answers.error}", "Check the domain's name servers"
+            )
+        return answers
+
+    async def _probe(self, probe: _Probe, address: str, view: Sequence[str]) -> ProbeResult:
+        """Request the token from one address in a view of the name, and follow its redirects.
+
+        Only the token's own path is followed. No other leads to the token, and a third party must not choose
+        what the leader requests from its network.
+        """
+        scheme, host, addresses, trail = "http", probe.name, [address], ""
+        outcome, detail, response = await self._request(probe, scheme, host, addresses)
+        for _ in range(MAX_REDIRECTS):
+            location = response.headers.get("location") if response and 300 <= response.status < 400 else ""
+            if (hop := parse_redirect(location, challenge_path(SELF_CHECK_TOKEN))) is None:
+                break
+            scheme, host = hop
+            trail = f"redirected to {scheme}://{escape_control_chars(host)[:253]}: "
+            addresses = [*view] if host == probe.name else []
+            if host != probe.name and is_hostname(host):
+                with suppress(ValidationBlocked):
+                    addresses = await self.resolve(host, keep_loopback=probe.is_local)
+            outcome, detail, response = await self._request(probe, scheme, host, addresses)
+        if trail and outcome is ProbeOutcome.UNREACHABLE:
+            if own := next((one for one in addresses if one in probe.public_addresses), None):
+                return ProbeResult(own, outcome, detail)
+            outcome = ProbeOutcome.MISMATCH
+        if trail and response is not None and response.status in ORIGIN_TLS_ERRORS:
+            outcome = ProbeOutcome.NEEDS_CERTIFICATE
+        return ProbeResult(address, outcome, f"{trail}{detail}")
+
+    async def _request(
+        self, probe: _Probe, scheme: str, host: str, addresses: Sequence[str]
+    ) -> tuple[ProbeOutcome, str, HttpResponse | None]:
+        if not addresses:
+            return ProbeOutcome.MISMATCH, "the name has no address", None
+        if not all(is_routable(one) and (probe.is_local or not is_loopback(one)) for one in addresses):
+            return ProbeOutcome.MISMATCH, "the address is not routable", None
+        context = make_lenient_context() if scheme == "https" else None  # the CA verifies no certificate here
         try:
             async with self._clock.timeout(PROBE_TIMEOUT):
-                response = await fetch_path([address], self._port, name, challenge_path(SELF_CHECK_TOKEN))
+                path = challenge_path(SELF_CHECK_TOKEN)
+                response = await fetch_path(
+                    addresses, self._ports[scheme], host, path, context, truncate=True
+                )
         except TimeoutError:
-            return ProbeResult(address, ProbeOutcome.UNREACHABLE, f"timed out after {PROBE_TIMEOUT:g} s")
+            return ProbeOutcome.UNREACHABLE, f"timed out after {PROBE_TIMEOUT:g} s", None
+        except (ssl.SSLError, UnicodeError):
+            return ProbeOutcome.MISMATCH, "the TLS handshake failed", None
         except OSError as error:
-            return ProbeResult(address, ProbeOutcome.UNREACHABLE, describe_connection_error(error))
+            return ProbeOutcome.UNREACHABLE, describe_connection_error(error), None
         except (RemoteProtocolError, ShoalError):
-            return ProbeResult(address, ProbeOutcome.MISMATCH, "invalid HTTP response")
-        if response.status == 200 and response.body.decode("latin-1").strip() == expected:
-            return ProbeResult(address, ProbeOutcome.MATCH)
+            return ProbeOutcome.MISMATCH, "invalid HTTP response", None
+        if response.status == 200 and response.body.decode("latin-1").strip() == probe.expected:
+            return ProbeOutcome.MATCH, "", response
         server = escape_control_chars(response.headers.get("server"))[:40]
-        outcome = ProbeOutcome.REDIRECT if 300 <= response.status < 400 else ProbeOutcome.MISMATCH
-        return ProbeResult(address, outcome, f"{response.status}" + (f" from {server}" if server else ""))
+        return ProbeOutcome.MISMATCH, f"{response.status}{server and f' from {server}'}", response

@@ -17,8 +17,10 @@ from manager.web.certificates.preflight import (
     HttpPreflight,
     ValidationBlocked,
     fetch_path,
-    is_routable,
+    make_lenient_context,
+    parse_redirect,
 )
+from manager.web.certificates.resolver import is_routable
 from manager.web.url_checks.checker import CheckUrl
 from manager.web.url_checks.targets import Target, is_own_hostname
 from manager.web.url_checks.verdict import Ending, Verdict, Visit, judge
@@ -115,9 +117,7 @@ class UrlVisitor:
             return await fetch(self._verifying), None
         except ssl.SSLCertVerificationError as error:
             # Visitors may trust a private CA that this host doesn't. The request contains no secret.
-            lenient = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            lenient.check_hostname, lenient.verify_mode = False, ssl.CERT_NONE
-            return await fetch(lenient), error
+            return await fetch(make_lenient_context()), error
 
 
 def build_url_check(advertise_addr: str, store: Store, clock: Clock) -> CheckUrl | None:
@@ -127,20 +127,6 @@ def build_url_check(advertise_addr: str, store: Store, clock: Clock) -> CheckUrl
     return UrlVisitor(
         clock, HttpPreflight(clock).resolve, lambda host: is_own_hostname(store.snapshot, host)
     ).check
-
-
-def parse_redirect(location: str, path: str) -> tuple[str, str] | None:
-    """Return the scheme and host of a redirect that keeps the path and uses a default port."""
-    try:
-        url = urlsplit(location)
-        is_default = url.scheme in DEFAULT_PORTS and url.port in (None, DEFAULT_PORTS[url.scheme])
-    except ValueError:
-        return None
-    return (
-        (url.scheme, url.hostname)
-        if is_default and url.hostname and url.path == path and not url.query
-        else None
-    )
 
 
 def _classify(response: HttpResponse, thumbprint: str) -> Visit:

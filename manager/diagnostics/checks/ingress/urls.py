@@ -3,7 +3,8 @@
 from collections.abc import Iterator, Mapping
 
 from manager.diagnostics.problem import Problem, Remediation
-from manager.web.certificates.messages import SET_EMAIL_COMMAND, STOP_REDIRECT_HINT
+from manager.web.certificates.messages import SET_EMAIL_COMMAND
+from manager.web.certificates.preflight import STOP_REDIRECT_HINT
 from manager.web.url_checks.targets import Target
 from manager.web.url_checks.verdict import Cause, UrlState, Verdict
 from shoal_common.api.states import Kind
@@ -15,10 +16,7 @@ _REMEDIES: Mapping[Cause, tuple[str, Suggestion | str]] = {
         'Make the proxy connect over HTTPS (at Cloudflare, the mode "Full (strict)"), or trust its addresses',
         Suggestion("swarm update --web-trusted-proxies SUBNETS"),
     ),
-    Cause.CHALLENGE_REDIRECTED: (
-        STOP_REDIRECT_HINT,
-        Suggestion("swarm update --acme-retry"),
-    ),
+    Cause.CHALLENGE_REDIRECTED: (STOP_REDIRECT_HINT, ""),
     Cause.HTTPS_DISABLED: ("Give the hostname a certificate, without --web-plain", SET_EMAIL_COMMAND),
     Cause.HANDSHAKE: (
         "Check that the cluster and any proxy in front of it have a valid certificate for the hostname",

@@ -210,6 +210,8 @@ class Rig:
         self.ca = MemoryCa(self.store, self.clock)
         self.blocked: dict[str, ValidationBlocked] = {}
         """Names that do not lead here."""
+        self.observation: object = None
+        """What the self-check sees of the others."""
 
     async def found(self, *names: str, **labels: str) -> "Rig":
         given = {
@@ -257,10 +259,11 @@ class Rig:
         """True if the name has a valid certificate."""
         return name in self.now.certificates and self.kept(name).expires > self.clock.wall()
 
-    async def _leads_here(self, snapshot: Snapshot, name: str, expected: str) -> None:
+    async def _leads_here(self, snapshot: Snapshot, name: str, expected: str) -> object:
         assert expected == get_account_thumbprint(self.now)
         if name in self.blocked:
             raise self.blocked[name]
+        return self.observation
 
     async def _settled(self, version: int) -> None:
         assert version <= self.now.version

@@ -1,6 +1,7 @@
 """Small servers on loopback: DNS, also with updates, and HTTP."""
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
@@ -67,6 +68,10 @@ class Answers:
             answer.authority.append(
                 dns.rrset.from_text(zone, 60, "IN", "SOA", "ns.example.org. root.example.org. 1 2 3 4 5")
             )
+        elif kind is RdataType.NS and question.name == zone and f"ns.{name}" in self._records:
+            answer.answer.append(dns.rrset.from_text(name, 60, "IN", "NS", f"ns.{name}"))
+        elif kind is RdataType.CAA and (issuer := self._records.get(f"CAA {name}")):
+            answer.answer.append(dns.rrset.from_text(name, 60, "IN", "CAA", f'0 issue "{issuer}"'))
         elif kind is RdataType.A and value:
             answer.answer.append(dns.rrset.from_text(name, 60, "IN", "A", value))
         elif kind is not RdataType.NS and not value:
@@ -81,10 +86,13 @@ async def dns_server(
     *,
     zones: Sequence[str] = ("example.org.",),
     refuses: bool = False,
+    address: str = "127.0.0.1",
+    port: int = 0,
 ) -> AsyncIterator[tuple[Answers, int]]:
-    """Serve on 127.0.0.1; yields the answers and the port, which is the same for UDP and TCP.
+    """Yield the answers and the port, which is the same for UDP and TCP.
 
-    `records`: the address of a name, or the name that it is an alias of, with a dot at the end.
+    `records`: the address of a name, or the name that it is an alias of, with a dot at the end. A zone
+    has a name server if `ns.ZONE` has an address. The key `CAA NAME` gives a CAA record's issuer.
     """
     answers = Answers(records, key, zones, refuses=refuses)
 
@@ -94,10 +102,10 @@ async def dns_server(
         writer.write(len(answer).to_bytes(2, "big") + answer)
         writer.close()
 
-    async with await asyncio.start_server(by_tcp, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(by_tcp, address, port) as server:
         port = server.sockets[0].getsockname()[1]
         transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
-            lambda: _Names(answers), ("127.0.0.1", port)
+            lambda: _Names(answers), (address, port)
         )
         try:
             yield answers, port
@@ -106,16 +114,24 @@ async def dns_server(
 
 
 @asynccontextmanager
-async def http_server(pages: Mapping[str, str]) -> AsyncIterator[int]:
-    """Serve these texts on 127.0.0.1 alone; yields the port."""
+async def http_server(
+    pages: Mapping[str, str | int],
+    address: str = "127.0.0.1",
+    port: int = 0,
+    tls: ssl.SSLContext | None = None,
+) -> AsyncIterator[int]:
+    """Serve a text, a status or a redirect to a URL at each path, and yield the port."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        path = (await reader.readuntil(b"\r\n\r\n")).split()[1].decode()
-        status, body = ("200 OK", pages[path]) if path in pages else ("404 Not Found", "")
+        page = pages.get((await reader.readuntil(b"\r\n\r\n")).split()[1].decode(), 404)
+        if isinstance(page, int):
+            head, body = f"{page} Error", ""
+        else:
+            head, body = (f"301 Moved\r\nLocation: {page}", "") if "://" in page else ("200 OK", page)
         writer.write(
-            f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}".encode()
+            f"HTTP/1.1 {head}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}".encode()
         )
         writer.close()
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(answer, address, port, ssl=tls) as server:
         yield server.sockets[0].getsockname()[1]

@@ -68,7 +68,7 @@ async def test_a_name_that_leads_elsewhere_costs_no_order_and_is_tried_soon_agai
         assert mentions(trouble.context, "HTTP")
         assert not rig.ca.orders
         rig.blocked.clear()
-        await rig.clock.advance(62)
+        await rig.clock.advance(32)
         assert rig.has(APP)
         assert not status(rig.now, at=rig.clock.wall()).problems
 
@@ -88,6 +88,56 @@ async def test_refusals_are_rare_whoever_leads() -> None:
         rig.ca.refuses = None
         await rig.clock.advance(DAY)
     assert rig.has(APP)
+
+
+async def test_visible_change_ends_a_pause_within_a_minute() -> None:
+    rig = await Rig().found(APP)
+    rig.ca.refuses = CLOSED
+    async with rig.led():
+        await rig.clock.advance(HOUR / 2)
+        rig.ca.refuses = None
+        await rig.clock.advance(600)
+        assert (len(rig.ca.checks), rig.has(APP)) == (4, False)
+        rig.observation = "another address"
+        await rig.clock.advance(40)
+        assert rig.has(APP)
+
+
+async def test_next_leader_ends_a_pause_when_the_name_starts_to_reach_the_cluster() -> None:
+    rig = await Rig().found(APP)
+    rig.ca.refuses = CLOSED
+    async with rig.led():
+        await rig.clock.advance(8 * HOUR)
+    rig.blocked[APP], rig.ca.refuses = ValidationBlocked("it leads elsewhere", "Change it"), None
+    async with rig.led():
+        await rig.clock.advance(HOUR)
+        assert not rig.has(APP)
+        rig.blocked.clear()
+        await rig.clock.advance(40)
+        assert rig.has(APP)
+
+
+async def test_constant_changes_stay_within_the_limit_whoever_leads() -> None:
+    rig = await Rig().found(APP)
+    rig.ca.refuses = CLOSED
+    for leader in range(20):
+        async with rig.led():
+            for step in range(20):
+                rig.observation = leader, step
+                await rig.clock.advance(31)
+    times = [at for _, at in rig.ca.checks]
+    assert len(times) >= 15
+    assert all(later - first > HOUR for first, later in zip(times, times[5:], strict=False))
+
+
+async def test_state_that_was_rejected_before_ends_no_pause() -> None:
+    rig = await Rig().found(APP)
+    rig.ca.refuses = CLOSED
+    async with rig.led():
+        for step in range(100):
+            rig.observation = step % 2
+            await rig.clock.advance(31)
+    assert len(rig.ca.checks) == 4
 
 
 @pytest.mark.parametrize("setting", ["web_address", "acme_retry"])

@@ -1,8 +1,5 @@
 """Before a CA is asked, the leader looks where a name leads, and says what to change."""
 
-import dns.asyncresolver
-import dns.message
-import dns.rrset
 import pytest
 
 from manager.store.snapshot import Snapshot
@@ -16,8 +13,8 @@ from manager.web.certificates.preflight import (
     ProbeResult,
     ValidationBlocked,
     check_probe_results,
-    is_routable,
 )
+from manager.web.certificates.resolver import HostnameResolver, is_routable
 from shoal_common.aio.clock import SystemClock
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.external_addresses import list_public_addresses
@@ -42,7 +39,7 @@ def heard(address: str, answer: ProbeOutcome = ProbeOutcome.MATCH, said: str = "
         ([heard("192.0.2.1"), heard("192.0.2.2")], [], ""),
         ([heard("192.0.2.1"), heard("192.0.2.2", ProbeOutcome.UNREACHABLE, "refused")], [], ""),
         ([heard("198.51.100.7")], [], ""),
-        ([heard("198.51.100.7", ProbeOutcome.REDIRECT, "308")], [], ""),
+        ([heard("198.51.100.7", ProbeOutcome.NEEDS_CERTIFICATE, "525")], [], "proxy redirects to HTTPS"),
         ([heard("198.51.100.7", ProbeOutcome.UNREACHABLE, "no answer")], ["198.51.100.7"], ""),
         ([], [], "no record"),
         ([], ["2001:db8::7"], "no record, IPv6 proxy"),
@@ -95,16 +92,17 @@ def swarm(**labels: str) -> Snapshot:
     return Snapshot(cluster=new_cluster(spec=ClusterSpec(labels=given)), nodes=Map({"n": node}))
 
 
-async def test_names_are_looked_up_and_asked_for_the_swarms_token() -> None:
+async def test_names_are_looked_up_and_asked_for_the_swarms_token(tmp_path) -> None:
     snapshot = swarm()
     records = {"app.test.": "127.0.0.1", "lost.test.": "127.0.0.2", "broken.test.": BROKEN}
     async with (
         dns_server(records) as (_, port),
         http_server({challenge_path(SELF_CHECK_TOKEN): f"{SELF_CHECK_TOKEN}.ours"}) as web,
     ):
-        resolver = dns.asyncresolver.Resolver(configure=False)
-        resolver.nameservers, resolver.port = ["127.0.0.1"], port
-        check = HttpPreflight(SystemClock(), port=web, resolver=resolver)
+        (tmp_path / "etc").mkdir()
+        (tmp_path / "etc/resolv.conf").write_text("nameserver 127.0.0.1")
+        resolver = HostnameResolver(SystemClock(), root=tmp_path, port=port)
+        check = HttpPreflight(SystemClock(), ports={"http": web}, resolver=resolver)
         await check(snapshot, "app.test", "ours")
         await check(swarm(web_address="broken.test"), "app.test", "ours")
         with pytest.raises(ValidationBlocked, match=r"broken\.test.*SERVFAIL"):
