@@ -1,7 +1,7 @@
 """Records which images Shoal added to the engine, when it last used each, and when it ran builds.
 
 Engines record none of this. Every failure errs toward keeping images: without a record, an image is the
-user's.
+user's. The ledger also records which pulls had a login, because teams may not share those images.
 """
 
 import asyncio
@@ -25,8 +25,9 @@ from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.images.image_gc import normalize_image_name
 from shoal_common.api.images.images import directory_image_tag
+from shoal_common.api.registry_logins import select_login
 from shoal_common.api.specs import SECOND
-from shoal_common.text.images import image_digest, strip_digest
+from shoal_common.text.images import get_full_repository, image_digest, strip_digest
 from worker.images import FindImage
 
 log = logging.getLogger(__name__)
@@ -127,6 +128,15 @@ class ImageLedger:
         record = replace(record, references=record.references | {reference}, used_at=self._clock.wall())
         self.history = replace(self.history, images={**self.history.images, image_id: record})
 
+    async def record_pull(self, reference: str, registry_auth: str) -> None:
+        if select_login(registry_auth, reference) and not self.has_pulled_with_login(reference):
+            logins = self.history.logins | {get_full_repository(reference)}
+            self.history, self._is_dirty = replace(self.history, logins=logins), True
+            await self._save_if_due()
+
+    def has_pulled_with_login(self, reference: str) -> bool:
+        return get_full_repository(reference) in self.history.logins
+
     async def reserve(self, reference: str) -> None:
         """Protect an image for as long as a new upload, and wait for a removal that is already decided."""
         self._reserved_at = {**self.get_reservations(), reference: self._clock.wall()}
@@ -194,7 +204,8 @@ def _load(path: Path) -> History:
 class BuildTracker:
     """API upstream that records when builds run, which identifies the build cache that they create.
 
-    It also reserves an uploaded directory that is inspected, because a deploy that finds it skips the upload.
+    It also records pulls, and reserves an uploaded directory that is inspected, because a deploy that finds
+    it skips the upload.
     """
 
     def __init__(
@@ -208,6 +219,8 @@ class BuildTracker:
     async def forward(self, exchange: Exchange, request: ApiRequest, passthrough: EnginePassthrough) -> None:
         if (match := _INSPECT_PATH.fullmatch(request.path)) and directory_image_tag(unquote(match[1])):
             await self._ledger.reserve(unquote(match[1]))
+        if request.path == "/images/create" and (image := request.query.get("fromImage")):
+            await self._ledger.record_pull(image, request.headers.get("x-registry-auth"))
         if request.method == "POST" and request.path in _BUILD_PATHS:
             async with self._ledger.track_build(), self._monitor_build():
                 await self._upstream.forward(exchange, request, passthrough)

@@ -36,6 +36,8 @@ class History(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """By image ID."""
     builds: tuple[tuple[int, int], ...] = ()
     """Start and end of each build that went through this daemon."""
+    logins: frozenset[str] = frozenset()
+    """The repositories from which this daemon has pulled with a login."""
 
 
 class ImageCandidate(NamedTuple):

@@ -120,6 +120,12 @@ def split_reference(image: str) -> Reference:
     return Reference(domain, path, tag, digest)
 
 
+def get_full_repository(image: str) -> str:
+    """Return the registry and path, such as `docker.io/library/nginx`. The reference isn't validated."""
+    reference = split_reference(image)
+    return f"{reference.domain}/{reference.path}"
+
+
 def strip_digest(reference: str) -> str:
     """Return the reference without its digest, or an empty string for a bare image ID."""
     name = reference.partition("@")[0]

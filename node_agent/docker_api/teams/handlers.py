@@ -82,7 +82,7 @@ async def _ping(system: SystemHandlers, request: ApiRequest) -> ApiResponse:
 def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Sequence[Route]:
     """Return all candidate routes. `routes.filter_allowed_routes` selects those that the user may call."""
     engine, events, clock, images, system, node_resources, planner_threads, content, uploads = dependencies
-    swarm.can_pull = partial(SharedImages.exists_in_registry, images)
+    swarm.images = images
 
     # The `resources` handlers see only the filtered view. The others filter the full state themselves.
     live = LiveEvents(events, swarm, clock, redact=swarm.filter_event)

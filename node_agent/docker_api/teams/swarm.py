@@ -8,14 +8,13 @@ It does not implement the administrator interface. The few administrator queries
 each have a method here.
 """
 
-import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from typing import get_args
 
 from msgspec.structs import replace
 
 from manager.access.teams.hints import redact_hints
-from manager.access.teams.images import ImageById, find_foreign_images, find_new_image_ids
+from manager.access.teams.images import list_new_images
 from manager.access.teams.scope import Scope, can_view_backup, can_view_volume, filter_snapshot, infer_stack
 from manager.access.teams.services import (
     check_container_access,
@@ -43,7 +42,9 @@ from node_agent.docker_api.passthrough.remote_containers import find_remote_task
 from node_agent.docker_api.resources.events.event_log import PROBLEM
 from node_agent.docker_api.resources.events.event_merge import Event
 from node_agent.docker_api.resources.events.swarm_events import SWARM_LABEL_PREFIX
+from node_agent.docker_api.resources.images.shared_images import SharedImages
 from node_agent.docker_api.resources.interfaces import AdminSwarm, Swarm
+from node_agent.docker_api.teams.image_access import check_image_access
 from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.api.access.teams import Team
 from shoal_common.api.assignment import LogChunk
@@ -59,7 +60,6 @@ from shoal_common.api.commands import (
 from shoal_common.api.contracts import AutoscaleReport, UsagePage
 from shoal_common.api.errors import Forbidden, NotFound
 from shoal_common.api.ids import Id
-from shoal_common.api.images.uploads import is_upload_of
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.operations.membership import ManagerView
 from shoal_common.api.operations.notifications import DeliveryTestResult
@@ -82,8 +82,8 @@ class TeamSwarm:
         self._swarm, self._scope = swarm, scope
         self._cached_view: tuple[Snapshot, Snapshot] | None = None
         """The most recent snapshot and its filtered view."""
-        self.can_pull: Callable[[str, str], Awaitable[bool]] | None = None
-        """Asks a registry whether a login has access to an image. Set with the user's routes."""
+        self.images: SharedImages | None = None
+        """Finds images on nodes and in registries. Set with the user's routes."""
 
     @property
     def user(self) -> str:
@@ -142,40 +142,11 @@ class TeamSwarm:
                 required_role="admin",
             )
         if isinstance(command, CreateService | UpdateService | DeployStack):
-            await self._check_image_access(command)
+            snapshot = await self._swarm.read()
+            if uses := list_new_images(snapshot, command):
+                assert self.images is not None
+                await check_image_access(self.images, snapshot, self._scope, uses)
         return await self._swarm.execute(AsUser(person=self._scope.user, command=command))
-
-    async def _check_image_access(self, command: Command) -> None:
-        snapshot = await self._swarm.read()
-        for image, login in sorted(find_foreign_images(snapshot, self._filter_snapshot(snapshot), command)):
-            if not (self.can_pull and (await self.can_pull(image, login) or await self.can_pull(image, ""))):
-                raise Forbidden(
-                    f"the registry did not confirm your access to image {image}. Log in to the registry, "
-                    "and deploy with that login",
-                    code="permission_denied",
-                    image=image,
-                )
-        await asyncio.gather(*map(self._check_image_id, find_new_image_ids(snapshot, command)))
-
-    async def _check_image_id(self, requested: ImageById) -> None:
-        """Raise Forbidden if the ID may be that of another stack's upload."""
-        image, digits, stack = requested
-        if requested.is_ambiguous:
-            raise Forbidden(
-                f"image {image} could be the start of an image ID. Add a tag, such as {digits}:latest, or "
-                "use the whole ID",
-                code="permission_denied",
-                image=image,
-            )
-        reference = f"sha256:{digits}"
-        found = await self._swarm.find_image(reference, everywhere=False)
-        found = found or await self._swarm.find_image(reference, everywhere=True)
-        if not all(is_upload_of(stack, name) for location in found if (name := location.image.upload_name)):
-            raise Forbidden(
-                f"image {image} was uploaded for another stack. Build it in stack {stack} with `shoal up`",
-                code="permission_denied",
-                image=image,
-            )
 
     def logs(self, request: LogRequest) -> AsyncIterator[LogChunk]:
         """Stream the logs of a service or task that is visible to the user.

@@ -35,6 +35,19 @@ IMAGE_INCOMPLETE = "image_incomplete"
 
 
 # -- protocol messages ---------------------------------------------------------------------------------------
+class ImageOrigin(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """Where a node's image came from, which decides whether a team may use it."""
+
+    project: str = ""
+    """The project for which Shoal built the image, or packaged its directory."""
+    compose_project: str = ""
+    """The project for which Docker Compose built the image. Many public images have one."""
+    repo_digests: tuple[str, ...] = ()
+    """REPOSITORY@DIGEST for each pull or push. The containerd image store lists one for every name."""
+    has_login: bool = False
+    """True if the node has pulled from one of the image's repositories with a login."""
+
+
 class ImageOffer(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """Describes an image that the sender has."""
 
@@ -50,6 +63,8 @@ class ImageOffer(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True
     """The assigned name, if a team member uploaded the image."""
     is_complete: bool = True
     """False if the node can run the image, but cannot send it."""
+    origin: ImageOrigin = ImageOrigin()
+    """Nodes before feature level 19 don't tell."""
 
 
 class ImageOfferResponse(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

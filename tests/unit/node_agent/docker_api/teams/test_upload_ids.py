@@ -20,7 +20,7 @@ async def deploy(rig, image, upload_name, user="ann", settings=""):
     """Deploy the stack `shop` while only another node has an image with the ID."""
 
     async def find_image(reference, *, everywhere):
-        is_found = everywhere and f"sha256:{DIGITS}".startswith(reference)
+        is_found = everywhere and DIGITS[:12] in reference
         offer = ImageOffer(id=f"sha256:{DIGITS}", upload_name=upload_name)
         return [ImageLocation("n2", "n2", offer)] * is_found
 
