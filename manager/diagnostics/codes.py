@@ -221,6 +221,7 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
         ("stack_sync_failed", "A commit couldn't be deployed.", "repository"),
         ("stack_sync_warnings", "A commit was deployed with warnings.", "repository-warnings"),
         ("stack_repository_unreachable", "A stack's Git repository can't be fetched.", "repository-away"),
+        ("stack_sync_unrestricted", "The upgrade exempted a team's Git sync.", "repository-unrestricted"),
         ("variables_waiting", "Changed variables haven't reached all services yet.", "variables-waiting"),
     ),
     "Console": (

@@ -17,7 +17,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from manager.access.teams.git_syncs import explain_revoked_sync
+from manager.access.teams.git_syncs import explain_revoked_sync, list_sync_scopes, needs_review
 from manager.controlapi.stacks.variable_states import get_stored_values
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.resources.interfaces import Swarm
@@ -40,16 +40,25 @@ from node_agent.gitops.plan_subprocess import (
     read_local_files,
     summarize_rejection,
 )
+from node_agent.gitops.restrictions import Restrictions
+from node_agent.gitops.review import explain_sync_excess
 from shoal.deploy.git.messages import PreparedCommit
 from shoal.deploy.git.sanitize import mask_local_values
 from shoal.deploy.plan import LOST_VARIABLES, ApplyRequest
 from shoal_common.aio.backoff import Backoff
 from shoal_common.aio.clock import Clock
 from shoal_common.api.commands import DeployStack, SetStackRepository
-from shoal_common.api.errors import OutOfSequence, ShoalError
+from shoal_common.api.errors import Forbidden, OutOfSequence, ShoalError
 from shoal_common.api.objects import Stack
 from shoal_common.api.specs import SECOND
-from shoal_common.api.stacks.gitops import IMAGE_MISSING, ROLLED_BACK, Commit, GitOpsState, Repository
+from shoal_common.api.stacks.gitops import (
+    IMAGE_MISSING,
+    RESTRICTED_HINT,
+    ROLLED_BACK,
+    Commit,
+    GitOpsState,
+    Repository,
+)
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.writing.redact import make_secret_predicate, mask_secret_values
 
@@ -121,7 +130,7 @@ class GitOpsController:
                 continue
             if snapshot.is_inactive and not stack.gitops.sync_request_id:
                 continue
-            if self._is_due(stack, stack.gitops):
+            if self._is_due(snapshot, stack, stack.gitops):
                 task = group.create_task(self._reconcile_stack(snapshot, stack, stack.gitops))
                 self._in_progress[stack.id] = stack.gitops.repository, task
 
@@ -136,13 +145,13 @@ class GitOpsController:
         local_manager = self._swarm.managers().get(self._swarm.node_id)
         return local_manager is not None and local_manager.leader
 
-    def _is_due(self, stack: Stack, sync: GitOpsState) -> bool:
+    def _is_due(self, snapshot: Snapshot, stack: Stack, sync: GitOpsState) -> bool:
         """Return True if the stack's repository is due for a poll."""
         if sync.sync_request_id:
             return True
         # Retry an unreadable repository even without a poll interval, because it may have new commits.
         should_poll = sync.repository.every or sync.fetch_error or sync.rejection_code == IMAGE_MISSING
-        if not should_poll or sync.paused_by:
+        if (not should_poll or sync.paused_by) and not needs_review(snapshot, sync):
             return False
         return self._next_poll.get(stack.id, 0) <= self._clock.monotonic()
 
@@ -197,6 +206,9 @@ class GitOpsController:
         cleared = replace(sync, sync_request_id="", force_sync=False, fetch_error="")
         updated: GitOpsState | None
         try:
+            if needs_review(snapshot, sync):
+                await self._review(snapshot, stack, sync)
+                return
             if denial := explain_revoked_sync(snapshot, sync):
                 raise RepositoryError(denial)
             credential = get_git_credential(snapshot, sync.repository)
@@ -218,6 +230,26 @@ class GitOpsController:
         self._next_poll[stack.id] = self._clock.monotonic() + delay
         if updated is not None and updated != sync:
             await self._save_sync_state(stack, updated)
+
+    async def _review(self, snapshot: Snapshot, stack: Stack, sync: GitOpsState) -> None:
+        """Restrict a sync from before the restrictions, or exempt it if it exceeds them."""
+        restrictions = self._get_restrictions(snapshot, stack.id, sync)
+        excess = await explain_sync_excess(
+            restrictions, sync, self._planner, checkout_dir=self._checkout_dir, key_dir=self._key_dir
+        )
+        reviewed = replace(sync, is_unrestricted=bool(excess), upgrade_exemption=excess)
+        if sync.paused_by:  # no poll would clear the error of an earlier attempt
+            reviewed = replace(reviewed, fetch_error="")
+        await self._swarm.execute(
+            SetStackRepository(
+                request_id=self._swarm.generate_id(), name=stack.id, following=reviewed, version=stack.version
+            )
+        )
+        if excess:
+            log.warning("exempted the sync of stack %s from its team's restrictions: %s", stack.id, excess)
+
+    def _get_restrictions(self, snapshot: Snapshot, stack: str, sync: GitOpsState) -> Restrictions:
+        return Restrictions(self._deployer.images, snapshot, stack, list_sync_scopes(snapshot, stack, sync))
 
     async def _deploy_head(
         self, snapshot: Snapshot, stack: Stack, sync: GitOpsState, repo: Checkout, *, force: bool
@@ -248,9 +280,16 @@ class GitOpsController:
         # Viewers can read the problem and the warnings, which may quote a variable's value.
         is_secret = make_secret_predicate(secret.spec.data for secret in snapshot.secrets.values())
         mask = partial(mask_secret_values, variables=sync.repository.variables, is_secret=is_secret)
+        restrictions = self._get_restrictions(snapshot, stack.id, sync)
         try:
             prepared = await self._planner.plan(
-                snapshot, stack.id, sync.repository, commit, repo, is_retry=is_retry
+                snapshot,
+                stack.id,
+                sync.repository,
+                commit,
+                repo,
+                is_retry=is_retry,
+                restrictions=restrictions,
             )
             if prepared.manifest is None or prepared.manifest.stack != stack.id:
                 raise CommitRejected(f"the commit did not produce a manifest for stack {stack.id}")
@@ -268,7 +307,7 @@ class GitOpsController:
         except CommitRejected as rejection:
             if get_stored_values(await self._swarm.read(), stack.id).change_id != stored.change_id:
                 raise OutOfSequence(f"stack {stack.id}") from rejection  # the next poll plans again
-            return _mark_rejected(sync, commit, mask(str(rejection)), rejection.code)
+            return _mark_rejected(sync, commit, restrictions.redact(mask(str(rejection))), rejection.code)
 
         # The subprocesses have masked their own messages.
         local = replace(read_local_files(snapshot, sync.repository), stored=stored)
@@ -281,8 +320,11 @@ class GitOpsController:
             ]
         try:
             implied = list_implied_confirmations(snapshot, stack.id, sync)
-            command, apply_warnings = await self._build_command(prepared, commit, digest, implied)
+            command, apply_warnings = await self._build_command(
+                prepared, commit, digest, implied, restrictions
+            )
             warnings += [*prepared.warnings, *(" ".join(mask_local(text).split()) for text in apply_warnings)]
+            warnings = [*map(restrictions.redact, warnings)]
             escaped = tuple(dict.fromkeys(map(escape_control_chars, map(mask, warnings))))[:MAX_WARNINGS]
             # The deployment and the new sync state are stored in one transaction.
             updated = replace(_clear_rejection(sync), deployed=commit, warnings=escaped)
@@ -292,12 +334,20 @@ class GitOpsController:
         except ShoalError as error:
             if not is_permanent_rejection(error, stack, self._swarm.local_snapshot()):
                 raise  # the next poll plans again
-            return _mark_rejected(sync, commit, mask(mask_local(_describe_rejection(error))))
+            problem = mask(mask_local(_describe_rejection(error)))
+            if restrictions.scopes and isinstance(error, Forbidden):
+                problem = f"{problem}. {RESTRICTED_HINT}"
+            return _mark_rejected(sync, commit, problem)
         log.info("stack %s deployed commit %s: %s", stack.id, commit.short_id, commit.subject)
         return None
 
     async def _build_command(
-        self, prepared: PreparedCommit, commit: Commit, digest: str, confirmations: tuple[str, ...]
+        self,
+        prepared: PreparedCommit,
+        commit: Commit,
+        digest: str,
+        confirmations: tuple[str, ...],
+        restrictions: Restrictions,
     ) -> tuple[DeployStack, Sequence[str]]:
         """Plan and validate the manifest like any client's. Return the command and its warnings."""
         manifest, request_id = prepared.manifest, self._swarm.generate_id()
@@ -310,7 +360,11 @@ class GitOpsController:
             digests=prepared.digests,
             confirmations=confirmations,
         )
-        deployment = await self._deployer.prepare(request, author, request_id)
+
+        async def check(command: DeployStack) -> None:
+            await restrictions.check_deployment(await self._swarm.read(), command)
+
+        deployment = await self._deployer.prepare(request, author, request_id, check)
         return deployment.command, deployment.warnings
 
 

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from manager.access.teams.git_syncs import list_sync_scopes
 from manager.secrets.secret_consumers import get_credential_parser
 from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.docker_api.resources.stacks.gitops_setup import PreviewRequest, plan_sync
@@ -37,7 +38,8 @@ class GitOpsPreviewer:
 
     async def _build_preview(self, stack: str, request: PreviewRequest) -> Mapping[str, Any]:
         snapshot = await self._swarm.read()
-        repository = plan_sync(snapshot, stack, request.repository).repository
+        sync = plan_sync(snapshot, stack, request.repository)
+        repository = sync.repository
         validate_git_location(
             GitLocation(repository.url, repository.ref, repository.path or _PLACEHOLDER_PATH)
         )
@@ -59,6 +61,7 @@ class GitOpsPreviewer:
                 repo,
                 update=request.repository.local,
                 logins=request.repository.logins,
+                is_restricted=bool(list_sync_scopes(snapshot, stack, sync)),
             )
         rejection = summarize_rejection(plan.get("Refusal", ""))
         return {**host_key_fields, "Commit": msgspec.to_builtins(commit), **plan, "Refusal": rejection}

@@ -11,6 +11,8 @@ from tests.formats.commands import members
 PREVIOUS = {name: set(known) for name, *known in map(str.split, RECORD.read_text().splitlines())}
 ADDED: dict[str, str] = {
     "Extensions update_reserve": "rejected below the current feature level, before the request is forwarded",
+    "GitOpsState is_unrestricted": "set only once the cluster is at the current feature level",
+    "GitOpsState upgrade_exemption": "set only once the cluster is at the current feature level",
 }
 """Each new command (`command-TAG`) or member (`TYPE MEMBER`), and why an older leader cannot mishandle it."""
 

@@ -43,6 +43,8 @@ class RenderJob(Value, frozen=True, kw_only=True):
     """True if `stack` is the name that `up --git` chooses without --project-name."""
     is_takeover: bool = False
     """True if the stack has no sync yet, was last deployed in another way, or may lose stored values."""
+    is_restricted: bool = False
+    """True if the sync has a team's restrictions."""
 
     @property
     def shell(self) -> dict[str, str]:
@@ -59,6 +61,8 @@ class RenderedCommit(Value, frozen=True, kw_only=True):
     variables: Mapping[str, bool] = {}
     """Maps each variable that the file uses to whether it is set."""
     has_builds: bool = False
+    build_images: tuple[str, ...] = ()
+    """For a restricted sync, the images that its builds may read."""
     project_name: str = ""
     """The name that the files give the project, if the sync's name is derived and differs from it."""
     refusal: str = ""
@@ -104,6 +108,7 @@ class PreparedCommit(Value, frozen=True, kw_only=True):
     """True if the refusal lasts only until an image is available."""
     warnings: tuple[str, ...] = ()
     manifest: Manifest | None = None
+    """Also set if the plan was refused."""
     digests: Mapping[str, ResolvedImage] = {}
     preview: Mapping[str, Any] = {}
     """For a preview: the API's `Steps`, `Lines`, `Builds` and `Losses`."""

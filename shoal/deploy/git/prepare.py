@@ -70,7 +70,9 @@ def _prepare(context: ClientContext, job: PrepareJob, holds: Holds) -> PreparedC
             preview["BaseImages"] = project.list_base_images(project.restore_project(parsed))
         return PreparedCommit(refusal=refusal, preview=preview)
     if refusal:
-        return PreparedCommit(refusal=refusal, is_image_missing=bool(missing_image))
+        return PreparedCommit(
+            refusal=refusal, is_image_missing=bool(missing_image), manifest=pending.manifest
+        )
     return PreparedCommit(manifest=upload(context, pending), digests=pending.plan.digests)
 
 
@@ -177,9 +179,10 @@ def _find_missing_image(context: ClientContext, pending: PendingDeployment, job:
             if error.status == 400 or not is_certain or not (is_rejected or _can_query_registries(context)):
                 continue
             cause = summarize_html(error.daemon_message)
+        owner = "sync's" if job.job.is_restricted else "managers'"
         return (
             f"services.{request.stack_name}.image: image {request.image} is not available ({cause}). "
-            "Push it, or check its name and the managers' registry credentials"
+            f"Push it, or check its name and the {owner} registry credentials"
         )
     return ""
 

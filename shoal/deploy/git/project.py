@@ -27,6 +27,7 @@ from shoal.deploy.git.checkout import add_local_file
 from shoal.deploy.git.files import CHECKOUT_DIRECTORY, UNCOMMITTED_REMEDY, RepositoryFiles
 from shoal.deploy.git.messages import PrepareJob, RenderJob
 from shoal.deploy.git.missing_content import check_missing_content, find_missing_content
+from shoal.deploy.git.team_builds import list_readable_images
 from shoal.deploy.manifest import Location
 from shoal.deploy.pending import RenderedStack
 from shoal.deploy.project import build, built_images
@@ -274,7 +275,18 @@ def build_commit_project(
             **fetch_build_environment(context, list_base_images(project), job.job.local.logins),
         }
         try:
-            images = build.build_all(context, project, services, holds, read=read, is_checkout=False)
+            # The builder shares its cache mounts and its image names among all projects.
+            arguments = {"BUILDKIT_CACHE_MOUNT_NS": job.job.stack} if job.job.is_restricted else {}
+            images = build.build_all(
+                context,
+                project,
+                services,
+                holds,
+                read=read,
+                is_checkout=False,
+                arguments=arguments,
+                moves_names=not job.job.is_restricted,
+            )
         except CliError as error:
             if not warnings or isinstance(error, ApiError | DaemonUnavailable):
                 raise
@@ -325,6 +337,13 @@ def list_base_images(project: Project) -> list[str]:
         text.partition("docker-image://")[2] for item in builds for text in item.additional_contexts.values()
     }
     return sorted(image for image in images if "/" in image and normalize_image_name(image) not in own)
+
+
+def list_build_images(parsed: ParsedProject) -> tuple[str, ...]:
+    """Return the images that a team's builds may read. Raises CliError for a setting that it may not use."""
+    project = restore_project(parsed)
+    check_builds(project, os.path.realpath(CHECKOUT_DIRECTORY))
+    return list_readable_images(project, list_builds(project))
 
 
 def check_builds(project: Project, root: str) -> None:

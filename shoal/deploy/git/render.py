@@ -84,7 +84,7 @@ def _list_stack_files(job: RenderJob) -> list[str]:
 def _parse(job: RenderJob, files: RepositoryFiles, result: RenderedCommit) -> RenderedCommit:
     """Add a parsed project or a stack's manifest to the result. Raises CliError."""
     if job.is_project:
-        from shoal.deploy.git.project import parse_commit_project  # noqa: PLC0415 - needed only for Compose projects
+        from shoal.deploy.git.project import list_build_images, parse_commit_project  # noqa: PLC0415 - needed only for Compose projects
 
         project = parse_commit_project(job, files)
         return replace(
@@ -92,6 +92,7 @@ def _parse(job: RenderJob, files: RepositoryFiles, result: RenderedCommit) -> Re
             content=msgspec.Raw(msgspec.json.encode(project)),
             warnings=project.warnings,
             project_name=project.other_name,
+            build_images=list_build_images(project) if job.is_restricted else (),
             has_builds=any(service.build for service in project.model.services.values()),
         )
     paths = _list_stack_files(job)

@@ -64,6 +64,20 @@ def check_gitops_stacks(snapshot: Snapshot) -> Iterator[Problem]:
                     code="sync_stack", text="Retry the sync", command=command, details={"stack": stack.id}
                 ),
             )
+        if sync.upgrade_exemption:
+            yield Problem(
+                type_key="repository-unrestricted",
+                kind=Kind.STACK,
+                ids=(stack.id,),
+                title=f"a push to the repository of {stack.id} has an administrator's rights",
+                reason=f"the upgrade exempted it from its team's restrictions: {sync.upgrade_exemption}",
+                remediation=Remediation(
+                    code="review_sync",
+                    text="Repeat the sync's --git command with --unrestricted to keep that, or remove the "
+                    "cause and repeat it with --unrestricted=false",
+                    details={"stack": stack.id},
+                ),
+            )
         if sync.warnings:
             warnings = format_count(len(sync.warnings), "warning")
             yield Problem(

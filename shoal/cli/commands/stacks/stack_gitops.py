@@ -56,6 +56,12 @@ GITOPS_FLAGS = (
         group=FLAG_GROUP,
         complete="secret",
     ),
+    Flag(
+        "unrestricted",
+        SWITCH,
+        "Exempt the sync of a team's stack from the team's restrictions",
+        group=FLAG_GROUP,
+    ),
     Flag("env", LIST, "Stack file variables (KEY=VALUE)", group=FLAG_GROUP),
     Flag(
         "local-files",

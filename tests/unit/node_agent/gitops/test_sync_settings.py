@@ -74,11 +74,15 @@ def test_preview_compares_running_values_if_a_file_predates_the_stored_one(monke
         at=900,
     )
 
+    async def render(job, _):
+        return job, RenderedCommit()
+
     async def prepare(job, *_, **__):
-        return RenderedCommit(), PreparedCommit(preview={"Checked": job.is_takeover})
+        return PreparedCommit(preview={"Checked": job.is_takeover})
 
     planner = plan_subprocess.DeployPlanner(SimpleNamespace(wall=lambda: 1000), "")
-    monkeypatch.setattr(planner, "_render_and_prepare", prepare)
+    monkeypatch.setattr(planner, "_render", render)
+    monkeypatch.setattr(planner, "_prepare", prepare)
     local = LocalFilesUpdate(files={".env": LocalFile(data=b"PW=other", age=age)})
     preview = asyncio.run(planner.preview(snapshot, "shop", repository, commit, None, update=local))
     assert preview["Checked"] is is_checked
