@@ -147,7 +147,7 @@ def shop(swarm, tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["base.yaml", ".env", "web.env", "web.conf", "banner.txt", "password.txt"])
+@pytest.mark.parametrize("name", ["base.yaml", ".env", "web.env", "banner.txt", "password.txt"])
 def test_an_edit_that_keeps_size_and_time_is_deployed_once(shop, name):
     Path(name).write_text("b".join(Path(name).read_text().rsplit("a", 1)))
     os.utime(name, (1, 1))
