@@ -609,22 +609,3 @@ async def test_replaced_process_exits_and_its_successor_gets_the_lanes(proxy, tm
     await proxy.update_lanes(services)
     assert f" {APP} " in await proxy._send_command("show map lanes")
     await asyncio.to_thread(wait_until, lambda: not os.path.exists(f"/proc/{previous}/exe"), what="it exits")
-
-
-async def test_upgrade_on_trial_uses_only_the_addresses_of_the_previous_release(host, proxy):
-    class Address(Echo):
-        def extra(self):
-            return {"address": self.connection.getsockname()[0]}
-
-    with host.inside():
-        server = Server(("0.0.0.0", CHAT), Address)
-    try:
-        sites = [site(CHAT, "app"), replace(site(CHAT, "sticky"), sticky=True)]
-        await proxy.configure(sites, WebProxyConfig(), {CHAT: [1]})
-        await proxy.update_lanes(test_web_proxy.with_lanes(CHAT), is_on_trial=lambda: True)
-        for name, address in (("app", "127.0.0.1"), ("sticky", "127.77.0.1")):
-            assert json.loads(curl(host, f"http://{name}/"))["address"] == address
-        await proxy.update_lanes(test_web_proxy.with_lanes(CHAT))
-        assert json.loads(curl(host, "http://app/"))["address"] in ("127.128.0.1", "127.128.0.2")
-    finally:
-        server.end()

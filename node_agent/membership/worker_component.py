@@ -42,7 +42,6 @@ from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import NodeUsage
 from shoal_common.api.contracts import ImageRetention, PackageChunk, PackageRequest, Packages
 from shoal_common.api.network.wireguard import WireGuardStatus
-from shoal_common.api.operations.upgrades import InstallationState
 from shoal_common.api.reports import NodeDescription
 from shoal_common.rpc.bootstrap import get_bootstrap_address
 from shoal_common.rpc.identity import Identity
@@ -154,7 +153,6 @@ async def run_worker(
         rpc_ports=(split_port(node.listen_addr)[1], get_bootstrap_address(node.listen_addr)[1]),
         console_handler=console_proxy.handle_connection,
         state=deps.state.root / "worker",
-        is_on_trial=partial(_is_on_trial, deps),
     )
     try:
         async with plane:
@@ -471,10 +469,5 @@ def _build_worker_side(
             clock=deps.clock,
             generate_id=system.generate_id,
             records_file=deps.state.root / "worker" / "attachments.json",
-            is_on_trial=partial(_is_on_trial, deps),
         ),
     )
-
-
-def _is_on_trial(deps: NodeDependencies) -> bool:
-    return deps.inventory.description.value.installation.state is InstallationState.TRIAL

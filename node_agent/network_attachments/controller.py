@@ -75,9 +75,7 @@ class NetworkAttachments:
         clock: Clock,
         generate_id: IdGenerator,
         records_file: Path,
-        is_on_trial: Callable[[], bool] = bool,
     ) -> None:
-        """`is_on_trial` is True while an upgrade may restore a version that can't read `records_file`."""
         self._plane = plane
         self._engine = engine
         self._node_id = node_id
@@ -85,7 +83,6 @@ class NetworkAttachments:
         self._clock = clock
         self._generate_id = generate_id
         self._records_file = records_file
-        self._is_on_trial = is_on_trial
         self.records = read_records(records_file)
         self._pending_since: dict[Id, float] = {}
         """Monotonic start time of each attachment whose container has not been created yet.
@@ -418,7 +415,7 @@ class NetworkAttachments:
 
     def _is_release_due(self, container: AttachedContainer, *, release_now: bool) -> bool:
         """Return True if the container should give up its addresses. Starts the delay if necessary."""
-        if container.needs_addresses or self._is_on_trial():
+        if container.needs_addresses:
             return False
         now, hold = self._clock.monotonic(), self._holds.get(container.container_id)
         if hold is None or hold.last_run != container.last_run:

@@ -3,7 +3,7 @@
 There are kernel and userspace implementations. Logic common to both is in `plane`.
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from typing import Protocol
 
 import msgspec
@@ -43,8 +43,6 @@ class ReconcileResult(Value, frozen=True, kw_only=True):
     """Task numbers for each HTTP ingress port with session affinity, as planned in `plan.published_ports`."""
     services: ServiceState | None = None
     """The backends that are now in effect, which HTTP ingress must follow. None if that is unknown."""
-    is_on_trial: Callable[[], bool] = bool
-    """Returns True while an upgrade may still bring back the kernel rules of the previous version."""
 
 
 class Datapath(HostInterfaces, Protocol):

@@ -4,7 +4,7 @@ The kernel datapath is used if the daemon may program the kernel. Otherwise a he
 ports.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
@@ -65,7 +65,6 @@ class DatapathChoice(Struct, frozen=True):
         rpc_ports: Sequence[int] = (),
         console_handler: ConsoleForwarder = reject_connection,
         state: Path | None = None,
-        is_on_trial: Callable[[], bool] = bool,
     ) -> DataPlane:
         """Create the node's data plane.
 
@@ -74,13 +73,11 @@ class DatapathChoice(Struct, frozen=True):
         - `rpc_ports`: the TCP ports on which this node accepts RPCs from other nodes.
         - `console_handler`: forwards web console connections to a manager.
         - `state`: directory for files that survive a reboot. Not needed to clear the node.
-        - `is_on_trial`: returns True while an upgrade may still restore the previous version. Any thread can
-          call it.
         """
         runtime.mkdir(parents=True, exist_ok=True)
         (runtime / DATAPATH_FILE).write_text(self.summary)
         datapath = self._create_datapath(
-            node_id, runtime, clock, is_behind_nat=is_behind_nat, rpc_ports=rpc_ports, is_on_trial=is_on_trial
+            node_id, runtime, clock, is_behind_nat=is_behind_nat, rpc_ports=rpc_ports
         )
         proxy = WebProxy(control=runtime / PROXY_SOCKET, directory=(secrets or runtime) / PROXY_DIR)
         return DataPlane(
@@ -103,7 +100,6 @@ class DatapathChoice(Struct, frozen=True):
         *,
         is_behind_nat: bool,
         rpc_ports: Sequence[int],
-        is_on_trial: Callable[[], bool],
     ) -> Datapath:
         if self.reason:
             return UserspaceDatapath(
@@ -115,7 +111,6 @@ class DatapathChoice(Struct, frozen=True):
             clock=clock,
             is_behind_nat=is_behind_nat,
             rpc_ports=rpc_ports,
-            is_on_trial=is_on_trial,
         )
 
 

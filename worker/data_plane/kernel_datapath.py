@@ -97,15 +97,13 @@ class KernelDatapath:
         resolv_conf: Path = Path("/etc/resolv.conf"),
         is_behind_nat: bool = False,
         rpc_ports: Sequence[int] = (),
-        is_on_trial: Callable[[], bool] = bool,
     ) -> None:
         """`namespace` is the node's network namespace, if it differs from the daemon's.
 
-        For `is_behind_nat`, `rpc_ports` and `is_on_trial`, see `DatapathChoice.create_data_plane`.
+        For `is_behind_nat` and `rpc_ports`, see `DatapathChoice.create_data_plane`.
         """
         self._runtime = runtime
         self._rpc_ports = rpc_ports
-        self._is_on_trial = is_on_trial
         self._is_behind_nat = is_behind_nat
         self._node_id = node_id
         self._clock = clock
@@ -337,7 +335,6 @@ class KernelDatapath:
             ),
             firewalled=self._firewall.firewalled or bool(result.forwarding_error),
             services=None if result.node_error else services,
-            is_on_trial=self._is_on_trial,
             affinity_slots={
                 port.port: port.sticky_slots
                 for sticky in self._overview.sticky
@@ -516,7 +513,6 @@ class KernelDatapath:
                 self._kernel = KernelReconciler(
                     self._namespace,
                     rpc_ports=self._rpc_ports,
-                    is_on_trial=self._is_on_trial,
                     runtime=self._runtime,
                 )
                 self._checker.own_port_id = self._kernel.port_id

@@ -260,7 +260,7 @@ class Judge:
         # A stack that can't go back still needs its reserve.
         has_reserve = revision is not None and find_reserve(self._snapshot, service.id)
         if failure and (is_own or (has_reserve and find_obstacle(self._snapshot, service))):
-            judged, reason = self._records.attach(service, verdict), f"because {failure.message}"
+            judged, reason = replace(service, verdict=verdict), f"because {failure.message}"
             doubt = _MAY_HAVE_ANSWERED if probation.may_have_answered else ""
             doubt = doubt if probation.is_down else _IS_RESTARTING
             if self._undo_or_hold(judged, UpdateFailure(failure.code), reason, doubt=doubt):

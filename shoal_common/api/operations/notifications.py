@@ -117,7 +117,7 @@ _FORMAT_BY_HOST = {
 """Hosts that accept only one format. Discord's preview clients produce webhook URLs on their own subdomains.
 """
 _UNPREFIXED_FORMATS = {ReceiverFormat.EMAIL, ReceiverFormat.TEAMS, ReceiverFormat.TELEGRAM}
-"""Selected by the scheme or the host alone. A new prefix would make an older leader ignore all receivers."""
+"""Selected by the scheme or the host alone."""
 _TEAMS_DOMAINS = (".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com")
 
 
@@ -160,7 +160,7 @@ def _parse_receiver(entry: str) -> Receiver:
 def configured_receivers(labels: Mapping[str, str]) -> tuple[Receiver, ...]:
     """Return the cluster's receivers, or none if the label is invalid.
 
-    An older version may have accepted an invalid label.
+    A build before 1.0 may have accepted an invalid label.
     """
     try:
         return receivers_from_labels(labels)
@@ -294,9 +294,7 @@ class DeliveryFailure(Value, frozen=True, kw_only=True):
     """Cleared when a later notification is delivered."""
     since: int = 0
     lost: int = 0
-    """Number of permanently rejected notifications, the latest at `lost_at`. Older managers drop the `lost*`
-    fields.
-    """
+    """Number of permanently rejected notifications, the latest at `lost_at`."""
     lost_reason: str = ""
     lost_at: int = 0
 

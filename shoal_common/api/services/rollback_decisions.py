@@ -13,7 +13,7 @@ class RollbackOutcome(enum.StrEnum):
     """The release was held, and has stopped failing."""
     FOLLOWED = "followed"
     """The service was rolled back with another one of the same build."""
-    # Only managers below feature level 17 write these.
+    # Only release 1.3 stored these.
     TRYING = "trying"
     CONFIRMED = "confirmed"
     PREVIOUS_FAILS = "previous_fails"
@@ -32,6 +32,6 @@ class RollbackDecision(Value, frozen=True, kw_only=True):
     trials: int = 0
     task_id: Id = ""
     period: int = 0
-    """These three describe a task of the previous version that an older leader started."""
+    """These three describe a task of the previous version that release 1.3 started."""
     error: str = ""
     """Why the release was not rolled back."""

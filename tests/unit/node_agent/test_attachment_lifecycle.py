@@ -43,7 +43,7 @@ class Node:
             FakeDatapath(), node_id="me", runtime=folder, engine=self.engine, clock=self.clock
         )
         self.snapshot, self.ids = EMPTY_SNAPSHOT, map(str, count())
-        self.is_cut_off = self.is_on_trial = False
+        self.is_cut_off = False
         self.commit((Put(object=new_cluster()), Put(object=NETWORK)))
         self.restart()
 
@@ -56,7 +56,6 @@ class Node:
             clock=self.clock,
             generate_id=self.ids.__next__,
             records_file=self.folder / "records",
-            is_on_trial=lambda: self.is_on_trial,
         )
 
     def commit(self, changes):
@@ -146,11 +145,11 @@ async def test_released_address_returns_for_start(node):
     assert node.addresses == (None, [])
 
 
-@pytest.mark.parametrize("reason", ["may_restart", "is_cut_off", "is_on_trial"])
+@pytest.mark.parametrize("reason", ["may_restart", "is_cut_off"])
 async def test_stopped_container_keeps_address(node, reason):
     await node.run()
     await node.change(pid=0, stopped=True)
-    node.is_cut_off, node.is_on_trial = reason == "is_cut_off", reason == "is_on_trial"
+    node.is_cut_off = reason == "is_cut_off"
     await node.stop(may_restart=reason == "may_restart")
     assert node.addresses == (FIRST, [FIRST])
     assert node.overlay.attachments[0].stopped

@@ -1,29 +1,21 @@
-"""Error codes and details survive every transport, and stay compatible with nodes that predate them."""
+"""Error codes and details survive every transport."""
 
 from contextlib import asynccontextmanager
 from functools import partial
 from types import SimpleNamespace
 
-import grpc
 import msgspec
 import pytest
-from grpc.aio import AioRpcError, Metadata
-from msgspec import Struct
 
 from manager.leader.command_batches import CommandBatcher
 from manager.leader.gateway import _execute_command
-from shoal_common.api.assignment import StreamChunk
-from shoal_common.api.commands import Outcome, RemoveNode
+from shoal_common.api.commands import RemoveNode
 from shoal_common.api.contracts import CommandBatch, CommandResult, ControlAPI, NodeJoinRequest
 from shoal_common.api.errors import Conflict, FailedPrecondition, FeatureLevelTooLow, ShoalError
 from shoal_common.api.truncate import MAX_WORD_LENGTH
-from shoal_common.rpc import framed_client, tls
-from shoal_common.rpc.bootstrap import ErrorResponse, error_from_response, error_to_response
+from shoal_common.rpc import framed_client
 from shoal_common.rpc.bootstrap_client import request_join
-from shoal_common.rpc.client import RpcClient, translate_grpc_error
-from shoal_common.rpc.framed_transport import Reply
-from shoal_common.rpc.identity import MANAGER_NAME
-from shoal_common.rpc.methods import describe_method
+from shoal_common.rpc.client import RpcClient
 from testkit.servers.https_rig import manager_address, manager_identity, serve_bootstrap
 from testkit.waits import WAIT_TIMEOUT
 from tests.unit.shoal_common.rpc.test_framed_transport import Manager, identity, manager
@@ -120,88 +112,3 @@ async def test_grpc_drops_oversized_details_but_keeps_the_code(monkeypatch):
     error = Conflict(MESSAGE, code="in_use", users=["x" * MAX_WORD_LENGTH] * 20)
     received = await send_by_rpc(monkeypatch, error, has_lanes=False)
     assert summarize(received) == (Conflict, MESSAGE, "in_use", {})
-
-
-# -- the wire formats before error codes ---------------------------------------------------------------------
-class LegacyRefusal(Struct):
-    message: str
-    code: str = "internal"
-    leader_addr: str = ""
-    recovery: int = 0
-
-
-class LegacyReply(Struct, array_like=True):
-    answer: None = None
-    refused: LegacyRefusal | None = None
-
-
-class LegacyAnswer(Struct, array_like=True):
-    outcome: Outcome | None = None
-    code: str = ""
-    text: str = ""
-
-
-class LegacyPiece(Struct, array_like=True):
-    stream: str = ""
-    content: bytes = b""
-    end: bool = False
-    credit: int = 0
-    error: str = ""
-
-
-def assert_generic_conflict(error):
-    assert summarize(error) == (Conflict, MESSAGE, "conflict", {})
-
-
-def test_grpc_error_from_an_older_node():
-    metadata = Metadata(("shoal-code", "conflict"))
-    failed = AioRpcError(grpc.StatusCode.ALREADY_EXISTS, Metadata(), metadata, details=MESSAGE)
-    assert_generic_conflict(translate_grpc_error(failed, "m1:2377"))
-
-
-async def test_grpc_error_to_an_older_node(monkeypatch):
-    async with failing_manager(monkeypatch, ERROR, has_lanes=False) as server:
-        credentials = tls.channel_credentials(identity(server.authority))
-        options = tls.channel_options(server.address, MANAGER_NAME)
-        async with grpc.aio.secure_channel(server.address, credentials, options=options) as channel:
-            call = channel.unary_unary(describe_method(ControlAPI.execute).path)
-            with pytest.raises(AioRpcError) as caught:
-                await call(
-                    msgspec.msgpack.encode(CommandBatch(())), timeout=WAIT_TIMEOUT, wait_for_ready=True
-                )
-    assert (caught.value.trailing_metadata()["shoal-code"], caught.value.details()) == ("conflict", MESSAGE)
-
-
-def test_bootstrap_error_from_and_to_an_older_node():
-    legacy = LegacyRefusal(MESSAGE, "conflict")
-    assert_generic_conflict(error_from_response(transcode(legacy, ErrorResponse, msgspec.json)))
-    assert transcode(error_to_response(ERROR), LegacyRefusal, msgspec.json) == legacy
-
-
-def test_lane_error_from_and_to_an_older_node():
-    legacy = LegacyReply(refused=LegacyRefusal(MESSAGE, "conflict"))
-    assert_generic_conflict(error_from_response(transcode(legacy, Reply).error))
-    assert transcode(Reply(error=error_to_response(ERROR)), LegacyReply) == legacy
-
-
-async def test_forwarded_error_from_and_to_an_older_node():
-    legacy = LegacyAnswer(code="conflict", text=MESSAGE)
-
-    async def call_older_leader(address, commands):
-        return (transcode(legacy, CommandResult),)
-
-    assert_generic_conflict(await catch(forward(call_older_leader)))
-
-    async def execute(caller, command):
-        raise ERROR
-
-    answer = await _execute_command(
-        SimpleNamespace(execute=execute), None, msgspec.msgpack.encode(RemoveNode(id="n"))
-    )
-    assert transcode(answer, LegacyAnswer) == legacy
-
-
-def test_stream_rejection_from_and_to_an_older_node():
-    legacy = LegacyPiece(stream="s1", error=MESSAGE)
-    assert transcode(legacy, StreamChunk) == StreamChunk(stream="s1", error=MESSAGE)
-    assert transcode(StreamChunk(stream="s1", error=MESSAGE, code="not_found"), LegacyPiece) == legacy

@@ -5,7 +5,7 @@ next pass. Blocking; runs on the worker thread.
 """
 
 import errno
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from socket import AF_INET, AF_INET6
@@ -102,11 +102,9 @@ class KernelReconciler:
         namespace: Path | None,
         *,
         rpc_ports: Sequence[int] = (),
-        is_on_trial: Callable[[], bool] = bool,
         runtime: Path | None = None,
     ) -> None:
-        """For `rpc_ports` and `is_on_trial`, see `DatapathChoice.create_data_plane`."""
-        self._is_on_trial = is_on_trial
+        """For `rpc_ports`, see `DatapathChoice.create_data_plane`."""
         self._namespace = namespace
         self._rpc_ports = rpc_ports
         self._netlink = Netlink(namespace=namespace)
@@ -138,8 +136,6 @@ class KernelReconciler:
 
     def close(self) -> None:
         """Close all handles, leaving the kernel's forwarding state in place."""
-        with suppress(OSError):  # An older version may start next.
-            self._return_paths.remove_shortcuts()
         self._neighbor_watch.close()
         self._sandboxes.close()
         self._node_table.close()
@@ -188,8 +184,6 @@ class KernelReconciler:
                 mark_base=plan.mark_base,
                 recheck=recheck,
                 has_ipv6=has_ipv6,
-                # The previous version could not delete them.
-                allows_shortcuts=not self._is_on_trial(),
             )
         )
         if problem:

@@ -61,13 +61,12 @@ class ReturnPaths:
         mark_base: int,
         recheck: bool,
         has_ipv6: bool = False,
-        allows_shortcuts: bool = True,
     ) -> None:
         """Reconcile the return paths, including IPv6 if `has_ipv6`. Raises OSError.
 
         `paths` maps node numbers to routing mesh addresses. For shortcuts, see `plan.routing_rules`.
         """
-        wants_shortcuts = allows_shortcuts and len(paths) > BLOCK_SIZE
+        wants_shortcuts = len(paths) > BLOCK_SIZE
         desired = (paths, mark_base, has_ipv6, wants_shortcuts)
         if not recheck and self._applied == desired:
             return
@@ -83,12 +82,6 @@ class ReturnPaths:
             with suppress(OSError):  # The host may not support IPv6.
                 self._ipv6.apply({}, settings._replace(wants_shortcuts=False), recheck=True)
         self._applied = desired
-
-    def remove_shortcuts(self) -> None:
-        """Leave only the rules that every version can maintain and delete. Raises OSError."""
-        if self._applied is not None and self._applied[3]:
-            paths, mark_base, has_ipv6, _ = self._applied
-            self.apply(paths, mark_base=mark_base, recheck=False, has_ipv6=has_ipv6, allows_shortcuts=False)
 
 
 class _FamilyPaths:

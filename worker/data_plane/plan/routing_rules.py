@@ -10,8 +10,7 @@ one by one, for every route lookup of the host. Large clusters therefore add sho
     5349         no action
 
 Any shortcut can be missing without changing a route, provided that they are added from the last to the first
-and deleted from the first to the last. Shortcuts that a crashed daemon leaves to release 1.1.0 thus don't
-hide the nodes that join later.
+and deleted from the first to the last.
 """
 
 from collections.abc import Iterable

@@ -3,7 +3,7 @@
 The proxy runs only while there are hostnames to serve.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from shoal_common.api.ids import Id
 from shoal_common.api.ingress.web import INGRESS_UNAVAILABLE_PREFIX, WebProxyConfig, WebSite
@@ -142,10 +142,10 @@ class IngressController:
             self._applied = (*applied[:2], sticky_backends, *applied[3:])
         return self._applied is not None
 
-    async def follow_tasks(self, services: ServiceState, is_on_trial: Callable[[], bool]) -> None:
+    async def follow_tasks(self, services: ServiceState) -> None:
         """Make the next request go to the current backends. Call this after they have been programmed."""
         try:
-            await self._proxy.update_lanes(services, is_on_trial)
+            await self._proxy.update_lanes(services)
         except ProxyUnavailable as error:
             self.problems = self.problems or (f"{INGRESS_UNAVAILABLE_PREFIX}{error}",)
             self._applied = None

@@ -14,7 +14,7 @@ import shutil
 import signal
 import socket
 import subprocess
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -485,7 +485,7 @@ class WebProxy:
         self._maps[STICKY_MAP] = entries
         return True
 
-    async def update_lanes(self, services: ServiceState, is_on_trial: Callable[[], bool] = bool) -> None:
+    async def update_lanes(self, services: ServiceState) -> None:
         """Tell a running HAProxy about the ports whose tasks have changed. Raises ProxyUnavailable.
 
         Lanes are not saved. Until a new process has them, it connects to the ports themselves.
@@ -494,11 +494,7 @@ class WebProxy:
         if not self._process.is_alive:
             return
         if lanes is None:
-            generations = parse_lane_map(await self._send_command(f"show map {LANES_MAP}"))
-            # The rules of Shoal 1.3.0 refuse lanes, so a return to it would fail requests.
-            if not generations and is_on_trial():
-                return
-            lanes = LaneMap(generations)
+            lanes = LaneMap(parse_lane_map(await self._send_command(f"show map {LANES_MAP}")))
         for command in lanes.update(services):
             try:
                 async with asyncio.timeout(_COMMAND_TIMEOUT):

@@ -68,7 +68,7 @@ def test_scripts_read_nothing_new() -> None:
     assert written(terminal, {**SHOP, "Spec": {}}) == []
 
 
-def test_an_older_daemon_is_passed_over_and_a_failure_is_said() -> None:
+def test_a_removed_service_is_skipped_and_a_failure_is_reported() -> None:
     older, failing = Terminal(), Terminal()
     written(older, SHOP, status=404)
     written(failing, SHOP, status=503)

@@ -21,7 +21,7 @@ def test_code_is_inferred_from_a_legacy_message(message, code, details):
     assert (error.error_code, error.details) == (code, details)
 
 
-def test_code_is_inferred_for_an_error_forwarded_from_an_older_manager():
+def test_code_is_inferred_for_an_error_with_a_generic_code():
     error = ApiError(400, "network x is in use by task y", "failed_precondition")
     assert error.has_code("in_use", user_kind="task")
 

@@ -18,12 +18,11 @@ from testkit.assertions import mentions
 from testkit.servers.https_rig import connect_tls, exchange_raw, manager_identity, serve_bootstrap
 
 JOIN = b'{"node_id":"n","secret":"s","csr":""}'
-OLDER_CLIENT = (
+JOIN_REQUEST = (
     b"POST /join HTTP/1.1\r\nHost: 127.0.0.1:38515\r\nAccept: */*\r\nAccept-Encoding: gzip, deflate\r\n"
     b"User-Agent: Python/3.11 aiohttp/3.14.5\r\nContent-Length: 37\r\nContent-Type: "
     b"application/octet-stream\r\n\r\n"
 ) + JOIN
-"""What nodes of version 0.1.0 send, recorded."""
 
 
 @pytest.fixture(scope="module")
@@ -42,9 +41,9 @@ def request(first_line: str, *fields: str, body: bytes = b"") -> bytes:
     return "\r\n".join([first_line, "Host: m", *fields, "", ""]).encode() + body
 
 
-async def test_an_older_node_joins(identity: Identity) -> None:
+async def test_a_join_gets_one_complete_response(identity: Identity) -> None:
     async with serve_bootstrap(identity) as port:
-        head, body = read(await exchange_raw(port, OLDER_CLIENT))
+        head, body = read(await exchange_raw(port, JOIN_REQUEST))
     assert (head.status, json.loads(body)["node_id"]) == (200, "n")
     assert head.headers.get("content-length") == str(len(body))
     assert head.headers.get("connection") == "close"
@@ -111,14 +110,14 @@ async def test_what_cannot_be_answered_is_refused_and_the_next_caller_is_not(
     async with serve_bootstrap(identity) as port:
         head, body = read(await exchange_raw(port, sent))
         assert (head.status, json.loads(body)["code"] if code else "") == (status, code)
-        assert read(await exchange_raw(port, OLDER_CLIENT))[0].status == 200
+        assert read(await exchange_raw(port, JOIN_REQUEST))[0].status == 200
 
 
 async def test_ten_joins_a_minute_are_tried_from_one_address(identity: Identity) -> None:
     async with serve_bootstrap(identity) as port:
         for _ in range(10):
-            assert read(await exchange_raw(port, OLDER_CLIENT))[0].status == 200
-        head, body = read(await exchange_raw(port, OLDER_CLIENT))
+            assert read(await exchange_raw(port, JOIN_REQUEST))[0].status == 200
+        head, body = read(await exchange_raw(port, JOIN_REQUEST))
         assert head.status == 503
         error = json.loads(body)
         assert (error["error_code"], error["details"]) == ("too_many_join_attempts", {"address": "127.0.0.1"})
@@ -132,7 +131,7 @@ async def test_a_defect_of_ours_costs_one_answer(
         raise RuntimeError("a defect")
 
     async with serve_bootstrap(identity, join=fail) as port:
-        head, body = read(await exchange_raw(port, OLDER_CLIENT))
+        head, body = read(await exchange_raw(port, JOIN_REQUEST))
         assert (head.status, json.loads(body)["code"]) == (500, "internal")
         assert read(await exchange_raw(port, request("GET /ca HTTP/1.1")))[0].status == 200
     assert mentions(caplog.text, "POST /join")
@@ -147,8 +146,8 @@ async def test_who_asks_slowly_is_sent_away_and_who_has_asked_may_wait_for_longe
         return JoinedNode(node_id=asked.node_id, role=Role.WORKER, cluster_id="c", certificate="", roots="")
 
     async with serve_bootstrap(identity, join=decide, timeout=1.0) as port, asyncio.TaskGroup() as group:
-        joining = group.create_task(exchange_raw(port, OLDER_CLIENT))
+        joining = group.create_task(exchange_raw(port, JOIN_REQUEST))
         await heard.wait()
-        assert await exchange_raw(port, OLDER_CLIENT[:-1]) == b""
+        assert await exchange_raw(port, JOIN_REQUEST[:-1]) == b""
         decided.set()
         assert read(await joining)[0].status == 200

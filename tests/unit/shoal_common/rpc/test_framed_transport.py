@@ -400,17 +400,11 @@ async def test_an_unreachable_manager_is_not_reported_as_a_fallback(stats, caplo
 
 
 @pytest.mark.usefixtures("patient")
-async def test_console_streams_use_grpc_and_older_nodes_can_still_use_the_framed_transport(stats, caplog):
-    async with manager() as here:
-        node = identity(here.authority, "w1", Role.WORKER)
-        async with (
-            RpcClient(here.address, node) as current,
-            RpcClient(here.address, node, framed_methods=[Console.visit]) as older,
-        ):
-            for remote in (current, older):
-                assert await converse(remote, StreamChunk(end=True), method=Console.visit) == [
-                    StreamChunk(end=True)
-                ]
-    assert list(stats.started) == [("Console.visit", "grpc"), ("Console.visit", "framed")]
-    assert here.lanes.opened == 1
+async def test_console_streams_use_grpc(stats, caplog):
+    async with (
+        manager() as here,
+        RpcClient(here.address, identity(here.authority, "w1", Role.WORKER)) as remote,
+    ):
+        assert await converse(remote, StreamChunk(end=True), method=Console.visit) == [StreamChunk(end=True)]
+    assert list(stats.started) == [("Console.visit", "grpc")]
     assert not fallback_warnings(caplog)

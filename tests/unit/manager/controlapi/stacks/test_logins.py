@@ -74,7 +74,7 @@ def test_rollback_restores_the_logins_of_a_removed_service_and_its_hook():
     assert [get_saved_login(rig.service("web"), image) for image in (APP, TOOL)] == [*logins.values()]
 
 
-def test_older_manager_finds_the_login_of_the_image_among_several():
+def test_docker_finds_the_login_of_the_image_among_several():
     auth = format_logins({"b.test": login("b.test", "other"), "a.test": login("a.test")}, APP)
     fields = json.loads(base64.urlsafe_b64decode(auth))
     assert (fields["serveraddress"], fields["password"]) == ("a.test", "secret")

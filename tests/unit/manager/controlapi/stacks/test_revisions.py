@@ -149,7 +149,7 @@ def test_stack_without_history_gets_a_baseline(rig):
     assert rig.images() == {"shop_web": "app:1"}
 
 
-def test_per_object_deploy_of_an_older_client_is_one_revision(rig):
+def test_per_object_deploy_is_one_revision(rig):
     rig.deploy(spec("web"))
     rig.run(rig.put(spec("web", "app:2")))
     rig.deploy(deployment=None, state=RUNNING)

@@ -37,5 +37,5 @@ def test_the_api_reports_the_failed_task():
         ("update paused by failover-bot; to continue: service update --continue web", ("", "")),
     ],
 )
-def test_messages_of_older_managers_get_a_code(message, expected):
+def test_stored_messages_get_a_code(message, expected):
     assert get_update_failure(UpdateStatus(state=UpdateState.PAUSED, message=message)) == expected

@@ -254,19 +254,10 @@ def test_shortcuts_route_each_mark_to_its_node_and_skip_no_later_rule(paths, net
     assert look_up_gateways(MANY, mark_base) == list(MANY.values())
 
 
-def test_leftover_shortcuts_do_not_hide_the_nodes_that_an_older_version_adds(paths):
-    paths.apply(MANY, mark_base=20, recheck=True)
-    joined = build_paths(41, 500, 4001)
-    for number, gateway in joined.items():
-        table = routing_table_id(number)
-        run(f"ip route add default via {gateway} table {table}")
-        run(f"ip rule add priority 5348 fwmark {node_mark(20, number)}/0xfff00000 lookup {table}")
-    assert look_up_gateways(joined) == list(joined.values())
-
-
 def test_every_step_of_adding_and_removing_shortcuts_routes_correctly(paths, netlink):
-    paths.apply(MANY, mark_base=20, recheck=True, allows_shortcuts=False)
-    execute, numbers = netlink.execute, (2, 31, 32, 4000)
+    few = {number: MANY[number] for number in (2, 31, 32, 4000)}
+    paths.apply(few, mark_base=20, recheck=True)
+    execute, numbers = netlink.execute, tuple(few)
 
     def execute_and_look_up(*requests):
         for request in requests:
@@ -276,7 +267,7 @@ def test_every_step_of_adding_and_removing_shortcuts_routes_correctly(paths, net
     netlink.execute = execute_and_look_up
     paths.apply(MANY, mark_base=20, recheck=False)
     assert PRIORITIES[0] in list_priorities(netlink)
-    paths.remove_shortcuts()
+    paths.apply(few, mark_base=20, recheck=False)
     assert list_priorities(netlink) == {ROUTING_PRIORITY}
 
 
@@ -323,19 +314,6 @@ async def test_foreign_rule_among_the_shortcuts_is_noticed_and_obeyed(stack, pat
     run("ip rule del priority 5300")
     paths.apply(MANY, mark_base=20, recheck=True)
     assert PRIORITIES[0] in list_priorities(netlink)
-
-
-def test_no_shortcut_exists_when_an_older_version_could_start(netlink):
-    """Release 1.1.0 deletes only the rules at one priority."""
-    is_on_trial = [True]
-    plan = KernelPlan(tunnels=build_mesh(), return_paths=MANY, node_table=RULES)
-    with closing(KernelReconciler(None, is_on_trial=lambda: is_on_trial[0])) as kernel:
-        assert kernel.apply(plan, {}, recheck=True).is_complete
-        assert list_priorities(netlink) == {ROUTING_PRIORITY}
-        is_on_trial[0] = False
-        kernel.apply(plan, {}, recheck=True)
-        assert PRIORITIES[0] in list_priorities(netlink)
-    assert list_priorities(netlink) == {ROUTING_PRIORITY}
 
 
 def test_purge_after_a_crash_removes_the_shortcuts(paths, netlink):

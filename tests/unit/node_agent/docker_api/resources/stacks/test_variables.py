@@ -80,7 +80,7 @@ async def test_deployment_with_earlier_values_or_none_is_rejected(tmp_path):
         assert not rig.snapshot.services
 
 
-async def test_route_of_older_clients_rejects_only_a_project_with_stored_variables(tmp_path):
+async def test_per_object_route_rejects_only_a_project_with_stored_variables(tmp_path):
     async with plan_rig(tmp_path) as rig:
 
         async def deploy(user, *, is_project=True):
