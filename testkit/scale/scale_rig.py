@@ -17,7 +17,7 @@ from typing import NoReturn
 import msgspec
 
 from manager.ca.authority import create_root_ca, issue_node_certificate
-from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
+from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes, with_initial_settings
 from manager.manager import Manager, ManagerDependencies
 from manager.raft.bootstrap import bootstrap
 from manager.raft.core.configuration import Member, MemberId
@@ -31,7 +31,7 @@ from node_agent.process.system import generate_id, generate_key, generate_serial
 from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import ChangeSet, encode_entry
-from shoal_common.api.cluster_spec import WEB_DEFAULTS_LABEL, ClusterSpec
+from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.errors import Forbidden
 from shoal_common.api.ids import Id
 from shoal_common.api.states import Role
@@ -63,7 +63,7 @@ class StandaloneLeader:
         self._storage = open_storage(directory / "raft", key=generate_key(), cluster=CLUSTER_ID)
         init_params = BootstrapConfig(
             cluster_id=CLUSTER_ID, node_id=self.node_id, ingress_id=generate_id(), root=self._root, worker_secret="w", manager_secret="m",
-            addr=self.address, data_path_addr="127.0.0.1", spec=ClusterSpec(labels={WEB_DEFAULTS_LABEL: "true"}),
+            addr=self.address, data_path_addr="127.0.0.1", spec=with_initial_settings(ClusterSpec()),
         )  # fmt: skip
         entry = ChangeSet(at=clock.wall(), changes=tuple(build_bootstrap_changes(init_params)))
         bootstrap(

@@ -233,7 +233,7 @@ class Judge:
         revision = find_open_revision(self._snapshot, service)
         is_own = self._rolls_itself_back(service, revision)
         probation = self._get_probation(service, revision, is_own=is_own)
-        if not probation.is_watched:  # its verdict may have been waiting for the feature level
+        if not probation.is_watched:  # its verdict may be unstored
             return self._records.store(service, self.state.get_verdict(service) or Verdict())
         release = self._describe_release(service, revision, is_own=is_own)
         failure = observe(self._snapshot, service, release, probation, self._context.timestamp)

@@ -267,7 +267,7 @@ def pre_restore_backup(
             volume=name,
             node=target_name,
         )
-    is_last = previous == volume.previous_files[-1]  # older leaders can restore only this one
+    is_last = previous == volume.previous_files[-1]
     return _as_backup(snapshot, previous, PREVIOUS_FILES_ID if is_last else reference)
 
 

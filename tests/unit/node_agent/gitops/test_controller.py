@@ -30,7 +30,7 @@ from node_agent.gitops.plan_subprocess import summarize_rejection
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import Command, DeployStack, SetStackRepository, UpdateService
 from shoal_common.api.errors import InvalidArgument, NotFound, OutOfSequence
-from shoal_common.api.objects import Cluster, Service
+from shoal_common.api.objects import Service
 from shoal_common.api.specs import (
     STACK_LABEL,
     ReplicatedMode,
@@ -41,7 +41,7 @@ from shoal_common.api.stacks.gitops import Commit, GitOpsState, Repository, pars
 from shoal_common.api.states import Kind
 from shoal_common.http.protocol import Headers
 from testkit.assertions import GoldenTable, mentions, raises_code
-from testkit.snapshots import apply_changes
+from testkit.snapshots import apply_changes, new_cluster
 from tests.remedies.admission import status
 from tests.unit.node_agent.docker_api.resources.stacks.plan_rig import stack_manifest
 
@@ -224,7 +224,7 @@ def test_what_keeps_a_stack_from_following_is_a_problem_of_the_swarm() -> None:
         stack.gitops, rejected=Commit(id="c2" * 20), problem="a broken file", fetch_error="no answer"
     )
     told = replace(
-        FIRST, cluster=Cluster(id="c"), stacks=FIRST.stacks.set("shop", replace(stack, gitops=following))
+        FIRST, cluster=new_cluster(), stacks=FIRST.stacks.set("shop", replace(stack, gitops=following))
     )
     found = [one for one in status(told, at=0).problems if one.kind is Kind.STACK]
     assert [(one.code, one.reason) for one in found] == [

@@ -4,10 +4,10 @@ import pytest
 
 from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.errors import InvalidArgument
-from shoal_common.api.objects import Cluster
 from shoal_common.api.setting_credentials import mask_credentials, restore_credentials
 from shoal_common.api.stacks.gitops import GitLocation, InvalidGitLocation, validate_git_location
 from shoal_common.http.urls import parse_url
+from testkit.snapshots import new_cluster
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ from shoal_common.http.urls import parse_url
     ],
 )
 def test_only_credentials_are_masked_and_they_are_restored(name, value):
-    cluster = Cluster(id="c", spec=ClusterSpec(labels={f"io.shoal.{name}": value}))
+    cluster = new_cluster(spec=ClusterSpec(labels={f"io.shoal.{name}": value}))
     masked = mask_credentials(cluster)
     assert "swordfish" not in str(masked)
     assert (masked == cluster.spec) is ("swordfish" not in value)

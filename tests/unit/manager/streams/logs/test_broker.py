@@ -39,7 +39,7 @@ GOLDEN = GoldenTable("log_stream_errors")
 @pytest.fixture
 async def scene() -> Scene:
     scene = Scene()
-    await scene.put(node("n1"), node("n2"), node("n3", NodeState.DOWN))
+    await scene.put(Put(object=new_cluster()), node("n1"), node("n2"), node("n3", NodeState.DOWN))
     await scene.put(Put(object=Service(id="s", spec=ServiceSpec(name="web"))))
     await scene.put(task("t1", "n1"), task("t2", "n2"))
     return scene
@@ -117,7 +117,7 @@ async def test_nodes_are_asked_for_what_removed_tasks_have_said(scene: Scene) ->
     request = LogRequest(selector=RemovedSelector(), retained_id="web", details=True)
     async with scene.reading(request) as (client, _):
         assert (client.over, scene.attempts) == (True, [])  # the swarm keeps no logs
-    await scene.put(Put(object=new_cluster(spec=ClusterSpec(labels={KEEP_LOGS: "14d"}))))
+    await scene.put(Put(object=new_cluster(spec=ClusterSpec(labels={KEEP_LOGS: "14d"})), base=1))
     async with scene.reading(request, "n1", "n2") as (client, [one, two]):
         (order,) = scene.attempts
         assert order.tasks == ("n1", "n2")
