@@ -19,6 +19,7 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
         ("allocation_failed", "A service's network resources can't be allocated.", "unmet"),
         ("dependency_not_ready", "A service is waiting for one that it depends on.", "waits-for"),
         ("replica_node_down", "A stateful replica is waiting for its node.", "replica-lost"),
+        ("task_node_down", "A task that must not run twice is waiting for its node.", "task-lost"),
         ("replicas_share_node", "Several replicas of a stateful service share a node.", "replicas-together"),
         ("no_primary", "No task passes the service's primary check.", "no-primary"),
         ("multiple_primaries", "Several tasks pass the service's primary check.", "primaries"),

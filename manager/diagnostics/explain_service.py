@@ -20,6 +20,7 @@ from manager.deployments.assessment import assess_replicas
 from manager.diagnostics.codes import PROBLEM_CODES
 from manager.diagnostics.explain_budget import iter_budget_waits
 from manager.diagnostics.explain_identity import explain_waiting_replicas
+from manager.diagnostics.explain_lost_tasks import find_node_waits, format_node_wait
 from manager.diagnostics.explain_roles import find_role_problem
 from manager.diagnostics.explain_task import (
     explain_ipv6_mismatch,
@@ -333,6 +334,8 @@ def _collect_service_causes(
         )
     for code, replica, message in explain_waiting_replicas(snapshot, service):
         yield Cause(code, f"replica {replica}", message, {"replica": replica})
+    for wait in find_node_waits(snapshot, service):
+        yield Cause("task_node_down", "", format_node_wait(wait), {"node": wait.node.called})
     main_service_problem = explain_missing_sidecar_tasks(snapshot, service)
     if main_service_problem:
         yield Cause("main_service_not_ready", "sidecar", main_service_problem)

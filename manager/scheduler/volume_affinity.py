@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manager.queries.availability.identity import is_on_down_node
-from manager.queries.services.replicas import has_replica_volumes
+from manager.queries.services.replicas import get_project_id, has_replica_volumes, keeps_anonymous_volumes
 from manager.queries.services.sidecars import find_sidecars
 from manager.queries.storage.file_deliveries import is_awaiting_files
 from manager.queries.storage.stateful_volumes import map_replica_volumes
@@ -163,18 +163,30 @@ class VolumeAffinityResolver:
         return next(filter(None, map(self._sidecar_volume_nodes[task.service_id].get, names)), "")
 
     def _find_unconverted_task(self, task: Task) -> Task | None:
-        """Return a task from before the service became stateful whose volumes this task may inherit.
+        """Return a task from before the replica kept its volumes, which this task may inherit.
 
         Its node reports its anonymous volumes before it stops. Replica 1 also inherits the named volumes of
         other slots.
         """
         if not self._snapshot.template_of(task).stateful:
-            return None
+            return self._find_unadopted_database(task)
         for other in self._snapshot.tasks_of(task.service_id).values():
             is_leaving = not other.is_desired and not is_on_down_node(self._snapshot, other)
             is_predecessor = other.slot == task.slot or (task.slot == 1 and is_leaving)
             is_live = TaskState.ASSIGNED <= other.state <= TaskState.RUNNING
             if is_predecessor and is_live and not self._snapshot.template_of(other).stateful:
+                return other
+        return None
+
+    def _find_unadopted_database(self, task: Task) -> Task | None:
+        snapshot, template = self._snapshot, self._snapshot.template_of(task)
+        if get_project_id(snapshot, template) or not keeps_anonymous_volumes(
+            snapshot, template, task.service_id
+        ):
+            return None
+        for other in snapshot.tasks_of_slot(task.service_id, task.slot):
+            is_unadopted = other.status.anonymous_targets and not other.status.anonymous_volumes
+            if is_unadopted and other.state is TaskState.RUNNING:
                 return other
         return None
 

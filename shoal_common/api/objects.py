@@ -749,6 +749,8 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """Set for an anonymous volume of a project or a stateful service."""
     claim: VolumeClaim | None = None
     """Set once a replica of a stateful service is scheduled with the volume."""
+    pinned_for: VolumeClaim | None = None
+    """Set if nobody asked for the pin. See `manager.queries.storage.default_pins`."""
     stacks: tuple[str, ...] = ()
     """Stacks whose data the volume holds. Read it through `manager.queries.storage.volume_stacks`."""
     project: str | None = None

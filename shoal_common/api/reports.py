@@ -184,7 +184,7 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension: the anonymous volumes of a project's container, by mount target."""
     anonymous_targets: tuple[str, ...] = ()
     """Shoal extension: the paths of the volumes that the engine created for the container, and removes with
-    it. Informational only.
+    it.
     """
     standby: Standby | None = None
     """Shoal extension."""

@@ -311,7 +311,12 @@ def _build_mode(mode, replicas):
 
 
 def _build_mounts(name, definition):
-    """Every mount is sticky, so the ledger protects them all. Global services have none."""
+    """Every mount is sticky, so the ledger protects them all. Global services have none.
+
+    Only saved scripts define a `database`, whose volume has no label.
+    """
+    if "database" in definition:
+        return (Mount(type="volume", source=f"{name}-data", target="/var/lib/mysql"),)
     if "global" in definition.get("mode", ""):
         return ()
     labels = {} if "stateful" in definition else {STICKY_LABEL: "true"}

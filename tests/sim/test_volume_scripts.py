@@ -32,3 +32,9 @@ def test_a_dump_that_only_a_job_could_load_is_not_restored():
 @pytest.mark.slow
 def test_status_does_not_recommend_undoing_a_restore_after_one_of_its_volumes_has_moved():
     assert "volume db-data moved to" in run("--replay=tests/sim/scripts/move-after-restore.txt", "--trace")
+
+
+@pytest.mark.slow
+def test_a_database_without_a_label_never_starts_empty_or_twice():
+    output = run("--replay=tests/sim/scripts/unlabeled-database.txt", "--seeds=2")
+    assert all(event in output for event in ("volume writes", "2 of 2 seeds passed"))

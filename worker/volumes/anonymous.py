@@ -1,8 +1,8 @@
 """Named volumes for the paths that an image declares with VOLUME. No I/O.
 
-The engine would create a new volume for each container and remove it with the container. In a Compose project
-or a stateful service, the volume belongs to the replica, so it is named before the container is created. See
-`manager.queries.services.replicas`.
+The engine would create a new volume for each container and remove it with the container. In a Compose
+project, a stateful service or a database, the volume belongs to the replica, so it is named before the
+container is created. See `manager.queries.services.replicas`.
 """
 
 import posixpath
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.services.replicas import anonymous_volume_name
 from shoal_common.api.specs import STACK_LABEL, Mount, VolumeOptions
+from shoal_common.api.storage.volume_options import is_local_volume
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from worker.interfaces import ContainerPlan
 
@@ -20,17 +21,22 @@ from worker.interfaces import ContainerPlan
 def with_image_volumes(
     plan: ContainerPlan, task: AssignedTask, image_volumes: Iterable[str]
 ) -> tuple[ContainerPlan, Mapping[str, str]]:
-    """Add a volume mount for each image VOLUME path that the plan does not already mount.
+    """Add a volume mount for each image VOLUME path that the plan does not mount, and name unnamed volumes.
 
     Returns the new plan and the container's anonymous volume names, keyed by mount target.
     """
-    inherited = task.anonymous_volumes
-    targets = [mount.target for mount in plan.spec.mounts]
+    inherited, replica = task.anonymous_volumes, str(task.slot or task.node_id)
+    unnamed = {
+        mount.target: anonymous_volume_name(task.service_name, replica, _normalize_target(mount.target))
+        for mount in plan.spec.mounts
+        if not mount.source and is_local_volume(replace(mount, source=mount.target))
+    }
+    own = [replace(mount, source=unnamed.get(mount.target, mount.source)) for mount in plan.spec.mounts]
+    targets = [mount.target for mount in own]
     targets += (target for _, target, _ in plan.files)
     mounted = set(map(_normalize_target, targets))
     added = {
-        target: inherited.get(target)
-        or anonymous_volume_name(task.service_name, str(task.slot or task.node_id), target)
+        target: inherited.get(target) or anonymous_volume_name(task.service_name, replica, target)
         for target in sorted(set(map(_normalize_target, image_volumes)) - mounted)
     }
     stack = task.service_labels.get(STACK_LABEL)
@@ -40,7 +46,8 @@ def with_image_volumes(
         for target, name in added.items()
     ]
     declared = {target: name for target, name in inherited.items() if target in mounted}
-    return replace(plan, spec=replace(plan.spec, mounts=(*plan.spec.mounts, *mounts))), declared | added
+    declared |= {_normalize_target(target): name for target, name in unnamed.items()}
+    return replace(plan, spec=replace(plan.spec, mounts=(*own, *mounts))), declared | added
 
 
 def _normalize_target(path: str) -> str:

@@ -53,6 +53,7 @@ from shoal_common.api.storage.volume_transfer import (
     OP_DELIVER_FILES,
     OP_EXEC,
     OP_FIND_MISSING,
+    OP_FIND_SHARED,
     OP_FLUSH,
     OP_INSPECT,
     OP_LOCATE,
@@ -69,10 +70,10 @@ from shoal_common.api.storage.volume_transfer import (
     CopyProgress,
     DataLocation,
     MarkerFiles,
-    MissingVolumes,
     OperationResult,
     Proceed,
     VolumeInfo,
+    VolumeNames,
     VolumeRequest,
 )
 from shoal_common.kernel.mountinfo import read_process_mounts
@@ -82,7 +83,7 @@ from worker.project_files.volume import UploadedVolume
 from worker.subprocesses import run_subprocess
 from worker.volumes.backup.handler import BackupRequestHandler
 from worker.volumes.file_swap import VolumeFiles
-from worker.volumes.host_paths import FILESYSTEM_TIMEOUT, ensure_host_file
+from worker.volumes.host_paths import FILESYSTEM_TIMEOUT, ensure_host_file, inspect_host_paths
 from worker.volumes.locations import create_markers, locate_volume
 from worker.volumes.snapshot_runner import VolumeSnapshotter
 
@@ -118,7 +119,7 @@ _RSYNC_OPERATIONS = (OP_SEND, OP_SEND_SNAPSHOT, OP_RECEIVE, OP_RECEIVE_STAGED)
 _ANY_TERM_OPERATIONS = (OP_PREVIEW_FILES, OP_LOCATE, OP_MARK)
 """Operations that any manager may request."""
 
-_Response = VolumeInfo | DataLocation | MissingVolumes | DeliveryResult | OperationResult
+_Response = VolumeInfo | DataLocation | VolumeNames | DeliveryResult | OperationResult
 OperationHandler = Callable[[VolumeRequest, MemoryStream], Coroutine[Any, Any, OperationResult | None]]
 """Serves one request over its stream. Handlers that write to the volume return their result."""
 
@@ -167,6 +168,7 @@ class VolumeRequestHandler:
             OP_FIND_MISSING: partial(self._handle_unary, self._find_missing),
             OP_LOCATE: partial(self._handle_unary, self._locate),
             OP_MARK: self._mark,
+            OP_FIND_SHARED: partial(self._handle_unary, self._find_shared),
             OP_PULL: partial(self._handle_unary, self._pull),
             OP_DELIVER_FILES: partial(self._handle_unary, partial(deliver_files, store, engine, clock)),
             OP_PREVIEW_FILES: partial(self._handle_unary, partial(deliver_files, store, engine, clock)),
@@ -543,13 +545,13 @@ class VolumeRequestHandler:
         await self._store.remove(request.name)
         return OperationResult()
 
-    async def _find_missing(self, request: VolumeRequest) -> MissingVolumes:
+    async def _find_missing(self, request: VolumeRequest) -> VolumeNames:
         """Return the requested volumes that do not exist on this node."""
         existing = {volume.name for volume in await self._store.list_local()}
         for name in request.command:
             if is_host_path(name) and await self._store.find(name) is not None:
                 existing.add(name)
-        return MissingVolumes(names=tuple(name for name in request.command if name not in existing))
+        return VolumeNames(names=tuple(name for name in request.command if name not in existing))
 
     async def _locate(self, request: VolumeRequest) -> DataLocation:
         try:
@@ -575,6 +577,10 @@ class VolumeRequestHandler:
             await stream.send(encode_json_line(MarkerFiles(error=describe_error(error))))
         finally:
             await run_shielded(asyncio.to_thread(cleanup.close))
+
+    async def _find_shared(self, request: VolumeRequest) -> VolumeNames:
+        paths = await inspect_host_paths(request.command, unscanned=request.command)
+        return VolumeNames(names=tuple(path for path, info in paths.items() if info.share))
 
     async def _pull(self, request: VolumeRequest) -> OperationResult:
         await self._engine.pull(request.image, registry_auth=request.registry_auth)

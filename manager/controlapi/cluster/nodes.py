@@ -9,6 +9,7 @@ from manager.controlapi.cluster.wireguard import check_wireguard_port
 from manager.controlapi.networks import release_node_attachments
 from manager.controlapi.storage.rebuild import can_rebuild
 from manager.queries.availability.identity import iter_replica_nodes
+from manager.queries.availability.lost_tasks import is_unrepeatable, may_have_started
 from manager.queries.storage.volumes import has_fixed_primary, has_replica_on, may_be_last_copy
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Expect, RecordRequest, Remove, TaskChange
@@ -21,6 +22,7 @@ from shoal_common.api.ingress.certificates import WEB_ADDRESS_LABEL
 from shoal_common.api.ingress.dns_failover import parse_node_addresses
 from shoal_common.api.labels import DRAIN_FORCE
 from shoal_common.api.objects import Node
+from shoal_common.api.services.exit_reasons import ENDED_UNKNOWN
 from shoal_common.api.states import Availability, Kind, NodeState, Role, TaskState
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.text.humanize import join_names
@@ -186,11 +188,17 @@ def _suggest_rebuilds(snapshot: Snapshot, node: Node) -> str:
 
 
 def _orphan_tasks(snapshot: Snapshot, node_id: Id) -> Iterator[TaskChange]:
-    """Mark the node's unfinished tasks as orphaned, because it will never report their final state."""
+    """Mark the node's unfinished tasks as orphaned, because it will never report their final state.
+
+    An orphaned task is replaced, so one that may not be retried fails instead.
+    """
     for _, task in sorted(snapshot.tasks_on(node_id).items()):
         if not task.state.is_terminal:
             message = "Task belonged to a node that has been removed"
             status = replace(task.status, state=TaskState.ORPHANED, timestamp=0, message=message)
+            if may_have_started(task) and is_unrepeatable(snapshot, task):
+                error = "its node was removed from the cluster, so its result is unknown"
+                status = replace(status, state=TaskState.FAILED, err=error, end_cause=ENDED_UNKNOWN)
             yield TaskChange(id=task.id, status=status)
 
 

@@ -12,13 +12,13 @@ from typing import NamedTuple
 from manager.orchestrator.drift import get_placement_constraints
 from manager.queries.services.stopped import is_stopped
 from manager.queries.stacks.declared_services import list_declared_services
-from manager.queries.storage.databases import DataDirectory, list_served_directories, starts_server
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.errors import Conflict
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, Mode, Placement, StackSpec, replica_count, service_mode
+from shoal_common.api.storage.databases import DataDirectory, list_served_directories, starts_server
 from shoal_common.api.storage.sticky_paths import describe_volume
 
 

@@ -12,14 +12,14 @@ from typing import NamedTuple
 
 from manager.queries.services.replicas import has_replica_volumes
 from manager.queries.services.stopped import as_started
-from manager.queries.storage.databases import has_database_program, list_served_directories
 from manager.queries.storage.volumes import get_slot_pinned_volumes, resolve_volume_name
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, Mode, Mount, replica_count, service_mode
+from shoal_common.api.storage.databases import has_database_program, list_served_directories
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path, sticky_path_error
-from shoal_common.api.storage.volume_options import is_local_volume
+from shoal_common.api.storage.volume_options import is_local_volume, local_volume_names
 
 _PER_TASK_TEMPLATE = re.compile(r"\{\{[^}]*\.Task\.")
 _JOB_MODES = (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
@@ -44,9 +44,20 @@ def find_shared_volumes(
         other_writers = _count_other_writers(snapshot, service, name)
         if own_writers + other_writers > 1:
             is_exclusive = previous_writers.get(name) == 1 and not other_writers
-            yield SharedVolumeWarning(
-                _format_warning(service, name, own_writers, other_writers), ends_exclusive_use=is_exclusive
-            )
+            message = _format_warning(service, name, own_writers, other_writers)
+            if own_writers > 1 and _has_copy_per_node(snapshot, service, name):
+                message = _format_copies_warning(service, name, own_writers)
+            yield SharedVolumeWarning(message, ends_exclusive_use=is_exclusive)
+
+
+def _has_copy_per_node(snapshot: Snapshot, service: Service, name: str) -> bool:
+    """Return True if the replicas may run on several nodes, each with its own volume of the name."""
+    template = build_task_template(service.spec, service.extensions)
+    return (
+        len(snapshot.nodes) > 1
+        and name in local_volume_names(template.spec.container.mounts)
+        and any(name not in get_slot_pinned_volumes(snapshot, template, service.id, slot) for slot in (1, 2))
+    )
 
 
 def _count_writers(snapshot: Snapshot, service: Service) -> dict[str, int]:
@@ -137,4 +148,13 @@ def _format_warning(service: Service, name: str, own_writers: int, other_writers
     return (
         f"service {service.spec.name}: {own_writers + other_writers} tasks{others_note} can write to "
         f"{describe_volume(name)} concurrently, which can corrupt a database. {hint}"
+    )
+
+
+def _format_copies_warning(service: Service, name: str, writers: int) -> str:
+    return (
+        f"service {service.spec.name}: {writers} tasks can write to {describe_volume(name)}, but each node "
+        "has its own copy. Tasks on different nodes don't see each other's files, and those on one node "
+        "write concurrently, which can corrupt a database. To share files, use a network volume such as NFS. "
+        "To give each task its own data, use --stateful"
     )

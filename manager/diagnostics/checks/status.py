@@ -40,6 +40,7 @@ from manager.diagnostics.checks.services.images import (
     check_single_platforms,
 )
 from manager.diagnostics.checks.services.jobs import check_jobs
+from manager.diagnostics.checks.services.lost_tasks import check_lost_tasks
 from manager.diagnostics.checks.services.replica_identity import check_replica_identity
 from manager.diagnostics.checks.services.roles import check_roles
 from manager.diagnostics.checks.services.services import check_networks, check_services
@@ -121,6 +122,7 @@ def build_cluster_status(
         *check_single_platforms(snapshot, single_copies or {}),
         *(note for note in unpullable if note.ids[0] in snapshot.services),
         *check_replica_identity(snapshot),
+        *check_lost_tasks(snapshot),
         *check_disruption_budgets(snapshot),
         *check_roles(snapshot, at),
         *check_volumes(snapshot),

@@ -15,6 +15,7 @@ from math import inf
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext, filter_desired
 from manager.orchestrator.policies import is_updating
+from manager.queries.availability.lost_tasks import forbids_retry
 from manager.queries.availability.serving import is_serving
 from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
 from manager.queries.availability.update_order import should_start_first
@@ -92,6 +93,7 @@ def _allows_copy(task: Task, service: Service, context: ReconcileContext) -> boo
         and should_start_first(snapshot, service, task.slot)
         and not (has_writable_mounts(template) or has_local_volumes(template))
         and options.on_disconnect != ON_DISCONNECT_STOP
+        and not forbids_retry(snapshot, task)
         and options.primary is None
         # A sidecar stays with the original.
         and not (template.companion_of or find_sidecars(snapshot, service.id))

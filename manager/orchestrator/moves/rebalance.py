@@ -16,7 +16,7 @@ from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.policies import get_rebalance_parallelism, is_updating
 from manager.queries.availability.serving import is_serving
-from manager.queries.storage.volumes import is_slot_pinned
+from manager.queries.storage.volumes import has_one_writer
 from manager.store.indexes import Slot
 from shoal_common.api.objects import Rebalance, Service, Task
 from shoal_common.api.states import TaskState
@@ -30,7 +30,7 @@ def plan(service: Service, slots: Slots, context: ReconcileContext) -> bool:
     request = service.rebalance
     if request is None and service.id not in context.volatile.to_rebalance:
         return False
-    if service.extensions.stateful or is_slot_pinned(context.snapshot, service, 1):
+    if service.extensions.stateful or has_one_writer(context.snapshot, service, 1):
         return False if request is None else _finish_rebalance(service, context)
     if request is None:
         return _maybe_start_rebalance(service, slots, context)

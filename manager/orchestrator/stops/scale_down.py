@@ -2,7 +2,7 @@
 
 Replicas that serve least go first. Among equals, the next one comes from the largest group of each placement
 preference in turn, and then from the node with the most replicas, which reverses the scheduler's spread.
-Ties go to the highest slot number.
+Ties go to the highest slot number. A replica that was a database's only one goes last.
 """
 
 from collections.abc import Iterable, Mapping, Set
@@ -12,7 +12,8 @@ from manager.orchestrator.stops.primary_order import find_primary_slots
 from manager.queries.availability.disruption import get_main_service
 from manager.queries.availability.reserves import find_reserve, has_serving_task
 from manager.queries.availability.serving import Serving, get_serving
-from manager.queries.services.replicas import get_anonymous_volumes, get_project_id
+from manager.queries.services.replicas import get_anonymous_volumes, get_project_id, keeps_anonymous_volumes
+from manager.queries.storage.default_pins import find_pinned_slot
 from manager.scheduler.requirements import get_spread_labels
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
@@ -43,7 +44,8 @@ def sort_for_removal(
     main = get_main_service(snapshot, service)
     template = snapshot.templates[main.id, main.template_version]
     is_project = bool(get_project_id(snapshot, template))
-    if is_project and _has_numbered_data(snapshot, template, [(main.id, *slot[1:]) for slot in slots]):
+    keeps_volumes = keeps_anonymous_volumes(snapshot, template, main.id)
+    if keeps_volumes and _has_numbered_data(snapshot, template, [(main.id, *slot[1:]) for slot in slots]):
         # `start` fills the lowest slots, so it would leave a higher replica's data behind.
         return sorted(slots, key=lambda slot: (slot in canaries, -slot[1]))
     labels = get_spread_labels(template.spec.placement or Placement())
@@ -59,8 +61,13 @@ def sort_for_removal(
     reserve = find_reserve(snapshot, service.id)
     # The reserve ends with its slot.
     kept = {slot_of(reserve)} if reserve and not has_serving_task(snapshot, service) else primaries
+    pinned = find_pinned_slot(snapshot, main)
     replicas = [
-        _Replica((slot in kept, serving, slot in canaries, bool(node_id)), locations[node_id], slot)
+        _Replica(
+            (slot[1] == pinned, slot in kept, serving, slot in canaries, bool(node_id)),
+            locations[node_id],
+            slot,
+        )
         for slot, (serving, node_id) in slots.items()
     ]
     return [replica.slot for replica in _interleave(replicas, 0)]

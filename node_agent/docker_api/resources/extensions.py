@@ -19,7 +19,9 @@ from shoal_common.api.labels import misplaced_label_hint
 from shoal_common.api.objects import Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.storage.databases import is_exempt
 from shoal_common.api.storage.volume_backups import BACKUP_OPTIONS
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from stack_specs.options.service_options import (
     COMPOUND_OPTIONS,
     LABELS,
@@ -125,7 +127,7 @@ def _get_extension_labels(spec: ServiceSpec) -> dict[str, str]:
     return {
         name.removeprefix(EXTENSION_LABEL_PREFIX): value
         for name, value in spec.labels.items()
-        if name.startswith(EXTENSION_LABEL_PREFIX)
+        if name.startswith(EXTENSION_LABEL_PREFIX) and not (name == STICKY_LABEL and is_exempt(spec))
     }
 
 

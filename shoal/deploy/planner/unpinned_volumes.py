@@ -1,17 +1,21 @@
 """Warnings for stack volumes whose tasks could be rescheduled onto an empty volume.
 
-`shoal up` pins every volume, but stack files follow Docker Swarm and pin none. This surprises users who
-deploy a Compose file as a stack.
+`shoal up` pins every volume, but in a stack file, only that of a database with one replica is pinned. This
+surprises users who deploy a Compose file as a stack.
 """
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 
+import msgspec
+
 from shoal.client.connection.client import Json, get_or_none
 from shoal.client.errors import ApiError
 from shoal.deploy.planner.api import PlannerApi
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
+from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.storage.databases import is_single_database, list_database_mounts
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from stack_specs.conversion.requests import ServiceRequest
 
@@ -58,6 +62,7 @@ def find_unpinned_volumes(spec: Json, pinned: Collection[str]) -> Iterator[str]:
     is_global = not {"Global", "GlobalJob"}.isdisjoint(spec.get("Mode") or ())
     if is_global or any(map(_SINGLE_NODE_CONSTRAINT.match, constraints)):
         return
+    pinned = {*pinned, *_list_database_volumes(spec)}
     for mount in template["ContainerSpec"].get("Mounts") or ():
         options = mount.get("VolumeOptions") or {}
         driver = options.get("DriverConfig") or {}
@@ -68,3 +73,11 @@ def find_unpinned_volumes(spec: Json, pinned: Collection[str]) -> Iterator[str]:
         has_pin_setting = STICKY_LABEL in (options.get("Labels") or {}) or mount.get("Source") in pinned
         if is_writable_volume and is_local and not has_pin_setting:
             yield str(mount["Source"])
+
+
+def _list_database_volumes(body: Json) -> list[str]:
+    try:
+        spec = msgspec.convert(body, ServiceSpec, strict=False)
+    except msgspec.ValidationError:
+        return []  # the manager reports it
+    return [mount.source for mount in list_database_mounts(spec)] if is_single_database(spec) else []

@@ -11,7 +11,7 @@ from typing import Any
 
 from shoal.deploy.project.field_names import split_path
 from shoal_common.api.network.port_mismatch import EXPOSE_LABEL
-from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES, CONTAINER_NAME_LABEL
+from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES, CONTAINER_NAME_LABEL, NO_RESTART_LABEL
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL, STOPPED_REPLICAS
 from shoal_common.text.humanize import format_names
 from stack_specs.conversion.reruns import RUN_FOR_LABEL
@@ -24,6 +24,7 @@ _LABEL_KEYS: Mapping[str, str] = {
     f"Labels.{ANONYMOUS_VOLUMES}": "volumes",
     f"Labels.{RESTARTS_AFTER_LABEL}": "depends_on",
     f"Labels.{EXPOSE_LABEL}": "expose",
+    f"Labels.{NO_RESTART_LABEL}": "restart",
     # A job reruns when a dependent service or one of its files changes.
     RERUN_PATH: "job rerun",
 }

@@ -18,6 +18,8 @@ It is not part of the mount, because changing a mount replaces the containers.
 """
 CONTAINER_NAME_LABEL = "shoal.container-name"
 """Service and container label holding the Compose `container_name`, so that commands can accept that name."""
+NO_RESTART_LABEL = "shoal.no-restart"
+"""Service label: the Compose file asks for the restart condition `none`, which is also the default."""
 COMPOSE_PROJECT_LABEL = "com.docker.compose.project"
 RUN_OF = "shoal.run-of"
 """Service label of a one-off container from `project run`: the service that it was copied from."""

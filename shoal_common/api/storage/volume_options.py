@@ -5,6 +5,7 @@ server in a stack file, for example, has no effect. Managers warn about this on 
 warn when they find a mismatched volume.
 """
 
+import posixpath
 from collections.abc import Iterable, Mapping
 
 from shoal_common.api.specs import Mount
@@ -57,6 +58,15 @@ def is_local_volume(mount: Mount) -> bool:
         return False
     driver = mount.driver
     return driver is None or (driver.name in ("", "local") and not driver.options)
+
+
+def get_host_path(mount: Mount) -> str:
+    """Return the host path of a bind mount, or of a volume whose options bind one. Otherwise return ""."""
+    path, driver = mount.source if mount.type == "bind" else "", mount.driver
+    if mount.type == "volume" and driver is not None and driver.name in ("", "local"):
+        is_bound = not {"bind", "rbind"}.isdisjoint(driver.options.get("o", "").split(","))
+        path = driver.options.get("device", "") if is_bound else ""
+    return posixpath.normpath("/" + path.lstrip("/")) if path.startswith("/") else ""
 
 
 def describe_option_diff(actual: DriverOptions, requested: DriverOptions) -> str:

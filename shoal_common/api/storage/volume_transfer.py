@@ -41,11 +41,13 @@ OP_FLUSH = "keep"
 OP_REMOVE = "remove"
 """Remove this node's copy. Responds with `OperationResult`."""
 OP_FIND_MISSING = "missing"
-"""Report which of the volumes listed in `command` the engine lacks. Responds with `MissingVolumes`."""
+"""Report which of the volumes listed in `command` the engine lacks. Responds with `VolumeNames`."""
 OP_LOCATE = "locate"
 """Describe the volume's storage, and look for the marker files in `command`. Responds with `DataLocation`."""
 OP_MARK = "mark"
 """Keep marker files in the volume until the stream closes. Responds with `MarkerFiles`."""
+OP_FIND_SHARED = "shared"
+"""Report which of the host paths in `command` are on a shared filesystem. Responds with `VolumeNames`."""
 OP_PULL = "pull"
 """Pull the image of a task that will move with the volume. Responds with `OperationResult`."""
 OP_EXEC = "run"
@@ -153,7 +155,7 @@ class VolumeInfo(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True
     """A file in a stale copy that was modified after the volume moved away."""
 
 
-class MissingVolumes(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+class VolumeNames(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     names: tuple[str, ...] = ()
     error: str = ""
 

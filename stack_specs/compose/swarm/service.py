@@ -6,7 +6,7 @@ from typing import Any
 
 from shoal_common.api.network.port_mismatch import EXPOSE_LABEL
 from shoal_common.api.network.publish_keys import format_address_key
-from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES, CONTAINER_NAME_LABEL
+from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES, CONTAINER_NAME_LABEL, NO_RESTART_LABEL
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
 from shoal_common.template.escaping import escape_template
 from stack_specs.compose.model import (
@@ -87,8 +87,14 @@ def build_service_spec(
     ):
         labels[RESTARTS_AFTER_LABEL] = ",".join(restart_triggers)
     mode = _service_mode(model, name, service, deploy)
-    if service.expose and mode.keys() & {"Replicated", "Global"}:  # a changed label would rerun a job
-        labels[EXPOSE_LABEL] = ",".join(sorted(service.expose))
+    if mode.keys() & {"Replicated", "Global"}:  # a changed label would rerun a job
+        if service.expose:
+            labels[EXPOSE_LABEL] = ",".join(sorted(service.expose))
+        if (service.restart if deploy.restart_policy is None else deploy.restart_policy.condition) in (
+            "no",
+            "none",
+        ):
+            labels[NO_RESTART_LABEL] = "true"
     body: dict[str, Json] = {
         "Name": f"{model.name}_{name}",
         "Labels": {**labels},

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from manager.deployments.assessment import assess_replicas
-from manager.diagnostics.checks.cluster.nodes import suggest_removal
 from manager.diagnostics.checks.services.slot_scan import SLOW_START_THRESHOLD
+from manager.diagnostics.node_removal import suggest_removal
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.jobs.states import get_active_run
 from manager.orchestrator.policies import is_updating

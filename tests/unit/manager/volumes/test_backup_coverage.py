@@ -123,8 +123,8 @@ def test_mount_is_covered_or_listed_before_and_after_a_restore(name, mode):
 
 @pytest.mark.parametrize("mode", MODES)
 def test_volume_that_an_image_declares_is_listed(mode):
-    world = World(2)
-    world.deploy(replace(with_mounts(db(image="postgres")), mode=MODES[mode]), STATELESS)
+    world, spec = World(2), db(image="postgres", labels={STICKY_LABEL: "false"})
+    world.deploy(replace(with_mounts(spec), mode=MODES[mode]), STATELESS)
     world.enable()
     assert "db:/var/lib/pg" in notes(world)["cluster_backup_partial"].reason
     assert restore_to_json(world.lose_all_hosts(1).now)["NotCovered"] == {

@@ -14,7 +14,7 @@ from shoal_common.api.services.hooks import Hook
 from shoal_common.api.specs import DriverConfig, Mount, Placement, UpdateConfig, VolumeOptions
 from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
 from shoal_common.api.storage.volume_replicas import VolumeReplica
-from shoal_common.api.storage.volumes import DRAIN_VOLUMES
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES, STICKY_LABEL
 from testkit.assertions import raises_code
 from tests.unit.manager.orchestrator.conftest import breaks, runs
 from tests.unit.manager.volumes.stateful_world import STATEFUL, STATELESS, StatefulWorld, db, with_mounts
@@ -169,11 +169,31 @@ def test_data_that_no_task_locates_must_be_located_by_the_user(world):
     assert world.replicas()[1] == (node, "data")
 
 
-def test_volume_that_the_engine_generated_is_adopted(world):
-    world.deploy(with_mounts(db(image="postgres", replicas=1)), STATELESS)
+@pytest.mark.parametrize("extensions", [STATEFUL, STATELESS], ids=["stateful", "database"])
+def test_volume_that_the_engine_generated_is_adopted(world, extensions):
+    world.deploy(with_mounts(db(image="postgres", replicas=1, labels={STICKY_LABEL: "false"})), STATELESS)
     (old,) = world.running()
-    world.deploy(with_mounts(db(image="postgres")))
+    world.deploy(with_mounts(db(image="postgres", template={"force_update": 1})), extensions)
     assert world.replicas()[1] == (old.node_id, f"generated-{old.id}")
+
+
+@pytest.mark.parametrize(
+    "mounts", [(), (Mount(type="volume", target="/var/lib/pg"),)], ids=["image", "unnamed"]
+)
+def test_anonymous_volume_of_a_database_outlasts_its_tasks(world, mounts):
+    def deploy(run):
+        spec = db(image="postgres", replicas=1, template={"force_update": run})
+        world.deploy(with_mounts(spec, *mounts), STATELESS)
+
+    deploy(1)
+    before = world.replicas()
+    assert before[1][1] == "db.1_var-lib-pg"
+    world.change_node(before[1][0], state=NodeState.DOWN)
+    deploy(2)
+    assert {task.node_id for task in world.tasks()} == {"", before[1][0]}
+    world.change_node(before[1][0], state=NodeState.READY)
+    world.wait(10)
+    assert world.replicas() == before
 
 
 @pytest.mark.parametrize("sticky", ["", "true"])

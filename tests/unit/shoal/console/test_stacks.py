@@ -133,6 +133,7 @@ def test_only_volumes_that_nothing_pins_are_reported() -> None:
 services:
   db: {image: a, volumes: ["loose:/a", "sticky:/b", "nfs:/c", "known:/d", "seed:/e:ro", "/srv:/f"]}
   fixed: {image: a, volumes: ["loose:/a"], deploy: {placement: {constraints: [node.hostname == w1]}}}
+  postgres: {image: postgres, volumes: ["seed:/var/lib/postgresql/data"]}
   agent: {image: a, volumes: ["loose:/a"], deploy: {mode: global}}
 volumes:
   {loose: , known: , seed: , sticky: {labels: {io.shoal.sticky: "true"}}, nfs: {driver: local, driver_opts: {type: nfs}}}

@@ -76,11 +76,11 @@ def test_update_does_not_complete_while_a_slot_waits_for_a_down_node(world, make
     assert (world.status()[0], world.images()) == ("completed", ["b", "b", "b"])
 
 
-def test_lost_task_is_replaced_once_with_restart_condition_none(world, make_web) -> None:
-    world.create(make_web(restart_policy=RestartPolicy(condition="none")))
+def test_lost_task_is_replaced_once_if_its_replacement_completes(world, make_web) -> None:
+    world.create(make_web(restart_policy=RestartPolicy(condition="on-failure")))
     world.settle()
     [old] = world.running()
-    world.script = lambda task: TaskState.FAILED if task.id != old.id else None
+    world.script = lambda task: TaskState.COMPLETE if task.id != old.id else None
     world.change_node(old.node_id, state=NodeState.DOWN)
     world.wait(30)
     assert len(world.tasks()) == 2

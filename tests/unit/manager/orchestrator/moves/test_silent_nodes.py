@@ -78,8 +78,14 @@ def test_copy_outlasts_a_node_that_returns_without_its_task(world):
     assert world.wanted() == [copy]
 
 
+def test_task_that_may_not_be_retried_gets_no_copy(world):
+    original = start(world, restart_policy=RestartPolicy(condition="none"))
+    silence(world, original.node_id)
+    assert world.tasks() == [original]
+
+
 def test_failed_copy_is_not_retried_and_does_not_block_the_replacement(world):
-    original, copy = start_copy(world, restart_policy=RestartPolicy(condition="none"))
+    original, copy = start_copy(world, restart_policy=RestartPolicy(max_attempts=1))
     world.report(copy.id, TaskState.FAILED)
     world.wait(10)
     assert (world.running(), len(world.tasks())) == ([original], 2)

@@ -18,6 +18,7 @@ from shoal_common.api.services.exit_reasons import (
 )
 from shoal_common.api.specs import SECOND, GlobalMode, Mount, RestartPolicy, ServiceMode, UpdateConfig
 from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from tests.unit.manager.orchestrator.conftest import World, runs, web
 
 SIZES = {
@@ -39,10 +40,20 @@ class Site(World):
     """A service whose images behave as their names say."""
 
     def __init__(
-        self, size="one", order="start-first", *, mounts=(), nodes=2, history=1, first="good", **config
+        self,
+        size="one",
+        order="start-first",
+        *,
+        mounts=(),
+        nodes=2,
+        history=1,
+        first="good",
+        labels=None,
+        **config,
     ):
         super().__init__(nodes, history=history)
         self._fields = {**SIZES[size], "update_config": UpdateConfig(parallelism=1, order=order, **config)}
+        self._fields["labels"] = labels or {}
         self._mounts, self.script = mounts, self._run
         self.create(self._build_spec(first))
         self.wait(20, step=10)
@@ -263,7 +274,8 @@ def test_application_that_shares_its_uploads_with_the_release_returns():
 
 
 def test_old_database_waits_while_a_new_image_has_its_data_open():
-    site = Site(mounts=(replace(DATA, target="/var/lib/mysql"),))
+    # Without the label, the two would never overlap.
+    site = Site(mounts=(replace(DATA, target="/var/lib/mysql"),), labels={STICKY_LABEL: "false"})
     site.release("hangs")
     site.end("good", ENDED_BY_RESTART)
     assert site.serving() == []
