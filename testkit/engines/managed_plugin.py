@@ -1,6 +1,7 @@
 """Builds a managed volume and log plugin for `docker plugin create`.
 
 All of its volumes are one directory of this machine, so it acts as shared storage for the test's engines.
+Like a cloud disk, the volume named `disk` can be mounted on only one of them at a time.
 """
 
 import json
@@ -22,6 +23,7 @@ def build_plugin(directory: Path, storage: Path) -> Path:
     (root / "storage").symlink_to(storage)  # the engine follows it on the host
     config = {
         "entrypoint": ["/bin/python", "/server.py"],
+        "mounts": [{"source": str(storage), "destination": "/shared", "type": "bind", "options": ["rbind"]}],
         "interface": {"socket": "driver.sock", "types": ["docker.volumedriver/1.0", "docker.logdriver/1.0"]},
     }
     (root.parent / "config.json").write_text(json.dumps(config))

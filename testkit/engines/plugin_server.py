@@ -1,6 +1,8 @@
 """A volume and log driver that runs as a managed Docker plugin. See `testkit.engines.managed_plugin`."""
 
+import fcntl
 import json
+import os
 import signal
 import socketserver
 import threading
@@ -9,6 +11,19 @@ from typing import Any
 
 VOLUMES: set[str] = set()
 LOGS: dict[str, bytearray] = {}
+DISK_MOUNTS: list[int] = []
+"""A locked descriptor for each mount of `disk`."""
+
+
+def attach_disk() -> object:
+    descriptor = os.dup(DISK_MOUNTS[0]) if DISK_MOUNTS else os.open("/shared", os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        return {"Err": "the disk is attached to another node"}
+    DISK_MOUNTS.append(descriptor)
+    return {"Mountpoint": "/storage"}
 
 
 def collect(fifo: str, entries: bytearray) -> None:
@@ -25,6 +40,10 @@ def respond(method: str, request: Any) -> object:
             return {"Volume": request} if request["Name"] in VOLUMES else {"Err": "no such volume"}
         case "/VolumeDriver.List":
             return {"Volumes": [{"Name": name} for name in VOLUMES]}
+        case "/VolumeDriver.Mount" if request["Name"] == "disk":
+            return attach_disk()
+        case "/VolumeDriver.Unmount" if request["Name"] == "disk":
+            os.close(DISK_MOUNTS.pop())
         case "/VolumeDriver.Mount" | "/VolumeDriver.Path":
             return {"Mountpoint": "/storage"}
         case "/LogDriver.Capabilities":

@@ -161,6 +161,9 @@ class MemoryEngine:
         await self._simulate_call()
         return self.volumes.get(name)
 
+    async def is_volume_remote(self, name: str) -> bool:
+        return bool(await self.get_volume_options(name))
+
     async def get_image_volumes(self, image: str) -> Sequence[str]:
         await self._simulate_call()
         if image not in self.images:

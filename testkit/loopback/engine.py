@@ -185,6 +185,9 @@ class ProcessEngine:
         del name
         return None
 
+    async def is_volume_remote(self, name: str) -> bool:
+        return bool(await self.get_volume_options(name))
+
     async def get_image_volumes(self, image: str) -> Sequence[str]:
         del image
         return ()

@@ -121,6 +121,8 @@ class Observations(Value, frozen=True, kw_only=True):
     """Whether the container got its stop signal, as in a restart, and has had no time to start again."""
     passed_early_probes: bool = False
     """Whether the early health probes have passed (see `worker.tasks.health`)."""
+    is_create_deferred: bool = False
+    """Whether creating the container would mount a volume that the task's predecessor may still hold."""
     main_state: MainState = msgspec.field(default=MainState.RUNNING, name="Main")
     """State of a sidecar's main task. Other tasks use the default, which never blocks."""
 
@@ -196,6 +198,10 @@ def _next_setup_action(
     if container is not None and not container.created_only and not record.start_requested:
         return SetFinalState(state=TaskState.FAILED, err=EXTERNAL_START_ERROR, end_cause=ENDED_BY_OPERATOR)
 
+    if container is None and observations.is_create_deferred and task.desired_state < TaskState.RUNNING:
+        return (
+            Wait() if record.state is TaskState.READY else Report(state=TaskState.READY, message="prepared")
+        )
     # Recreate a container that was removed externally before it started.
     if record.state < TaskState.READY or container is None:
         return _next_create_action(record, container, observations)

@@ -364,6 +364,9 @@ class ContainerdEngine:
         volume = self.named_volumes.find(name)
         return None if volume is None else volume.options
 
+    async def is_volume_remote(self, name: str) -> bool:
+        return bool(await self.get_volume_options(name))
+
     async def get_image_volumes(self, image: str) -> Sequence[str]:
         return await self._creator.get_image_volumes(image)
 

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from shoal_common.aio.clock import Clock
 from shoal_common.api.assignment import LogRange
 from shoal_common.api.specs import Mount
-from shoal_common.api.storage.volume_options import strip_prune_guard
 from worker.engines.docker import json_file
 from worker.engines.docker.address import EngineAddress
 from worker.engines.docker.client import EngineClient, quote_path_segment
@@ -48,6 +47,7 @@ from worker.engines.docker.states import (
     parse_engine_time,
 )
 from worker.engines.docker.subpaths import SubpathEmulator
+from worker.engines.docker.volumes import DockerVolumes
 from worker.engines.image_pulls import ImagePuller
 from worker.engines.processes import find_container_process, wait_for_exit
 from worker.interfaces import (
@@ -245,16 +245,12 @@ class DockerEngine:
             )
 
     async def get_volume_options(self, name: str) -> Mapping[str, str] | None:
-        """Return the options of a volume, or None if it does not exist."""
-        try:
-            details = (
-                await self._client.request_checked("GET", f"/volumes/{quote_path_segment(name)}")
-            ).json()
-        except EngineApiError as error:
-            if error.status == 404:
-                return None
-            raise
-        return strip_prune_guard(details.get("Options"))
+        volume = await DockerVolumes(self._client).find(name)
+        return None if volume is None else volume.options
+
+    async def is_volume_remote(self, name: str) -> bool:
+        volume = await DockerVolumes(self._client).find(name)
+        return volume is not None and (volume.driver != "local" or bool(volume.options))
 
     async def get_image_volumes(self, image: str) -> Sequence[str]:
         config = await fetch_image_config(self._client, image)

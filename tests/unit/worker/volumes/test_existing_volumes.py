@@ -111,3 +111,24 @@ async def test_volumes_that_the_node_does_not_have_yet_are_told(tmp_path: Path) 
     async with stage.daemon() as daemon:
         await daemon.complete(assigned(spec=ContainerSpec(image="app", mounts=mounts)))
     assert stage.last("t1").new_volumes == ("fresh",)
+
+
+@pytest.mark.parametrize("kind", ["plugin", "nfs", "external", "local"])
+async def test_prepared_task_mounts_no_remote_volume(tmp_path, kind):
+    nfs = {"type": "nfs", "o": "addr=nas", "device": ":/data"}
+    driver = {"plugin": DriverConfig(name="disk"), "nfs": DriverConfig(options=nfs)}.get(kind)
+    mount = Mount(
+        type="volume", source="data", target="/data", volume_options=VolumeOptions(driver_config=driver)
+    )
+    task = assigned(spec=ContainerSpec(image="app", mounts=(mount,)))
+    stage = Stage(tmp_path)
+    if kind == "external":
+        stage.engine.volumes["data"] = nfs
+    for _ in range(2):  # also after a restart of the daemon
+        async with stage.daemon() as daemon:
+            await daemon.complete(replace(task, desired_state=TaskState.READY))
+        assert stage.last("t1").state is TaskState.READY
+        assert bool(stage.engine.containers()) == (kind == "local")
+    async with stage.daemon() as daemon:
+        await daemon.complete(task)
+    assert stage.last("t1").state is TaskState.RUNNING
