@@ -8,6 +8,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from integration.console.tables import table_entries, table_rows
+from testkit.assertions import fails_with
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.waits import wait_until
 
@@ -64,6 +65,25 @@ def test_a_volume_is_kept_saved_restored_and_moved(page: Page, first: Daemon) ->
         volume.filter(has=page.get_by_role("cell", name=target, exact=True)).filter(has_text="Moved here")
     ).to_be_visible()
     assert run(first, "cat /data/page") == "before"
+
+
+@pytest.mark.usefixtures("ledger")
+@pytest.mark.soak
+def test_restore_marks_and_skips_a_suspect_backup(page, first):
+    run(first, "head -c 24000000 /dev/urandom > /data/large")
+    first.shoal("volume", "backup", "ledger")
+    run(first, "rm /data/*")
+    with fails_with("--trust"):
+        first.shoal("volume", "backup", "ledger")
+    assert first.shoal("volume", "backups", "ledger").count("(suspect)") == 1
+    page.goto("/volumes")
+    volume = table_entries(page, "Volumes").filter(has_text="Backup suspect")
+    volume.get_by_role("button", name="Restore, ledger").click()
+    choice = volume.get_by_label("Backup")
+    expect(choice.get_by_role("option").first).to_contain_text("may be unusable")
+    expect(choice.locator("option:checked")).not_to_contain_text("may be unusable")
+    volume.get_by_role("button", name="Restore ledger", exact=True).click()
+    wait_until(lambda: run(first, "cat /data/page || true") == "before", what="the good backup is restored")
 
 
 def test_a_volume_that_no_service_uses_is_removed(page: Page, first: Daemon) -> None:

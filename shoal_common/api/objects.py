@@ -766,6 +766,8 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """Set in a restored cluster until the user restores that backup."""
     damaged_backups: tuple[str, ...] = ()
     """The IDs of backups that could not be read. See `manager.queries.backups.damaged_backups`."""
+    suspect_backups: Mapping[str, str] = {}
+    """The reasons for the suspect backups before the latest one, by backup ID."""
     delivery: FileDelivery | None = None
     """Set until the volume has the files of its project's current revision."""
 

@@ -11,6 +11,8 @@ import enum
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from manager.store.snapshot import Snapshot
 from manager.volumes.backups.nodes import RepositoryBackup
 from shoal_common.api.ids import Id
@@ -84,21 +86,24 @@ def select_backup(
     if good is not None and good.suspect_reason:
         good = None  # the volume has only had suspect backups, so an older one is no better
     trusted = {_Position.EARLIER, _Position.LAST_GOOD, *(() if good else (_Position.LAST,))}
-    # A recovered cluster has no record of the backups made after its recovery point.
-    if last is not None and last.at <= snapshot.recovered_at:
+    if _trusts_unrecorded(snapshot, last):
         trusted.add(_Position.UNRECORDED)
 
     def locate(entry: RepositoryBackup) -> _Position:
         return _locate(entry.backup, last, good)
 
     ordered = sorted(history, key=lambda entry: (locate(entry), entry.backup.at))
-    sound = [entry for entry in ordered if locate(entry) in trusted]
+    sound = [
+        entry
+        for entry in ordered
+        if locate(entry) in trusted and entry.backup.id not in volume.suspect_backups
+    ]
     complete = [entry for entry in ordered if locate(entry) is not _Position.UNRECORDED]
     newest = ordered[-1]
     # Of the later backups, the first is the least likely to have the damage that the user wants to undo.
     selected = newest if use_latest else (sound or complete or ordered[:1])[-1]
-    # Only the record says whether a backup is suspect.
-    backup = next((one for one in (last, good) if one and one.id == selected.backup.id), selected.backup)
+    backup = next((one for one in (last, good) if one and one.id == selected.backup.id), None)
+    backup = backup or mark_if_suspect(snapshot, selected).backup
     if missing is not None and locate(newest) < _Position.LAST:
         return BackupSelection(backup, missing)
     if selected == newest:
@@ -107,6 +112,31 @@ def select_backup(
     return BackupSelection(
         backup, SkippedBackup(backup=newest.backup, cluster_id=newest.cluster_id, reason=reason)
     )
+
+
+def mark_if_suspect(snapshot: Snapshot, entry: RepositoryBackup) -> RepositoryBackup:
+    """Return the entry with the reason why it is suspect, which only the volume's record knows."""
+    volume, backup = snapshot.volumes.get(entry.volume), entry.backup
+    if volume is None or not is_own_backup(snapshot, entry):
+        return entry
+    last, good, skipped = volume.backup, volume.last_good_backup, volume.skipped_backup
+    position = _locate(backup, last, good)
+    if recorded := next((one for one in (last, good) if one and one.id == backup.id), None):
+        reason = recorded.suspect_reason
+    elif backup.id in volume.suspect_backups:
+        reason = volume.suspect_backups[backup.id]
+    elif skipped is not None and skipped.backup.id == backup.id:
+        reason = skipped.reason
+    elif position is _Position.UNRECORDED and not _trusts_unrecorded(snapshot, last):
+        reason = UNRECORDED_REASON
+    else:
+        reason = "it was made after the last good backup" if position is _Position.SUSPECT else ""
+    return entry._replace(backup=replace(backup, suspect_reason=reason))
+
+
+def _trusts_unrecorded(snapshot: Snapshot, last: VolumeBackup | None) -> bool:
+    """A recovered cluster has no record of the backups made after its recovery point."""
+    return last is not None and last.at <= snapshot.recovered_at
 
 
 def _locate(backup: VolumeBackup, last: VolumeBackup | None, good: VolumeBackup | None) -> _Position:
@@ -126,4 +156,6 @@ def _explain_skip(volume: Volume, backup: VolumeBackup, position: _Position) -> 
         return volume.skipped_backup.reason
     if position is _Position.LAST and volume.backup is not None:
         return f"it is suspect, because {volume.backup.suspect_reason}"
+    if backup.id in volume.suspect_backups:
+        return f"it is suspect, because {volume.suspect_backups[backup.id]}"
     return "it is suspect" if position is _Position.SUSPECT else UNRECORDED_REASON

@@ -190,6 +190,7 @@ def _iter_volumes(
             stacks=record_volume_stacks(source, old).stacks,
             task_hostnames=old.task_hostnames,
             backup_policy=old.backup_policy,
+            suspect_backups=old.suspect_backups,
             replica=replica,
         )
         if old.has_data or name in in_use:

@@ -20,6 +20,7 @@ from manager.volumes.backups.selection import (
     BackupSelection,
     is_own_backup,
     list_volume_history,
+    mark_if_suspect,
     select_backup,
 )
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
@@ -89,8 +90,10 @@ class VolumeBackupHandlers:
         With `former=1`, the retained pre-restore files follow.
         """
         name = request.query.get("volume", "")
-        backups = [*await self._list_backups(name)]
+        available = await self._list_backups(name)
         snapshot = await self._swarm.read()
+        backups = [mark_if_suspect(snapshot, entry) for entry in available]
+        defaults = _find_default_ids(snapshot, available)
         # restic omits a snapshot that it cannot read.
         listed = {entry.backup.id for entry in backups}
         backups[:0] = (
@@ -106,7 +109,12 @@ class VolumeBackupHandlers:
                 if name in ("", volume.id)
                 for files in reversed(volume.previous_files)
             )
-        return json_response([backup_entry_to_json(snapshot, backup) for backup in backups])
+        return json_response(
+            [
+                {**backup_entry_to_json(snapshot, entry), "IsDefault": entry.backup.id in defaults}
+                for entry in backups
+            ]
+        )
 
     async def start_backup(self, request: ApiRequest) -> ApiResponse:
         """Start a backup in the background and return its ID, or the ID of the backup in progress.
@@ -291,6 +299,16 @@ def _as_backup(snapshot: Snapshot, files: PreviousFiles, backup_id: str) -> Volu
     return VolumeBackup(id=backup_id, at=files.at, node=get_node_name(snapshot, files.node_id))
 
 
+def _find_default_ids(snapshot: Snapshot, available: Sequence[RepositoryBackup]) -> set[str]:
+    """Return the IDs of the backups that a restore of their volume uses unless the user selects one."""
+    histories: dict[str, list[RepositoryBackup]] = {}
+    for entry in available:
+        if is_own_backup(snapshot, entry):
+            histories.setdefault(entry.volume, []).append(entry)
+    selections = {name: select_backup(snapshot, name, history) for name, history in histories.items()}
+    return {backup.id for backup in get_selected_backups(selections).values()}
+
+
 def get_selected_backups(selections: Mapping[str, BackupSelection]) -> dict[str, VolumeBackup]:
     return {name: backup for name, (backup, _) in selections.items() if backup is not None}
 
@@ -309,10 +327,10 @@ def iter_selection_warnings(snapshot: Snapshot, selections: Mapping[str, BackupS
     """Yield a warning for each selected backup that is suspect, and for each newer one that is skipped."""
     for name, (backup, skipped) in selections.items():
         volume = snapshot.volumes.get(name) or Volume(id=name)
-        last, good = volume.backup, volume.last_good_backup
-        if backup is not None and last is not None and last.id == backup.id and last.suspect_reason:
+        good = volume.last_good_backup
+        if backup is not None and backup.suspect_reason:
             hint = "" if good is None or good.suspect_reason else f". The last good backup is {good.id}"
-            yield f"backup {backup.id} of volume {name} may be unusable: {last.suspect_reason}{hint}"
+            yield f"backup {backup.id} of volume {name} may be unusable: {backup.suspect_reason}{hint}"
         if skipped is not None:
             command = format_skipped_restore_command(snapshot, volume, skipped)
             hint = f". To restore it, run `{command}`" if command else ""
@@ -331,7 +349,7 @@ def select_backups(
     Raises NotFound, Conflict for an ambiguous ID, or FailedPrecondition if a related volume has no backup.
     """
     if reference:
-        source = _find_by_id_prefix(available, reference)
+        source = mark_if_suspect(snapshot, _find_by_id_prefix(available, reference))
         selections = {name: BackupSelection(source.backup)}
     else:
         history = list_volume_history(snapshot, name, available)
@@ -351,7 +369,11 @@ def select_backups(
             )
         if reference:
             # Tasks that mount several volumes need them restored to about the same point in time.
-            closest = min(history, key=lambda entry: abs(entry.backup.at - source.backup.at))
+            marked = [mark_if_suspect(snapshot, entry) for entry in history]
+            sound = [
+                entry for entry in marked if source.backup.suspect_reason or not entry.backup.suspect_reason
+            ]
+            closest = min(sound or marked, key=lambda entry: abs(entry.backup.at - source.backup.at))
             selections[other] = BackupSelection(closest.backup)
         else:
             selections[other] = select_backup(snapshot, other, history)

@@ -155,6 +155,7 @@ function statusOf({ volume, id, isHome, job, missing, isUsed }) {
     return volume.Copy?.NodeID === id ? ["info", "Replica"] : ["neutral", "Stale copy"];
   }
   if (volume?.Backup?.Damaged) return ["warning", "Backup damaged"];
+  if (volume?.Backup?.Doubt) return ["warning", "Backup suspect"];
   if (volume?.BackupError) return ["warning", "Backup failed"];
   return isUsed ? ["success", "In use"] : ["neutral", "Unused"];
 }

@@ -141,6 +141,7 @@ function restoring(row, { api, model }, post, renew) {
       );
     }
     choice.append(...backups.map((one) => element("option", { value: one.ID }, textOf(one))));
+    if (choice.value !== COPY) choice.value = backups.find((one) => one.IsDefault)?.ID ?? choice.value;
     if (former && !isLost) {
       choice.append(
         element(
@@ -210,7 +211,8 @@ export function costOf(backup, row, isLost = false) {
   const before = isLost
     ? `The data on ${plain(row.place)} will not be used, even if that node recovers.`
     : "The current data is kept for one day, so you can undo the restore.";
-  return [away, before].filter(Boolean).join(" ");
+  const doubt = backup?.Doubt && plain(`This backup may be unusable: ${backup.Doubt}.`);
+  return [doubt, away, before].filter(Boolean).join(" ");
 }
 
 const textOf = ({ At: at, Size: size, IsDump: isDump, Doubt: doubt, Damaged: isDamaged }) =>

@@ -1,20 +1,29 @@
 """The restores of a volume, a service and a cluster select the same backup, and report the same newer one."""
 
+import json
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
 from manager.volumes.backups.nodes import RepositoryBackup
+from manager.volumes.backups.plan import record_backup
+from node_agent.docker_api.http.messages import Query
 from node_agent.docker_api.resources.storage.service_restores import (
     RestoreSelection,
     _select_own_backups,
     select_service_backups,
 )
-from node_agent.docker_api.resources.storage.volume_backups import iter_selection_warnings, select_backups
+from node_agent.docker_api.resources.storage.volume_backups import (
+    VolumeBackupHandlers,
+    iter_selection_warnings,
+    select_backups,
+)
 from shoal_common.api.changes import Put
 from shoal_common.api.errors import NotFound
 from shoal_common.api.objects import Volume
 from shoal_common.api.operations.recoveries import Recovery
-from shoal_common.api.storage.volumes import VolumeBackup
+from shoal_common.api.storage.volumes import BackupRun, VolumeBackup
 from testkit.assertions import mentions, raises_code
 from testkit.snapshots import new_cluster, snapshot_with
 from tests.unit.manager.volumes.stateful_world import db
@@ -156,3 +165,38 @@ def test_recorded_backups_of_an_unrecorded_predecessor_are_found(select):
     world, available = build_world("suspect", "good", "good suspect")
     backup, newer = select(world, [entry._replace(cluster_id="other") for entry in available])
     assert (backup.id, newer.backup.id) == ("good", "suspect")
+
+
+async def list_marks(world, available):
+    """Return the default backup and the suspect ones, as clients see them."""
+
+    async def read():
+        return world.now
+
+    async def list_backups(_):
+        return available
+
+    handlers = VolumeBackupHandlers(SimpleNamespace(read=read), list_backups)
+    rows = json.loads((await handlers.list(SimpleNamespace(query=Query("")))).body)
+    (default,) = (row["ID"] for row in rows if row["IsDefault"])
+    return default, {row["ID"] for row in rows if row["Doubt"]}
+
+
+async def test_listing_names_the_default_and_marks_all_that_a_restore_skips():
+    world, available = build_world("suspect", "good", "old good dubious suspect later")
+    assert await list_marks(world, available) == ("good", {"dubious", "suspect", "later"})
+
+
+async def test_backup_stays_suspect_after_a_good_one():
+    world, available = build_world("suspect", "good", "good suspect later")
+    volume = replace(world.volume(), backup_run=BackupRun(id="run"))
+    world.do(*record_backup(world.now, volume, BACKUPS["later"], at=20))
+    assert await list_marks(world, available) == ("later", {"suspect"})
+    assert select_for_service(world, available, at=15).backup.id == "good"
+
+
+def test_chosen_backup_is_not_combined_with_a_suspect_one_of_another_volume():
+    world, available = build_world("suspect", "good", "good suspect")
+    available.append(RepositoryBackup("logs", world.now.cluster_id, VolumeBackup(id="chosen", at=10)))
+    selections, _ = select_backups(world.now, available, "logs", ("data",), "chosen")
+    assert selections["data"].backup.id == "good"
