@@ -253,7 +253,8 @@ def test_release_that_hangs_is_rolled_back_or_reported(manager, tmp_path):
         wait_until(lambda: visit() == "good", what="the previous version responds")
 
         wait_for_responses()  # a release is not blamed for an outage that was reported before it began
-        deploy("hangs", "off")
+        with fails_with("gave up"):
+            deploy("hangs", "off")
         started_at = time.monotonic()
         (problem,) = wait_until(
             lambda: manager.problems("requests_hanging"), what="the hang is reported", every=1

@@ -100,7 +100,7 @@ def keep_reserve_of_dead_release(project):
     (reserve,) = project.manager.tasks(f"{project.name}_web")
     with project.visit() as traffic:
         wait_for_body(traffic, "one")
-        with suppress(CommandFailed):
+        with fails_with("5xx"):
             project.release("two", 500, has_reserve=True)
         end = time.monotonic() + PROBATION_PERIOD + 10
         wait_until(lambda: project.states[1:] == ["failed"], what="the verdict", every=1)
@@ -172,10 +172,26 @@ def restart_at_once(project):
     project.run("down")
 
 
+def report_degraded_worker(project):
+    """The worker runs for longer than `up` watches it."""
+    worker = {"command": ["sh", "-c", "sleep 14; exit 1"], "restart": "always"}
+    web = {"command": ["sleep", "9999"]}
+    project.up(web, worker=worker)
+    wait_until(
+        lambda: "degraded" in {row["State"] for row in project.status["Services"]},
+        what="the worker is degraded",
+        every=1,
+        seconds=120,
+    )
+    with fails_with("worker"):
+        project.up(web, worker=worker)
+    project.up(web | {"environment": {"A": "1"}}, "web", worker=worker)
+
+
 def report_dead_release(project):
     with project.visit() as traffic:
         wait_for_body(traffic, "one")
-        with suppress(CommandFailed):
+        with fails_with("5xx"):
             project.release("two", 500)
         wait_until(lambda: project.states[1:] == ["failed"], what="the verdict", every=1)
         with fails_with("5xx"):
@@ -288,7 +304,7 @@ def test_failing_requests_are_reported_and_blamed_only_on_evidence(manager, tmp_
         keep_while_a_backend_starts,
         succeed_once_a_backend_has_started,
     )
-    run_side_by_side(manager, tmp_path, report_dead_release, *good)
+    run_side_by_side(manager, tmp_path, report_dead_release, report_degraded_worker, *good)
 
 
 def test_up_ends_the_backoff_of_a_crash_loop_that_was_fixed(manager, tmp_path):

@@ -37,7 +37,7 @@ def test_stopping_task_does_not_wait_for_idle_connections(cluster: Cluster, mana
                 "placement": {"constraints": [f"node.hostname=={worker.name}"]},
                 "update_config": {"monitor": "500ms"},
             },
-            "x-shoal": {"web": [f"{site.host}=80"], "drain_timeout": "1m"},
+            "x-shoal": {"web": [f"{site.host}=80"], "drain_timeout": "1m", "web_error_threshold": "off"},
         }
         file = {"name": site.name, "services": {"web": web}, "volumes": {"data": {}}}
         (tmp_path / "compose.yaml").write_text(json.dumps(file))

@@ -50,6 +50,8 @@ class EntryPoint:
     """A failed release is rolled back automatically."""
     monitors = True
     """The command watches new tasks for longer than three seconds."""
+    awaits_responses = False
+    """The command also waits for the report of the release's first responses."""
     has_safeguards = False
     """The service gets the web defaults, so a release that never starts must not fail any request."""
     has_reserve = False
@@ -269,7 +271,7 @@ def _put_release_first(entry: EntryPoint) -> None:
 # -- stacks and projects -------------------------------------------------------------------------------------
 class StackDeploy(EntryPoint):
     commands: tuple[str, ...] = ("stack deploy",)
-    is_stack = True
+    is_stack = awaits_responses = True
 
     def deploy(self, version: Version, *, detach: bool = False) -> int:
         text = version.render_file(is_project=False)
@@ -278,6 +280,7 @@ class StackDeploy(EntryPoint):
 
 class StackStatus(StackDeploy):
     commands = ("stack status",)
+    awaits_responses = False
 
     def roll_out(self) -> int:
         assert self.deploy(self.new, detach=True) == SUCCESS
@@ -289,7 +292,7 @@ class StackRollback(StackDeploy):
 
     commands = ("stack rollback",)
     impossible = NO_ERROR_LIMIT
-    checks_image = True
+    checks_image, awaits_responses = True, False
 
     def prepare(self) -> None:
         _put_release_first(self)
@@ -314,7 +317,7 @@ class Up(EntryPoint):
         "rollback",
         "project rollback",
     )
-    is_stack = checks_image = True
+    is_stack = checks_image = awaits_responses = True
     has_safeguards = True
     flags: tuple[str, ...] = ()
 
@@ -372,7 +375,7 @@ class UpAutoRollback(Up):
 
 class Git(EntryPoint):
     commands = ("stack sync",)
-    is_stack = reverts = checks_image = has_safeguards = reports_rejection = True
+    is_stack = reverts = checks_image = has_safeguards = reports_rejection = awaits_responses = True
 
     def prepare(self) -> None:
         self._repository, self._pushed = Repository(self.directory), None

@@ -28,6 +28,8 @@ ERROR_MONITOR_SECONDS = 60
 """The monitor period of an update with a maximum error rate."""
 BASELINE_SECONDS = 15
 """Such an update is compared with the requests that the nodes have reported before it."""
+REPORT_SECONDS, VERDICT_SECONDS = 10, 60
+"""How much longer a command can wait for a release's first responses, and for the verdict on failed ones."""
 AGREEMENT_SECONDS = 45
 ROLLBACK_SECONDS = 60
 """From the first failed request until the old version responds again."""
@@ -71,6 +73,7 @@ class Judge:
         self._entry, self._observer, self._commands = entry, observer, commands
         self._step = "preparation"
         self._monitor = ERROR_MONITOR_SECONDS if entry.new.release.has_error_limit else MONITOR_SECONDS
+        self._monitor += REPORT_SECONDS * entry.awaits_responses
         self._reported: list[str] | None = None
         self.disagreements: list[str] = []
 
@@ -83,7 +86,7 @@ class Judge:
         entry = self._entry
         entry.prepare()
         release = entry.new.release  # the preparation may have changed it
-        if release.has_error_limit:
+        if release.has_error_limit or release.hangs:
             time.sleep(BASELINE_SECONDS)
         repeats = entry.changes_spec and not (release.fails_late or release.hangs)
         for step in ("rollout", "repeat") if repeats else ("rollout",):
@@ -102,7 +105,9 @@ class Judge:
         start, slack = time.monotonic(), 0.0
         seconds += self._monitor + scale_for_load(self._entry.overhead)
         running = self._commands.submit(lambda: (command(), time.monotonic()))
-        has_looked, undecided_at = False, start
+        release = self._entry.new.release
+        # Nothing can show such a hang until visitors have given up.
+        has_looked, undecided_at = release.hangs and release.fails_late, start
         while not wait([running], timeout=2).done:
             now, slack = time.monotonic(), max(slack, scale_for_load(SLACK_SECONDS))
             assert now - start < seconds + slack, f"still waiting after {now - start:.0f} s"
@@ -158,6 +163,7 @@ class Judge:
         entry, release = self._entry, self._entry.new.release
         # A repeat is a new attempt, with its own deadline.
         seconds = release.seconds + entry.new.deadline + entry.reverts * (MONITOR_SECONDS + SLACK_SECONDS)
+        seconds += VERDICT_SECONDS * (release.hangs and entry.awaits_responses)
         code, start, end = self._execute(entry.roll_out, seconds)
         is_new = self._step == "rollout" or entry.undoes_release
         if release.fails_late or (
@@ -193,7 +199,7 @@ class Judge:
         entry, observer, release = self._entry, self._observer, self._entry.new.release
         if release.hangs:
             broke_at = wait_until(lambda: observer.find_timeout(end), what="a request hangs", every=1)
-            self._check_exit_code(code, SUCCESS, {NO_RESPONSE})  # only an error limit fails the update
+            self._check_exit_code(code, FAILED if entry.awaits_responses else SUCCESS, {NO_RESPONSE})
         else:
             broke_at = wait_until(
                 lambda: observer.find_breakdown(entry.new.response, start), what="the release fails", every=1

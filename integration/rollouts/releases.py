@@ -71,7 +71,7 @@ def fail_after(seconds: int, action: str, *, cycle: float = 0) -> Release:
 RELEASES = {
     "crashes_after_20s": fail_after(20, "exit 1", cycle=26),
     "keeps_exiting": fail_after(15, "exit 0", cycle=21),
-    "stops_listening": fail_after(13, "killall nc ash; exec sleep 9999"),
+    "stops_listening": fail_after(25, "killall nc ash; exec sleep 9999"),
     "hangs": Release(_HANG, hangs=True, fails_late=True),
     "hangs_with_limit": Release(_HANG, hangs=True, has_error_limit=True),
     "listens_late": Release(f"sleep 40; exec {_SERVE}", works=True, seconds=40),

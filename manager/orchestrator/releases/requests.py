@@ -114,10 +114,15 @@ def is_responding(snapshot: Snapshot, failure: Failure, traffic: TrafficHistory)
     site = snapshot.get_by_name(Kind.SERVICE, failure.site)
     if not isinstance(site, Service) or not _is_site(site):
         return True
-    for _, counts in reversed([*traffic.iter_counts(site.id, 0.0)]):
+    return get_latest_outcome([*traffic.iter_counts(site.id, 0.0)]) is True
+
+
+def get_latest_outcome(reports: Reports) -> bool | None:
+    """Return whether the latest requests that count have mostly succeeded, or None if there are none."""
+    for _, counts in reversed(reports):
         if counts.completed > 0 or counts.known_errors or counts.abandoned:
             return counts.completed > 0 and not _is_failing(counts)
-    return False
+    return None
 
 
 def list_sites(snapshot: Snapshot, stack: str) -> list[Service]:

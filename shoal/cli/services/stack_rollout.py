@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from shoal.cli.services.verdict import wait_for_verdict
+from shoal.cli.services.verdict import check_not_degraded, wait_for_verdict
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.deploy.pending import PendingDeployment
@@ -45,4 +45,6 @@ def wait_for_stack(
             raise
         session.warn(f"{error.cause}\n{AWAITING_OUTCOME}")
         wait_for_outcome(session, options)
-    wait_for_verdict(session, options.stack, options.revision, targets)
+    status = wait_for_verdict(session, options.stack, options.revision, targets)
+    if status and not options.revision:
+        check_not_degraded(status, targets)  # without a change, the command asks what `stack status` does

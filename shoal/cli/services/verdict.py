@@ -10,6 +10,7 @@ from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, ConvergenceError
 from shoal.client.waiting import RolloutWaiter
 from shoal.deploy.wait import describe_ongoing, fetch_deployment, wait_for_deployment
+from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.stacks.deployments import REQUESTS_FAILING, RevisionHealth
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
@@ -20,26 +21,31 @@ _VERDICT_TIMEOUT = 60.0
 
 def wait_for_verdict(
     session: Session, stack: str, revision: int = 0, services: Collection[str] | None = None
-) -> None:
-    """Raise ConvergenceError if one of the services, by default any, fails nearly all requests.
+) -> Json:
+    """Return the status, or raise ConvergenceError if one of the services fails nearly all requests.
 
     This waits only if one was doing so before, or if the managers have yet to judge the first responses. If
     no verdict comes, that is a failure too. `revision` is the one that the command created, if any.
+    By default, all services count.
     """
     deadlines: dict[int, float] = {}
     with RolloutWaiter(session, describe_ongoing(stack)) as waiter:
         while status := waiter.poll(lambda: _fetch_status(session, stack, revision)):
-            if revision and _has_failed(status):
+            if revision and (_has_failed(status) or (deadlines and status["State"] == "failed")):
                 wait_for_deployment(session, stack, revision)  # raises, after any automatic rollback
             health = status.get("Health")
             if not health or (services is not None and health["Service"] not in services):
                 health = {}
-            state, may_be_undone = health.get("State"), revision and _may_be_undone(status)
-            if state == RevisionHealth.DOWN and not may_be_undone:
+            state = health.get("State")
+            is_suspected = revision and (status["State"], status["Code"]) == ("successful", REQUESTS_FAILING)
+            if state == RevisionHealth.DOWN and not is_suspected:
                 raise _describe_downtime(health)
-            is_pending = revision and status.get("IsVerdictPending")
-            if not (is_pending or may_be_undone or state == RevisionHealth.CHECKING):
-                return
+            # The tasks were healthy when this wait began, but can break before the report arrives.
+            is_pending = revision and (
+                status.get("IsVerdictPending") or (deadlines and _has_relapsed(status))
+            )
+            if not (is_pending or is_suspected or state == RevisionHealth.CHECKING):
+                break
             deadline = deadlines.setdefault(waiter.outages, time.monotonic() + _VERDICT_TIMEOUT)
             if waiter.is_expired or time.monotonic() >= deadline:
                 raise _describe_missing_verdict(stack, status, health)
@@ -47,6 +53,7 @@ def wait_for_verdict(
                 name = health["Service"]
                 session.warn_once(f"Requests to {name} were failing. Checking whether they succeed now.")
             waiter.pause()
+    return status
 
 
 def _has_failed(status: Json) -> bool:
@@ -56,9 +63,21 @@ def _has_failed(status: Json) -> bool:
     )
 
 
-def _may_be_undone(status: Json) -> bool:
-    is_suspected = status["State"] == "successful" and status["Code"] == REQUESTS_FAILING
-    return is_suspected and bool(status["RollbackOnFailure"])
+def _has_relapsed(status: Json) -> bool:
+    states = (ProgressState.PROGRESSING, ProgressState.FAILED)
+    return any(row["IsChanged"] and row["State"] in states for row in status["Services"])
+
+
+def check_not_degraded(status: Json, services: Collection[str] | None = None) -> None:
+    """Raise ConvergenceError if one of the services, by default any, is degraded."""
+    health = status.get("Health") or {}
+    for row in status["Services"]:
+        is_degraded, name = row["State"] == ProgressState.DEGRADED, row["Name"]
+        if (is_degraded or name == health.get("Service")) and (services is None or name in services):
+            reason = row["Message"] if is_degraded else health["Message"]
+            why = Suggestion("service why", name)
+            message = f"stack {status['Stack']} is not healthy: {name}: {reason}. For details, run `{why}`"
+            raise ConvergenceError(escape_control_chars(message))
 
 
 def _describe_downtime(health: Json, advice: str = "") -> ConvergenceError:

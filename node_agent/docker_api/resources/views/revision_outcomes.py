@@ -8,10 +8,17 @@ from manager.controlapi.stacks.revisions import (
     find_live_revision,
 )
 from manager.deployments.auto_rollback import choose_rollback
+from manager.deployments.outcome import is_web_release
 from manager.diagnostics.checks.stacks.rollbacks import list_ways_out
 from manager.orchestrator.policies import is_updating
 from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD
-from manager.orchestrator.releases.requests import find_downtime, find_restored, get_ready_time, list_sites
+from manager.orchestrator.releases.requests import (
+    find_downtime,
+    find_restored,
+    get_latest_outcome,
+    get_ready_time,
+    list_sites,
+)
 from manager.orchestrator.releases.rollback import can_roll_back, predict_hold
 from manager.orchestrator.releases.scope import is_rollback_requested
 from manager.orchestrator.versions.working_version import PROBATION_PERIOD
@@ -132,14 +139,18 @@ def describe_health(
 
 
 def is_verdict_pending(snapshot: Snapshot, revision: Revision, traffic: TrafficHistory, at: int) -> bool:
-    """Return True while a release's first responses are errors, or have yet to be reported.
+    """Return True while a release's responses are errors, or its first ones have yet to be reported.
 
     Only a report ends this while a client waits, because time also passes during an outage of the managers.
     """
     deployment = snapshot.deployments.get(revision.id)
     if deployment is None or deployment.state is not DeploymentState.SUCCESSFUL or not deployment.services:
         return False
-    if not revision.options.rollback_on_failure or revision.options.rollback_to:
+    changed = filter(None, map(snapshot.services.get, deployment.services.values()))
+    is_awaited = revision.options.rollback_on_failure or any(
+        is_web_release(item, revision) for item in changed
+    )
+    if revision.options.rollback_to or not is_awaited:
         return False
     if not deployment.probation and abs(at - deployment.finished_at) > _MAX_VERDICT_DELAY * SECOND:
         return False
@@ -152,10 +163,8 @@ def is_verdict_pending(snapshot: Snapshot, revision: Revision, traffic: TrafficH
 
 
 def _is_unproven(site: Service, traffic: TrafficHistory, released_at: float, ready_at: float) -> bool:
-    counts = traffic.count(site.id, ready_at)
-    if counts.requests or counts.abandoned:
-        is_hanging = counts.abandoned > 0 and counts.completed <= 0
-        return is_hanging or counts.known_errors > max(0, counts.completed)
+    if reports := [*traffic.iter_counts(site.id, ready_at)]:
+        return get_latest_outcome(reports) is False
     since = released_at - REPORT_DELAY - SAMPLE_SECONDS
     visits = sum(1 for _ in traffic.iter_counts(site.id, since))
     is_history_lost = traffic.began_at > max(since, site.created_at / SECOND)

@@ -24,11 +24,11 @@ from shoal.cli.prompts import YES
 from shoal.cli.services.convergence import wait_for_convergence
 from shoal.cli.services.deployment_progress import build_service_table, format_headline, watch_deployment
 from shoal.cli.services.outages import send_rollback
-from shoal.cli.services.verdict import wait_for_verdict
+from shoal.cli.services.verdict import check_not_degraded, wait_for_verdict
 from shoal.cli.services.wrapping import print_wrapped
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json, Query
-from shoal.client.errors import CliError, ConvergenceError, DaemonUnavailable
+from shoal.client.errors import CliError, DaemonUnavailable
 from shoal.client.flags.parser import SWITCH, UINT, Flag, Flags, ParsedArguments
 from shoal.client.util import humanize
 from shoal.deploy.origin import get_local_user
@@ -38,8 +38,6 @@ from shoal.deploy.project.field_names import describe_change
 from shoal.deploy.revisions import describe_live, describe_state, format_commit
 from shoal.deploy.stack_name import validate_stack_name
 from shoal.deploy.wait import check_outcome, fetch_deployment, stack_path, wait_for_deployment
-from shoal_common.api.services.progress import ProgressState
-from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.writing.difference import FieldChange
@@ -218,26 +216,13 @@ def _status(session: Session, parsed: ParsedArguments) -> None:
         elif is_json:
             wait_for_deployment(session, stack, on_status=partial(_replace, statuses))
         else:
-            _check_degraded(watch_deployment(session, stack))
+            check_not_degraded(watch_deployment(session, stack))
         for status in statuses:
-            _check_degraded(status)
+            check_not_degraded(status)
     finally:
         # A failed deployment is printed too.
         for status in statuses:
             _print_status(session, status, is_json=is_json)
-
-
-def _check_degraded(status: Json) -> None:
-    """Raise ConvergenceError if a service is degraded. Commands that deploy only warn of this."""
-    health = status.get("Health") or {}
-    for row in status["Services"]:
-        if row["State"] == ProgressState.DEGRADED or row["Name"] == health.get("Service"):
-            reason = row["Message"] if row["State"] == ProgressState.DEGRADED else health["Message"]
-            message = (
-                f"stack {status['Stack']} is not healthy: {row['Name']}: {reason}. For details, run "
-                f"`{Suggestion('service why', row['Name'])}`"
-            )
-            raise ConvergenceError(escape_control_chars(message))
 
 
 def _replace(statuses: list[Json], status: Json) -> None:

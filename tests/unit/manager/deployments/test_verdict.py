@@ -209,13 +209,15 @@ WAITS = {
     "errors that may be a slow start": ("502", ["/"], True, range(120, 130)),
     "good responses": ("v2", ["/"], True, range(5, 15)),
     "no visitors": ("500", [], True, range(7)),
-    "no flag": ("500", ["/"], False, range(7)),
+    "errors without the flag": ("500", ["/"], False, range(20, 40)),
+    "good responses without the flag": ("v2", ["/"], False, range(5, 15)),
+    "no visitors and no flag": ("500", [], False, range(7)),
 }
 
 
 @pytest.mark.parametrize("case", WAITS)
 @with_rig
-async def test_command_with_the_flag_waits_for_the_verdict_on_first_errors(rig, case):
+async def test_command_waits_for_the_verdict_on_first_errors(rig, case):
     image, paths, has_flag, expected = WAITS[case]
     async with visited(rig) as site:
         site.paths = paths
@@ -228,7 +230,7 @@ async def test_command_with_the_flag_waits_for_the_verdict_on_first_errors(rig, 
             await sleep(1)
             seconds += 1
     assert seconds in expected
-    assert (rig.states[1] == "failed") == (case == "errors")
+    assert (rig.states[1] == "failed") == (image == "500" and bool(paths))
 
 
 async def wait_for_verdict(rig):
@@ -258,6 +260,25 @@ async def test_restart_of_a_daemon_only_delays_the_verdict(rig, case):
             assert deployment.state == ("failed" if image == "500" else "successful")
             await sleep(100)
     assert list_running(rig) == ["v1" if image == "500" else "v2"]
+
+
+@with_rig
+async def test_first_successes_end_the_wait_however_many_errors_came_before(rig):
+    async with visited(rig) as site:
+        await rig.deploy(web("502"))
+        await sleep(40)
+        site.statuses["/"], recovered_at = 200, rig.clock.monotonic()
+        assert (await wait_for_verdict(rig)).state == "successful"
+        assert rig.clock.monotonic() - recovered_at < 11
+
+
+@with_rig
+async def test_release_of_a_worker_does_not_wait_for_a_report(rig):
+    async with visited(rig, service("worker")):
+        began_at = rig.clock.monotonic()
+        await rig.deploy(service("worker", "v2"))
+        await wait_for_verdict(rig)
+        assert rig.clock.monotonic() - began_at < 2
 
 
 @with_rig

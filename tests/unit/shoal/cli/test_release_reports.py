@@ -35,7 +35,7 @@ def test_plan_tells_an_added_login_from_a_removed_one(before, after, verb):
     assert note.startswith(verb)
 
 
-LIVE = {"Revision": 2, "State": "successful", "Code": "", "RollbackOnFailure": True}
+LIVE = {"Revision": 2, "State": "successful", "Code": "", "RollbackOnFailure": True, "Services": []}
 PENDING = LIVE | {"IsVerdictPending": True}
 DOWN = LIVE | {
     "Code": REQUESTS_FAILING,
@@ -92,6 +92,25 @@ def test_command_fails_without_a_verdict(wait_for_verdict, last, reason):
 
 def test_site_that_recovers_before_the_verdict_does_not_fail_the_command(wait_for_verdict):
     assert wait_for_verdict(PENDING | DOWN, PENDING, LIVE, timeout=60) == []
+
+
+def test_task_that_breaks_before_the_first_report_fails_the_command(wait_for_verdict):
+    live = LIVE | {"Stack": "shop", "RollbackOnFailure": False, "RolledBackBy": 0, "RollbackCause": None}
+    unready = live | {"Services": [{"IsChanged": True, "State": "progressing"}]}
+    failed = live | {"State": "failed", "Code": ProgressCode.TASK_UNHEALTHY, "Message": "no longer ready"}
+    with pytest.raises(ConvergenceError, match="no longer ready"):
+        wait_for_verdict(live | {"IsVerdictPending": True}, unready, failed, failed, timeout=60)
+
+
+def test_only_the_selected_services_count_as_degraded():
+    rows = [
+        {"Name": "shop_web", "State": "healthy", "Message": "running"},
+        {"Name": "shop_worker", "State": "degraded", "Message": "running, but failing repeatedly"},
+    ]
+    status = {"Stack": "shop", "Services": rows}
+    verdict.check_not_degraded(status, ["shop_web"])
+    with pytest.raises(ConvergenceError, match="shop_worker"):
+        verdict.check_not_degraded(status, ["shop_web", "shop_worker"])
 
 
 OUTAGES = [DaemonUnavailable("connection refused"), ApiError(503, "no leader")]
