@@ -96,11 +96,6 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
         ("ipv6_not_listening", "A service isn't reachable over IPv6.", "ipv4-only"),
         ("ipv6_closed", "A node can't serve restricted ports over IPv6.", "ipv6-closed"),
         ("wireguard_migration_pending", "Turning WireGuard on or off is waiting for some nodes.", "tunnel"),
-        (
-            "wireguard_address_stale",
-            "A node still uses a mesh address, although WireGuard is off.",
-            "tunnel-left",
-        ),
     ),
     "DNS": (
         ("dns_provider_failed", "DNS failover can't update a zone.", "dns-provider"),
@@ -226,7 +221,6 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
         ("variables_waiting", "Changed variables haven't reached all services yet.", "variables-waiting"),
     ),
     "Console": (
-        ("console_unavailable", "Some nodes are too old to serve the hosted console.", "console-nodes"),
         ("console_certificate_missing", "The hosted console has no certificate.", "console-certificate"),
         ("console_no_users", "No user can sign in to the hosted console.", "console-people"),
     ),

@@ -89,7 +89,6 @@ NO_ELIGIBLE_NODE_MESSAGE = (
     "no eligible node: the service runs one task per eligible node, but no node meets its requirements"
 )
 _UPDATE_SUBJECT = "update"
-"""Older consoles recognize the reason for an update by this prefix."""
 _JOB_MODES = (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
 _FAILED_STATES = (TaskState.FAILED, TaskState.REJECTED, TaskState.ORPHANED)
 

@@ -276,7 +276,7 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
     spec_version: int = 0
     """Index of the last entry that modified `spec`. Client updates must supply it."""
     changed_version: int = field(default=0, name="Since")
-    """Index of the last entry that modified `spec` or `extensions`; 0 if that predates this field."""
+    """Index of the last entry that modified `spec` or `extensions`; 0 if a build before 1.0 wrote it."""
     template_version: int = 0
     """Index at which the current template was first stored. Tasks with equal templates share this version."""
     previous_spec: ServiceSpec | None = None
@@ -446,8 +446,7 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     """
     may_start: bool = field(default=False, name="Continues")
     """Shoal extension: True if this service version had already run, or was not blocked, when the task was
-    created. Not feature gated: if an older manager drops it, the task merely waits for the jobs that its
-    service depends on.
+    created.
     """
     main_task_id: Id = field(default="", name="Beside")
     """For a sidecar task, its main task. The sidecar runs on the same node and stops with it."""
@@ -670,7 +669,7 @@ class Stack(Value, frozen=True, kw_only=True, tag="stack", tag_field="t"):
     """Map of service name to `DeployedService`, packed by `manager.queries.stacks.stack_compression`."""
     gitops: GitOpsState | None = field(default=None, name="Following")
     previous: "Stack | None" = field(default=None, name="Before")
-    """The rollback target that older leaders stored for a Git commit. Dropped by the next deploy."""
+    """The rollback target that builds before 1.0 stored for a Git commit. Dropped by the next deploy."""
     registry_auth: Mapping[str, str] = {}
     """Latest credentials for each image repository that a rollback may pull from. Never sent to clients."""
     sync_logins: Mapping[str, str] = {}
@@ -834,7 +833,7 @@ class Cluster(Value, frozen=True, kw_only=True, tag="cluster", tag_field="t"):
     recoveries: tuple[Recovery, ...] = ()
     """Oldest first."""
     outages: tuple[Outage, ...] = ()
-    """Only managers below feature level 18 write and read these."""
+    """Stored by releases before 1.5. Nothing reads them."""
     notifications: NotificationState | None = field(default=None, name="Notices")
     """Cluster-wide notification state; None if there are no receivers."""
     team_notifications: Mapping[str, NotificationState] = field(default={}, name="TeamNotices")

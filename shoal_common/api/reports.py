@@ -83,38 +83,31 @@ class NodeDescription(Value, frozen=True, kw_only=True):
     """Shoal extension: True if the host firewall drops traffic from other nodes to local tasks."""
     unreachable: tuple[Id, ...] = ()
     """Shoal extension: nodes with tasks that this node cannot connect to, according to
-    `worker.data_plane.peer_monitor`. Not feature gated, like `in_routing_mesh`.
+    `worker.data_plane.peer_monitor`.
     """
     path_mtus: Mapping[Id, int] = field(default={}, name="PathMTUs")
     """Shoal extension: the working path MTU for each node that full-size packets do not reach; see
-    `worker.data_plane.path_mtu`. Not feature gated, like `in_routing_mesh`.
+    `worker.data_plane.path_mtu`.
     """
     engine_unavailable: bool = field(default=False, name="EngineAway")
     """Shoal extension: True if the engine is unresponsive. The node gets no new tasks, but running tasks
-    continue. Not feature gated, like `in_routing_mesh`.
+    continue.
     """
     host_volumes: Mapping[str, DriverConfig] = {}
-    """Shoal extension: engine volumes backed by the host, such as by a host directory. Not feature gated,
-    like `in_routing_mesh`.
-    """
+    """Shoal extension: engine volumes backed by the host, such as by a host directory."""
     volume_stacks: Mapping[str, str] = {}
-    """Shoal extension: the stacks of engine volumes, by name; see `shoal_common.api.stacks.volume_stacks`.
-    Not feature gated, like `in_routing_mesh`.
-    """
+    """Shoal extension: the stacks of engine volumes, by name; see `shoal_common.api.stacks.volume_stacks`."""
     wireguard: WireGuardStatus | None = field(default=None, name="Tunnel")
     """Shoal extension: status of the node's WireGuard device."""
     boot_id: str = ""
-    """Shoal extension: changes with each boot of the host. Empty if the node cannot take a `RebootOrder`.
-
-    Like the next four fields, it is not feature gated, because every session reports it again.
-    """
+    """Shoal extension: changes with each boot of the host. Empty until the node has connected."""
     reboot_required: bool = False
     reboot_unsupported: str = ""
     """Why the daemon cannot reboot its host."""
     reboot_failure: RebootFailure | None = None
     installation: Installation = Installation()
     quarantined_logs: tuple[QuarantinedLog, ...] = ()
-    """Shoal extension. Not feature gated, like `in_routing_mesh`."""
+    """Shoal extension."""
 
 
 class ContainerStatus(Value, frozen=True, kw_only=True):
@@ -122,7 +115,6 @@ class ContainerStatus(Value, frozen=True, kw_only=True):
     pid: int = 0
     exit_code: int = 0
     image_id: str = ""
-    """Not feature gated: if a manager drops it, a rollback warns that it cannot verify the image's tag."""
 
 
 class TrialResult(Value, frozen=True, kw_only=True):
@@ -157,7 +149,7 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension: True if the task may receive traffic while it is RUNNING."""
     rejected: bool = field(default=False, name="Refused")
     """Shoal extension: True if the task failed because this node lacks a prerequisite, so another node may
-    succeed. Not feature gated: a manager that drops it merely retries the same node for longer.
+    succeed.
     """
     files_version: int = 0
     """Shoal extension: the latest `Task.files_version` applied to the container."""

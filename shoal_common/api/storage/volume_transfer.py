@@ -199,7 +199,7 @@ class CopyProgress(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=Tr
     ended: bool = False
     error: str = ""
     code: str = ""
-    """The error code. Older nodes do not send one."""
+    """The error code."""
     at: int = 0
     """For OP_SEND_SNAPSHOT: the time of the snapshot, as Unix time in ns."""
     freeze_duration: int = msgspec.field(default=0, name="stood")
@@ -213,4 +213,4 @@ class CopyProgress(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=Tr
 class OperationResult(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     error: str = ""
     code: str = ""
-    """The error code. Older nodes do not send one."""
+    """The error code."""

@@ -25,13 +25,11 @@ UNREADABLE = 'rsync: [sender] read errors mapping "/v/big": Input/output error (
     ("target", "home", "said"),
     [
         (FULL, "rsync: [sender] write error: Broken pipe (32)", f"node w3: {FULL}"),
-        ("exit code 23", UNREADABLE, f"node w1: {UNREADABLE}"),
         ("", UNREADABLE, f"node w1: {UNREADABLE}"),
         ("it broke off", "", "node w3: it broke off"),
-        ("it broke off", "the copy was ended", "node w1: the copy was ended"),
     ],
 )
-def test_root_cause_from_nodes_that_send_no_code(target: str, home: str, said: str) -> None:
+def test_root_cause_from_the_output_of_rsync(target: str, home: str, said: str) -> None:
     assert find_root_cause(("w3", OperationResult(error=target)), ("w1", CopyProgress(error=home))) == said
 
 
