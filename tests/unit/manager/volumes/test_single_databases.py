@@ -74,7 +74,7 @@ class DatabaseWorld(VolumeWorld):
     allows_overlap = False
 
     def keep(self):
-        unclaimed = [*find_unclaimed_data(self.now, list_single_databases(self.now))]
+        unclaimed = [*find_unclaimed_data(self.now, list_single_databases(self.now, self.now.services))]
         local = [(task.node_id, name) for name, task in unclaimed if not name.startswith("/nfs")]
         if changes := plan_pins(self.now, unclaimed, local):
             self.do(*changes)
