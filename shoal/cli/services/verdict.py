@@ -38,12 +38,13 @@ def wait_for_verdict(
                 health = {}
             state = health.get("State")
             is_suspected = revision and (status["State"], status["Code"]) == ("successful", REQUESTS_FAILING)
-            if state == RevisionHealth.DOWN and not is_suspected:
-                raise _describe_downtime(health)
             # The tasks were healthy when this wait began, but can break before the report arrives.
             is_pending = revision and (
                 status.get("IsVerdictPending") or (deadlines and _has_relapsed(status))
             )
+            may_be_undone = is_pending and status["RollbackOnFailure"]
+            if state == RevisionHealth.DOWN and not (is_suspected or may_be_undone):
+                raise _describe_downtime(health)
             if not (is_pending or is_suspected or state == RevisionHealth.CHECKING):
                 break
             deadline = deadlines.setdefault(waiter.outages, time.monotonic() + _VERDICT_TIMEOUT)

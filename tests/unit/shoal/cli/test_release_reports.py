@@ -66,7 +66,10 @@ def wait_for_verdict(monkeypatch, tmp_path):
     return run
 
 
-@pytest.mark.parametrize(("first", "code"), [(DOWN, REQUESTS_FAILING), (PENDING, ProgressCode.CRASH_LOOP)])
+@pytest.mark.parametrize(
+    ("first", "code"),
+    [(DOWN, REQUESTS_FAILING), (DOWN | PENDING, REQUESTS_FAILING), (PENDING, ProgressCode.CRASH_LOOP)],
+)
 def test_failure_during_the_wait_is_reported_with_its_rollback(wait_for_verdict, first, code):
     failed = LIVE | {
         "State": "failed",
