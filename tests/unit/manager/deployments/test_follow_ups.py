@@ -394,7 +394,7 @@ async def test_a_commit_that_cannot_be_rolled_back_is_reported_as_partially_depl
     await sleep(10)
     await deploy_commit(rig, "c2", service("db"), service("app", "pulling"))
     await sleep(10)
-    await rig.execute(RemoveConfig(id="conf"))
+    await rig.execute(RemoveConfig(id="conf", force=True))
     await sleep(700)
     assert (rig.states, rig.deployment.code) == (["successful", "failed"], "rollback_failed")
     (problem,) = find_problems(rig, "stack_sync_failed")

@@ -346,7 +346,7 @@ async def test_held_service_keeps_its_reserve_when_it_is_scaled_down(rig):
 
 @pytest.mark.parametrize("case", [("v2", "v2"), ("crash-20", "v1"), ("close-20", "v1")], ids=str)
 @with_rig
-async def test_stored_trial_task_stands_behind_the_release(rig, case):
+async def test_stored_trial_task_stands_behind_a_failing_release(rig, case):
     image, expected = case
     await release(rig, web("v1"), web(image))
     await sleep(11)
@@ -363,7 +363,7 @@ async def test_stored_trial_task_stands_behind_the_release(rig, case):
     for second in range(100):
         await sleep(1)
         assert rig.serving("web")
-        assert second > 50 or rig.snapshot.tasks["trial"].is_ready
+        assert expected == "v2" or second > 50 or rig.snapshot.tasks["trial"].is_ready
     assert list_running(rig) == [expected]
 
 

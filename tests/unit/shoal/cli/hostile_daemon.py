@@ -321,6 +321,7 @@ def answer(method: str, path: str) -> Any:
             "plan": {"Stack": "a", "Orphans": [EVIL]},
             "variables": {"Keys": [EVIL], "SyncKeys": [EVIL]} if "b" in parts else {},
             "read": {"Keys": [EVIL], "Values": {EVIL: b64encode(EVIL.encode()).decode()}},
+            "apply": {"Changes": [{"Service": EVIL, "Keys": [EVIL], "Restarts": True}], "Warnings": [EVIL]},
             "deployments": {"Warnings": [EVIL]},
             "restore": {
                 "ID": "a",

@@ -12,6 +12,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -329,6 +330,10 @@ def daemon(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 class Screen(io.StringIO):
     def isatty(self) -> bool:
         return True
+
+    @property
+    def buffer(self) -> SimpleNamespace:
+        return SimpleNamespace(write=lambda data: self.write(data.decode()), flush=self.flush)
 
 
 def commands(group: CommandGroup, path: str = "") -> Iterator[str]:
