@@ -589,6 +589,25 @@ def test_removing_a_user_hangs_up_their_terminal(world: World, tmp_path: Path) -
         loop.wait_stopped()
 
 
+def test_commit_has_the_teams_restrictions_unless_it_is_exempt(world: World, tmp_path: Path) -> None:
+    manager, repository = world.manager, Repository(tmp_path)
+    web = {"image": "shoal-lab", "deploy": {"replicas": 0}, "secrets": ["bank_key"]}
+    stack = {"services": {"web": web}, "secrets": {"bank_key": {"external": True}}}
+    repository.push("Foreign secret", stack__yml=json.dumps(stack))
+    manager.shoal("team", "create", "pushers", "--stack", "pushed")
+    with serve_repository(repository, host=manager.host):
+        deploy = ("stack", "deploy", "--every", "0s", "--git", f"{repository.url}#main:stack.yml", "pushed")
+        try:
+            with pytest.raises(CommandFailed, match="secret bank_key is not in your stacks"):
+                manager.shoal(*deploy)
+            assert "pushed_web" not in manager.shoal("service", "ls")
+            manager.shoal(*deploy, "--unrestricted")
+            assert "pushed_web" in manager.shoal("service", "ls")
+        finally:
+            manager.shoal("stack", "rm", "pushed")
+            manager.shoal("team", "rm", "pushers")
+
+
 def test_git_sync_stops_when_its_author_is_no_longer_an_administrator(world: World, tmp_path: Path) -> None:
     manager, repository = world.manager, Repository(tmp_path)
     author = add_member(world, tmp_path, "gil", "shop", "admin")

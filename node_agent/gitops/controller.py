@@ -147,7 +147,8 @@ class GitOpsController:
 
     def _is_due(self, snapshot: Snapshot, stack: Stack, sync: GitOpsState) -> bool:
         """Return True if the stack's repository is due for a poll."""
-        if sync.sync_request_id:
+        # A review doesn't wait for the interval, unless it has failed before.
+        if sync.sync_request_id or (needs_review(snapshot, sync) and stack.id not in self._backoffs):
             return True
         # Retry an unreadable repository even without a poll interval, because it may have new commits.
         should_poll = sync.repository.every or sync.fetch_error or sync.rejection_code == IMAGE_MISSING

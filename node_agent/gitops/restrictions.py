@@ -75,11 +75,14 @@ class Restrictions(NamedTuple):
     async def explain_manager_login(self, names: Iterable[str], logins: Mapping[str, str]) -> str:
         """Describe an image that only this manager's own login can pull, or return an empty string."""
         for name in names:
-            if not (own := await asyncio.to_thread(_load_manager_login, name)):
+            if "/" not in name or not (own := await asyncio.to_thread(_load_manager_login, name)):
                 continue
-            offered = {"", logins.get(get_registry(name), "")}
-            answers = [await self.images.fetch_access(name, login) for login in offered]
-            if not any(answers) and await self.images.fetch_access(name, own) is not False:
+            saved = logins.get(get_registry(name), "")
+            if any([await self.images.fetch_access(name, login) for login in {"", saved}]):
+                continue
+            # If the registry doesn't answer, assume that the team's login works, if it has one.
+            is_admitted = await self.images.fetch_access(name, own)
+            if is_admitted or (is_admitted is None and not saved):
                 return f"image {name} needs the manager's registry login"
         return ""
 
