@@ -11,7 +11,7 @@ class Loop:
     """A shell loop that appends to a file in the volume that a service mounts at /data."""
 
     def __init__(self, manager, service, name):
-        (task,) = manager.wait_running(service, 1)
+        task, *_ = wait_until(lambda: manager.tasks(service), what=f"{service} to run")
         self.task, self.container = task["ID"], task["Status"]["ContainerStatus"]["ContainerID"]
         self._manager, self._name = manager, name
         self.command = f"while :; do echo x >>/data/{name}; sleep 0.1; done"
