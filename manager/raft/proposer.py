@@ -116,9 +116,7 @@ class RaftProposer:
         Raises StaleSnapshot on a conflicting update, or NoLeader if the outcome is unknown.
         """
         entry = ChangeSet(at=self._clock.wall(), changes=tuple(changes))
-        *chunks, last = split_change_set(
-            entry,
-        )
+        *chunks, last = split_change_set(entry)
         if not chunks:
             return await self._commit(last)
         async with self._staging_lock:

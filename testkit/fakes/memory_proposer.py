@@ -21,9 +21,7 @@ class MemoryProposer:
 
     async def propose(self, changes: Sequence[Change]) -> int:
         entry = ChangeSet(at=self._clock.wall(), changes=tuple(changes))
-        for payload in split_change_set(
-            entry,
-        ):
+        for payload in split_change_set(entry):
             if rejection := self._store.apply(self._store.snapshot.version + 1, payload):
                 raise StaleSnapshot(rejection.text)
         return self._store.snapshot.version

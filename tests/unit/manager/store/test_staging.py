@@ -19,9 +19,7 @@ def config(name, size=900_000, fill=b"x"):
 
 
 def chunks(*changes):
-    return split_change_set(
-        ChangeSet(at=1, changes=changes),
-    )
+    return split_change_set(ChangeSet(at=1, changes=changes))
 
 
 def small(name, at=1):

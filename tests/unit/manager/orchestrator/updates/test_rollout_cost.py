@@ -107,12 +107,7 @@ class LargeService(World):
                 self.now, find_affected_objects(before, self.now, self.now.changes_since(before))
             )
             self._sent, _ = build_incremental_update(
-                self._endpoints,
-                "n1",
-                self._sent,
-                scope.services,
-                networks_changed=False,
-                supports_deltas=True,
+                self._endpoints, "n1", self._sent, scope.services, networks_changed=False
             )
 
     def release(
