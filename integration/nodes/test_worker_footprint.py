@@ -47,6 +47,7 @@ VALID_BODIES = {
     "/shoal/stacks/{name}/repository/preview": {"Repository": {"URL": "/missing"}},
     "/shoal/users/{person}/password": {"Password": "a rather long passphrase"},
     "/networks/create": {"Name": "x", "Driver": "overlay"},
+    "/volumes/create": {"Name": "/"},  # invalid, so that no volume changes the next responses
 }
 
 
