@@ -183,7 +183,7 @@ def report_degraded_worker(project):
         every=1,
         seconds=120,
     )
-    with fails_with("worker"):
+    with fails_with(f"{project.name}_worker", "not healthy"):
         project.up(web, worker=worker)
     project.up(web | {"environment": {"A": "1"}}, "web", worker=worker)
 

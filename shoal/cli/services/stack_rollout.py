@@ -46,5 +46,7 @@ def wait_for_stack(
         session.warn(f"{error.cause}\n{AWAITING_OUTCOME}")
         wait_for_outcome(session, options)
     status = wait_for_verdict(session, options.stack, options.revision, targets)
-    if status and not options.revision:
-        check_not_degraded(status, targets)  # without a change, the command asks what `stack status` does
+    # Without a change, the command asks what `stack status` does, even if it records a revision.
+    files = pending.rendered.files
+    if status and not plan.has_changes and not (files and files.needs_revision):
+        check_not_degraded(status, targets)
