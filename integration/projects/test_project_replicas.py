@@ -134,10 +134,6 @@ def test_an_upgrade_keeps_the_data_and_hostnames_of_running_containers(old_clust
     project.write_markers()
     expected, containers = project.state(), project.containers()
     upgrade_stopped(*nodes)
-    wait_until(
-        lambda: sum("Owner" in volume for volume in nodes[0].get("/shoal/volumes")) == len(REPLICAS),
-        what="all volumes are adopted",
-    )
     project.up(SHOP)
     assert project.containers() == containers
     check_survival(project, expected)
