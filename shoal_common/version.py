@@ -5,7 +5,7 @@ The client, the daemon, the wheel and the Debian packages all take the version f
 
 import re
 
-VERSION = "1.5.0"
+VERSION = "2.0.0"
 MIN_RELEASE = "1.5"
 """The previous release, which has `MIN_FEATURE_LEVEL`."""
 
