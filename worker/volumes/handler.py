@@ -639,7 +639,10 @@ async def _remove_garbage(files: VolumeFiles) -> None:
 
 def _build_copy_options(request: VolumeRequest, *, is_new: bool = False) -> CopyOptions:
     return CopyOptions(
-        is_urgent=request.require_idle, has_small_blocks=request.has_small_blocks, is_new=is_new
+        is_urgent=request.require_idle,
+        has_small_blocks=request.has_small_blocks,
+        is_new=is_new,
+        uses_checksums=request.uses_checksums,
     )
 
 

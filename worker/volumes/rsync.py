@@ -169,7 +169,7 @@ def build_sender_command(directory: str, remote_shell: Sequence[str], options: C
         *mirror_flags,
         _EXACT_MTIME_FLAG,
         *(() if options.is_new else ("--inplace",)),
-        *_block_size_flags(options),
+        *_comparison_flags(options),
         *progress_flags,
         "-e",
         quoted,
@@ -197,7 +197,7 @@ def build_receiver_command(
         *(("--inplace",) if in_place else ()),
         *(("--sparse",) if greeting.has_holes else ()),
         *(("--ignore-times",) if options.compares_all else ()),
-        *_block_size_flags(options),
+        *_comparison_flags(options),
         *link_dest_flags,
     )
     flags = f"-logDtpHAXre.{sanitized}"
@@ -214,8 +214,10 @@ def _nice_prefix(options: CopyOptions) -> Sequence[str]:
     return ("nice", "-n", "-10" if options.is_urgent else "10")
 
 
-def _block_size_flags(options: CopyOptions) -> Sequence[str]:
-    return (f"-B{_SMALL_BLOCK_SIZE}",) if options.has_small_blocks else ()
+def _comparison_flags(options: CopyOptions) -> Sequence[str]:
+    """Return the flags that the sender and the receiver must both have."""
+    block_size = (f"-B{_SMALL_BLOCK_SIZE}",) if options.has_small_blocks else ()
+    return (*block_size, *(("--checksum",) if options.uses_checksums else ()))
 
 
 # -- sender --------------------------------------------------------------------------------------------------

@@ -72,6 +72,8 @@ class VolumeRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=T
 
     Produces too many blocks for very large files.
     """
+    uses_checksums: bool = False
+    """For OP_SEND_SNAPSHOT and OP_RECEIVE_STAGED: don't trust the sizes and mtimes of the target's files."""
     since: int = 0
     """A timestamp in ns, whose meaning depends on the operation.
 

@@ -47,7 +47,12 @@ pytestmark = [
 
 
 async def copied(
-    source: Node, target: Node, *, breaks_off: bool = False, operations=(OP_SEND_SNAPSHOT, OP_RECEIVE_STAGED)
+    source: Node,
+    target: Node,
+    *,
+    breaks_off: bool = False,
+    operations=(OP_SEND_SNAPSHOT, OP_RECEIVE_STAGED),
+    **fields,
 ) -> CopyProgress:
     """Copy once, as a manager between the two would have it done. Return what the source says."""
 
@@ -58,7 +63,7 @@ async def copied(
             await said.send(data)
         said.write_eof()
 
-    give, take = (VolumeRequest(name="data", operation=does) for does in operations)
+    give, take = (VolumeRequest(name="data", operation=does, **fields) for does in operations)
     async with target.orders.open(take) as here, source.orders.open(give) as there:
         ways = [asyncio.ensure_future(carry(*way)) for way in ((there, here), (here, there))]
         async with source.orders.open(VolumeRequest(name="data", operation=OP_WATCH_PROGRESS)) as progress:
@@ -215,3 +220,17 @@ async def test_each_move_repairs_a_damaged_file_with_the_right_size_and_time(tmp
         assert not (await other.ask(OP_PREPARE, VolumeInfo, store=None)).problem
         assert not (await copied(home, other, operations=(OP_SEND, OP_RECEIVE))).error
         assert content(copy) == content(volume)
+
+
+@pytest.mark.parametrize("uses_checksums", [True, False])
+async def test_checksums_repair_a_reused_copy_and_still_share_its_intact_files(tmp_path, uses_checksums):
+    home, other = Node(tmp_path), Node(tmp_path, "w2")
+    volume, copy = home.volume("data"), other.volume("data")
+    for name, stale in (("damaged", b"pending=AA"), ("intact", b"pending=\0\0")):
+        (volume / name).write_bytes(b"pending=\0\0")
+        (copy / name).write_bytes(stale)
+        shutil.copystat(volume / name, copy / name)
+    inode = (copy / "intact").stat().st_ino
+    assert await use(other, (await copied(home, other, uses_checksums=uses_checksums)).since) == ""
+    assert ((copy / "damaged").read_bytes() == (volume / "damaged").read_bytes()) is uses_checksums
+    assert (copy / "intact").stat().st_ino == inode
