@@ -128,6 +128,16 @@ def test_local_data_keeps_the_database_through_a_loss_a_drain_and_a_removal(worl
     assert nodes_of(world.alive()) == [first.node_id]
 
 
+@pytest.mark.parametrize(
+    ("image", "target"),
+    [("qdrant/qdrant:v1", "/qdrant/storage"), ("quay.io/sclorg/postgresql-15-c9s", "/var/lib/pgsql/data")],
+)
+def test_the_data_directory_of_another_image_keeps_the_database(world, image, target):
+    first = world.deploy(postgres(replace(volume(), target=target), image=image))
+    world.lose(first)
+    assert world.alive() == [first]
+
+
 @each_local
 def test_an_upgrade_pins_a_running_database_and_protects_it_meanwhile(world, mount):
     world.set_level(FEATURE_LEVEL - 1)
