@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from posixpath import normpath
 from typing import NamedTuple
 
-from manager.queries.services.replicas import get_project_id, has_replica_volumes
+from manager.queries.services.replicas import get_project_id, has_replica_volumes, is_anonymous_database
 from manager.queries.services.sidecars import find_main_service
 from manager.queries.storage.volumes import (
     VolumeUsers,
@@ -279,8 +279,8 @@ def _find_hidden_named_volumes(
 def _find_hidden_anonymous_volumes(
     snapshot: Snapshot, service: Service, template: Template
 ) -> Iterator[DataConflict]:
-    """Yield the replicas' anonymous volumes, which only projects and stateful services keep."""
-    if get_project_id(snapshot, template):
+    """Yield the replicas' anonymous volumes, which only projects, stateful services and databases keep."""
+    if get_project_id(snapshot, template) or is_anonymous_database(service, template):
         return
     mounts = {normpath(mount.target): mount.source for mount in template.spec.container.mounts}
     for volume in snapshot.volumes.values():

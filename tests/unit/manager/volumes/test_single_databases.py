@@ -15,7 +15,9 @@ from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.commands import CreateService, RemoveNode, SetVolumePrimary
+from shoal_common.api.errors import FailedPrecondition
 from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.objects import Volume
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import (
     SECOND,
@@ -27,7 +29,8 @@ from shoal_common.api.specs import (
     VolumeOptions,
 )
 from shoal_common.api.states import Availability, NodeState, TaskState
-from shoal_common.api.storage.volumes import STICKY_LABEL
+from shoal_common.api.storage.volumes import STICKY_LABEL, VolumeOwner
+from testkit.assertions import raises_code
 from testkit.fakes.memory_proposer import MemoryProposer
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.orchestrator.conftest import runs, web
@@ -272,6 +275,15 @@ def test_other_services_still_fail_over(world, spec):
 def test_a_database_keeps_its_image_volume_if_its_data_is_there(world, spec, is_kept):
     world.create(spec)
     assert keeps_anonymous_volumes(world.now, build_task_template(spec), "s1") == is_kept
+
+
+def test_a_removed_database_with_an_image_volume_can_be_created_again(world):
+    owner = VolumeOwner(project="", service_name="db", slot=1, target=TARGET)
+    world.do(Put(object=Volume(id="db.1_data", primary_node="n2", has_data=True, owner=owner)))
+    with raises_code(FailedPrecondition, "replica_data_hidden"):
+        admit(world.now, CreateService(id="s1", spec=postgres(image="nginx")))
+    admit(world.now, CreateService(id="s1", spec=postgres()))
+    assert world.deploy(postgres()).node_id == "n2"
 
 
 # -- shared storage ------------------------------------------------------------------------------------------

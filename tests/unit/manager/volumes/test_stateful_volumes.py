@@ -133,14 +133,15 @@ def test_sidecar_mounts_the_volumes_of_its_replica(world):
 
 
 @pytest.mark.parametrize("mounts", [(), (Mount(type="volume", target="/var/lib/pg"),)])
-def test_anonymous_volumes_belong_to_the_replica(world, mounts):
+@pytest.mark.parametrize("extensions", [STATEFUL, STATELESS])
+def test_anonymous_volumes_belong_to_the_replica(world, mounts, extensions):
     world.deploy(with_mounts(db(image="postgres"), *mounts))
     before = world.replicas()
     assert volumes_of(world) == {slot: [f"db.{slot}_var-lib-pg"] for slot in (1, 2, 3)}
     world.submit(RemoveService(id="s1", request_id="rm"))
     with raises_code(FailedPrecondition, "replica_data_hidden"):
-        world.deploy(with_mounts(db(image="postgres"), *mounts), STATELESS, "s2")
-    world.deploy(with_mounts(db(image="postgres"), *mounts), service_id="s2")
+        world.deploy(with_mounts(db(image="app"), *mounts), STATELESS, "s2")
+    world.deploy(with_mounts(db(image="postgres"), *mounts), extensions, "s2")
     assert world.replicas("s2") == before
 
 
