@@ -277,7 +277,8 @@ async def test_what_is_built_on_the_dockerd_beside_it_can_be_run(rig: Containerd
             await rig.engine.image_store.find("built:1"),
         )
         assert there is not None
-        assert here == there
+        assert here == replace(there, origin=here.origin)  # each namespace has its own names
+        assert here.origin.repo_digests == (f"docker.io/library/built@{here.id}",)
     await link.close()
 
 
