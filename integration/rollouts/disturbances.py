@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from integration.rollouts.sites import BASE, Site, Topology, run_on_all
+from integration.rollouts.sites import BASE, CONTROL, Site, Topology, run_on_all
 from manager.orchestrator.versions.working_version import PROBATION_PERIOD
 from testkit.cluster_rig import Cluster
 from testkit.waits import wait_until
@@ -198,7 +198,7 @@ class DependencyOutage(Disturbance):
 
 
 class UndeclaredOutage(Disturbance):
-    """The dependency is a stateless service of another project."""
+    """The dependency is a stateless service of another project, so only a reserve can show the outage."""
 
     jitter = 4
     orders = ("start-first",)
@@ -211,6 +211,7 @@ class UndeclaredOutage(Disturbance):
 
     def adapt(self, file: File, site: Site, version: int) -> None:
         file["networks"] = {"default": {"name": "auth", "external": True}}
+        file["services"]["web"]["x-shoal"]["update_reserve"] = site.variant != CONTROL
         _call_api(file, "auth_api")
 
     def disturb(self) -> None:
