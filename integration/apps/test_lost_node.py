@@ -95,7 +95,8 @@ def test_clients_get_an_error_when_their_task_is_replaced_and_not_while_it_waits
     )
     client = ["docker", "-H", manager.engine_url, "exec", "-i", find_container(manager, "client")]
     manager.shoal("node", "update", "--availability", "pause", "m1")
-    manager.shoal(*create, "db", *server, "-p", "5432:5432", POSTGRES)
+    # Without the label, the database would wait for its node.
+    manager.shoal(*create, "db", *server, "-p", "5432:5432", "--label", "io.shoal.sticky=false", POSTGRES)
     manager.shoal(
         *create, "pinned", *server, "-p", "5433:5432", "--constraint", "node.role==worker", POSTGRES
     )

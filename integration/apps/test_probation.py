@@ -1,4 +1,4 @@
-"""With the tutorial's files and a plain `up -d`, a release that fails late undoes itself, and a good one stays.
+"""With the tutorial's files and a reserve, a release that fails late undoes itself, and a good one stays.
 
 The tutorial's application gets a page that names its version, and exits whenever it can't reach its database.
 The verdicts come from an observer outside the cluster, which requests that page.
@@ -69,7 +69,8 @@ LATE_FAILURES = {
     "keeps_exiting": ("shut_down", ""),
     "stops_listening": ("shut_down", WRAPPER),
 }
-LIFETIME = 15
+LIFETIME = 25
+"""Longer than `up` waits for the monitor period and for the first responses."""
 OUTAGE = 40
 """Seconds without the database's node. A release that crashed for this long by itself would be rolled back."""
 
@@ -142,8 +143,11 @@ def test_release_that_fails_during_probation_is_rolled_back(
 ) -> None:
     function, dockerfile = LATE_FAILURES[failure]
     site.wait_for(good := site.release())
-    site.release(f"start_timer({LIFETIME}, {function})\n", dockerfile)
-    broke_at = time.monotonic() + LIFETIME
+    started_at = time.monotonic()
+    bad = site.release(f"start_timer({LIFETIME}, {function})\n", dockerfile)
+    broke_at = wait_until(
+        lambda: site.observer.find_breakdown(bad, started_at), what="the release fails", every=1
+    )
     wait_until(
         lambda: site.rig.manager.get("/services/guestbook_web")["UpdateStatus"]["State"].startswith(
             "rollback"
@@ -161,7 +165,7 @@ def test_release_that_fails_during_probation_is_rolled_back(
 
 
 def restart_database(site: Site) -> None:
-    """This comes so soon after `up` that the update's monitor period is still running."""
+    """This comes so soon after `up` that the release is still on probation."""
     site.run("project", "restart", "db")
 
 
