@@ -17,12 +17,13 @@ def use_version(patch: pytest.MonkeyPatch, name: str) -> None:
     patch.setenv("PATH", str(UNPACKED / name / "bin"), prepend=":")
 
 
-@pytest.fixture(params=["installed", "rsync-old"])
+# `make test` unpacks no other versions, so their cases belong to the slow tests, where CI allows no skip.
+@pytest.fixture(params=["installed", pytest.param("rsync-old", marks=pytest.mark.slow)])
 def each_rsync(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     use_version(monkeypatch, request.param)
 
 
-@pytest.fixture(params=["restic-old", "restic"])
+@pytest.fixture(params=[pytest.param(name, marks=pytest.mark.slow) for name in ("restic-old", "restic")])
 def each_restic(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run a test with the oldest supported restic and the newest."""
     use_version(monkeypatch, request.param)
