@@ -1,5 +1,6 @@
-"""A path that silently drops large packets is reported, and the printed remedy repairs it."""
+"""A path that silently drops large packets is either used correctly, or reported with a remedy that works."""
 
+import json
 import shlex
 import socket
 from collections.abc import Iterator
@@ -9,6 +10,7 @@ import pytest
 
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.doctor import assert_doctor_is_clean, doctor_problems
+from testkit.engine_choice import skip_without_dockerd
 from testkit.netlab import engine_skip_reason
 from testkit.waits import wait_until
 
@@ -17,7 +19,6 @@ PORT = 8070
 SIZE = 50_000
 ECHO = ("nc", "-ll", "-p", "7", "-e", "cat")
 CREATE = ("service", "create", "--detach", "--no-resolve-image", "--stop-grace-period", "0s")
-pytestmark = pytest.mark.soak
 
 
 @pytest.fixture
@@ -76,6 +77,7 @@ def tasks_can_upload(manager: Daemon, service: str) -> bool:
     return int(manager.engine("exec", container, "sh", "-c", script)) == SIZE
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("wireguard", "limit"), [(True, 1380), (True, 1280), (False, 1380)])
 def test_the_remedy_for_a_black_hole_works(cluster: Cluster, limit: int, *, wireguard: bool) -> None:
     manager, worker = cluster.daemons.values()
@@ -109,3 +111,71 @@ def test_the_remedy_for_a_black_hole_works(cluster: Cluster, limit: int, *, wire
         wait_until(lambda: tasks_can_upload(manager, "six"), what="tasks with IPv6 exchange large packets")
         assert_doctor_is_clean(manager, worker)
     wait_until(lambda: can_upload(client, manager.address), what="the setting survives a restart")
+
+
+# -- a narrow uplink -----------------------------------------------------------------------------------------
+DOWNLOAD = "timeout 10 wget -qO- http://{address}:8000/file | wc -c"
+
+
+@pytest.fixture
+def narrow(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Daemon, str]]:
+    """A host whose uplink has MTU 1450, and a script that downloads from a neighbor with MTU 1500.
+
+    The switch drops larger frames without an ICMP error.
+    """
+    if reason := engine_skip_reason():
+        pytest.skip(reason)
+    folder = tmp_path_factory.mktemp("uplink")
+    (folder / "file").write_bytes(bytes(SIZE))
+    with Cluster("uplink", folder) as running:
+        daemon, neighbor = running.add("m1"), running.client()
+        daemon.host.run("ip", "link", "set", "eth0", "mtu", "1450")
+        neighbor.run("ip", "link", "set", "eth0", "gso_max_segs", "1")
+        neighbor.start("busybox", "httpd", "-f", "-p", "8000", "-h", str(folder), log=folder / "httpd.log")
+        yield daemon, DOWNLOAD.format(address=neighbor.address)
+
+
+def start_swarm(daemon: Daemon, archive: Path, *, without: str = "") -> None:
+    daemon.start(without=without).import_image(IMAGE, archive, "ENV PATH=/bin")
+    daemon.shoal("swarm", "init", "--advertise-addr", daemon.address)
+
+
+def test_containers_outside_task_networks_download_over_a_narrow_uplink(
+    narrow: tuple[Daemon, str], archive: Path, tmp_path: Path
+) -> None:
+    skip_without_dockerd()
+    daemon, script = narrow
+    start_swarm(daemon, archive)
+    daemon.shoal(*CREATE, "--name", "bare", IMAGE, "sh", "-c", f"{script}; sleep 1d")
+    daemon.wait_running("bare", 1)
+    sizes = {"task": wait_until(lambda: daemon.shoal("service", "logs", "--raw", "bare"), what="it ends")}
+    daemon.docker("network", "create", "local")
+    for network in ("bridge", "local"):
+        sizes[network] = daemon.docker("run", "--rm", "--network", network, IMAGE, "sh", "-c", script)
+    (tmp_path / "Dockerfile").write_text(f"FROM {IMAGE}\nRUN {script} > /size\n")
+    (tmp_path / "compose.yaml").write_text("services: {app: {build: ., image: localhost/built}}")
+    daemon.shoal("project", "-f", str(tmp_path / "compose.yaml"), "-p", "built", "build")
+    sizes["build"] = daemon.docker("run", "--rm", "localhost/built", "cat", "/size")
+
+    assert {place: int(size) for place, size in sizes.items()} == dict.fromkeys(sizes, SIZE)
+    assert_doctor_is_clean(daemon)
+
+
+@pytest.mark.soak
+def test_doctor_says_what_to_set_if_the_daemon_cannot_program_the_kernel(
+    narrow: tuple[Daemon, str], archive: Path
+) -> None:
+    daemon, script = narrow
+    start_swarm(daemon, archive, without="net_admin")
+    assert int(daemon.docker("run", "--rm", IMAGE, "sh", "-c", script)) == 0
+
+    (cure,) = (found["Cure"] for found in doctor_problems(daemon) if found["About"] == "mtu")
+    setting = json.loads("{" + cure.removeprefix("set ").partition(" in ")[0] + "}")
+    engine = daemon.host_engine
+    assert engine is not None
+    engine.stop()
+    engine.config_file.write_text(json.dumps(json.loads(engine.config_file.read_text()) | setting))
+    engine.start()
+
+    assert int(daemon.docker("run", "--rm", IMAGE, "sh", "-c", script)) == SIZE
+    assert not [found for found in doctor_problems(daemon) if found["About"] == "mtu"]

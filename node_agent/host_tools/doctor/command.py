@@ -40,6 +40,7 @@ CHECKS: tuple[Check, ...] = (
     kernel_checks.check_conntrack,
     network_checks.check_address,
     network_checks.check_mtu,
+    network_checks.check_engine_mtu,
     network_checks.check_mesh_connectivity,
     network_checks.check_subnet_overlap,
     network_checks.check_port_conflicts,

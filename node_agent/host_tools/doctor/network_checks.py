@@ -1,6 +1,7 @@
 """Network checks: node address, MTU, mesh connectivity, and subnet and port conflicts."""
 
 from collections.abc import Iterator
+from operator import attrgetter
 
 from node_agent.host_tools.doctor.facts import HostFacts
 from node_agent.host_tools.doctor.findings import Finding, fail, ok, warn
@@ -10,11 +11,11 @@ from shoal_common.api.network.address_pools import (
     format_renumbering_advice,
     guess_private_networks,
 )
-from shoal_common.api.network.endpoint import Peer
+from shoal_common.api.network.endpoint import MTU_OPTION, Peer
 from shoal_common.api.reports import SSH_PORT_ADVICE, is_ssh_conflict
 from shoal_common.kernel.routes import find_overlapping_route
 from worker.data_plane.plan.desired import VXLAN_OVERHEAD, max_overlay_mtu
-from worker.data_plane.plan.object_names import ROUTING_MESH_DEVICE, bridge_name_for
+from worker.data_plane.plan.object_names import ENGINE_BRIDGE_PREFIXES, ROUTING_MESH_DEVICE, bridge_name_for
 from worker.data_plane.plan.published_ports import PROXY_PORTS
 
 
@@ -88,6 +89,31 @@ def check_mtu(facts: HostFacts) -> Iterator[Finding]:
                 f"network {network.name} has MTU {network_mtu}, but {bottleneck} supports at most "
                 f"{max_mtu}: packets are fragmented"
             )
+            yield warn("mtu", text, remediation)
+
+
+def check_engine_mtu(facts: HostFacts) -> Iterator[Finding]:
+    """Check that the engine's bridges fit the uplink. Only the kernel data plane can make up for that."""
+    if not facts.daemon.is_userspace:
+        return
+    devices = {route.device for route in facts.routes if route.destination == "0.0.0.0/0"}
+    uplinks = [
+        link for link in facts.links.values() if link.index in devices or link.name == facts.underlay.uplink
+    ]
+    if (uplink := min(uplinks, key=attrgetter("mtu"), default=None)) is None:
+        return
+    for name, link in sorted(facts.links.items()):
+        if name.startswith(ENGINE_BRIDGE_PREFIXES) and link.mtu > uplink.mtu:
+            text = (
+                f"bridge {name} has MTU {link.mtu}, but {uplink.name} has {uplink.mtu}: large downloads can "
+                "hang in its containers and builds"
+            )
+            remediation = f"recreate its network with --opt {MTU_OPTION}={uplink.mtu}"
+            if name == "docker0":
+                remediation = (
+                    f'set "mtu": {uplink.mtu} in /etc/docker/daemon.json, and restart the engine while no '
+                    "container is running"
+                )
             yield warn("mtu", text, remediation)
 
 

@@ -20,6 +20,8 @@ WIREGUARD_DEVICE = "shoal_wg"
 """Exists only in clusters that use the WireGuard mesh."""
 GATEWAY_BRIDGE = "shoal_gw"
 """Node-local bridge for tasks that publish a port but have only internal networks."""
+ENGINE_BRIDGE_PREFIXES = ("docker", "br-", "podman", "cni-podman", "shoal0")
+"""How Docker, Podman and the containerd driver name the bridges of their own networks."""
 ROUTING_MESH_IPV6_SUBNET = "fd53:686f:616c::/96"
 """The same in every cluster, because no other network routes to it. The low 32 bits of a node's address are
 its IPv4 routing mesh address.

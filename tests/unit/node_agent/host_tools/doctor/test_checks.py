@@ -313,6 +313,14 @@ SICK = {
         WARN,
     ),
     "smaller than a network": (network_checks.check_mtu, changed(underlay=Underlay(1400, "eth0")), WARN),
+    "an engine bridge is larger than the uplink": (
+        network_checks.check_engine_mtu,
+        changed(
+            daemon=DaemonFacts(pid=1, data_plane="userspace, because it lacks CAP_NET_ADMIN"),
+            links={"eth0": link("eth0", 2, 1450), "docker0": link("docker0", 3)},
+        ),
+        WARN,
+    ),
     "a narrow path": (network_checks.check_mtu, changed(narrow_paths={"10.0.0.2": 1420}), WARN),
     "a route": (
         network_checks.check_subnet_overlap,
