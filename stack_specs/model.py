@@ -220,6 +220,18 @@ class Logging(StackStruct, frozen=True, kw_only=True):
     options: Annotated[Mapping[str, str] | None, LOG_OPTIONS] = None
 
 
+class Dependency(StackStruct, frozen=True, kw_only=True):
+    """A `depends_on` entry in Compose's long syntax, which Docker rejects in stacks."""
+
+    syntax = Keys(nullable=True, extensions_since=0)
+
+    condition: str = ""
+    restart: bool = False
+    """Restart the service when a deployment replaces the dependency's tasks."""
+    required: bool | None = None
+    """If false, the file may lack the dependency."""
+
+
 class ServiceNetwork(StackStruct, frozen=True, kw_only=True):
     """A service's settings for one network attachment."""
 
@@ -298,6 +310,7 @@ class Mount(StackStruct, frozen=True, kw_only=True):
 # -- services ------------------------------------------------------------------------------------------------
 _EXPOSE = ListOf(item=ScalarOf(("string", "number")), unique_before=ALWAYS)
 _ATTACHMENTS = Either(options=(STRING_SET, derive_named(ServiceNetwork)))
+_DEPENDENCIES = Either(options=(STRING_SET, derive_named(Dependency)))
 _ULIMITS = MapOf(value_schema=derive_schema(Ulimit), is_valid_key=is_ulimit_name, strict=False)
 
 
@@ -322,8 +335,8 @@ class Service(StackStruct, frozen=True, kw_only=True):
     container_name: str = ""
     """Ignored, because container names are generated per task."""
     credential_spec: Annotated[CredentialSpec, Since(3)] = CredentialSpec()
-    depends_on: tuple[str, ...] = ()
-    """Services to start first. Honored by Shoal, though Docker ignores it in stacks."""
+    depends_on: Annotated[Mapping[str, Dependency | None], _DEPENDENCIES] = MappingProxyType({})
+    """Services to start first, with None for a bare name. Docker ignores them in stacks."""
     deploy: Deploy = Deploy()
     devices: tuple[str, ...] = ()
     dns: Annotated[tuple[str, ...], STRING_OR_SET] = ()

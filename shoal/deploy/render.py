@@ -51,6 +51,7 @@ def render_stack(
     objects = replace(objects, warnings=(*loaded.warnings, *objects.warnings))
     sources = {path: read(path) for path in files.paths}
     file = build_stack_file(sources, files.working_dir, variables.accessed, objects, read)
+    options = replace(options, restart_dependents=True)  # only those with `restart: true` in `depends_on`
     return Manifest(stack=stack, objects=objects, file=file, policies=policies, options=options)
 
 

@@ -29,7 +29,12 @@ from stack_specs.conversion.requests import (
     bind_ids,
 )
 from stack_specs.conversion.service_body import build_service_body
-from stack_specs.conversion.start_order import resolve_dependencies, sort_by_dependencies
+from stack_specs.conversion.start_order import (
+    apply_dependency_settings,
+    find_awaiting_services,
+    resolve_dependencies,
+    sort_by_dependencies,
+)
 from stack_specs.errors import FieldError, StackError
 from stack_specs.model import FileObject, Network, Service, Stack
 from stack_specs.names import NAMESPACE_LABEL, is_user_defined, scope_name
@@ -277,7 +282,7 @@ def _check_images(stack: Stack) -> None:
 
 def _service_requests(stack: Stack, stack_name: str) -> tuple[ServiceRequest, ...]:
     """Return the service requests in dependency order."""
-    conditions = resolve_dependencies(stack)
+    conditions, awaiting = resolve_dependencies(stack), find_awaiting_services(stack)
     last_file = stack.documents[-1].name
     locations: dict[str, tuple[str, int | None]] = {}
     for file in stack.documents:
@@ -288,7 +293,9 @@ def _service_requests(stack: Stack, stack_name: str) -> tuple[ServiceRequest, ..
     service_names = {key: scope_name(stack_name, key) for key in conditions}
     secret_names = {key: secret.name or scope_name(stack_name, key) for key, secret in stack.secrets.items()}
     requests = {}
-    for service in stack.services:
+    for declared in stack.services:
+        service = apply_dependency_settings(declared, is_awaited=declared.name in awaiting)
+        is_job = service.deploy.mode == "replicated-job"
         extensions = _build_extensions(stack_name, service, conditions)
         parse_x_shoal(extensions, ("services", service.name, x_shoal.KEY))  # only here is the line known
         # A service merged in from a YAML anchor has no line number.
@@ -301,6 +308,7 @@ def _service_requests(stack: Stack, stack_name: str) -> tuple[ServiceRequest, ..
             extensions=qualify_references(extensions, service_names, secret_names),
             file=file_name,
             line=service_line,
+            awaited_by=tuple(awaiting.get(service.name, ())) if is_job else (),
         )
     return tuple(requests[name] for name in sort_by_dependencies(conditions))
 

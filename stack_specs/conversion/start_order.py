@@ -1,17 +1,22 @@
 """Startup order of a stack's services. No I/O.
 
-Docker ignores `depends_on` in stacks, whereas Shoal starts a service only after its dependencies. Conditions
-go under `x-shoal: {depends_on: {db: {condition: service_healthy}}}`, which replaces the list.
+Docker ignores `depends_on` in stacks, whereas Shoal starts a service only after its dependencies. The long
+syntax means what it does in a Compose project. Docker's CLI rejects it, so conditions can also go under
+`x-shoal: {depends_on: ...}`, which replaces the key and can name services outside the stack.
 """
 
 from collections.abc import Iterator, Mapping
 
+from msgspec.structs import replace
+
+from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
 from stack_specs.errors import FieldError
 from stack_specs.model import Service, Stack
 from stack_specs.options.option_values import parse_list, stringify_scalars
 from stack_specs.syntax.yaml_scalars import Value
 
-CONDITIONS = ("service_started", "service_healthy", "service_completed_successfully")
+STARTED, COMPLETED = "service_started", "service_completed_successfully"
+CONDITIONS = (STARTED, "service_healthy", COMPLETED)
 
 
 def resolve_dependencies(stack: Stack) -> dict[str, dict[str, str]]:
@@ -24,6 +29,26 @@ def resolve_dependencies(stack: Stack) -> dict[str, dict[str, str]]:
     # Detect cycles before anything is sent.
     sort_by_dependencies(conditions)
     return conditions
+
+
+def find_awaiting_services(stack: Stack) -> dict[str, list[str]]:
+    """Return the services that wait for each service to complete successfully."""
+    awaiting: dict[str, list[str]] = {}
+    for service in stack.services:
+        for name, dependency in service.depends_on.items():
+            if dependency is not None and dependency.condition == COMPLETED:
+                awaiting.setdefault(name, []).append(service.name)
+    return awaiting
+
+
+def apply_dependency_settings(service: Service, *, is_awaited: bool) -> Service:
+    """Make a service a job if others wait for its completion, and label it with its restart triggers."""
+    deploy = service.deploy
+    if is_awaited and not deploy.mode:
+        deploy = replace(deploy, mode="replicated-job")
+    if triggers := sorted(name for name, entry in service.depends_on.items() if entry and entry.restart):
+        deploy = replace(deploy, labels={**deploy.labels, RESTARTS_AFTER_LABEL: ",".join(triggers)})
+    return replace(service, deploy=deploy)
 
 
 def sort_by_dependencies(services: Mapping[str, Mapping[str, str]]) -> list[str]:
@@ -63,26 +88,29 @@ def _get_service_dependencies(service: Service, names: set[str]) -> dict[str, st
     path = ("services", service.name, "x-shoal", "depends_on")
     if isinstance(options, dict) and "depends_on" in options:
         try:
-            return _parse_conditions(options["depends_on"], path)
+            entries = _iter_conditions(options["depends_on"])
+            return {name: _parse_condition(condition, (*path, name)) for name, condition in entries}
         except ValueError as error:
             raise FieldError(path, str(error)) from error
-    # Docker does not validate these names, so ignore unknown ones.
-    return {name: CONDITIONS[0] for name in service.depends_on if name in names}
-
-
-def _parse_conditions(value: Value, path: tuple[str, ...]) -> dict[str, str]:
-    """Parse `x-shoal.depends_on` into a condition per service."""
     conditions = {}
-    for name, raw_condition in _iter_conditions(value):
-        condition = raw_condition or CONDITIONS[0]
-        if condition not in CONDITIONS:
+    for name, dependency in service.depends_on.items():
+        entry_path = ("services", service.name, "depends_on", name)
+        if name in names:
+            conditions[name] = _parse_condition(dependency and dependency.condition, entry_path)
+        # Docker does not validate the names in a list.
+        elif dependency is not None and dependency.required is not False:
             raise FieldError(
-                (*path, name),
-                f"unknown condition {raw_condition!r}",
-                f"expected one of {', '.join(CONDITIONS)}",
+                entry_path,
+                f"undefined service {name!r}",
+                "correct the name, or name a service of another stack under `x-shoal: {depends_on: ...}`",
             )
-        conditions[name] = str(condition)
     return conditions
+
+
+def _parse_condition(value: Value, path: tuple[str, ...]) -> str:
+    if value and value not in CONDITIONS:
+        raise FieldError(path, f"unknown condition {value!r}", f"expected one of {', '.join(CONDITIONS)}")
+    return str(value or STARTED)
 
 
 def _iter_conditions(value: Value) -> Iterator[tuple[str, Value]]:

@@ -10,6 +10,7 @@ from stack_specs.errors import FieldError, KeyPath, format_key_path
 from stack_specs.model import (
     BindOptions,
     Build,
+    Dependency,
     FileReference,
     HealthCheck,
     Mount,
@@ -36,6 +37,7 @@ def read_service(name: str, definition: Mapping[str, Value], context: LoadContex
         build=_read_build(fields),
         command=_read_command(fields, "command"),
         configs=_read_references(fields, "configs", context),
+        depends_on=_read_dependencies(fields),
         entrypoint=_read_command(fields, "entrypoint"),
         environment=_read_environment(fields, context),
         expose=fields.get_scalar_strs("expose"),
@@ -63,6 +65,14 @@ def _read_command(fields: Fields, key: str) -> tuple[str, ...]:
     if not isinstance(fields.get_raw(key), str):
         return fields.get_strs(key)
     return tuple(fields.parse_with(key, shell_split.split_command))
+
+
+def _read_dependencies(fields: Fields) -> dict[str, Dependency | None]:
+    mapping = fields.get_child("depends_on")
+    if mapping is None:
+        return dict.fromkeys(fields.get_strs("depends_on"))
+    entries = {name: mapping.get_child(name) for name in mapping}
+    return {name: entry and decode_struct(Dependency, entry) for name, entry in entries.items()}
 
 
 def _normalize_open_mapping(fields: Fields, struct_type: type[StackStruct], context: LoadContext) -> Fields:

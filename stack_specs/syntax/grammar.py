@@ -140,7 +140,6 @@ SERVICE_REMEDIES = {
     "gpus": "use `x-shoal: {gpus: ...}`",
     "x_shoal": "did you mean 'x-shoal'?",
     "pids_limit": "use `deploy: {resources: {limits: {pids: ...}}}`",
-    "depends_on": "use a list of service names, and put conditions under `x-shoal: {depends_on: ...}`",
 }
 """Hints for keys that are common in `docker compose` files."""
 

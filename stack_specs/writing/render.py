@@ -147,6 +147,8 @@ def _to_yaml_value(value: object) -> object:
             return f"{int(value)}"
         case Timestamp():
             return value.rfc3339
+        case Service(depends_on=dependencies) if dependencies and not any(dependencies.values()):
+            return _struct_to_dict(value) | {"depends_on": list(dependencies)}  # Docker accepts only a list
         case StackStruct():
             return _struct_to_dict(value)
         case Mapping():

@@ -1,11 +1,15 @@
 """A stack becomes requests, in the order in which they are made."""
 
 import base64
+import json
 
 import pytest
+import yaml
 
+from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL
 from stack_specs.conversion.convert import build_stack_requests
 from stack_specs.errors import StackError
+from stack_specs.writing.render import render_stack
 from testkit.assertions import GoldenTable
 from tests.unit.stack_specs.stack_files import container, loaded, planned, reader, stack_of
 
@@ -182,6 +186,31 @@ def test_dependencies_have_the_names_of_the_swarm_and_come_first() -> None:
     assert planned_services[2].extensions == {"depends_on": {"shop_db": {"condition": "service_started"}}}
 
 
+def test_dependencies_accept_the_conditions_of_compose() -> None:
+    web = (
+        "web depends_on: {db: {condition: service_healthy, restart: true}, cache: , "
+        "migrate: {condition: service_completed_successfully}, gone: {required: false}}"
+    )
+    db, _, migrate, web = planned(services(web, "db", "cache", "migrate")).services
+    assert web.extensions["depends_on"] == {
+        "shop_db": {"condition": "service_healthy"},
+        "shop_cache": {"condition": "service_started"},
+        "shop_migrate": {"condition": "service_completed_successfully"},
+    }
+    assert web.body["Labels"][RESTARTS_AFTER_LABEL] == "db"
+    assert (migrate.body["Mode"], migrate.awaited_by) == ({"ReplicatedJob": {}}, ("web",))
+    assert (db.body["Mode"], db.awaited_by) == ({"Replicated": {}}, ())
+
+
+@pytest.mark.parametrize(
+    "dependencies",
+    [["db", "cache"], {"cache": None, "db": {"condition": "service_healthy", "required": False}}],
+)
+def test_stack_config_keeps_the_syntax_of_dependencies(dependencies) -> None:
+    text = render_stack(loaded(services(f"web depends_on: {json.dumps(dependencies)}", "db", "cache")))
+    assert yaml.safe_load(text)["services"]["web"]["depends_on"] == dependencies
+
+
 def test_services_without_dependencies_stay_in_their_order() -> None:
     assert [one.stack_name for one in planned(services("z", "a", "m")).services] == [
         one.name for one in loaded(services("z", "a", "m")).services
@@ -200,6 +229,9 @@ def test_a_service_of_another_stack_is_waited_for_by_its_own_name() -> None:
         services("a depends_on: [a]"),
         stack_of("x-shoal: {depends_on: {db: {condition: ready}}}"),
         stack_of("x-shoal: {depends_on: 'db:ready'}"),
+        services("web depends_on: {db: {condition: ready}}", "db"),
+        services("web depends_on: {db: {conditon: service_healthy}}", "db"),
+        services("web depends_on: {bd: {condition: service_healthy}}", "db"),
     ],
 )
 def test_a_start_order_that_cannot_be_kept_is_refused(text: str) -> None:

@@ -84,7 +84,6 @@ def test_a_moment_in_time_passes_for_text_here() -> None:
         {"replicas": 3},
         {"imagee": "x"},
         {"wholly_unknown_thing": 1},
-        {"depends_on": {"db": {"condition": "service_healthy"}}},
         {"deploy": {"resources": {"reservations": {"devices": []}}}},
     ],
 )
