@@ -143,7 +143,7 @@ async def _serve(
         engine=engine.engine,
         images=engine.images,
         engine_images=engine_images,
-        image_ledger=ImageLedger(config.data / "images.json", engine_images.list_ids, clock),
+        image_ledger=ImageLedger(config.data / "images.json", engine_images, clock),
         reused_images=reused_images,
         networks=engine.networks,
         volumes=volumes,

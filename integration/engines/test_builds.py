@@ -5,6 +5,7 @@ The client runs on a host of its own, which cannot reach the registry.
 
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -14,7 +15,7 @@ import tempfile
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -80,6 +81,7 @@ def site(request) -> Iterator[Site]:
             node.start(
                 *("-H", f"tcp://{node.address}:2376", "--tlsverify", f"--tlscacert={directory}/ca.pem"),
                 *(f"--tlscert={directory}/server.pem", f"--tlskey={directory}/server-key.pem"),
+                *("--engine-option", "debug=true"),
             )
         node.enter_by_api("init", AdvertiseAddr=node.address)
         stack.enter_context(serve_registry([node.host], directory / "registry"))
@@ -429,6 +431,34 @@ def test_other_jobs_neither_replace_nor_remove_the_builds_of_a_slow_job(shoal, s
             assert list_holds(site, "localhost/base", "jobs-web") == []
         finally:
             slow("down", "-p", "jobs")
+
+
+def test_a_release_asks_the_engine_only_about_the_images_that_it_names(shoal, site):
+    services = {"web": {**IDLE, "build": "."}, "other": {**IDLE, "image": "localhost/ssh"}}
+    checkout = check_out(shoal, "v1", services, {"Dockerfile": "FROM localhost/ssh\nCOPY code /out\n"})
+    try:
+        checkout("up", "-d")
+        checkout.write({"code": "v2"})
+        with record_engine_requests(site.node) as requests:
+            checkout("up", "-d")
+        assert checkout("project", "exec", "web", "cat", "/out") == "v2"
+    finally:
+        checkout("down", "--rmi", "local")
+    assert not [line for line in requests if re.search(r"GET \S*/images/json(?!\S*filters=)", line)]
+    creation = next(index for index, line in enumerate(requests) if "/containers/create" in line)
+    lookups = [line for line in requests[:creation] if re.search(r"/images/(app-web|sha256)\S*/json", line)]
+    assert 1 <= len(lookups) <= 4, lookups  # the build, the plan, the commit and the worker
+    assert not [line for line in requests if re.search(r"DELETE \S*/images/app-web:[0-9a-f]{12}\b", line)]
+
+
+@contextmanager
+def record_engine_requests(node):
+    """Yield a list that afterward has the requests from dockerd's debug log, as METHOD TARGET."""
+    (log,) = (node.folder / "data").glob("*/dockerd.log")
+    requests, start = [], log.stat().st_size
+    yield requests
+    pattern = r'(?:Calling |method=)([A-Z]+) (?:module=api request-url=)?"?([^\s"]+)'
+    requests += map(" ".join, re.findall(pattern, log.read_bytes()[start:].decode(errors="replace")))
 
 
 def test_run_and_push_use_the_deployed_image_or_the_build_of_their_checkout(shoal, site):

@@ -219,7 +219,7 @@ async def test_collection_removes_a_pinned_image_from_the_containerd_store(
     assert mentions(worker.shoal("image", "ls", "--tree"), f"linux/{worker.get('/version')['Arch']}")
     client = EngineClient(parse_engine_address(worker.engine_url))
     engine = EngineImages(client)
-    ledger, before = ImageLedger(tmp_path / "ledger", engine.list_ids, SystemClock()), await engine.list_ids()
+    ledger, before = ImageLedger(tmp_path / "ledger", engine, SystemClock()), await engine.list_ids()
     ledger.history = History(images={digest: ImageRecord(is_pulled=True, references=frozenset({reference}))})
 
     async def need_nothing(_: object) -> RetentionResponse:

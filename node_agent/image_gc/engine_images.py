@@ -7,6 +7,7 @@ from typing import Any
 from node_agent.docker_api.http.timestamps import parse_timestamp
 from node_agent.image_gc.plan import CacheRecord, list_names
 from worker.engines.docker.client import EngineClient
+from worker.engines.docker.image_store import DockerImageStore
 from worker.engines.docker.images import inspect_image
 
 
@@ -21,6 +22,9 @@ class EngineImages:
 
     async def list_ids(self) -> set[str]:
         return {image["Id"] for image in await self.list_images()}
+
+    async def has_digests_as_ids(self) -> bool:
+        return await DockerImageStore(self._client).uses_containerd_store()
 
     async def list_container_images(self) -> set[str]:
         reply = await self._client.request_checked("GET", "/containers/json", query={"all": "1"})

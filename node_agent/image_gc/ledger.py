@@ -8,9 +8,10 @@ import asyncio
 import logging
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
+from typing import Protocol
 from urllib.parse import unquote
 
 import msgspec
@@ -42,11 +43,17 @@ _BUILD_PATHS = ("/build", "/grpc")
 _INSPECT_PATH = re.compile("/images/(.+)/json")
 
 
+class ImageInventory(Protocol):
+    async def list_ids(self) -> Collection[str]: ...
+
+    async def has_digests_as_ids(self) -> bool: ...
+
+
 class ImageLedger:
     """Implements `worker.images.ImageTracker`."""
 
-    def __init__(self, path: Path, list_ids: Callable[[], Awaitable[Collection[str]]], clock: Clock) -> None:
-        self._path, self._list_ids, self._clock = path, list_ids, clock
+    def __init__(self, path: Path, engine: ImageInventory, clock: Clock) -> None:
+        self._path, self._engine, self._clock = path, engine, clock
         self.history = _load(path)
         self.lock = asyncio.Lock()
         """Held while an image is removed, so that no use begins between the decision and the removal."""
@@ -93,9 +100,11 @@ class ImageLedger:
             # Listing all images for every task would be slow. If the tag moves to an image that the user has
             # under another tag, that tag protects it.
             self._existing_ids[reference] = (image.id,)
+        elif image_digest(reference) and await self._engine.has_digests_as_ids():
+            self._existing_ids[reference] = ()  # the lookup would have found the image under any name
         else:
             # The user may have the same image under another name.
-            self._existing_ids[reference] = await self._list_ids()
+            self._existing_ids[reference] = await self._engine.list_ids()
             self.retain(self._existing_ids[reference])
 
     async def _confirm_ownership(self, image_id: str, reference: str, find: FindImage) -> bool:

@@ -80,6 +80,7 @@ class ImageStoreConformance:
         reloaded = await images.store.find(image.id)
         assert reloaded is not None
         assert reloaded.layers == image.layers
+        assert await images.store.count_shared_layers(image.layers) == 2
 
     async def test_interrupted_load_creates_no_image(self, images: ImageRig) -> None:
         image = await find_image(images)

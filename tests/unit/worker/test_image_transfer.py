@@ -4,6 +4,7 @@ nodes and managers in memory.
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -384,3 +385,23 @@ async def test_query_inspects_the_image_once_and_records_its_use(tmp_path) -> No
         assert REFERENCE in ledger.active_references
     assert store.find.await_count == 1
     assert ledger.history.images[WEB.id].references == {REFERENCE}
+
+
+async def test_a_build_is_inspected_once_for_a_task_and_again_when_the_task_retries() -> None:
+    name, clock = "web:0123456789ab", ManualClock()
+    reference, build = f"{name}@{WEB.id}", replace(WEB, tags=(name,), volumes=("/data",))
+    images = MemoryImageStore(build, names={name: WEB.id})
+    store = AsyncMock(wraps=images)
+    fetcher = ImageFetcher(store, open_stream=None, get_manager_addr=str, clock=clock)
+    provider = TaskImageProvider(MemoryEngine(clock), store, fetcher, clock)
+    spec = TaskSpec(container_spec=ContainerSpec(image=reference))
+    task = SimpleNamespace(spec=spec, image_from=FROM_NODES)
+
+    assert await provider.ensure(task, print) == WEB.id
+    assert await provider.resolve_reference(WEB.id, reference) == name
+    assert await provider.get_volumes(WEB.id, name) == ("/data",)
+    assert store.find.await_count == 1
+
+    images.images[WEB.id], images.names = replace(build, tags=()), {}
+    await provider.ensure(task, print)
+    assert await provider.resolve_reference(WEB.id, reference) == WEB.id

@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -31,7 +32,7 @@ class Node:
         self.restart()
 
     def restart(self):
-        self.ledger = ImageLedger(self.path, self.list_ids, self.clock)
+        self.ledger = ImageLedger(self.path, self, self.clock)
         self.collector = ImageCollector(
             self,
             self.ledger,
@@ -68,6 +69,9 @@ class Node:
 
     async def list_ids(self):
         return set(self.images)
+
+    async def has_digests_as_ids(self):
+        return False
 
     async def list_container_images(self):
         return self.containers
@@ -108,6 +112,14 @@ async def test_protected_images_remain_and_the_problem_is_reported(node):
     async with node.ledger.track("sending", node.find):
         await node.collector.collect()
     assert (before - set(node.images), node.problem) == ({"free"}, DISK_PRESSURE_MESSAGE)
+
+
+async def test_a_pull_by_digest_lists_no_images_if_the_digest_is_the_id(node):
+    node.add("had@sha256:1", "had@sha256:1")
+    node.has_digests_as_ids, node.list_ids = AsyncMock(return_value=True), AsyncMock()
+    await node.pull("had@sha256:1", "new@sha256:2")
+    await node.collector.collect()
+    assert (set(node.images), node.list_ids.call_count) == ({"had@sha256:1"}, 0)
 
 
 async def test_an_image_that_a_user_pulls_again_is_theirs(node):

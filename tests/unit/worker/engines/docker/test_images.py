@@ -3,13 +3,14 @@ progress.
 """
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
 from shoal_common.http.protocol import Headers
 from worker.engines.docker.image_store import DockerImageStore
 from worker.engines.docker.images import has_all_layers, is_pinned_reference, parse_progress_error
-from worker.engines.docker.responses import EngineResponse
+from worker.engines.docker.responses import EngineApiError, EngineResponse
 from worker.engines.docker.versions import ApiVersion, EngineVersions
 
 
@@ -135,3 +136,31 @@ class Docker26:
 
 async def test_engine_that_would_not_report_a_missing_layer_gets_all_of_them():
     assert await DockerImageStore(Docker26()).count_shared_layers(["a", "b"]) == 0
+
+
+class ListingEngine:
+    """Holds images by ID, and counts its listings."""
+
+    def __init__(self, **layers):
+        self.layers, self.listings = layers, 0
+
+    async def get_versions(self):
+        return SimpleNamespace(supports=lambda _: True)
+
+    async def request_checked(self, _method, path, query=None):
+        if path == "/images/json":
+            self.listings += 1
+            return SimpleNamespace(json=lambda: [{"Id": key} for key in self.layers])
+        if (key := path.split("/")[2]) not in self.layers:
+            raise EngineApiError(404, "no such image")
+        return SimpleNamespace(json=lambda: {"Id": key, "RootFS": {"Layers": self.layers[key]}})
+
+
+async def test_images_are_listed_again_only_if_no_known_one_shares_a_layer():
+    engine = ListingEngine(base=["a"], app=["a", "b"], other=["x"])
+    store = DockerImageStore(engine)
+    assert [await store.count_shared_layers(["a", "b", "c"]) for _ in range(2)] == [2, 2]
+    del engine.layers["app"]
+    assert (await store.count_shared_layers(["a", "b", "c"]), engine.listings) == (1, 1)
+    engine.layers["new"] = ["n"]
+    assert (await store.count_shared_layers(["n", "m"]), engine.listings) == (1, 2)
