@@ -18,8 +18,10 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
+from bisect import bisect
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from itertools import accumulate
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -125,6 +127,7 @@ def _iter_uses(manifest: Manifest, plan: Plan, records: Records) -> Iterator[_Us
         for path, content in source.values.items():
             if len(key := _FILE_PREFIX + path) <= _MAX_TEXT_LENGTH:
                 yield _Use(key, f"file {path}", source, _hash(manifest, key, content), set())
+    index = _FieldIndex(changed)
     for source in manifest.values if changed else ():
         prefix, values = f"{source.kind}:{source.scope}:", dict(source.values)
         if source.kind == "env_file":  # the file may lack a variable that another checkout added
@@ -135,9 +138,9 @@ def _iter_uses(manifest: Manifest, plan: Plan, records: Records) -> Iterator[_Us
         elif source.kind != "variables":
             values = {"": changed.get(f"{source.kind}/{source.scope}")}
         for name, value in values.items():
-            fields = set() if value is None else _find_fields(source, name, value, changed)
+            fields = set() if value is None else _find_fields(source, name, value, index)
             if record := records.get(key := prefix + name):
-                fields |= changed.keys() & record.fields
+                fields.update(field for field in record.fields if field in changed)
             if fields and len(key) <= _MAX_TEXT_LENGTH:
                 label = name or f"{source.kind} {source.scope.removeprefix(f'{manifest.stack}_')}"
                 yield _Use(key, label, source, _hash(manifest, key, value), fields)
@@ -148,17 +151,44 @@ def _hash(manifest: Manifest, key: str, value: str | None) -> str:
     return "" if value is None else hashlib.sha256(salted).hexdigest()[:32]
 
 
-def _find_fields(source: ValueSource, name: str, value: str, changed: Mapping[str, str]) -> set[str]:
+class _FieldIndex:
+    """Finds changed fields by their text. A project can have thousands of variables in each service."""
+
+    def __init__(self, changed: Mapping[str, str]) -> None:
+        self.changed = changed
+        self._by_variable: dict[tuple[str, str], set[str]] = {}
+        self._by_text: dict[str, set[str]] = {}
+        for field, text in changed.items():
+            self._by_text.setdefault(text, set()).add(field)
+            if "/Env/" in field:
+                self._by_variable.setdefault((field.partition("/Env/")[2], text), set()).add(field)
+        self._texts = [*self._by_text]
+        self._joined = "\0".join(self._texts)
+        self._starts = [*accumulate((len(text) + 1 for text in self._texts), initial=0)]
+
+    def find_variable(self, name: str, value: str) -> set[str]:
+        return {*self._by_variable.get((name, value), ())}
+
+    def find_containing(self, value: str) -> set[str]:
+        is_short = len(value) < _MIN_DISTINCT_LENGTH
+        word = re.compile(rf"(?<![^\W_])v?{re.escape(value)}(?![^\W_])") if is_short else None
+        fields, start = set[str](), 0
+        while value and (position := self._joined.find(value, start)) >= 0:
+            number = bisect(self._starts, position) - 1
+            text, start = self._texts[number], self._starts[number + 1]
+            if word.search(text) if word else value in text:
+                fields |= self._by_text[text]
+        return fields
+
+
+def _find_fields(source: ValueSource, name: str, value: str, index: _FieldIndex) -> set[str]:
     """Return the changed fields that get the value."""
     if source.kind == "env_file":
-        return {field for field, text in changed.items() if text == value and field.endswith(f"/Env/{name}")}
+        return index.find_variable(name, value)
     if source.kind != "variables":
         return {f"{source.kind}/{source.scope}"}
-    fields = {field for field, text in changed.items() if value and value in text}
-    if len(value) < _MIN_DISTINCT_LENGTH:
-        word = re.compile(rf"(?<![^\W_])v?{re.escape(value)}(?![^\W_])")
-        fields = {field for field in fields if word.search(changed[field])}
-    return fields | changed.keys() & {f"service/{service}/Image" for service in source.builds.get(name, ())}
+    images = {f"service/{service}/Image" for service in source.builds.get(name, ())}
+    return index.find_containing(value) | {field for field in images if field in index.changed}
 
 
 def _iter_changed_fields(manifest: Manifest, plan: Plan) -> Iterator[tuple[str, str]]:
