@@ -12,8 +12,11 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import tempfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+
+from testkit.api_client import HasSocket, import_image
 
 _LIST_MODULES_SCRIPT = """
 import sys, runpy
@@ -56,6 +59,15 @@ def busybox_archive(directory: Path, programs: Mapping[str, Path] | None = None)
         for name, source in (programs or {}).items():
             _add_entry(tar, f"bin/{name}", tarfile.REGTYPE, mode=0o755, content=source.read_bytes())
     return archive
+
+
+def import_small_images(server: HasSocket | Path, numbers: Iterable[int]) -> None:
+    """Give an engine unrelated images of one file each, as on a server that is in use."""
+    with tempfile.NamedTemporaryFile() as archive:
+        for number in numbers:
+            with tarfile.open(archive.name, "w") as tar:
+                _add_entry(tar, "number", tarfile.REGTYPE, content=str(number).encode())
+            import_image(server, Path(archive.name), f"localhost/other-{number}")
 
 
 def add_busybox(tar: tarfile.TarFile, name: str) -> str:

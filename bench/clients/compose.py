@@ -3,7 +3,8 @@
     make bench-compose ENGINE=28
 
 A single Shoal node and Docker Compose alternate on the node's engine. Times entire commands (an initial `up
--d` of ten services and a no-op `up -d`), and the delay until a saved file is synced into the container.
+-d` of ten services and a no-op `up -d`), and the delay until a saved file is synced into the container. The
+engine has 50 other images, and the project has had twelve releases before its no-op `up -d`.
 """
 
 import argparse
@@ -22,12 +23,13 @@ from typing import NamedTuple
 from bench.engines import ComparedVersions, add_engine_option, fetch_version_label, use_engine
 from bench.report import Measurement, publish_partial_results, wait_for_idle_cpu
 from testkit.cluster_rig import Cluster
-from testkit.images import busybox_archive
+from testkit.images import busybox_archive, import_small_images
 from testkit.waits import wait_until
 
 SERVICES = 10
 IMAGE = "shoal-lab"
 SAVES_PER_ROUND = 5
+OTHER_IMAGES, EARLIER_RELEASES = 50, 12
 BUNDLED_COMPOSE = Path(__file__).parents[2] / ".engines" / "compose" / "bin" / "docker-compose"
 
 
@@ -83,6 +85,14 @@ def write_project(directory: Path) -> Path:
     return file
 
 
+def add_history(tool: ComposeTool, file: Path) -> None:
+    """Release a change to one service several times, ending with the original file."""
+    original = file.read_text()
+    for number in reversed(range(EARLIER_RELEASES)):
+        file.write_text(original.replace("sleep 100000", f"sleep {100000 + number}", 1))
+        tool.run(file, "up", "-d")
+
+
 def measure_file_sync(file: Path, engine: Path, project: str) -> float:
     """Modify the watched file and return the seconds until the change reaches the container."""
     query = (
@@ -125,6 +135,7 @@ def measure(
             file = files[tool.name]
             wait_for_idle_cpu(timeout=6.0, window=0.2)
             add(f"first `up -d` of {SERVICES} services", tool, tool.run(file, "up", "-d")[0])
+            add_history(tool, file)
             wait_for_idle_cpu(timeout=6.0, window=0.2)
             elapsed, cpu_seconds = tool.run(file, "up", "-d")
             add("`up -d` without a change", tool, elapsed)
@@ -152,6 +163,7 @@ def main() -> None:
     load = os.getloadavg()[0]
     with tempfile.TemporaryDirectory(prefix="bc-") as name, Cluster("bcomp", Path(name)) as cluster:
         node = cluster.bring_up(managers=1, workers=0, archive=busybox_archive(Path(name)))
+        import_small_images(node, range(OTHER_IMAGES))
         engine = node.folder / "run" / "engine" / "docker.sock"
         shoal = (str(Path(sys.executable).with_name("shoal")), "-H", node.url, "project")
         tools = (

@@ -3,10 +3,12 @@
     make bench-release ENGINE=28-containerd
     .venv/bin/python -m bench.clients.release --engine 28-containerd --only two-nodes
 
-    one-node     `shoal up -d` against `docker compose up -d --build`, on the same engine
+    one-node     `shoal up -d` against `docker compose up -d --build --wait`, on the same engine
     two-nodes    `shoal up -d` against `docker build`, `docker push` and `docker stack deploy`
     large-base   `shoal up -d` on two nodes, with a base of 1 GB against one of 100 MB
     upload       the bytes that a team member sends for staging and production, against the new layer
+
+In the first two, each engine has 50 other images. Each project has had twelve earlier releases.
 
 The base is 200 MB of random data, and every tool builds with buildx. On two nodes, the application runs on the
 worker, so its image must travel. Each tool stops the old container first, and no visitor waits for the health
@@ -28,7 +30,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench.clients.compose import BUNDLED_COMPOSE
+from bench.clients.compose import BUNDLED_COMPOSE, EARLIER_RELEASES, OTHER_IMAGES
 from bench.clients.laptop import BUILDX_PLUGINS, count_sent_bytes
 from bench.docker_swarm import DockerSwarm
 from bench.engines import ComparedVersions, add_engine_option, fetch_version_label, use_engine
@@ -36,7 +38,7 @@ from bench.peers import REGISTRY_PORT, serve_plain_registry, time_until
 from bench.report import Measurement, publish_partial_results, wait_for_idle_cpu
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
 from testkit.commands import run
-from testkit.images import busybox_archive
+from testkit.images import busybox_archive, import_small_images
 from testkit.netlab import Host
 from testkit.sshd import SshClient, Sshd
 
@@ -47,7 +49,7 @@ ASSET_BYTES = 45_000
 VISIT_INTERVAL = 0.01
 SHOAL = str(Path(sys.executable).with_name("shoal"))
 ON_WORKER: Mapping[str, Any] = {"deploy": {"placement": {"constraints": ["node.role == worker"]}}}
-Result = tuple[Measurement, ComparedVersions]
+Result = tuple[Sequence[Measurement], ComparedVersions]
 
 
 class Application(NamedTuple):
@@ -128,9 +130,21 @@ def enter_shoal(node: Daemon, application: Application) -> Contestant:
     return Contestant(application, node.address, lambda _: application.run(SHOAL, "-H", node.url, "up", "-d"))
 
 
-def time_release(visitor: Host, contestant: Contestant) -> float:
-    """Change the page, deploy it, and return the seconds until the visitor gets it. Also awaits the command."""
+class Times(NamedTuple):
+    """Seconds from the start of each release."""
+
+    served: list[float]
+    ended: list[float]
+
+
+def time_release(visitor: Host, contestant: Contestant, times: Times) -> None:
+    """Change the page, deploy it, and record when the visitor gets it and when the command ends."""
     version = contestant.application.edit()
+
+    def deploy() -> None:
+        start = time.monotonic()
+        contestant.deploy(version)
+        times.ended.append(time.monotonic() - start)
 
     def is_served() -> bool:
         if command.done():
@@ -144,40 +158,43 @@ def time_release(visitor: Host, contestant: Contestant) -> float:
         return page == version
 
     with ThreadPoolExecutor(1) as pool:
-        command = pool.submit(contestant.deploy, version)
+        command = pool.submit(deploy)
         with visitor.inside():
-            seconds = time_until(is_served, every=VISIT_INTERVAL)
+            times.served.append(time_until(is_served, every=VISIT_INTERVAL))
         command.result()
-    return seconds
 
 
-def time_pairs(cluster: Cluster, pair: Sequence[Contestant], rounds: int) -> list[list[float]]:
-    """Return each contestant's times. The order alternates, and the first deployment doesn't count."""
-    visitor, samples = cluster.client(), list[list[float]](([], []))
+def time_pairs(cluster: Cluster, pair: Sequence[Contestant], rounds: int) -> list[Times]:
+    """Return each contestant's times after its earlier releases. The order alternates."""
+    visitor, samples = cluster.client(), [Times([], []) for _ in pair]
     for contestant in pair:
         contestant.deploy(contestant.application.edit())
-        time_release(visitor, contestant)
+        for _ in range(EARLIER_RELEASES - 1):
+            time_release(visitor, contestant, Times([], []))
     for number in range(rounds):
         for index in (0, 1) if number % 2 else (1, 0):
             wait_for_idle_cpu(timeout=4.0)
-            samples[index].append(time_release(visitor, pair[index]))
+            time_release(visitor, pair[index], samples[index])
     return samples
 
 
 def measure_one_node(cluster: Cluster, rounds: int) -> Result:
     node = cluster.bring_up(managers=1, workers=0)
     import_base(node.engine_url, cluster.folder)
+    import_small_images(node, range(OTHER_IMAGES))
     theirs = Application(cluster.folder / "theirs", 8081).write()
-    compose = Contestant(
-        theirs,
-        node.address,
-        lambda _: theirs.run(str(BUNDLED_COMPOSE), "up", "-d", "--build", DOCKER_HOST=node.engine_url),
-    )
+    up = (str(BUNDLED_COMPOSE), "up", "-d", "--build", "--wait")
+    compose = Contestant(theirs, node.address, lambda _: theirs.run(*up, DOCKER_HOST=node.engine_url))
     ours = enter_shoal(node, Application(cluster.folder / "ours", 8080).write())
     shoal_times, compose_times = time_pairs(cluster, (ours, compose), rounds)
     version = run((str(BUNDLED_COMPOSE), "version", "--short")).strip()
     return (
-        Measurement("one node, against Compose", "s", shoal_times, compose_times, "ratio <= 0.8"),
+        [
+            Measurement(
+                "one node, against Compose", "s", shoal_times.served, compose_times.served, "ratio <= 1.1"
+            ),
+            Measurement("one node, until the command ends", "s", shoal_times.ended, compose_times.ended),
+        ],
         ComparedVersions(fetch_version_label(node), f"Compose {version}"),
     )
 
@@ -195,6 +212,9 @@ def measure_two_nodes(cluster: Cluster, rounds: int) -> Result:
         swarm = DockerSwarm(
             cluster.lab, cluster.folder, NETWORK, archive=archive, image=BASE, workers=1, settings=settings
         )
+        for daemon, engine in zip(cluster.daemons.values(), swarm.nodes.values(), strict=True):
+            import_small_images(daemon, range(OTHER_IMAGES))
+            import_small_images(engine.socket, range(OTHER_IMAGES))
         manager, port = swarm.managers[0], {"target": 8080, "published": 8080, "mode": "host"}
         theirs = Application(cluster.folder / "theirs", 8080)
         theirs.write(BASE, image=f"{registry}/web:${{VERSION}}", ports=[port], **ON_WORKER)
@@ -208,7 +228,11 @@ def measure_two_nodes(cluster: Cluster, rounds: int) -> Result:
         peer = Contestant(theirs, swarm.nodes["dw1"].host.address, deploy)
         shoal_times, swarm_times = time_pairs(cluster, (ours, peer), rounds)
     return (
-        Measurement("two nodes, against Swarm", "s", shoal_times, swarm_times, "ratio <= 0.7"),
+        [
+            Measurement(
+                "two nodes, against Swarm", "s", shoal_times.served, swarm_times.served, "ratio <= 0.3"
+            )
+        ],
         ComparedVersions(fetch_version_label(node), fetch_version_label(manager.socket)),
     )
 
@@ -220,10 +244,10 @@ def measure_large_base(cluster: Cluster, rounds: int) -> Result:
         import_base(node.engine_url, cluster.folder, megabytes, base)
         application = Application(cluster.folder / f"base{megabytes}", port).write(base, **ON_WORKER)
         pair.append(enter_shoal(node, application))
-    large_times, small_times = time_pairs(cluster, pair, rounds)
+    large, small = time_pairs(cluster, pair, rounds)
     label = fetch_version_label(node)
     return (
-        Measurement("two nodes, 1 GB against 100 MB", "s", large_times, small_times, "ratio <= 1.3"),
+        [Measurement("two nodes, 1 GB against 100 MB", "s", large.served, small.served, "ratio <= 1.3")],
         ComparedVersions(label, label),
     )
 
@@ -248,7 +272,11 @@ def measure_upload(cluster: Cluster, _rounds: int) -> Result:
 
     release()
     return (
-        Measurement("sent by a member, two projects", "kB", [release()], [ASSET_BYTES / 1000], "peer + 1000"),
+        [
+            Measurement(
+                "sent by a member, two projects", "kB", [release()], [ASSET_BYTES / 1000], "peer + 1000"
+            )
+        ],
         ComparedVersions(fetch_version_label(node), ""),
     )
 
@@ -271,8 +299,8 @@ def main() -> None:
     run((str(REPOSITORY / "packaging/engines.sh"), "compose", "buildx-debian"), timeout=900)
     for name in args.only or MEASURES:
         with open_cluster() as cluster:
-            measurement, versions = MEASURES[name](cluster, args.rounds)
-        publish_partial_results("release", [measurement], versions)
+            measurements, versions = MEASURES[name](cluster, args.rounds)
+        publish_partial_results("release", measurements, versions)
 
 
 if __name__ == "__main__":
