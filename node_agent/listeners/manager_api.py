@@ -118,7 +118,7 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
         ClusterBackupHandlers(swarm),
         status,
         NodeHandlers(swarm),
-        UnreachableNodeHandlers(swarm, lambda: swarm.manager().find_unreachable_nodes()),
+        UnreachableNodeHandlers(swarm, lambda ping: swarm.manager().find_unreachable_nodes(ping=ping)),
         RebootHandlers(swarm),
         UpgradeHandlers(swarm, ManagerUpgradeStorage(config.data, clock)),
         UsageHandlers(swarm, clock),

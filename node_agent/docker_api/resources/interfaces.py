@@ -154,8 +154,8 @@ class ManagerQueries(Protocol):
         """Return the leader's latest per-node usage and autoscaling metrics."""
         ...
 
-    async def find_unreachable_nodes(self) -> Collection[Id]:
-        """Return the nodes that may lack an acknowledged change. Takes seconds if one was just cut off."""
+    async def find_unreachable_nodes(self, *, ping: bool) -> Collection[Id]:
+        """Return the nodes that may lack an acknowledged change. A ping can take seconds."""
         ...
 
     async def fetch_scaling_decisions(self) -> Sequence[AutoscaleReport]:

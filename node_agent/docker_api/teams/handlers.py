@@ -107,7 +107,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         PortForwardHandlers(swarm, swarm.authorize_container_access),
         JobRunHandlers(swarm),
         NodeHandlers(swarm),
-        UnreachableNodeHandlers(swarm, swarm.find_unreachable_nodes),
+        UnreachableNodeHandlers(swarm, lambda ping: swarm.find_unreachable_nodes(ping=ping)),
         SecretConfigHandlers(swarm, Kind.SECRET),
         SecretConfigHandlers(swarm, Kind.CONFIG),
         TeamNetworkHandlers(swarm),

@@ -233,8 +233,8 @@ class TeamSwarm:
     async def usages(self) -> UsagePage:
         return await self._swarm.manager().fetch_usage()
 
-    async def find_unreachable_nodes(self) -> Collection[Id]:
-        return await self._swarm.manager().find_unreachable_nodes()
+    async def find_unreachable_nodes(self, *, ping: bool) -> Collection[Id]:
+        return await self._swarm.manager().find_unreachable_nodes(ping=ping)
 
     async def scaling(self) -> Sequence[AutoscaleReport]:
         return await self._swarm.manager().fetch_scaling_decisions()

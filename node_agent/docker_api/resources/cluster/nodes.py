@@ -119,14 +119,15 @@ class NodeHandlers:
 class UnreachableNodeHandlers:
     """Lists the nodes that a change has not reached, by the names that the caller can see."""
 
-    def __init__(self, swarm: Swarm, find: Callable[[], Awaitable[Collection[Id]]]) -> None:
+    def __init__(self, swarm: Swarm, find: Callable[[bool], Awaitable[Collection[Id]]]) -> None:
         self._swarm, self._find = swarm, find
 
     def routes(self) -> Sequence[Route]:
         return (Route("GET", "/shoal/unreachable-nodes", self.list, role="view"),)
 
-    async def list(self, _: ApiRequest) -> ApiResponse:
-        unreachable, snapshot = await self._find(), await self._swarm.read()
+    async def list(self, request: ApiRequest) -> ApiResponse:
+        unreachable = await self._find(request.query.get_bool("ping", default=True))
+        snapshot = await self._swarm.read()
         # A node that left has stopped its tasks, and won't reconnect.
         nodes = [node for node in snapshot.nodes.values() if node.id in unreachable and not node.has_left]
         return json_response([{"ID": node.id, "Name": node.called} for node in sort_by_creation(nodes)])

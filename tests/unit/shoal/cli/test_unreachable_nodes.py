@@ -9,6 +9,7 @@ from shoal.cli.session import Session
 from shoal.client.connection.client import Client
 from shoal.client.errors import ApiError, CliError, ConvergenceError, SilentExit, UsageError
 from shoal.client.flags.parser import Flags, ParsedArguments
+from shoal.client.waiting import Waiter
 from testkit.assertions import GoldenTable
 from testkit.inventory.command_tree import iter_commands
 
@@ -32,16 +33,20 @@ class Daemon:
         self._responses = responses
 
     def get(self, path, query=None, *, headers=None):
+        if query == {"ping": "false"}:
+            return [{"Name": "known"}]
         if isinstance(response := self._responses[path], Exception):
             raise response
         return response
 
 
-def run(path, responses=None, *, flags=None, error=None, connects=True):
+def run(path, responses=None, *, flags=None, error=None, connects=True, waits=True):
     """Run a command with its handler replaced, and return its stderr."""
 
     def handle(session, _):
         session.has_connected = connects
+        if waits:
+            Waiter(session)
         session.print_line("result")
         if error:
             raise error
@@ -74,6 +79,11 @@ def test_exactly_the_commands_that_wait_or_revoke_warn():
         if isinstance(command.revokes, str):
             assert command.revokes in {flag.name for flag in command.flags}, path
             assert "m3" in run(path, flags={command.revokes: True}), path
+
+
+def test_only_a_command_that_has_waited_or_revokes_access_waits_for_a_ping():
+    assert "known" in run("node update", waits=False)
+    assert "m3" in run("user rm", waits=False)
 
 
 def test_wording():
