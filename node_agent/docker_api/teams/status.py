@@ -7,10 +7,16 @@ from collections.abc import Sequence
 
 from manager.access.teams.scope import get_teams
 from manager.diagnostics.checks.cluster.user_certificates import find_expiring_user_certificates
+from manager.diagnostics.checks.services.slot_scan import select_related_services
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
-from node_agent.docker_api.resources.cluster.status import no_leader_problem, status_to_json
+from node_agent.docker_api.resources.cluster.status import (
+    narrow_status,
+    no_leader_problem,
+    parse_selection,
+    status_to_json,
+)
 from node_agent.docker_api.resources.lists import build_index_header
 from node_agent.docker_api.resources.views.views import Json, code_fields
 from node_agent.docker_api.teams.swarm import TeamSwarm
@@ -27,7 +33,7 @@ class TeamStatusHandlers:
     def routes(self) -> Sequence[Route]:
         return (Route("GET", "/shoal/status", self.get_status, role="view"),)
 
-    async def get_status(self, _: ApiRequest) -> ApiResponse:
+    async def get_status(self, request: ApiRequest) -> ApiResponse:
         # Without a leader, the local state may be stale.
         if reason := self._swarm.no_leader_reason:
             return json_response({"Leader": False, "Troubles": [no_leader_problem(reason)]})
@@ -37,7 +43,9 @@ class TeamStatusHandlers:
             self._clock.wall(),
         )
         response = status_to_json(await self._swarm.status(at), visible_snapshot)
-        if expiry := certificate_expiry_warning(full_snapshot, self._swarm.user, at):
+        if selection := parse_selection(request):
+            response = narrow_status(response, select_related_services(visible_snapshot, *selection))
+        elif expiry := certificate_expiry_warning(full_snapshot, self._swarm.user, at):
             response["Troubles"].append(_expiry_problem(expiry))
         return json_response(response, headers=build_index_header(visible_snapshot))
 

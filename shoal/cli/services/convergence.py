@@ -123,7 +123,8 @@ def fetch_node_rejections(client: Client, row: Progress) -> str:
 
 def warn_about_problems(session: Session, service_ids: Collection[str], *, stack: str = "") -> None:
     """Print the problems of these services, and those of the nodes that the tasks of `stack` are on."""
-    status = _fetch_optional(session.client, "/shoal/status")
+    selection = {"stack": stack} if stack else {"service": [*service_ids]}
+    status = _fetch_optional(session.client, "/shoal/status", selection)
     problems = [*format_service_problems(service_ids, status)]
     of_nodes = [problem for problem in status.get("Troubles") or () if problem["Kind"] == "node"]
     if stack and of_nodes:

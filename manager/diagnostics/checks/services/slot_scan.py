@@ -1,7 +1,7 @@
 """Single-pass scan of all tasks that finds and classifies unhealthy slots. No I/O."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import pairwise
 
 from msgspec import Struct
@@ -24,7 +24,7 @@ from shoal_common.aio.time_slicing import Steps, iter_batches
 from shoal_common.api.ids import Id
 from shoal_common.api.network.port_mismatch import PortMismatch
 from shoal_common.api.objects import Service, Task
-from shoal_common.api.specs import SECOND, replica_count
+from shoal_common.api.specs import SECOND, STACK_LABEL, replica_count
 from shoal_common.api.states import NodeState, TaskState
 
 FAILURE_WINDOW = 600 * SECOND
@@ -71,13 +71,16 @@ class SlotScan(Struct, kw_only=True):
     """The services whose ready tasks are fewer than their specs say, or that have other tasks too."""
 
 
-def scan_slots(snapshot: Snapshot, now: int) -> Steps[SlotScan]:
+def scan_slots(snapshot: Snapshot, now: int, only: Collection[Id] | None = None) -> Steps[SlotScan]:
+    """Scan the slots of all services, or `only` of these."""
+    selected = snapshot.services.values() if only is None else [snapshot.services[key] for key in only]
+    of_selected = (task for service in selected for task in snapshot.tasks_of(service.id).values())
     down_node_ids = {node.id for node in snapshot.nodes.values() if node.status.state is NodeState.DOWN}
     ready_tasks, serving = 0, Counter[Id]()
     suspect_slots: dict[Id, set[Slot]] = {}
     mismatches: dict[Id, Task] = {}
     running, shutdown = TaskState.RUNNING, TaskState.SHUTDOWN
-    for batch in iter_batches(snapshot.tasks.values()):
+    for batch in iter_batches(snapshot.tasks.values() if only is None else of_selected):
         for task in batch:
             status = task.status
             mismatch = status.port_mismatch
@@ -98,7 +101,7 @@ def scan_slots(snapshot: Snapshot, now: int) -> Steps[SlotScan]:
 
     services: dict[Id, TaskIssues] = {}
     replicas: dict[Id, Assessment] = {}
-    for service in snapshot.services.values():
+    for service in selected:
         for slot in sorted(suspect_slots.pop(service.id, ())):
             # Ignore failures from earlier job iterations.
             iteration = service.job_iteration
@@ -122,6 +125,14 @@ def scan_slots(snapshot: Snapshot, now: int) -> Steps[SlotScan]:
         unavailable_services=tuple(sorted(snapshot.services[key].spec.name for key in unavailable)),
         replicas=replicas,
     )
+
+
+def select_related_services(snapshot: Snapshot, service_ids: Collection[Id], stack: str) -> list[Id]:
+    """Return the services, those of `stack`, and those of their own stacks, which can share a cause."""
+    services = [snapshot.services[key] for key in service_ids if key in snapshot.services]
+    stacks = {stack, *(service.spec.labels.get(STACK_LABEL, "") for service in services)} - {""}
+    related = {key for name in stacks for key in snapshot.services_of_stack(name)}
+    return sorted(related.union(service.id for service in services))
 
 
 def has_crash_loop(snapshot: Snapshot, service: Service, now: int) -> bool:

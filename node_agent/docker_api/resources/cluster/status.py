@@ -4,6 +4,7 @@ This endpoint is a Shoal extension to the Engine API.
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 from manager.diagnostics.checks.ingress.urls import check_urls
 from manager.diagnostics.checks.services.autoscaling import is_at_max_replicas
 from manager.diagnostics.checks.services.images import check_incomplete_images
-from manager.diagnostics.checks.services.slot_scan import SlotScan, scan_slots
+from manager.diagnostics.checks.services.slot_scan import SlotScan, scan_slots, select_related_services
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
 from manager.diagnostics.lost_images import LostImageDetector
 from manager.diagnostics.problem import Problem, Remediation, RemediationAction
@@ -41,6 +42,27 @@ from shoal_common.api.states import Role, TaskState
 from shoal_common.text.timestamps import format_rfc3339
 
 
+class Selection(NamedTuple):
+    """The services that a caller asks about."""
+
+    service_ids: Sequence[Id]
+    stack: str
+
+
+def parse_selection(request: ApiRequest) -> Selection | None:
+    selection = Selection(request.query.get_all("service"), request.query.get("stack"))
+    return selection if any(selection) else None
+
+
+def narrow_status(status: Json, service_ids: Collection[Id]) -> Json:
+    """Keep only the entries about these services and about nodes. The totals would be incomplete."""
+    selected = set(service_ids)
+    return {"Leader": True} | {
+        key: [item for item in status[key] if item["Kind"] == "node" or selected.intersection(item["IDs"])]
+        for key in ("Troubles", "Notes")
+    }
+
+
 class StatusHandlers:
     """Handlers for the cluster status and test notification endpoints."""
 
@@ -58,6 +80,9 @@ class StatusHandlers:
         )
 
     async def get_status(self, request: ApiRequest) -> ApiResponse:
+        if selection := parse_selection(request):
+            response, _ = await self.fetch_status(selection=selection)
+            return json_response(response)
         response, snapshot = await self.fetch_status(with_notes=True)
         if snapshot is None:
             return json_response(response)
@@ -74,7 +99,9 @@ class StatusHandlers:
             response["Relayed"] = relayed_traffic_to_json(snapshot, page.nodes)
         return json_response(response, headers=build_index_header(snapshot))
 
-    async def fetch_status(self, *, with_notes: bool = False) -> tuple[Json, Snapshot | None]:
+    async def fetch_status(
+        self, *, with_notes: bool = False, selection: Selection | None = None
+    ) -> tuple[Json, Snapshot | None]:
         """Return the cluster's problems, and the snapshot that they describe.
 
         If there is no leader, report only that, because the local state may be stale. `with_notes` also
@@ -101,11 +128,11 @@ class StatusHandlers:
             return _no_leader_status(no_leader_problem(str(error), code=error.code, title=title))
         forecasts = await self._swarm.manager().fetch_forecasts()
         unpullable = await self._swarm.manager().find_unpullable_images(snapshot) if with_notes else ()
-        at = self._clock.wall()
+        at, only = self._clock.wall(), select_related_services(snapshot, *selection) if selection else None
         response = build_status_json(
             snapshot,
             at=at,
-            scan=await run_with_pauses(scan_slots(snapshot, at)),
+            scan=await run_with_pauses(scan_slots(snapshot, at, only)),
             scaling=scaling,
             lost_images=lost_images,
             single_copies=single_copies,
@@ -113,7 +140,7 @@ class StatusHandlers:
             forecasts=forecasts,
             traffic=self._swarm.manager().traffic,
         )
-        return response, snapshot
+        return (response if only is None else narrow_status(response, only)), snapshot
 
     async def notify_test(self, _: ApiRequest) -> ApiResponse:
         """Send a test notification from this manager to every receiver."""

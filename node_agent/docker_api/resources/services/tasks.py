@@ -75,13 +75,16 @@ def _filter_and_sort(tasks: Iterable[Task], matches: Callable[[Task], bool] | No
 
 
 def _candidates(filters: Filters, snapshot: Snapshot) -> Iterable[Task]:
-    """Return the tasks of the services in the `service` filter, or all tasks without it."""
-    if "service" not in filters:
+    """Return the tasks of the services that the `service` or `label` filter admits, or else all tasks."""
+    if "service" in filters:
+        services = {_resolve_filter_id(snapshot, Kind.SERVICE, name) for name in filters.get("service")}
+    elif "label" in filters:
+        templates = snapshot.templates.items()
+        services = {
+            key for (key, _), template in templates if filters.matches_labels(template.service_labels)
+        }
+    else:
         return snapshot.tasks.values()
-    # Two references may resolve to the same service.
-    services = dict.fromkeys(
-        _resolve_filter_id(snapshot, Kind.SERVICE, reference) for reference in filters.get("service")
-    )
     return chain.from_iterable(snapshot.tasks_of(service_id).values() for service_id in services)
 
 

@@ -81,7 +81,8 @@ def _add_mount_owners(session: Session, explanation: Json) -> None:
 def _add_problems(session: Session, explanations: Sequence[Json]) -> None:
     """Add each service's entries from `shoal status`, so that the two commands cannot disagree."""
     try:
-        problems = session.client.get("/shoal/status").get("Troubles") or ()
+        query = {"service": [explanation["ID"] for explanation in explanations]}
+        problems = session.client.get("/shoal/status", query).get("Troubles") or ()
     except ApiError as error:
         session.warn(
             f"WARNING: the explanation omits the problems in `{Suggestion('status')}`: {error.message}"

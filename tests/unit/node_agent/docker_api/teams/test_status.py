@@ -11,6 +11,7 @@ from manager.diagnostics.problem import PROBLEM_CODES
 from manager.load.utilization_history import CapacityResource, Forecast
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
+from node_agent.docker_api.http.messages import Query
 from node_agent.docker_api.teams.status import TeamStatusHandlers
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from node_agent.docker_api.teams.why import TeamExplainHandlers
@@ -55,7 +56,7 @@ class Swarm:
         scope = get_user_scope(self.now.cluster, "eve")
         assert scope is not None
         status = TeamStatusHandlers(TeamSwarm(cast("Any", self), scope), ManualClock(wall=SECOND))
-        return msgspec.json.decode((await status.get_status(cast("Any", None))).body)
+        return msgspec.json.decode((await status.get_status(SimpleNamespace(query=Query("")))).body)
 
     async def find_unpullable_images(self, _):
         return ()
