@@ -225,7 +225,7 @@ def test_a_file_that_the_connection_loses_is_asked_for_again(browser: Browser) -
 
 
 @pytest.mark.soak
-def test_previews_warn_about_unpinned_and_shared_volumes(page: Page, first: Daemon) -> None:
+def test_previews_warn_about_shared_volumes(page: Page, first: Daemon) -> None:
     text = """services:
   db: {image: shoal-lab, command: sleep 1000, stop_grace_period: 0s, volumes: ["data:/data"], deploy: {replicas: %d}}
 volumes: {data: {}}
@@ -241,7 +241,7 @@ volumes: {data: {}}
     page.get_by_label("Stack file").fill(text % 1)
     page.get_by_role("button", name="Preview").click()
     expect(page.get_by_text(warning)).to_have_count(0)
-    expect(page.get_by_text("rows_data is not pinned")).to_be_visible()
+    expect(page.get_by_role("button", name="Deploy rows")).to_have_class(filled)
     page.get_by_role("button", name="Deploy rows").click()
     first.wait_running("rows_db", 1)
 

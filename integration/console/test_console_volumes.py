@@ -20,6 +20,7 @@ def ledger(first: Daemon, swarm: Cluster, tmp_path: Path) -> Iterator[None]:
     first.shoal("secret", "create", "backup-keys", "-", stdin=b"RESTIC_PASSWORD=night\n")
     first.shoal("swarm", "update", *keys)
     flags = ("--detach", "--no-resolve-image", "--stop-grace-period", "0s")
+    flags += ("--label", "io.shoal.sticky=false")  # the test pins the volume itself
     mount = "type=volume,source=ledger,target=/data"
     first.docker(
         "service", "create", "--name", "ledger", *flags, "--mount", mount, "shoal-lab", "sleep", "inf"

@@ -357,6 +357,8 @@ def test_a_database_that_left_its_data_behind_is_named_and_finds_it_again(manage
         "base",
         "--mount",
         "type=volume,source=base-data,target=/data",
+        "--label",
+        "io.shoal.sticky=false",
         "--constraint",
         "node.hostname!=m1",
     )

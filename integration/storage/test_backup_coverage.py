@@ -102,7 +102,7 @@ def test_new_cluster_backup_covers_or_lists_everything(site):
     old, project = site.old, site.disks / "m1" / "shop"
     (site.directory / "stack.json").write_text(json.dumps(STACK))
     deploy = ("stack", "deploy", "--resolve-image", "never", "-c", site.directory / "stack.json", "books")
-    assert "books_ledger is not pinned" in attempt(old, *deploy, status=0)
+    attempt(old, *deploy, status=0)
     wait_until(lambda: "lines=1" in old.shoal("service", "logs", "books_ledger"), what="the job has run")
     execute(old, "books_idle", "echo dormant >/data/state; head -c 3m /dev/urandom >/data/bulk")
     old.shoal("service", "scale", "books_idle=0")

@@ -233,7 +233,8 @@ def _predict_task_outcome(
         # A task that keeps running without a replacement is pinned to a volume on this node.
         if not task.slot or not is_still_active:
             return DrainedTask(task=task, name=name, outcome=TaskOutcome.ENDS, reason=wait)
-        reason = f"pinned to this node by volume {', '.join(get_pinned_volumes(snapshot, task))}"
+        names = ", ".join(get_pinned_volumes(snapshot, task))
+        reason = f"pinned to this node by {f'volume {names}' if names else 'its data'}"
         return DrainedTask(task=task, name=name, outcome=TaskOutcome.STAYS, reason=reason)
     replacement = replacements[-1]
     if replacement.node_id:

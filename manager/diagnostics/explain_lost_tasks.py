@@ -60,8 +60,8 @@ def _explain_wait(snapshot: Snapshot, service: Service, task: Task) -> NodeWait:
             outlook += ", unless the next scheduled run has started by then"
     elif has_local_data(snapshot, snapshot.template_of(task)):
         risk = "no other node has its data"
-        text = f"Bring {node.called} back. If you remove the node, the task starts elsewhere without its data"
-        remediation = Remediation(code="start_node", text=text)
+        text = f"If {node.called} is lost for good, remove it to start the task elsewhere without its data"
+        remediation = suggest_removal(snapshot, node, text, fallback=f"Bring {node.called} back")
     else:
         risk = "a second task could corrupt its data"
         remediation = _suggest_removal(snapshot, node)

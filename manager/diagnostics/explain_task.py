@@ -21,16 +21,20 @@ from manager.orchestrator.stops.handover import explain_engine_wait
 from manager.orchestrator.versions.working_version import has_left_port_unserved, has_quit
 from manager.queries.availability.reserves import NEVER_RESTARTED, has_exited
 from manager.queries.nodes.messages import Message
+from manager.queries.storage.default_pins import find_own_copy
 from manager.queries.storage.volumes import format_node_name, is_same_host
 from manager.scheduler.explain import lacks_generic_resources
-from manager.scheduler.volume_affinity import VolumeAffinityResolver, format_primary_node
+from manager.scheduler.volume_affinity import VolumeAffinityResolver, format_primary_node, must_wait_for
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
+from manager.store.usage import holds_resources
+from shoal_common.api.ids import Id
 from shoal_common.api.network.port_mismatch import format_port_list
-from shoal_common.api.objects import Node, Task, Volume
+from shoal_common.api.objects import Node, Service, Task, Volume
 from shoal_common.api.services.exit_reasons import ENDED_UNKNOWN, format_task_error
 from shoal_common.api.specs import SECOND, Mode, Mount
 from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.text.humanize import format_utc_time
 from shoal_common.text.suggestion import Suggestion
 
@@ -298,6 +302,8 @@ def suggest_volume_recovery(snapshot: Snapshot, task: Task) -> Iterator[str]:
         )
     volume = placement.pinned_volume
     if volume is None:
+        if not placement.volumes and (copy := find_own_copy(snapshot, task)) is not None:
+            yield from _suggest_own_copy_recovery(snapshot, task, *copy)
         return
 
     name, primary_name = volume.id, format_primary_node(snapshot, volume)
@@ -316,6 +322,23 @@ def suggest_volume_recovery(snapshot: Snapshot, task: Task) -> Iterator[str]:
         return
 
     yield from _suggest_lost_volume_recovery(snapshot, task, volume)
+
+
+def _suggest_own_copy_recovery(snapshot: Snapshot, task: Task, owner: Service, node_id: Id) -> Iterator[str]:
+    """Yield the options for a replica whose data is not a volume's primary copy, and so can't be moved."""
+    node = snapshot.nodes[node_id]
+    if is_node_down(node):
+        yield f"to recover the data, bring {node.called} back online; the task will start there automatically"
+    elif node.spec.availability is not Availability.ACTIVE:
+        command = Suggestion("node update --availability active", node.called)
+        yield f"to run the task on {node.called}, reactivate the node with `{command}`"
+    elif any(
+        other.node_id == node_id and holds_resources(other) and must_wait_for(snapshot, task, other)
+        for other in snapshot.tasks_of_slot(*slot_of(task))
+    ):
+        return  # no action needed
+    command = Suggestion("service update --label-add", f"{STICKY_LABEL}=false", owner.spec.name)
+    yield f"to start on another node without the data, run `{command}`. The data stays on {node.called}"
 
 
 def _suggest_lost_volume_recovery(snapshot: Snapshot, task: Task, volume: Volume) -> Iterator[str]:

@@ -9,6 +9,7 @@ from itertools import islice
 from manager.diagnostics.problem import Remediation
 from manager.orchestrator.drift import has_exclusive_storage
 from manager.queries.services.sidecars import find_sidecars
+from manager.scheduler.explain import find_data_node_id
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import NodeCapacity, check_node_filters
 from manager.scheduler.requirements import Requirements, add_sidecar_requirements, build_requirements
@@ -56,8 +57,7 @@ def _iter_competitors(snapshot: Snapshot, task: Task) -> Iterator[Sequence[Task]
     requirements, affinity = _get_requirements(snapshot, task), VolumeAffinityResolver(snapshot).resolve(task)
     if not requirements.consumes_capacity or affinity.blocked_reason:
         return
-    only = snapshot.tasks.get(task.main_task_id, task).node_id
-    only = only or (affinity.pinned_volume.primary_node if affinity.pinned_volume else "")
+    only = snapshot.tasks.get(task.main_task_id, task).node_id or find_data_node_id(snapshot, task)
     nodes = (
         node
         for node in snapshot.nodes.values()

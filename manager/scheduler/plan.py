@@ -21,7 +21,7 @@ from manager.queries.availability.unconfirmed_tasks import (
 )
 from manager.queries.availability.update_order import is_rolling_back, should_start_first
 from manager.queries.services.sidecars import find_sidecars
-from manager.queries.storage.default_pins import find_database, find_local_predecessor
+from manager.queries.storage.default_pins import find_own_copy, find_owner
 from manager.queries.storage.volumes import (
     get_pinned_volumes_with_sidecars,
     has_local_volumes,
@@ -47,20 +47,19 @@ from manager.scheduler.volume_affinity import (
     VolumeAffinityResolver,
     describe_node_unavailability,
     format_primary_node,
+    must_wait_for,
 )
 from manager.store.indexes import TemplateKey, slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.usage import counts_as_replica, holds_resources
 from shoal_common.api.changes import Change, Expect, TaskChange
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Node, Task, Template
+from shoal_common.api.objects import Node, Service, Task, Template
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.specs import NamedResource
 from shoal_common.api.states import Kind, TaskState
 from shoal_common.api.storage.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
 from shoal_common.api.storage.sticky_paths import describe_volume
-from shoal_common.api.storage.volumes import STICKY_LABEL
-from shoal_common.text.suggestion import Suggestion
 
 MAX_CHANGES_PER_PASS = 500
 """Maximum number of changes in one proposal. Remaining tasks are deferred to the next pass."""
@@ -275,8 +274,8 @@ class _SchedulingPass:
         self._failures = failures
         self._limit = limit
         self._max_visits = max_visits
-        self._database_nodes: dict[Id, Id] = {}
-        """The node that this pass has given to each single database, or to its pre-start hook."""
+        self._replica_nodes: dict[tuple[Id, int], Id] = {}
+        """The node that this pass has given to each replica that stays with its data, or to its hook."""
         self._choices: dict[Requirements, int] = {}
         self._awaited_nodes = find_unconfirmed_nodes(snapshot)
         """Nodes that have not rejoined since a forced recovery."""
@@ -340,13 +339,13 @@ class _SchedulingPass:
                 self._assign_sidecar(task, requirements, affinity)
             elif affinity.blocked_reason or affinity.pinned_volume is not None:
                 self._assign_to_primary_node(task, requirements, affinity)
-            elif not affinity.volumes and (node_id := self._find_database_node(task)):
-                self._assign_to_own_copy(task, requirements, node_id)
             elif self._may_have_unknown_writer(task, suspect_nodes):
                 # After a recovery, a container unknown to the managers may still be writing to the same data.
                 self._mark_unschedulable(
                     task, f"no suitable node ({format_unconfirmed_reason(suspect_nodes)})"
                 )
+            elif not affinity.volumes and (copy := self._find_own_copy(task)):
+                self._assign_to_own_copy(task, requirements, *copy)
             else:
                 self._assign_to_best_node(task, requirements, affinity, picker)
 
@@ -406,7 +405,7 @@ class _SchedulingPass:
         effort: if the node has since rejected a task, another node is used. `_assign_to_primary_node` handles
         sticky volumes.
         """
-        if get_pinned_volumes_with_sidecars(self._snapshot, task):
+        if get_pinned_volumes_with_sidecars(self._snapshot, task) or self._find_own_copy(task):
             return False
         if self._predecessors.get(task.id):
             return self._try_predecessor_node(task, requirements, NO_AFFINITY)
@@ -447,8 +446,8 @@ class _SchedulingPass:
         if self._wait_if_silent(task, node_id):
             return
         self.volume_affinities.record_assignment(task, affinity, node_id)
-        if (database := find_database(self._snapshot, task)) is not None:
-            self._database_nodes[database.id] = node_id
+        if (owner := find_owner(self._snapshot, task)) is not None:
+            self._replica_nodes[owner[0].id, owner[1]] = node_id
         self.changes.append(
             TaskChange(id=task.id, node_id=node_id, status=ASSIGNED, resources=named_resources or UNSET)
         )
@@ -485,35 +484,47 @@ class _SchedulingPass:
             blocked_reason = f"{describe_volume(volume.id)} is in use until task {blocking_task.id} stops"
             self._mark_unschedulable(task, f"no suitable node ({blocked_reason})")
             return
+        self._assign_to_data(task, requirements, affinity, node_id)
+
+    def _assign_to_data(
+        self, task: Task, requirements: Requirements, affinity: VolumeAffinity, node_id: Id
+    ) -> None:
+        if self._wait_if_silent(task, node_id):
+            return
         if task.desired_state < TaskState.RUNNING:
             # It did not wait for its slot, which is safe only if it is not started in the meantime.
             self.changes.append(Expect(kind=Kind.TASK, id=task.id, base=task.version))
         self._assign(task, affinity, node_id, self._node_set.add_task(task.service_id, node_id, requirements))
 
-    def _find_database_node(self, task: Task) -> Id:
-        """Return the node on which the task's database has or is about to have local data, or ""."""
-        if (database := find_database(self._snapshot, task)) is None:
-            return ""
-        last = find_local_predecessor(self._snapshot, database)
-        return self._database_nodes.get(database.id, "") if last is None else last.node_id
+    def _find_own_copy(self, task: Task) -> tuple[Service, Id] | None:
+        """Return the node on which the task's replica has or is about to have local data, and its service."""
+        if (copy := find_own_copy(self._snapshot, task)) is not None:
+            return copy
+        owner = find_owner(self._snapshot, task) if self._replica_nodes else None
+        if owner is None or (node_id := self._replica_nodes.get((owner[0].id, owner[1]))) is None:
+            return None
+        return owner[0], node_id
 
-    def _assign_to_own_copy(self, task: Task, requirements: Requirements, node_id: Id) -> None:
-        """Assign a database to the node that has its unrecorded data, or leave it pending."""
-        if (failed_filter := self._check_node(node_id, task, requirements)) is None:
-            resources = self._node_set.add_task(task.service_id, node_id, requirements)
-            self._assign(task, NO_AFFINITY, node_id, resources)
-        elif not self._take_reserved_room(task, requirements, node_id):
-            reason = describe_node_unavailability(self._snapshot, node_id)
-            blocked_reason = f", which {reason}" if reason else f": {failed_filter.format_reason(1)}"
-            database = find_database(self._snapshot, task)
-            assert database is not None
-            name = database.spec.name
-            command = Suggestion("service update --label-add", f"{STICKY_LABEL}=false", name)
-            self._mark_unschedulable(
-                task,
-                f"no suitable node (the database's data is on {self._snapshot.nodes[node_id].called}"
-                f"{blocked_reason}. To start elsewhere without it, run `{command}`)",
-            )
+    def _assign_to_own_copy(
+        self, task: Task, requirements: Requirements, owner: Service, node_id: Id
+    ) -> None:
+        """Assign a task to the node that has its replica's own copy of the data, or leave it pending."""
+        if (failed_filter := self._check_node(node_id, task, requirements)) is not None:
+            if not self._take_reserved_room(task, requirements, node_id):
+                reason = describe_node_unavailability(self._snapshot, node_id)
+                blocked_reason = f", which {reason}" if reason else f": {failed_filter.format_reason(1)}"
+                location = f"{self._snapshot.nodes[node_id].called}{blocked_reason}"
+                self._mark_unschedulable(
+                    task, f"no suitable node ({owner.spec.name} has its data on {location})"
+                )
+            return
+        for other in filter(holds_resources, self._snapshot.tasks_of_slot(*slot_of(task))):
+            if other.node_id == node_id and must_wait_for(self._snapshot, task, other):
+                self._mark_unschedulable(
+                    task, f"no suitable node (its data is in use until task {other.id} stops)"
+                )
+                return
+        self._assign_to_data(task, requirements, NO_AFFINITY, node_id)
 
     def _assign_sidecar(self, task: Task, requirements: Requirements, affinity: VolumeAffinity) -> None:
         """Assign a sidecar task to its main task's node, or leave it pending."""

@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manager.queries.availability.identity import is_on_down_node
+from manager.queries.availability.update_order import may_overlap
 from manager.queries.services.replicas import get_project_id, has_replica_volumes, keeps_anonymous_volumes
 from manager.queries.services.sidecars import find_sidecars
 from manager.queries.storage.file_deliveries import is_awaiting_files
@@ -223,7 +224,7 @@ class VolumeAffinityResolver:
             if other.id == task.id or other.state.is_terminal:
                 continue
             if other.service_id == task.service_id:
-                must_stop_first = other.slot == task.slot and task.desired_state >= TaskState.RUNNING
+                must_stop_first = must_wait_for(self._snapshot, task, other)
             else:
                 # The tasks of a removed service are marked for removal only after a short delay.
                 must_stop_first = not other.is_desired or other.service_id not in self._snapshot.services
@@ -292,6 +293,12 @@ class VolumeAffinityResolver:
         if len(data_nodes) > 1:
             return None
         return self._volume_users.build_record(name, *data_nodes.values()) if data_nodes else Volume(id=name)
+
+
+def must_wait_for(snapshot: Snapshot, task: Task, other: Task) -> bool:
+    """Return True if a pinned task can't be assigned while another task of its service is on the node."""
+    is_start = other.slot == task.slot and task.desired_state >= TaskState.RUNNING
+    return is_start and not may_overlap(snapshot, task, other)
 
 
 # -- messages ------------------------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 """Per-node resource usage index for scheduler filters and spreading, maintained by `apply`."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import TypeVar
 
@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from manager.store.tables import Map
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Task, Template
+from shoal_common.api.objects import Node, Task, Template
 from shoal_common.api.states import TaskState
 
 K = TypeVar("K")
@@ -60,6 +60,20 @@ def count_requested_gpus(template: Template) -> int:
         if any(GPU in capabilities for capabilities in request.capabilities):
             gpus += len(request.device_ids) or max(1, request.count)
     return gpus
+
+
+def count_free_generic_resources(node: Node, usage: Usage) -> dict[str, int]:
+    """Return the node's free generic resource count by kind."""
+    available: Counter[str] = Counter()
+    for resource in node.description.resources.generic_resources:
+        discrete, named = resource.discrete_resource_spec, resource.named_resource_spec
+        if discrete is not None:
+            available[discrete.kind] += discrete.value
+        if named is not None:
+            available[named.kind] += 1
+    for kind, count in usage.generic.items():
+        available[kind] -= count
+    return available
 
 
 # -- task predicates -----------------------------------------------------------------------------------------

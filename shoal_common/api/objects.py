@@ -750,6 +750,8 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """Set once a replica of a stateful service is scheduled with the volume."""
     pinned_for: VolumeClaim | None = None
     """Set if nobody asked for the pin. See `manager.queries.storage.default_pins`."""
+    used_by: Mapping[str, Id] = {}
+    """For such a pin, the node of each other replica's copy, by `SERVICE.SLOT`. "" for the primary copy."""
     stacks: tuple[str, ...] = ()
     """Stacks whose data the volume holds. Read it through `manager.queries.storage.volume_stacks`."""
     project: str | None = None

@@ -10,16 +10,26 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from manager.queries.services.replicas import has_replica_volumes
 from manager.queries.services.stopped import as_started
-from manager.queries.storage.volumes import get_slot_pinned_volumes, resolve_volume_name
+from manager.queries.storage.default_pins import allows_node
+from manager.queries.storage.volumes import (
+    NEVER,
+    get_slot_pinned_volumes,
+    get_sticky_label,
+    resolve_volume_name,
+)
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
+from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, Mode, Mount, replica_count, service_mode
-from shoal_common.api.storage.databases import has_database_program, list_served_directories
+from shoal_common.api.storage.databases import has_database_program, is_exempt, list_served_directories
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path, sticky_path_error
 from shoal_common.api.storage.volume_options import is_local_volume, local_volume_names
+from shoal_common.api.storage.volumes import STICKY_LABEL
 
 _PER_TASK_TEMPLATE = re.compile(r"\{\{[^}]*\.Task\.")
 _JOB_MODES = (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
@@ -50,14 +60,59 @@ def find_shared_volumes(
             yield SharedVolumeWarning(message, ends_exclusive_use=is_exclusive)
 
 
+def _predict_pins(snapshot: Snapshot, service: Service, slot: int) -> tuple[str, ...]:
+    """Return the volumes that pin the slot once this version of the service is stored."""
+    if service.id not in snapshot.services:
+        service = replace(service, created_at=NEVER)
+    stored = replace(snapshot, services=snapshot.services.set(service.id, service))
+    return get_slot_pinned_volumes(
+        stored, build_task_template(service.spec, service.extensions), service.id, slot
+    )
+
+
 def _has_copy_per_node(snapshot: Snapshot, service: Service, name: str) -> bool:
     """Return True if the replicas may run on several nodes, each with its own volume of the name."""
     template = build_task_template(service.spec, service.extensions)
     return (
         len(snapshot.nodes) > 1
         and name in local_volume_names(template.spec.container.mounts)
-        and any(name not in get_slot_pinned_volumes(snapshot, template, service.id, slot) for slot in (1, 2))
+        and any(name not in _predict_pins(snapshot, service, slot) for slot in (1, 2))
     )
+
+
+def warn_separate_copies(snapshot: Snapshot, service: Service) -> Iterator[str]:
+    """Warn about each local volume that the service and another one may use on different nodes."""
+    if len(snapshot.nodes) < 2 or not _has_one_place(service):
+        return
+    template = build_task_template(service.spec, service.extensions)
+    pinned = _predict_pins(snapshot, service, 1)
+    for mount in filter(is_local_volume, template.spec.container.mounts):
+        if mount.source in pinned or "{{" in mount.source or get_sticky_label(mount):
+            continue
+        others = (snapshot.services[other] for other in snapshot.indexes.mount_users.get(mount.source, ()))
+        names = sorted(
+            other.spec.name
+            for other in others
+            if other.id != service.id and _has_one_place(other)
+            if len(_list_allowed_nodes(snapshot, service) | _list_allowed_nodes(snapshot, other)) > 1
+        )
+        if names:
+            yield (
+                f"service {service.spec.name} may run on another node than {names[0]}, and then gets its own "
+                f"copy of {describe_volume(mount.source)}. To share the files, label the volume "
+                f"{STICKY_LABEL}=true and allow both on one node, or use a network volume such as NFS"
+            )
+
+
+def _has_one_place(service: Service) -> bool:
+    """Return False for a service that is meant to use each node's copy, or that runs beside another."""
+    is_replicated = service_mode(service.spec) is Mode.REPLICATED and not service.extensions.companion_of
+    return is_replicated and not is_exempt(service.spec)
+
+
+def _list_allowed_nodes(snapshot: Snapshot, service: Service) -> set[Id]:
+    placement = service.spec.task_template.placement
+    return {node_id for node_id in snapshot.nodes if allows_node(snapshot, placement, node_id)}
 
 
 def _count_writers(snapshot: Snapshot, service: Service) -> dict[str, int]:
@@ -66,7 +121,7 @@ def _count_writers(snapshot: Snapshot, service: Service) -> dict[str, int]:
     if not mounts:
         return {}
     template = build_task_template(service.spec, service.extensions)
-    pinned_volumes = get_slot_pinned_volumes(snapshot, template, service.id, 1)
+    pinned_volumes = _predict_pins(snapshot, service, 1)
     placement = service.spec.task_template.placement
     max_per_node = 0 if placement is None else placement.max_replicas
     writers = {}

@@ -16,7 +16,7 @@ from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.policies import get_rebalance_parallelism, is_updating
 from manager.queries.availability.serving import is_serving
-from manager.queries.storage.volumes import has_one_writer
+from manager.queries.storage.volumes import has_one_writer, stays_with_data
 from manager.store.indexes import Slot
 from shoal_common.api.objects import Rebalance, Service, Task
 from shoal_common.api.states import TaskState
@@ -145,7 +145,7 @@ def _choose_moves(
             unplaced += 1
         elif node_id in counts:
             counts[node_id] += 1
-            if slot not in moving:
+            if slot not in moving and not stays_with_data(context.snapshot, service, slot[1]):
                 movable[node_id].append(slot)
     if not counts:
         return []

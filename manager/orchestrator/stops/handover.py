@@ -31,7 +31,7 @@ from manager.queries.availability.disruption import (
 from manager.queries.availability.update_order import should_start_first
 from manager.queries.nodes.maintenance import get_node_reboot
 from manager.queries.nodes.silence import is_on_silent_node
-from manager.queries.storage.volumes import is_slot_pinned
+from manager.queries.storage.volumes import stays_with_data
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service, Task
@@ -150,7 +150,7 @@ def _stop_overdue_task(tasks: tuple[Task, ...], service: Service, context: Recon
 def _can_prepare_elsewhere(old: Task, service: Service, context: ReconcileContext) -> bool:
     """Return True if an evicted task is due to stop first, and its successor may run on another node."""
     snapshot = context.snapshot
-    if not old.slot or old.main_task_id or is_slot_pinned(snapshot, service, old.slot):
+    if not old.slot or old.main_task_id or stays_with_data(snapshot, service, old.slot):
         return False
     if is_forced_drain(snapshot, old.node_id) or should_move_start_first(snapshot, old):
         return False

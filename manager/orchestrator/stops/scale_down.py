@@ -2,7 +2,7 @@
 
 Replicas that serve least go first. Among equals, the next one comes from the largest group of each placement
 preference in turn, and then from the node with the most replicas, which reverses the scheduler's spread.
-Ties go to the highest slot number. A replica that was a database's only one goes last.
+Ties go to the highest slot number. The first replica that has a default pin goes last.
 """
 
 from collections.abc import Iterable, Mapping, Set

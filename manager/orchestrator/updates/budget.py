@@ -39,7 +39,7 @@ from manager.queries.availability.volume_stops import find_stop_requests, plan_s
 from manager.queries.storage.volumes import (
     get_pinned_volumes_with_sidecars,
     is_draining_volumes,
-    is_slot_pinned,
+    stays_with_data,
 )
 from manager.store.indexes import Slot, slot_of
 from shoal_common.api.changes import Change, Expect, TaskChange
@@ -161,7 +161,7 @@ def is_irreplaceable(task: Task, service: Service, context: ReconcileContext) ->
     An update that stops such a task repairs nothing, so it needs budget like an eviction.
     """
     snapshot = context.snapshot
-    if not is_running(snapshot, task) or not is_slot_pinned(snapshot, service, task.slot):
+    if not is_running(snapshot, task) or not stays_with_data(snapshot, service, task.slot):
         return False
     node = snapshot.nodes[task.node_id]
     is_eligible = node.spec.availability is Availability.ACTIVE and matches_constraints(

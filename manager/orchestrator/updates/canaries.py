@@ -23,6 +23,7 @@ from manager.orchestrator.policies import get_canary_period, is_paused
 from manager.orchestrator.slots import is_slot_occupied, reap_tasks
 from manager.orchestrator.updates.budget import UpdateGate, reconcile_within_budget
 from manager.orchestrator.updates.update import UpdateJudge, exceeds_failure_ratio, replace_stop_first
+from manager.queries.availability.update_order import find_crowded_node
 from manager.queries.stacks.revisions import find_restorable_project
 from manager.queries.storage.volumes import find_canary_conflict
 from manager.store.indexes import Slot, slot_of
@@ -81,6 +82,8 @@ def update_canary_state(snapshot: Snapshot, before: Service, after: Service) -> 
             service=name,
             volume=volume,
         )
+    if find_crowded_node(snapshot, after) is not None:
+        return after
     return replace(
         after, canaries=CanaryState(base_version=before.version, stable_version=before.template_version)
     )

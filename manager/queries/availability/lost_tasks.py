@@ -3,7 +3,7 @@
 Silence doesn't show that a task has stopped, so two kinds of task keep their slot, like stateful replicas
 (`identity`):
 
-- A *sole writer* has data that another node could mount, or would find empty: a database with one replica, or
+- A *sole writer* has data that another node could mount, or would find empty: a replica of a database, or
   a task with `--on-disconnect stop` that writes to a host path or a remote volume. A pinned task is no such
   writer, because its volume already keeps its replacement on the node.
 - An *unrepeatable* task does work that its user doesn't want retried.
@@ -27,10 +27,9 @@ from shoal_common.api.specs import ContainerSpec
 from shoal_common.api.states import TaskState
 from shoal_common.api.storage.databases import (
     has_one_replica,
-    is_single_database,
+    is_database,
     list_data_directories,
     list_data_mounts,
-    list_database_mounts,
     list_server_mounts,
 )
 from shoal_common.api.storage.volume_options import is_local_volume
@@ -78,12 +77,11 @@ def is_sole_writer(snapshot: Snapshot, task: Task) -> bool:
     service, container = snapshot.services.get(task.service_id), snapshot.template_of(task).spec.container
     if not task.slot or not container.mounts:
         return False
-    if service is None:
-        is_database = bool(list_server_mounts(container))
-    else:
-        is_database = has_one_replica(service.spec) and bool(list_database_mounts(service.spec, container))
+    is_server = (
+        bool(list_server_mounts(container)) if service is None else is_database(service.spec, container)
+    )
     is_leased = _may_share_data(container) and bool(get_fence_timeout(snapshot, task))
-    return (is_database or is_leased) and not get_pinned_volumes(snapshot, task)
+    return (is_server or is_leased) and not get_pinned_volumes(snapshot, task)
 
 
 def awaits_lease(snapshot: Snapshot, task: Task) -> bool:
@@ -102,18 +100,35 @@ def find_previous_writer(snapshot: Snapshot, service: Service, slot: int) -> Tas
     """Return a task that must stop before the slot starts another one, or None."""
     if not slot or not service.spec.task_template.container.mounts:
         return None
-    is_database = is_single_database(service.spec)
-    if not is_database and service.extensions.on_disconnect != ON_DISCONNECT_STOP:
+    is_server = is_database(service.spec)
+    if not is_server and service.extensions.on_disconnect != ON_DISCONNECT_STOP:
         return None
     if is_slot_pinned(snapshot, service, slot):
         return None
-    if is_database:
-        template = snapshot.templates[service.id, service.template_version]
-        tasks = [*snapshot.tasks_of(service.id).values(), *_iter_leftovers(snapshot, template)]
+    if is_server:
+        tasks = [*_iter_same_replica(snapshot, service, slot)]
     else:
         tasks = [task for task in snapshot.tasks_of_slot(service.id, slot) if is_on_down_node(snapshot, task)]
     writers = (task for task in tasks if _may_write(snapshot, task) and is_sole_writer(snapshot, task))
     return min(writers, key=lambda task: task.id, default=None)
+
+
+def _iter_same_replica(snapshot: Snapshot, service: Service, slot: int) -> Iterator[Task]:
+    """Yield the tasks that may have the data of a database's replica. An only replica can change slots."""
+    leftovers = _iter_leftovers(snapshot, snapshot.templates[service.id, service.template_version])
+    yield from snapshot.tasks_of_slot(service.id, slot)
+    yield from (task for task in leftovers if task.slot == slot or _may_inherit(snapshot, service, task))
+    if has_one_replica(service.spec):
+        yield from (
+            task for task in snapshot.tasks_of(service.id).values() if _may_inherit(snapshot, service, task)
+        )
+
+
+def _may_inherit(snapshot: Snapshot, service: Service, task: Task) -> bool:
+    """Return True if the service's only replica could mount what the task of another slot writes to."""
+    template = snapshot.template_of(task)
+    is_numbered = all(".Task.Slot" in mount.source for mount in list_server_mounts(template.spec.container))
+    return has_one_replica(service.spec) and not is_numbered and not has_local_data(snapshot, template)
 
 
 def _may_write(snapshot: Snapshot, task: Task) -> bool:

@@ -187,6 +187,8 @@ def _iter_volumes(
             project_path=old.project_path,
             owner=old.owner,
             claim=old.claim,
+            pinned_for=old.pinned_for,
+            used_by=old.used_by,
             stacks=record_volume_stacks(source, old).stacks,
             task_hostnames=old.task_hostnames,
             backup_policy=old.backup_policy,

@@ -555,7 +555,10 @@ def _unschedulable_problem(
         reason = f"{reason}; {competitors}"
     # Some recovery options lose data, so let the user choose instead of suggesting a single command.
     move = suggest_making_room(snapshot, tasks[0]) if rejections else None
-    if move is None and any(suggest_volume_recovery(snapshot, tasks[0])):
+    subject = _format_task_name(snapshot, tasks[0]) if len(tasks) == 1 else name
+    fix = suggest_placement_fix(snapshot, service, subject, rejections)
+    lacks_label = fix is not None and fix.code == "label_node"
+    if move is None and not lacks_label and any(suggest_volume_recovery(snapshot, tasks[0])):
         return _make_problem(
             service,
             "waiting",
@@ -567,11 +570,10 @@ def _unschedulable_problem(
 
     if rejections and tasks[0].state is TaskState.PENDING:
         reason = "; ".join((reason, *rejections[0].reasons))
-    subject = _format_task_name(snapshot, tasks[0]) if len(tasks) == 1 else name
     # Adding a label or lowering the autoscaling maximum is faster than adding a node.
     remediation = (
         move
-        or suggest_placement_fix(snapshot, service, subject, rejections)
+        or fix
         or suggest_lower_max_replicas(service, assess_replicas(snapshot, service).ready)
         or _suggest_capacity_fix(snapshot, tasks[0], name)
     )

@@ -1,4 +1,4 @@
-"""A task with a local volume prefers its previous node, because the volume would be empty elsewhere."""
+"""A task that no volume pins still prefers its previous node, because the volume would be empty elsewhere."""
 
 from collections.abc import Callable
 
@@ -20,7 +20,7 @@ def database(
     *,
     source: str = "data",
 ) -> ServiceSpec:
-    spec = make_web(restart_policy=RestartPolicy(delay=SECOND))
+    spec = make_web(restart_policy=RestartPolicy(delay=SECOND), labels={STICKY_LABEL: "false"})
     mount = Mount(type="volume", source=source, target="/data", volume_options=options)
     container = ContainerSpec(image=image, mounts=(mount,))
     return replace(spec, task_template=replace(spec.task_template, container_spec=container))

@@ -89,7 +89,7 @@ def test_task_does_not_wait_if_it_writes_no_data_or_cannot_run_on_the_unconfirme
 
 def test_task_that_ran_after_the_recovery_is_replaced_immediately() -> None:
     """An update, or a move to another node, does not interrupt a service."""
-    snapshot = recovered()
+    snapshot = recovered(mount=Mount(type="bind", source="/mnt/data", target="/data"))
     alive = apply_changes(snapshot, Put(object=task(snapshot, "alive", TaskState.RUNNING, "m")), at=6)
     assert with_next(alive).tasks["next"].node_id
     assert with_next(ended(alive, "alive", TaskState.SHUTDOWN)).tasks["next"].node_id

@@ -9,7 +9,7 @@ from manager.queries.services.replicas import keeps_anonymous_volumes
 from manager.queries.storage.fencing import FENCE_MARGIN
 from manager.store.store import Store
 from manager.store.templates import build_task_template
-from manager.volumes.default_pins import find_unclaimed_data, list_single_databases, plan_pins
+from manager.volumes.default_pins import find_unclaimed_data, plan_pins
 from manager.volumes.shared_storage import SharedStorageController, plan_release
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
@@ -77,7 +77,7 @@ class DatabaseWorld(VolumeWorld):
     allows_overlap = False
 
     def keep(self):
-        unclaimed = [*find_unclaimed_data(self.now, list_single_databases(self.now, self.now.services))]
+        unclaimed = [*find_unclaimed_data(self.now, self.now.services)]
         local = [(task.node_id, name) for name, task in unclaimed if not name.startswith("/nfs")]
         if changes := plan_pins(self.now, unclaimed, local):
             self.do(*changes)
@@ -179,25 +179,17 @@ def test_forgetting_the_data_ends_the_wait(world, mount):
 @each_local
 def test_further_replicas_get_their_own_copies_and_the_first_outlasts_them(world, mount):
     world.allows_overlap = True
-    world.deploy(postgres(mount, replicas=3))
-    assert (len({*nodes_of(world.running())}), len(world.now.volumes)) == (3, 0)
-    world.change_node(world.running()[0].node_id, state=NodeState.DOWN)
-    world.scale(1)
-    world.wait(10)
-    (kept,) = world.running()
-    assert kept.slot > 1
-
-    world.change_node("n1", state=NodeState.READY)
+    first = world.deploy(postgres(mount))
     world.scale(3)
     world.wait(10)
     assert len({*nodes_of(world.running())}) == 3
     world.scale(1)
     world.wait(10)
-    assert world.running() == [kept]
+    assert world.running() == [first]
     for replicas in (0, 1):
         world.scale(replicas)
         world.wait(10)
-    assert nodes_of(world.running()) == [kept.node_id]
+    assert nodes_of(world.running()) == [first.node_id]
 
 
 @pytest.mark.parametrize("is_constrained", [True, False])
@@ -234,7 +226,7 @@ def test_a_renamed_database_and_a_backup_tool_find_the_data(world):
     assert world.deploy(tool, "s2").node_id == first.node_id
     world.remove()
     assert world.deploy(postgres(volume(), name="main"), "s3").node_id == first.node_id
-    assert world.volume().pinned_for.service_name == "main"
+    assert world.deploy(postgres(volume()), "s4").node_id != first.node_id
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,8 @@ import pytest
 
 from shoal.cli.cmdutil.replica_volumes import with_first_replica_hint
 from shoal.client.errors import CliError
-from shoal.deploy.planner.unpinned_volumes import exclude_stateful
 from shoal.deploy.project.removal import find_replica_volumes
 from testkit.assertions import mentions
-from tests.unit.shoal.console.test_stacks import planned
 
 RECORDS = [
     {"Name": "data", "Claim": {"ServiceName": "db", "Slot": 1}},
@@ -33,14 +31,3 @@ def test_error_about_the_first_replica_names_its_volume(name, has_hint):
 
 def test_unrelated_volume_with_a_numbered_name_is_not_removed_with_the_project():
     assert find_replica_volumes({"data", "logs"}, RECORDS) == {"data", "data.2"}
-
-
-def test_stateful_services_and_their_sidecars_get_no_warning_about_unpinned_volumes():
-    text = """
-services:
-  db: {image: a, x-shoal: {stateful: true}}
-  queue: {image: a, deploy: {labels: {io.shoal.stateful: "true"}}}
-  agent: {image: a, x-shoal: {companion_of: db}}
-  web: {image: a}
-"""
-    assert [request.name for request in exclude_stateful(planned(text).services)] == ["shop_web"]

@@ -12,9 +12,7 @@ from shoal.cli.session import Session
 from shoal.client.images import registry_auth
 from shoal.console.stacks import StackOperations, UploadedFiles, build_registry_auth_env, describe_rejection
 from shoal.deploy.plan import Rejection
-from shoal.deploy.planner.unpinned_volumes import find_unpinned_volumes
 from tests.unit.manager.assertions import assert_wording
-from tests.unit.stack_specs.stack_files import planned
 
 GOOD = "services:\n  web:\n    image: nginx\n    configs: [a]\nconfigs:\n  a:\n    file: %s\n"
 
@@ -126,19 +124,3 @@ def test_a_typed_login_is_for_its_registry_only(named: str, served: str, others:
     session = Session(host=None, tls=None, env=build_registry_auth_env(order), config_dir="/nonexistent")
     assert b"secret" in base64.urlsafe_b64decode(registry_auth.load_auth_header(session, served))
     assert base64.urlsafe_b64decode(registry_auth.load_auth_header(session, others)) == b"{}"
-
-
-def test_only_volumes_that_nothing_pins_are_reported() -> None:
-    text = """
-services:
-  db: {image: a, volumes: ["loose:/a", "sticky:/b", "nfs:/c", "known:/d", "seed:/e:ro", "/srv:/f"]}
-  fixed: {image: a, volumes: ["loose:/a"], deploy: {placement: {constraints: [node.hostname == w1]}}}
-  postgres: {image: postgres, volumes: ["seed:/var/lib/postgresql/data"]}
-  agent: {image: a, volumes: ["loose:/a"], deploy: {mode: global}}
-volumes:
-  {loose: , known: , seed: , sticky: {labels: {io.shoal.sticky: "true"}}, nfs: {driver: local, driver_opts: {type: nfs}}}
-"""
-    found = [
-        name for one in planned(text).services for name in find_unpinned_volumes(one.body, {"shop_known"})
-    ]
-    assert found == ["shop_loose"]

@@ -287,7 +287,9 @@ def test_a_task_that_left_its_data_on_another_node_is_told() -> None:
     world.create(
         replace(
             spec,
-            task_template=replace(spec.task_template, container_spec=ContainerSpec(image="a", mounts=mounts)),
+            task_template=replace(
+                spec.task_template, container_spec=ContainerSpec(image="caddy", mounts=mounts)
+            ),
         )
     )
     world.settle()

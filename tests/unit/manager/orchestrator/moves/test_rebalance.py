@@ -269,12 +269,12 @@ def test_a_plain_drain_leaves_no_gap_in_a_start_first_service(world, make_web, m
     assert (min(counts), counts[-1]) == (1, 1)
 
 
-@pytest.mark.parametrize("source", ["volume:data", "bind:/mnt/nfs/data"])
-def test_a_plain_drain_never_starts_a_second_writer(world, make_web, source: str) -> None:
+@pytest.mark.parametrize(("source", "moves"), [("volume:data", False), ("bind:/mnt/nfs/data", True)])
+def test_a_plain_drain_never_starts_a_second_writer(world, make_web, source: str, moves: bool) -> None:
     kind, name = source.split(":")
     world.create(start_first_web(make_web, Mount(type=kind, source=name, target="/data")))
     counts = drain_and_count(world)
-    assert (min(counts), max(counts), counts[-1]) == (0, 1, 1)
+    assert (min(counts), max(counts), counts[-1]) == (0, 1, moves)
 
 
 def test_an_explicit_drain_order_overrides_the_update_order(world, make_web) -> None:

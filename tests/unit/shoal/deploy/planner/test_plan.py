@@ -217,8 +217,7 @@ async def test_volume_warnings(tmp_path):
     text = "{services: {db: {image: postgres, volumes: ['data:/d'], deploy: {replicas: %d}}}, volumes: {data: {%s}}}"
     sticky = "labels: {io.shoal.sticky: 'true'}"
     async with plan_rig(tmp_path) as rig:
-        (warning,) = (await rig.plan(stack_manifest(text % (1, "")))).warnings
-        assert "shop_data" in warning
+        assert not (await rig.plan(stack_manifest(text % (1, "")))).warnings
         assert not (await rig.apply(stack_manifest(text % (1, sticky)))).warnings
         plan = await rig.plan(stack_manifest(text % (2, sticky)))
         assert codes(plan) == ["shared_volume"]
