@@ -57,6 +57,8 @@ class Config(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_f
     hostname: str = ""
     swarm_default_advertise_addr: str = ""
     """Default advertise address or interface for init and join."""
+    swarm_default_wireguard: bool | None = None
+    """Whether a new cluster uses WireGuard, unless the request says. If unset, the address decides."""
     shutdown_timeout: int = 15
     """Seconds to wait for a graceful shutdown before forcing an exit."""
     reboot_command: str = ""

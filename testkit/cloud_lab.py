@@ -21,10 +21,11 @@ _FIREWALL = """
 table bridge cloud {
     set closed { type inet_service; }
     chain servers {
-        meta l4proto { tcp, udp } th dport @closed drop
+        udp dport @closed drop
+        tcp dport != 7946 tcp dport @closed drop
         tcp flags & (syn | ack) != syn accept
         tcp dport { 22, 80, 443, 2377, 7946 } accept
-        udp dport { 4789, 51820 } accept
+        udp dport { 4789, 7946 } accept
         udp sport 53 accept
         drop
     }
@@ -69,7 +70,7 @@ class Cloud:
         self._run_nft(_FIREWALL)
 
     def close_ports(self, *ports: int) -> None:
-        """Of the ports that any cluster may need, close exactly these in the provider's firewall."""
+        """Of the ports that any cluster may need, close exactly these. Of 7946, only UDP is closed."""
         elements = "".join(f"; add element bridge cloud closed {{ {port} }}" for port in ports)
         self._run_nft(f"flush set bridge cloud closed{elements}")
 

@@ -111,10 +111,10 @@ class TestDefaults:
         shoal, one = cloud.shoal, cloud.rent("one", firewall="ufw")
         destination = f"root@{one.address}"
         dry_run = ("cluster", "create", destination, "--dry-run", "--open-firewall")
-        assert says(shoal(*dry_run, "--advertise-addr", "eth0"), "WireGuard", "ufw allow 51820/udp")
+        assert says(shoal(*dry_run, "--advertise-addr", "eth0"), "ufw allow 7946/udp")
         private = shoal(*dry_run, "--advertise-addr", "10.0.0.11")
         assert says(private, "ufw allow to 10.0.0.11 port 4789")
-        assert "WireGuard" not in private
+        assert "7946/udp" not in private
         with pebble(shoal.host, [one.host], cloud.directory / "ca") as ca:
             ca.point(HOSTNAME, one.address)
             ca.issuer()
@@ -123,7 +123,7 @@ class TestDefaults:
             assert list_ufw_rules(one) == {"22/tcp"}
             with Terminal(shoal.build_command("cluster", "create", destination)) as terminal:
                 assert terminal.until("[y/N]").type("y\n").exit_code() == 0, terminal.shown
-            assert list_ufw_rules(one) == {"22/tcp", "80/tcp", "443/tcp", "7946/tcp", "51820/udp"}
+            assert list_ufw_rules(one) == {"22/tcp", "80/tcp", "443/tcp", "7946/tcp", "7946/udp"}
             shoal("up", "-d")
             https = (
                 "--cacert",
@@ -140,11 +140,11 @@ class TestDefaults:
         cloud.servers["one"].run("ufw delete allow 7946/tcp")
         (remedy,) = re.findall(r"`(ufw [^`]*)`", " ".join(cloud.shoal(*add, status=1).split()))
         cloud.servers["one"].run(remedy)
-        cloud.close_ports(2377, 4789, 51820)
-        assert says(cloud.shoal(*add, status=1).partition("failed:")[2], "51820/udp", "cloud firewalls")
+        cloud.close_ports(2377, 4789, 7946)
+        assert says(cloud.shoal(*add, status=1).partition("failed:")[2], "7946/udp", "cloud firewalls")
         cloud.close_ports(2377, 4789)
         assert "ufw allow" not in cloud.shoal(*add)
-        assert list_ufw_rules(two) == {"22/tcp", "80/tcp", "443/tcp", "51820/udp"}
+        assert list_ufw_rules(two) == {"22/tcp", "80/tcp", "443/tcp", "7946/udp"}
 
     def test_node_add_configures_firewalld(self, cloud):
         three = cloud.rent("three", firewall="firewalld")
@@ -155,7 +155,7 @@ class TestDefaults:
             "7946/tcp",
             "80/tcp",
             "443/tcp",
-            "51820/udp",
+            "7946/udp",
         }
         assert "firewall-cmd" not in cloud.shoal(*add, "--dry-run")
 
@@ -199,17 +199,17 @@ class TestDefaults:
         private = re.search(r"inet (10\.[\d.]+)", servers[0].run("ip address show eth0"))[1]
         flags = ("--restore", "../encrypted", "--advertise-addr", private, "--open-firewall")
         output = cloud.shoal("cluster", "create", *(f"root@{server.address}" for server in servers), *flags)
-        assert says(output, "ufw allow 51820/udp", f"{HOSTNAME} -> {servers[0].address}")
+        assert says(output, "ufw allow 7946/udp", f"{HOSTNAME} -> {servers[0].address}")
         assert count_exposed_packets(cloud) == 0
 
 
 class TestUnencryptedCluster:
-    def test_node_add_warns_and_tests_the_udp_path(self, cloud):
-        cloud.close_ports(4789, 51820)
+    def test_node_add_tests_the_udp_path(self, cloud):
+        cloud.close_ports(4789, 7946)
         assert "WireGuard" not in create(cloud, cloud.rent("plain1"), "--wireguard=false")
         add = ("node", "add", f"root@{cloud.rent('plain2').address}")
-        assert says(cloud.shoal(*add, status=1), "unencrypted", "swarm update --wireguard", "4789/udp")
-        cloud.close_ports(51820)
+        assert says(cloud.shoal(*add, status=1), "4789/udp")
+        cloud.close_ports(7946)
         cloud.shoal(*add)
         cloud.shoal("up", "-d")
         assert count_exposed_packets(cloud) > 0
@@ -222,9 +222,7 @@ class TestUnencryptedCluster:
         shoal("swarm", "update", "--wireguard")
 
         def has_switched():
-            addresses = (
-                server.run("shoal info -f '{{.Swarm.NodeAddr}}'") for server in cloud.servers.values()
-            )
+            addresses = (shoal("node", "inspect", "-f", "{{.Status.Addr}}", name) for name in cloud.servers)
             return all(address.startswith("10.") for address in addresses)
 
         wait_until(has_switched, what="the nodes use their mesh addresses", every=3)

@@ -37,7 +37,7 @@ def places(tmp_path_factory: pytest.TempPathFactory, archive: Path) -> Iterator[
             there.public("v6", "2001:db8::6/64"),
         ]
 
-        close(first, "-p udp --dport 51820", "-p tcp --dport 7946")
+        close(first, "-p udp --dport 7946", "-p tcp --dport 7946")
         close(others[0])
 
         def ready(daemon: Daemon) -> None:
@@ -151,12 +151,12 @@ def test_a_volume_that_moves_between_two_homes_counts_as_relayed(places: MultiSi
 
 @pytest.mark.soak
 def test_doctor_names_only_the_wireguard_port_when_that_is_closed(places: MultiSiteRig) -> None:
-    first, rule = places.daemons["m1"], ("INPUT", "-p", "udp", "--dport", "51820", "-j", "DROP")
+    first, rule = places.daemons["m1"], ("INPUT", "-p", "udp", "--dport", "7946", "-j", "DROP")
     first.host.run("iptables", "-I", *rule)
     try:
         for daemon in (first, places.daemons["h1"]):
             cures = " ".join(problem["Cure"] for problem in doctor_problems(daemon))
-            assert "51820" in cures
+            assert "7946" in cures
             assert not any(port in cures for port in ("2377", "4789", "4790", "allow the port")), cures
     finally:
         first.host.run("iptables", "-D", *rule)

@@ -1,5 +1,6 @@
 """A running swarm leaves its WireGuard tunnel and makes another one. A host that is off delays neither."""
 
+import json
 import shutil
 import sys
 from collections.abc import Iterator
@@ -34,7 +35,9 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Daemon, Da
 
 
 def address(daemon: Daemon) -> str:
-    return str(daemon.get("/info")["Swarm"]["NodeAddr"])
+    """Return the address that the node advertises to the others, which may be in the mesh."""
+    metadata = json.loads((daemon.folder / "data/swarm/node.json").read_text())
+    return str(metadata["advertise_addr"].rpartition(":")[0])
 
 
 def state(manager: Daemon, name: str) -> str:
@@ -89,11 +92,11 @@ def test_port_that_is_in_use_is_reported_and_can_be_changed(hosts: tuple[Daemon,
     move(manager, into_tunnel=False)
     wait_until(lambda: "WireGuard" not in manager.get("/nodes/w1").get("Shoal", {}), what="the mesh is gone")
     wait_until(lambda: "shoal_wg" not in worker.host.run("ip", "link"), what="the port is free")
-    vpn = "import socket; s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('', 51820))\nwhile 1: s.recv(1)"
+    vpn = "import socket; s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('', 7946))\nwhile 1: s.recv(1)"
     worker.host.start(sys.executable, "-c", vpn, log=tmp_path / "vpn.log")
-    wait_until(lambda: ":51820" in worker.host.run("ss", "-uln"), what="the port is in use")
+    wait_until(lambda: ":7946" in worker.host.run("ss", "-uln"), what="the port is in use")
     manager.shoal("swarm", "update", "--wireguard")
-    wait_until(lambda: "51820/udp is in use" in problems(), what="the report")
+    wait_until(lambda: "7946/udp is in use" in problems(), what="the report")
     worker.kill()
     worker.start()
     manager.shoal("swarm", "update", "--wireguard=false")
@@ -107,14 +110,14 @@ def test_port_that_is_in_use_is_reported_and_can_be_changed(hosts: tuple[Daemon,
     manager.set_down_after()
     move(manager, into_tunnel=True)
     worker.start()
-    wait_until(lambda: "51820/udp is in use" in problems(), what="the report")
+    wait_until(lambda: "7946/udp is in use" in problems(), what="the report")
     change_port("w1", 51821)
     wait_until(lambda: address(worker) != worker.address, what="the worker has moved")
     wait_until(
         lambda: not manager.get("/shoal/status")["Troubles"] and has_port(worker, 51821), what="health"
     )
 
-    change_port("w1", 51820)
+    change_port("w1", 7946)
     wait_until(lambda: "stays on 51821/udp" in problems(), what="the node keeps its port")
     for daemon in hosts:
         change_port(daemon.name, 51822)

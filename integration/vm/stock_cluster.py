@@ -191,7 +191,7 @@ def create_cluster(site: Site) -> None:
     claim("the command waited for cloud-init", held="Waiting for cloud-init" in output)
     site.hosts["one"].wait_for_boot()
     rules = site.hosts["one"].run("ufw status")
-    claim("the firewall that cloud-init enabled allows WireGuard", held="51820/udp" in rules, shown=rules)
+    claim("the firewall that cloud-init enabled allows WireGuard", held="7946/udp" in rules, shown=rules)
     check_node(site, "one")
 
 

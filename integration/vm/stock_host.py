@@ -82,7 +82,7 @@ shoal service create --quiet --no-resolve-image --name db --mount type=bind,src=
 """
 FIREWALL = """
 set -e
-for port in 22/tcp 2377/tcp 7946/tcp 4789/udp 4790/udp 51820/udp; do ufw allow $port; done
+for port in 22/tcp 2377/tcp 7946/tcp 4789/udp 4790/udp 7946/udp; do ufw allow $port; done
 ufw --force enable
 ufw reload
 shoal service ls
@@ -166,7 +166,7 @@ def wait_served(debian: StockDebian) -> None:
 
 def tunnel_of(debian: StockDebian) -> str:
     """Return the kind of the interface that has the node's address, if it is that of the tunnel."""
-    address = ask(debian, "GET", "/info")["Swarm"]["NodeAddr"]
+    address = ask(debian, "GET", "/nodes/self")["Status"]["Addr"]
     shown = debian.run("ip -details address show dev shoal_wg 2>/dev/null; true")
     return "wireguard" if f"inet {address}/" in shown and " wireguard " in shown else ""
 

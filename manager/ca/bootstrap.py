@@ -12,7 +12,7 @@ from shoal_common.api.cluster_spec import WEB_DEFAULTS_LABEL, ClusterSpec
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ids import Id
 from shoal_common.api.images.image_gc import IMAGE_GC_LABEL
-from shoal_common.api.network.wireguard import WireGuardStatus
+from shoal_common.api.network.wireguard import LEGACY_WIREGUARD_PORT, WIREGUARD_PORT, WireGuardStatus
 from shoal_common.api.objects import Cluster, Network, Node, NodeStatus, RaftMember
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.specs import NetworkSpec, NodeSpec
@@ -77,6 +77,7 @@ def build_bootstrap_changes(config: BootstrapConfig) -> Sequence[Change]:
         unlock_key=config.unlock_key,
         last_forced_rotation=config.spec.ca_config.force_rotate,
         wireguard=config.wireguard,
+        wireguard_port=WIREGUARD_PORT if config.wireguard else LEGACY_WIREGUARD_PORT,
         wireguard_encrypts=bool(config.wireguard),
     )
     node = Node(

@@ -9,6 +9,12 @@ from msgspec.structs import replace
 
 from manager.ca.trust import get_trust_bundle
 from manager.queries.nodes.peers import MAX_NODE_NUMBER, iter_free_node_numbers
+from manager.queries.nodes.plaintext import (
+    get_mesh_port,
+    is_mesh_in_use,
+    list_members,
+    list_sites_on_encrypted_networks,
+)
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.contracts import NodeJoinRequest
@@ -22,6 +28,7 @@ from shoal_common.api.errors import (
 )
 from shoal_common.api.features import MIN_FEATURE_LEVEL, format_level_mismatch, format_too_old
 from shoal_common.api.ids import Id, is_id
+from shoal_common.api.network.encryption import admits_address
 from shoal_common.api.network.wireguard import WireGuardPhase, compute_mesh_address
 from shoal_common.api.objects import Cluster, Node, NodeStatus
 from shoal_common.api.reports import NodeDescription
@@ -83,10 +90,13 @@ def admit_join(snapshot: Snapshot, request: NodeJoinRequest) -> IssuanceDecision
             level=request.feature_level,
             required_level=cluster.feature_level,
         )
+    address = request.data_path_addr or request.addr
     # Prefer a previous node ID over the new one: the host's containers are labeled with it.
     for node_id in request.previous_node_ids:
         previous_node = snapshot.nodes.get(node_id)
         if previous_node is not None:
+            if address != previous_node.data_path_addr:
+                _check_encryption(snapshot, address)
             return _reclaim_identity(snapshot, previous_node, role)
 
     existing = snapshot.nodes.get(request.node_id)
@@ -104,6 +114,7 @@ def admit_join(snapshot: Snapshot, request: NodeJoinRequest) -> IssuanceDecision
             )
         return IssuanceDecision(node_id=existing.id, role=role, changes=())
     _check_node_limit(snapshot)
+    _check_encryption(snapshot, address)
     node = Node(
         id=request.node_id,
         spec=NodeSpec(role=role),
@@ -136,6 +147,36 @@ def _assign_wireguard_address(
         data_path_addr=address,
         description=NodeDescription(wireguard=request.wireguard),
     )
+
+
+def _check_encryption(snapshot: Snapshot, data_path_addr: str) -> None:
+    """Reject a node whose traffic with the others would be unencrypted against the user's intent."""
+    members = list_members(snapshot)
+    enable = (
+        f"allow {get_mesh_port(snapshot)}/udp between the hosts, run `shoal swarm update --wireguard` on a "
+        "manager, and join again"
+    )
+    for address in (data_path_addr, *(node.data_path_addr for node in members)):
+        if not admits_address(snapshot.settings, address):
+            raise FailedPrecondition(
+                f"cannot join: {address} is a public address, and this swarm does not encrypt the traffic "
+                f"between its nodes. To encrypt it, {enable}. To accept unencrypted traffic, "
+                "run `shoal swarm update --wireguard=false` there instead",
+                code="wireguard_required",
+                address=address,
+            )
+    # On a single node, the proxy's requests have never left the host.
+    if (
+        len(members) == 1
+        and not is_mesh_in_use(snapshot)
+        and (sites := list_sites_on_encrypted_networks(snapshot))
+    ):
+        raise FailedPrecondition(
+            f"cannot join: service {sites[0].spec.name} uses an encrypted network, but the proxy would "
+            f"send its requests between the nodes unencrypted. To encrypt them, {enable}",
+            code="wireguard_required",
+            service=sites[0].spec.name,
+        )
 
 
 def _check_node_limit(snapshot: Snapshot) -> None:

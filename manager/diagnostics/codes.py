@@ -91,6 +91,7 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
         ("path_mtu_too_low", "Large packets are dropped between two nodes.", "path-mtu"),
         ("subnet_conflict", "Cluster networks may hide a part of your private network.", "subnet-conflict"),
         ("traffic_unencrypted", "Traffic between public addresses is unencrypted.", "unencrypted"),
+        ("proxy_traffic_unencrypted", "The proxy bypasses a network's encryption.", "proxy-unencrypted"),
         ("port_conflict", "A published port is already in use on a node.", "port-taken"),
         ("port_not_listening", "A service is running, but refuses connections.", "port-closed"),
         ("ipv6_not_listening", "A service isn't reachable over IPv6.", "ipv4-only"),

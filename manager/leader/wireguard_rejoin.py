@@ -39,15 +39,15 @@ class WireGuardRejoinHandler:
         self._gateway = gateway
         self._clock = clock
 
-    def subnet(self) -> str:
-        """Return the mesh subnet for joining nodes, or "" if there is no mesh.
+    def describe(self) -> WireGuardAssignment:
+        """Return the mesh's subnet and port for joining nodes. The subnet is empty if there is no mesh.
 
         During a migration, new nodes join outside the mesh and then migrate with the other nodes.
         """
         cluster = self._store.snapshot.cluster
         if cluster is None or cluster.wireguard_phase is not WireGuardPhase.COMPLETE:
-            return ""
-        return cluster.wireguard
+            return WireGuardAssignment(subnet="")
+        return WireGuardAssignment(subnet=cluster.wireguard, port=cluster.wireguard_port)
 
     async def rejoin(self, request: WireGuardRejoinRequest) -> WireGuardAssignment:
         """Return the current peers for a cluster node, or only the managers if the mesh has been disabled.

@@ -36,7 +36,11 @@ from shoal_common.aio.watched_value import WatchedValue, wait_any_change
 from shoal_common.api.assignment import AssignedTask, LogChunk
 from shoal_common.api.contracts import ImageRetention, VolumeNames, Volumes
 from shoal_common.api.errors import Conflict, ManagerStopped, ShoalError, Unavailable
-from shoal_common.api.external_addresses import parse_public_address, select_external_address
+from shoal_common.api.external_addresses import (
+    parse_public_address,
+    select_external_address,
+    select_own_address,
+)
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ids import Id
 from shoal_common.api.images.image_gc import NodeImage, RetentionRequest, RetentionResponse
@@ -131,6 +135,13 @@ class SwarmBackend:
         return split_port(self._lifecycle.enrollment.metadata.advertise_addr)[0]
 
     @property
+    def _external_addr(self) -> str:
+        """Like `node_addr`, but outside the WireGuard mesh. Scripts pass it to `swarm join`."""
+        node = self._lifecycle.node
+        status = None if node is None else node.wireguard_status
+        return self.node_addr if status is None else select_own_address(status)
+
+    @property
     def is_manager(self) -> bool:
         return self._lifecycle.is_manager
 
@@ -188,7 +199,7 @@ class SwarmBackend:
         ]
         swarm_info: dict[str, Any] = {
             "NodeID": self.node_id,
-            "NodeAddr": self.node_addr,
+            "NodeAddr": self._external_addr,
             "LocalNodeState": self.state.value,
             "ControlAvailable": self.is_manager,
             "Error": self.error,

@@ -24,7 +24,7 @@ from node_agent.process import system
 from node_agent.state.directory import NodeMetadata
 from shoal_common.aio.clock import Clock
 from shoal_common.api.assignment import ManagerAddr
-from shoal_common.api.contracts import JoinedNode, NodeJoinRequest
+from shoal_common.api.contracts import JoinedNode, NodeJoinRequest, WireGuardAssignment
 from shoal_common.api.errors import InvalidValue, MissingField, ShoalError, Unavailable
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ids import Id
@@ -32,7 +32,7 @@ from shoal_common.api.network.addresses import join_host_port
 from shoal_common.api.operations.membership import JoinRequest
 from shoal_common.api.states import Availability, Role
 from shoal_common.rpc import bootstrap_client
-from shoal_common.rpc.bootstrap_client import ClockSkewError, fetch_roots, fetch_wireguard_subnet
+from shoal_common.rpc.bootstrap_client import ClockSkewError, fetch_roots, fetch_wireguard_mesh
 from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
 from shoal_common.rpc.tokens import JoinToken, parse_join_token
 from worker.data_plane.wireguard.tunnel import SavedMeshState
@@ -86,13 +86,14 @@ async def join_cluster(
         resolve_addresses=partial(
             resolve_node_addresses, request.listen_addr, advertise, request.data_path_addr
         ),
-        prepare=partial(
-            prepare_wireguard,
+        prepare=lambda mesh: prepare_wireguard(
+            mesh.subnet,
             listen=request.listen_addr,
             advertise=advertise,
             data_path=request.data_path_addr,
             endpoint=request.wireguard_endpoint,
-            port=request.wireguard_port,
+            port=request.wireguard_port or mesh.port,
+            opt_out="run `shoal swarm update --wireguard=false` on a manager",
             was_member=bool(previous_node_ids),
         ),
         clock=clock,
@@ -173,7 +174,7 @@ async def request_join(
     token: JoinToken,
     *,
     resolve_addresses: Callable[[], tuple[str, str, str]],
-    prepare: Callable[[str], WireGuardSetup],
+    prepare: Callable[[WireGuardAssignment], WireGuardSetup],
     clock: Clock,
     feature_level: int = FEATURE_LEVEL,
     previous_node_ids: Sequence[Id] = (),
@@ -181,7 +182,7 @@ async def request_join(
     """Send a join request to each manager until one accepts it. Raises the last error if none does.
 
     `resolve_addresses` returns the listen, advertise and data path addresses. If the cluster uses WireGuard,
-    `prepare` is called with the mesh subnet instead.
+    `prepare` is called with the mesh's subnet and port instead.
     """
     key = generate_private_key()
     request = NodeJoinRequest(
@@ -199,9 +200,9 @@ async def request_join(
         try:
             # The token pins the CA digest, so the manager is authenticated before the secret is sent.
             roots = await fetch_roots(address, token, timeout=10)
-            subnet = await fetch_wireguard_subnet(address, roots, timeout=10)
-            if subnet:
-                prepared = await asyncio.to_thread(prepare, subnet)
+            mesh = await fetch_wireguard_mesh(address, roots, timeout=10)
+            if mesh.subnet:
+                prepared = await asyncio.to_thread(prepare, mesh)
                 response = await bootstrap_client.request_join(
                     address, roots, replace(request, wireguard=prepared.status), timeout=15
                 )
@@ -212,9 +213,8 @@ async def request_join(
                     address,
                 )
             listen, advertise, data_path = resolve_addresses()
-            response = await bootstrap_client.request_join(
-                address, roots, replace(request, addr=split_port(advertise)[0]), timeout=15
-            )
+            addressed = replace(request, addr=split_port(advertise)[0], data_path_addr=data_path)
+            response = await bootstrap_client.request_join(address, roots, addressed, timeout=15)
         except ClockSkewError as error:
             # The TLS error does not show which clock is wrong.
             last_error = Unavailable(

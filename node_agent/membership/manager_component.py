@@ -44,6 +44,7 @@ from node_agent.membership.split_brain_detector import (
     format_split_brain_warning,
 )
 from node_agent.membership.split_brain_rejoin import SplitBrainRejoiner
+from node_agent.membership.wireguard import list_listen_addresses
 from node_agent.process import system
 from node_agent.process.log_setup import flatten_exceptions
 from node_agent.snapshots.controller import SnapshotController
@@ -309,9 +310,11 @@ async def _serve_rpc(
             socket_path.unlink(missing_ok=True)
             # Start the bootstrap server first, so that waiting nodes can use the framed transport for their
             # sessions.
-            await bootstrap.start(*get_bootstrap_address(node.listen_addr))
+            addresses = list_listen_addresses(node)
+            for address in addresses:
+                await bootstrap.start(*get_bootstrap_address(address))
             bootstrap.listen_locally(get_bootstrap_socket(local_address))
-            await server.start(node.listen_addr, local_address=local_address)
+            await server.start(*addresses, local_address=local_address)
             # Only use the socket if the advertise address is local, so that an address change is still
             # detected.
             if socket_path.is_socket() and is_local_address(split_port(node.advertise_addr)[0]):

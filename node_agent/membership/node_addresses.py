@@ -11,7 +11,7 @@ from shoal_common.api.errors import InvalidArgument, InvalidValue
 from shoal_common.api.network.addresses import is_ip_address, join_host_port
 from shoal_common.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
 
-_WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})
+WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})
 
 
 def resolve_node_addresses(listen: str, advertise: str, data_path: str) -> tuple[str, str, str]:
@@ -30,7 +30,7 @@ def resolve_node_addresses(listen: str, advertise: str, data_path: str) -> tuple
             "ListenAddr",
             listen,
         )
-    is_wildcard = listen_host in _WILDCARD_HOSTS
+    is_wildcard = listen_host in WILDCARD_HOSTS
     if ":" in listen_host and not is_wildcard:
         raise InvalidArgument(
             f"invalid listen address {listen!r}: the address is IPv6-only, but nodes communicate over IPv4. "
@@ -53,3 +53,9 @@ def resolve_node_addresses(listen: str, advertise: str, data_path: str) -> tuple
     # The second port is the bootstrap port, for joining nodes that have no certificate yet.
     check_tcp_ports_free(listen_host, [port, port + BOOTSTRAP_PORT_OFFSET])
     return join_host_port(listen_host, port), f"{host}:{advertised_port}", data_path_host
+
+
+def find_data_path_address(listen: str, advertise: str, data_path: str) -> str:
+    """Return the address that task traffic would use. It may be an IPv6 address, which needs WireGuard."""
+    host = split_port(data_path or advertise)[0]
+    return host if is_ip_address(host) else resolve_node_addresses(listen, advertise, data_path)[2]

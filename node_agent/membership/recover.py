@@ -67,10 +67,14 @@ class AddressOverrides(Struct, frozen=True, kw_only=True):
         if wireguard is not None:
             # Mesh addresses do not change. The override sets the node's external WireGuard endpoint.
             if self.data_path:
+                advertised = split_port(self.advertise)[0] or wireguard.previous_address or self.data_path
                 wireguard = replace(
-                    wireguard, configured_endpoints=(join_host_port(self.data_path, wireguard.port),)
+                    wireguard,
+                    configured_endpoints=(join_host_port(self.data_path, wireguard.port),),
+                    previous_address=advertised,
+                    data_path_address="" if self.data_path == advertised else self.data_path,
                 )
-            return replace(node, tunnel=wireguard, managers=())
+            return replace(node, listen_addr=self.listen or node.listen_addr, tunnel=wireguard, managers=())
         return replace(
             node,
             listen_addr=self.listen or node.listen_addr,

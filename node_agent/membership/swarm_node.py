@@ -45,7 +45,7 @@ from shoal_common.api.assignment import (
 )
 from shoal_common.api.contracts import Ack, Membership, WireGuardAssignment
 from shoal_common.api.errors import DuplicateNode, Fenced, NodeRemoved, ShoalError, Unavailable
-from shoal_common.api.network.wireguard import WireGuardPlan
+from shoal_common.api.network.wireguard import WireGuardPlan, WireGuardStatus
 from shoal_common.api.operations.recoveries import QuarantinedLog
 from shoal_common.api.reports import MANAGER_FAILURE_PREFIX
 from shoal_common.api.states import Role
@@ -213,6 +213,10 @@ class SwarmNode:
     @property
     def manager(self) -> Manager | None:
         return self.current_manager.value
+
+    @property
+    def wireguard_status(self) -> WireGuardStatus | None:
+        return self._wireguard.status.value
 
     @property
     def is_registered(self) -> bool:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from node_agent.dependencies import NodeDependencies
 from node_agent.host.addresses import check_udp_port_free, split_port
 from node_agent.membership.mesh_recovery_probe import MeshRecoveryProbe
+from node_agent.membership.node_addresses import WILDCARD_HOSTS
 from node_agent.state.directory import NodeMetadata
 from node_agent.state.durable import AsyncFile
 from shoal_common.aio.backoff import Backoff
@@ -39,6 +40,7 @@ from shoal_common.api.network.wireguard import (
     is_hostname,
     is_mesh_address,
     is_private_address,
+    parse_endpoint_host,
 )
 from shoal_common.kernel.wireguard import split_endpoint
 from shoal_common.rpc.bootstrap_client import fetch_wireguard_peers
@@ -84,10 +86,16 @@ def apply_wireguard_plan(
             return replace(node, tunnel=None)
         # The mesh was disabled while this node was down: revert the address first, then drop the settings.
     elif tunnel is None:
-        host = split_port(node.advertise_addr)[0]
-        endpoints = () if _is_behind_nat(host, managers) else (join_host_port(host, WIREGUARD_PORT),)
+        host, data_path = split_port(node.advertise_addr)[0], node.data_path_addr
+        is_hidden = data_path == host and _is_behind_nat(host, managers)
+        endpoints = () if is_hidden else (join_host_port(data_path, plan.port),)
         tunnel = WireGuardSettings(
-            subnet=plan.subnet, number=number, configured_endpoints=endpoints, previous_address=host
+            subnet=plan.subnet,
+            number=number,
+            port=plan.port,
+            configured_endpoints=endpoints,
+            previous_address=host,
+            data_path_address="" if data_path == host else data_path,
         )
         node = replace(node, tunnel=tunnel)
     if plan is not None and plan.mtu != tunnel.mtu:
@@ -101,10 +109,8 @@ def apply_wireguard_plan(
         return node
     return replace(
         node,
-        # A listener bound to another interface would be unreachable.
-        listen_addr=join_host_port("0.0.0.0", split_port(node.listen_addr)[1]),
         advertise_addr=join_host_port(address, split_port(node.advertise_addr)[1]),
-        data_path_addr=address,
+        data_path_addr=address if use_mesh_address else tunnel.data_path_address or address,
     )
 
 
@@ -123,6 +129,18 @@ def apply_wireguard_assignment(node: NodeMetadata, assignment: WireGuardAssignme
         managers=assignment.managers,
         tunnel=tunnel,
     )
+
+
+def list_listen_addresses(node: NodeMetadata) -> tuple[str, ...]:
+    """Return a manager's RPC addresses (host:port). Other nodes need its mesh address among them."""
+    host, port = split_port(node.listen_addr)
+    if (
+        host in WILDCARD_HOSTS
+        or node.tunnel is None
+        or split_port(node.advertise_addr)[0] != node.tunnel.address
+    ):
+        return (node.listen_addr,)
+    return (node.listen_addr, join_host_port(node.tunnel.address, port))
 
 
 def _is_behind_nat(host: str, managers: Sequence[str]) -> bool:
@@ -423,9 +441,8 @@ def external_manager_addresses(
         if peer is None:
             addresses.append(manager.addr)
         elif peer.wireguard is not None:
-            addresses += [
-                join_host_port(split_endpoint(endpoint)[0], port) for endpoint in peer.wireguard.endpoints
-            ]
+            hosts = (peer.wireguard.advertised_host, *map(parse_endpoint_host, peer.wireguard.endpoints))
+            addresses += [join_host_port(host, port) for host in hosts if host]
     return tuple(dict.fromkeys((*addresses, *join_addresses)))
 
 

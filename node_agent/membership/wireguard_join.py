@@ -1,6 +1,7 @@
 """WireGuard setup for a node that initializes or joins a cluster.
 
-With a mesh, the node advertises its mesh address, and `--advertise-addr` specifies its external endpoint.
+With a mesh, the node advertises its mesh address to other nodes. Its endpoint is the address that would
+otherwise carry its task traffic.
 """
 
 import time
@@ -12,14 +13,16 @@ from typing import NamedTuple
 
 import msgspec
 
+from node_agent.config import DEFAULT_CONFIG_FILE
 from node_agent.host.addresses import (
     check_udp_port_free,
     check_unicast,
     read_interface_addresses,
     read_routed_networks,
+    resolve_address,
     split_port,
 )
-from node_agent.membership.node_addresses import resolve_node_addresses
+from node_agent.membership.node_addresses import WILDCARD_HOSTS, resolve_node_addresses
 from node_agent.process import system
 from node_agent.state.durable import write_file
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, InvalidValue, ShoalError
@@ -30,6 +33,7 @@ from shoal_common.api.network.wireguard import (
     WireGuardSettings,
     WireGuardStatus,
     build_node_endpoints,
+    is_public_address,
     list_candidate_subnets,
 )
 from shoal_common.api.operations.membership import InitRequest
@@ -53,6 +57,8 @@ class WireGuardSetup(NamedTuple):
     status: WireGuardStatus
     port: int
     configured_endpoints: tuple[str, ...]
+    data_path_address: str
+    """Set if it differs from the advertise address."""
 
     def build_settings(
         self, subnet: str, number: int, *, join_addresses: tuple[str, ...] = ()
@@ -63,6 +69,8 @@ class WireGuardSetup(NamedTuple):
             port=self.port,
             configured_endpoints=self.configured_endpoints,
             join_addresses=join_addresses,
+            previous_address=self.status.advertised_host,
+            data_path_address=self.data_path_address,
         )
 
     def advertise_address(self, settings: WireGuardSettings) -> str:
@@ -70,8 +78,8 @@ class WireGuardSetup(NamedTuple):
         return join_host_port(settings.address, split_port(self.listen)[1])
 
 
-def _remove_stale_interface(port: int) -> None:
-    """Remove the interface left by a lost membership, which still holds the subnet and the port."""
+def remove_stale_interface(port: int) -> None:
+    """Remove the interface left by an earlier membership, which still holds the subnet and the port."""
     with suppress(OSError):
         remove_leftover_interface()
     # wireguard-go closes its socket shortly after the interface is removed.
@@ -88,29 +96,23 @@ def prepare_wireguard(
     listen: str,
     advertise: str,
     data_path: str,
-    endpoint: str = "",
-    port: int = 0,
+    endpoint: str,
+    port: int,
+    opt_out: str,
     was_member: bool = False,
 ) -> WireGuardSetup:
     """Check that this host can join the mesh, and generate its key. Blocking.
 
-    `advertise` and `endpoint` are optional user input. `was_member` means that the host lost its `swarm`
-    directory; only then is the host modified. Raises ShoalError with a remediation hint.
+    The addresses are optional user input. `opt_out` tells the user how to do without WireGuard. `was_member`
+    means that the host lost its `swarm` directory; only then is the host modified. Raises ShoalError with a
+    remediation hint.
     """
-    if data_path:
-        raise InvalidArgument(
-            "cannot use --data-path-addr: all traffic between nodes in this swarm uses WireGuard. Omit the "
-            "option",
-            code="unsupported_field",
-            field="DataPathAddr",
-        )
-    port = port or WIREGUARD_PORT
     if not 0 < port < 65536:
         raise InvalidValue(
             f"invalid WireGuard port {port}: expected a number from 1 to 65535", "WireguardPort", port
         )
     if was_member:
-        _remove_stale_interface(port)
+        remove_stale_interface(port)
     for route in read_routed_networks():
         if IPv4Network(route).overlaps(IPv4Network(subnet)):
             raise FailedPrecondition(
@@ -123,26 +125,38 @@ def prepare_wireguard(
     try:
         check_wireguard_support()
     except OSError as error:
-        raise FailedPrecondition(error.strerror or str(error), code="wireguard_unavailable") from error
+        raise FailedPrecondition(
+            f"cannot encrypt the traffic between nodes: {error.strerror or error}. To do without encryption, "
+            f"{opt_out}",
+            code="wireguard_unavailable",
+        ) from error
     check_udp_port_free(port)
-    # RPCs must be served on the mesh address, which does not exist yet, so require a wildcard listener.
     listen_addr, _, _ = resolve_node_addresses(listen, "127.0.0.1", "")
-    if split_port(listen_addr)[0] not in ("0.0.0.0", "::"):
-        raise InvalidValue(
-            f'invalid value "{listen}" for --listen-addr: with WireGuard, a node must listen on all '
-            f"addresses. Change only the port, for example 0.0.0.0:{split_port(listen_addr)[1]}",
-            "ListenAddr",
-            listen,
-        )
-    configured_endpoints = _parse_endpoint(endpoint or (split_port(advertise)[0] if advertise else ""), port)
+    listen_host = split_port(listen_addr)[0]
+    advertised = split_port(advertise)[0] or ("" if listen_host in WILDCARD_HOSTS else listen_host)
+    advertised = read_interface_addresses().get(advertised, advertised)
+    check_unicast(advertised, description="advertise address")
+    if data_path:
+        data_path, _ = resolve_address(data_path, description="data path address")
+    host_addresses = list_host_addresses()
+    public = [address for address in host_addresses if ":" not in address and is_public_address(address)]
+    # A host offers its only public address anyway. If that isn't stored, the endpoint follows a change.
+    preferred = "" if public == [advertised] else advertised
+    configured_endpoints = _parse_endpoint(endpoint or data_path or preferred, port)
+    is_separate = data_path not in ("", advertised) and bool(advertised)
     key = generate_private_key()
     endpoints, private_endpoints = build_node_endpoints(
-        list_host_addresses(), port=port, configured=configured_endpoints
+        host_addresses, port=port, configured=configured_endpoints
     )
     status = WireGuardStatus(
-        key=derive_public_key(key), endpoints=endpoints, private_endpoints=private_endpoints
+        key=derive_public_key(key),
+        endpoints=endpoints,
+        private_endpoints=private_endpoints,
+        advertised_host=advertised if is_separate else "",
     )
-    return WireGuardSetup(listen_addr, key, status, port, configured_endpoints)
+    return WireGuardSetup(
+        listen_addr, key, status, port, configured_endpoints, data_path if is_separate else ""
+    )
 
 
 def _parse_endpoint(text: str, port: int) -> tuple[str, ...]:
@@ -177,7 +191,11 @@ def bootstrap_wireguard(request: InitRequest, advertise: str, reserved: Sequence
         advertise=advertise,
         data_path=request.data_path_addr,
         endpoint=request.wireguard_endpoint,
-        port=request.wireguard_port,
+        port=request.wireguard_port or WIREGUARD_PORT,
+        opt_out=(
+            'pass --wireguard=false, or, for the Docker CLI, set "swarm-default-wireguard": false in '
+            f"{DEFAULT_CONFIG_FILE} and restart shoald"
+        ),
     )
     if not prepared.status.endpoints:
         addresses = (
@@ -186,7 +204,7 @@ def bootstrap_wireguard(request: InitRequest, advertise: str, reserved: Sequence
         raise InvalidArgument(
             f"this host has no public address (private addresses: {addresses}), so remote hosts cannot "
             "join. Specify a reachable address with --advertise-addr. Behind NAT, forward 7946/tcp and "
-            "51820/udp. If all hosts are on one LAN, use the LAN address",
+            f"{prepared.port}/udp. If all hosts are on one LAN, use the LAN address",
             code="no_public_address",
         )
     settings = prepared.build_settings(subnet, 1)

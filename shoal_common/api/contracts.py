@@ -25,7 +25,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.images.image_gc import RetentionRequest, RetentionResponse
 from shoal_common.api.ingress.traffic import TrafficSample
 from shoal_common.api.network.endpoint import NetworkAttachment, OverlayNetwork, Peer
-from shoal_common.api.network.wireguard import WireGuardStatus
+from shoal_common.api.network.wireguard import LEGACY_WIREGUARD_PORT, WireGuardStatus
 from shoal_common.api.operations.recoveries import LastChange
 from shoal_common.api.operations.recoveries import Recovery as RecoveryRecord
 from shoal_common.api.outcome import Outcome
@@ -111,6 +111,8 @@ class NodeJoinRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults
     """Earlier node IDs found in leftover state on the host, which may have lost its identity."""
     wireguard: WireGuardStatus | None = field(default=None, name="tunnel")
     """The node's WireGuard status, if the cluster uses WireGuard."""
+    data_path_addr: str = ""
+    """Defaults to `addr`."""
 
 
 class WireGuardAssignment(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -125,6 +127,8 @@ class WireGuardAssignment(Struct, frozen=True, kw_only=True, gc=False, omit_defa
     """Manager addresses, inside the mesh if WireGuard is enabled."""
     is_fenced: bool = False
     """True if a recovery excluded the node as a manager. Only set in responses to rejoin requests."""
+    port: int = LEGACY_WIREGUARD_PORT
+    """The default port for a joining node. Only set in the response that precedes a join."""
 
 
 class JoinedNode(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

@@ -44,7 +44,7 @@ def add_public_endpoint(status: WireGuardStatus, labels: Mapping[str, str]) -> W
 def list_public_addresses(node: "Node") -> list[str]:
     """Return the IP addresses and hostnames at which other sites reach the node. May be empty behind NAT."""
     status = node.description.wireguard
-    announced = [node.status.addr] if status is None else list_public_hosts(status)
+    announced = [node.status.addr] if status is None else [status.advertised_host, *list_public_hosts(status)]
     return [*dict.fromkeys(filter(None, (parse_public_address(node.spec.labels), *announced)))]
 
 
@@ -66,6 +66,12 @@ def list_external_addresses(node: "Node") -> list[str]:
 def select_external_address(node: "Node") -> str:
     """Return the address that a client should use, or "" if the node has reported none."""
     return next(iter(list_external_addresses(node)), "")
+
+
+def select_own_address(status: WireGuardStatus) -> str:
+    """Return the address that a node in the mesh shows as its own, which is where hosts join it."""
+    hosts = (status.advertised_host, *list_public_hosts(status), *_list_hosts(status.private_endpoints))
+    return next(filter(None, hosts), "")
 
 
 def _list_hosts(endpoints: Iterable[str]) -> list[str]:

@@ -21,7 +21,7 @@ from shoal_common.api.ingress.web import Web, WebSite
 from shoal_common.api.network.addresses import derive_ipv6
 from shoal_common.api.network.endpoint import DataKey, NetworkAttachment
 from shoal_common.api.network.port_mismatch import PortHistory
-from shoal_common.api.network.wireguard import WireGuardPhase
+from shoal_common.api.network.wireguard import LEGACY_WIREGUARD_PORT, WireGuardPhase
 from shoal_common.api.operations.maintenance import Maintenance
 from shoal_common.api.operations.notifications import NotificationState
 from shoal_common.api.operations.recoveries import Outage, Recovery
@@ -847,6 +847,8 @@ class Cluster(Value, frozen=True, kw_only=True, tag="cluster", tag_field="t"):
     """The /20 subnet of the WireGuard mesh; empty if the mesh is disabled."""
     wireguard_phase: WireGuardPhase = field(default=WireGuardPhase.COMPLETE, name="WireguardStep")
     """Progress of the migration into or out of the WireGuard mesh."""
+    wireguard_port: int = LEGACY_WIREGUARD_PORT
+    """The UDP port that a node takes when it enters the mesh, unless it asks for another."""
     wireguard_encrypts: bool = False
     """True if encrypted networks rely on WireGuard instead of their own keys, as in a cluster initialized
     with it.

@@ -129,12 +129,12 @@ async def renew_expired_certificate(
     return await _call_json(address, "POST /renew", request, IssuedCertificate, roots=roots, timeout=timeout)
 
 
-async def fetch_wireguard_subnet(address: str, roots: str, *, timeout: float) -> str:
-    """Return the WireGuard mesh subnet, or "" if WireGuard is disabled or the manager predates it."""
+async def fetch_wireguard_mesh(address: str, roots: str, *, timeout: float) -> WireGuardAssignment:
+    """Return the subnet and port of the WireGuard mesh. The subnet is empty if WireGuard is disabled."""
     response = await _call(address, "GET /wireguard", _make_verified_context(roots), timeout=timeout)
     if response.status != 200:
-        return ""
-    return msgspec.json.decode(response.body, type=WireGuardAssignment).subnet
+        return WireGuardAssignment(subnet="")
+    return msgspec.json.decode(response.body, type=WireGuardAssignment)
 
 
 async def fetch_wireguard_peers(

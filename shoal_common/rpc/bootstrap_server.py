@@ -112,7 +112,7 @@ def _create_listener(host: str, port: int) -> socket.socket:
 class WireGuardHandler(Protocol):
     """Backend of the `/wireguard` endpoints."""
 
-    def subnet(self) -> str: ...
+    def describe(self) -> WireGuardAssignment: ...
     async def rejoin(self, request: WireGuardRejoinRequest) -> WireGuardAssignment: ...
 
 
@@ -154,7 +154,7 @@ class BootstrapServer:
             self._routes = {
                 **self._routes,
                 "/wireguard": {
-                    "GET": partial(self._handle_wireguard_subnet, wireguard),
+                    "GET": partial(self._handle_wireguard_mesh, wireguard),
                     "POST": partial(self._handle_wireguard_rejoin, wireguard),
                 },
             }
@@ -363,8 +363,8 @@ class BootstrapServer:
             self._rate_limiter.record_attempt(request.source, now=self._clock.monotonic())
         return _Response(200, msgspec.json.encode(await self._renew(renewal)))
 
-    async def _handle_wireguard_subnet(self, wireguard: WireGuardHandler, _: _Request) -> _Response:
-        return _Response(200, msgspec.json.encode(WireGuardAssignment(subnet=wireguard.subnet())))
+    async def _handle_wireguard_mesh(self, wireguard: WireGuardHandler, _: _Request) -> _Response:
+        return _Response(200, msgspec.json.encode(wireguard.describe()))
 
     async def _handle_wireguard_rejoin(self, wireguard: WireGuardHandler, request: _Request) -> _Response:
         return _Response(

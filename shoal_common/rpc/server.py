@@ -83,18 +83,20 @@ class RpcServer:
             (grpc.method_handlers_generic_handler(methods[0].service, handlers),)
         )
 
-    async def start(self, address: str, *, local_address: str = "") -> int:
-        """Listen on host:port and return the bound port. Raises OSError if binding fails.
+    async def start(self, *addresses: str, local_address: str = "") -> int:
+        """Listen on each host:port and return the last bound port. Raises OSError if binding fails.
 
         `local_address`, such as unix:PATH, is an additional best-effort listener.
         """
-        try:
-            port: int = self._server.add_secure_port(address, self._create_credentials())
-        except RuntimeError as error:
-            raise OSError(
-                f"cannot listen on {address}: the address may be in use by another daemon. Choose a "
-                "different address with --listen-addr"
-            ) from error
+        port = 0
+        for address in addresses:
+            try:
+                port = self._server.add_secure_port(address, self._create_credentials())
+            except RuntimeError as error:
+                raise OSError(
+                    f"cannot listen on {address}: the address may be in use by another daemon. Choose a "
+                    "different address with --listen-addr"
+                ) from error
         # Lets the local node bypass the firewall.
         if local_address:
             try:

@@ -94,7 +94,12 @@ def build_wireguard_plan(snapshot: Snapshot) -> WireGuardPlan | None:
         # To preserve quorum, migrate the next manager only after the previous one is ready again.
         if all(node.status.state is NodeState.READY for node in managers):
             migrating_manager = _next_manager_to_migrate(managers, cluster)
-    plan = WireGuardPlan(subnet=cluster.wireguard, phase=phase, migrating_manager=migrating_manager)
+    plan = WireGuardPlan(
+        subnet=cluster.wireguard,
+        phase=phase,
+        migrating_manager=migrating_manager,
+        port=cluster.wireguard_port,
+    )
     try:
         return replace(plan, mtu=parse_wireguard_mtu(cluster.spec.labels))
     except ValueError:  # builds before 1.0 did not validate the label

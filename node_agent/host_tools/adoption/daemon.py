@@ -14,7 +14,9 @@ from node_agent.config import Config
 from node_agent.host.processes import terminate_process
 from node_agent.host_tools.find_daemon import find_running_daemons
 from node_agent.host_tools.http_client import REQUEST_ERRORS, call_api
+from node_agent.membership.wireguard_join import remove_stale_interface
 from shoal_common.api.errors import Unavailable
+from shoal_common.api.network.wireguard import WIREGUARD_PORT
 from shoal_common.system.python import build_python_command, build_python_environment
 
 SERVICE_UNIT, SOCKET_UNIT = "shoald.service", "shoald.socket"
@@ -46,7 +48,7 @@ def start(config: Config, payload: Mapping[str, Any]) -> None:  # noqa: ARG001 -
 
 
 def stop(config: Config, payload: Mapping[str, Any]) -> None:  # noqa: ARG001 - step signature
-    """Stop the daemon and wait for it to exit. Its containers keep running."""
+    """Stop the daemon and wait for it to exit. Its containers keep running, without the WireGuard mesh."""
     if _has_unit():
         # Socket activation would restart the daemon.
         units = (SOCKET_UNIT, SERVICE_UNIT) if _has_unit(SOCKET_UNIT) else (SERVICE_UNIT,)
@@ -54,6 +56,8 @@ def stop(config: Config, payload: Mapping[str, Any]) -> None:  # noqa: ARG001 - 
     for daemon in find_running_daemons():
         # Not managed by systemd.
         terminate_process(daemon.pid, lambda _: None)
+    # The WireGuard interface outlives the daemon, and Swarm needs its port.
+    remove_stale_interface(WIREGUARD_PORT)
 
 
 def get_log_path(config: Config) -> Path:

@@ -15,6 +15,7 @@ from node_agent.host_tools.adoption.plan_entries import (
     format_activate_command,
     get_container_spec,
 )
+from shoal_common.api.network.wireguard import is_public_address
 from shoal_common.api.specs import Mode, ServiceSpec, service_mode
 from shoal_common.api.storage.system_paths import is_engine_socket
 
@@ -105,6 +106,19 @@ def check_encrypted_overlays(context: PlanContext) -> Iterator[PlanEntry]:
         message = "traffic is encrypted in userspace instead of in the kernel, which is slower"
         remediation = f"allow {context.data_path_port + 1}/udp between nodes"
         yield PlanEntry(kind="network", names=tuple(networks), text=message, remediation=remediation)
+
+
+def check_public_addresses(context: PlanContext) -> Iterator[PlanEntry]:
+    """Report public addresses, which need a decision about WireGuard. Swarm doesn't encrypt either."""
+    nodes = context.inventory.nodes
+    public = [node.name for node in nodes if is_public_address(node.address)]
+    if public and len(nodes) > 1:
+        message = (
+            "traffic between nodes is unencrypted, although the address is public. After the migration, no "
+            "node can join until you have decided about WireGuard"
+        )
+        remediation = "afterward, run `shoal swarm update --wireguard`, or decline with `--wireguard=false`"
+        yield PlanEntry(kind="node", names=tuple(public), text=message, remediation=remediation)
 
 
 def check_ingress(context: PlanContext) -> Iterator[PlanEntry]:
@@ -241,6 +255,7 @@ RULES: Sequence[PlanRule] = (
     check_shared_aliases,
     check_ipv6,
     check_encrypted_overlays,
+    check_public_addresses,
     check_connection_draining,
     check_ingress,
     check_heartbeat,

@@ -4,6 +4,7 @@ Until the first engine leaves, the old swarm is unchanged, and a rerun starts ov
 After that, a rerun resumes from the journal.
 """
 
+import sys
 import time
 
 import click
@@ -23,7 +24,11 @@ from node_agent.host_tools.adoption.plan_command import inspect_and_plan
 from node_agent.host_tools.adoption.plan_report import summarize_blockers
 from node_agent.host_tools.adoption.swarm_export import export_swarm
 from node_agent.host_tools.adoption.swarm_reader import read_swarm
+from node_agent.host_tools.http_client import REQUEST_ERRORS, call_api
+from shoal.client.encryption_offer import ENCRYPTION_QUESTION, describe_unencrypted_traffic
 from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.network.wireguard import WIREGUARD_LABEL
+from shoal_common.text.escape import escape_control_chars
 
 DRAIN_TIMEOUT = 5.0
 """Seconds to wait for open connections to published ports to close before freezing tasks."""
@@ -76,6 +81,23 @@ def run(context: click.Context, address: str, remote_shell: str, at_once: bool) 
         report=print_progress,
     )
     print_progress(f"Migrated the swarm to Shoal in {time.monotonic() - start_time:.1f} s.")
+    try:
+        _offer_encryption(config.hosts[0])
+    except REQUEST_ERRORS as error:  # the migration has succeeded
+        print_progress(f"Warning: cannot check or change the encryption: {error}. Run `shoal status`")
+
+
+def _offer_encryption(socket: str) -> None:
+    """Offer WireGuard if the new managers report unencrypted traffic."""
+    warnings = describe_unencrypted_traffic(call_api(socket, "/shoal/status"))
+    for warning in warnings:
+        print_progress(f"Warning: {escape_control_chars(warning)}")
+    if warnings and sys.stdin.isatty() and click.confirm(ENCRYPTION_QUESTION, err=True):
+        swarm = call_api(socket, "/swarm")
+        labels = {**(swarm["Spec"].get("Labels") or {}), WIREGUARD_LABEL: "true"}
+        target = f"/swarm/update?version={swarm['Version']['Index']}"
+        call_api(socket, target, method="POST", json_body={**swarm["Spec"], "Labels": labels})
+        print_progress("The nodes are moving to WireGuard. To follow that, run `shoal status`.")
 
 
 def _prepare_migration(

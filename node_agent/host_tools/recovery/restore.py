@@ -49,7 +49,7 @@ from shoal_common.api.contracts import ManagerReport
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound, ShoalError
 from shoal_common.api.ids import Id
 from shoal_common.api.network.addresses import join_host_port
-from shoal_common.api.network.wireguard import WIREGUARD_PORT, WireGuardSettings
+from shoal_common.api.network.wireguard import WireGuardSettings
 from shoal_common.api.objects import Cluster
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind, Role
@@ -242,7 +242,8 @@ def _build_wireguard_settings(
     return WireGuardSettings(
         subnet=cluster.wireguard,
         number=number or next(iter_free_node_numbers(snapshot)),
-        configured_endpoints=(join_host_port(target.data_path, WIREGUARD_PORT),),
+        port=cluster.wireguard_port,
+        configured_endpoints=(join_host_port(target.data_path, cluster.wireguard_port),),
     )
 
 

@@ -16,7 +16,6 @@ from shoal_common.api.network.address_pools import (
     guess_private_networks,
 )
 from shoal_common.api.network.wireguard import (
-    WIREGUARD_PORT,
     is_hostname,
     is_private_address,
     is_public_address,
@@ -282,15 +281,6 @@ def iter_subnet_warnings(facts: HostFacts, subnets: Mapping[str, str]) -> Iterat
         yield (
             f"cluster networks will hide a part of the host's private network: {', '.join(names)}. If you "
             f"use those addresses, {format_renumbering_advice(facts.addresses)}"
-        )
-
-
-def iter_encryption_warnings(address: str) -> Iterator[str]:
-    """`address` carries task traffic without WireGuard."""
-    if is_public_address(address):
-        yield (
-            f"traffic between the public address {address} and other nodes is unencrypted. Allow "
-            f"{WIREGUARD_PORT}/udp between the nodes, and run `{Suggestion('swarm update --wireguard')}`"
         )
 
 

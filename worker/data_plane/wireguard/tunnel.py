@@ -422,6 +422,7 @@ class WireGuardController:
             endpoints=endpoints,
             private_endpoints=local,
             driver=self._interface.driver,
+            advertised_host=self._settings.advertised_host,
         )
 
     def _publish_status(self) -> None:

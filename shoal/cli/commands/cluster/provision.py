@@ -42,11 +42,11 @@ from shoal.client.recovery_file import read_recovery_file
 from shoal.client.waiting import Pace, Waiter, explain_interrupt
 from shoal_common.api.cluster_settings import LABELS
 from shoal_common.api.ingress.dns_failover import DNS_FAILOVER_LABEL
+from shoal_common.api.network.encryption import with_encryption_choice
 from shoal_common.api.network.wireguard import (
     WIREGUARD_LABEL,
     WIREGUARD_PORT,
     is_hostname,
-    is_public_address,
     parse_endpoint_host,
 )
 from shoal_common.text.escape import escape_control_chars
@@ -93,7 +93,6 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
             # Saved first, because it tells a repeated run that the cluster is this user's.
             actions.append(_Action(f"Save the context {context.name}", lambda: contexts.save(context, {})))
         if not facts.is_member:
-            flags = _choose_encryption(session, host, facts, flags)
             flags = _add_init_addresses(flags, facts, host.server_address, dialed, is_recorded=bool(public))
         if recovery is not None:
             restore = partial(request_restore, session, host.client, recovery, flags, nodes=len(parsed.args))
@@ -103,10 +102,10 @@ def _create(session: Session, parsed: ParsedArguments) -> None:
         elif not facts.is_member:
             request = swarm.build_init_request(flags)
             title = f"Initialize the cluster{_describe_addresses(flags)}"
-            actions.append(_Action(title, lambda: _initialize(host, request)))
+            actions.append(_Action(title, lambda: _initialize(session, host, request)))
         get_settings: Callable[[], Json]
         if flags.is_enabled("dry-run") and (not facts.is_member or facts.needs_repair):
-            get_settings = partial(swarm.build_init_request, flags)
+            get_settings = partial(_predict_settings, host, facts, flags)
         else:  # a restored cluster takes its settings from the backup
             get_settings = partial(host.client.get, "/swarm")
         actions += _plan_firewall(session, host, facts, flags, get_settings, is_manager=True)
@@ -146,33 +145,17 @@ def _check_first_host(
         _warn_about_settings(session, host, flags)
 
 
-def _choose_encryption(session: Session, host: RemoteHost, facts: HostFacts, flags: Flags) -> Flags:
-    """Enable WireGuard if task traffic would use a public address, unless the user has decided."""
+def _initialize(session: Session, host: RemoteHost, request: Json) -> None:
+    host.client.post("/swarm/init", request)
+    swarm.report_encryption(session, request, host.client.get("/swarm"))
+
+
+def _predict_settings(host: RemoteHost, facts: HostFacts, flags: Flags) -> Json:
+    """Return the settings of the cluster that a dry run would create, by the daemon's rule."""
+    spec = (request := swarm.build_init_request(flags))["Spec"]
     address = _resolve_address(host, facts, flags, "data-path-addr") or _find_node_address(host, facts, flags)
-    if "wireguard" in flags or not is_public_address(address):
-        return flags
-    if "data-path-addr" in flags or _resolve_address(host, facts, flags, "listen-addr"):
-        _warn(
-            session,
-            f"WARNING: traffic between nodes will be unencrypted, although {address} is public. To use "
-            "WireGuard, omit --data-path-addr and the address in --listen-addr",
-        )
-        return flags
-    print_wrapped(
-        session,
-        f"{address} is a public address, so WireGuard will encrypt all traffic between nodes. To opt out, "
-        "pass --wireguard=false",
-    )
-    return flags.with_value("wireguard", value=True)
-
-
-def _initialize(host: RemoteHost, request: Json) -> None:
-    try:
-        host.client.post("/swarm/init", request)
-    except ApiError as error:
-        if error.has_code("wireguard_unavailable"):
-            raise Blocked(error.cause, "To do without encryption, pass --wireguard=false") from error
-        raise
+    labels = with_encryption_choice(spec.get("Labels") or {}, lambda: address)
+    return {**request, "Spec": {**spec, "Labels": labels}, "Shoal": {"WireGuardPort": WIREGUARD_PORT}}
 
 
 def _check_additional_host(session: Session, endpoint: Endpoint, *, may_be_member: bool) -> None:
@@ -441,13 +424,7 @@ def _plan_join(
     private = [*filter(plan.is_private_endpoint, managers)]
     if not uses_wireguard or private == managers or (private and find_public_address(host, facts)):
         flags = _with_advertise_address(flags, plan.choose_advertise_address(facts, source))
-    warnings = [*plan.iter_subnet_warnings(facts, subnets)]
-    if not uses_wireguard:
-        address = _resolve_address(host, facts, flags, "data-path-addr") or _find_node_address(
-            host, facts, flags
-        )
-        warnings += plan.iter_encryption_warnings(address)
-    for warning in warnings:
+    for warning in plan.iter_subnet_warnings(facts, subnets):
         _warn(session, f"WARNING: {host.name}: {warning}")
 
     def join() -> None:
@@ -536,7 +513,7 @@ def _plan_firewall(
         ports = NodePorts(
             listen=_get_listen_port(flags) if is_manager else None,
             data_path=settings.get("DataPathPort") or 4789,
-            wireguard=(flags.number("wireguard-port") or WIREGUARD_PORT)
+            wireguard=(flags.number("wireguard-port") or swarm.get_wireguard_port(settings))
             if _uses_wireguard(settings)
             else None,
             address=_find_node_address(host, facts, flags),
@@ -774,6 +751,7 @@ _INIT_FLAGS = (
     "default-addr-pool",
     "default-addr-pool-mask-length",
     "web-address",
+    "wireguard",
     "wireguard-subnet",
 )
 """The flags of `swarm init` that HTTPS needs or that are hard to change later."""
@@ -787,7 +765,6 @@ create = Command(
     flags=(
         *JOIN_FLAGS,
         *(flag for flag in swarm.init.flags if flag.name in _INIT_FLAGS),
-        Flag("wireguard", SWITCH, "Encrypt traffic between nodes (default: if the node's address is public)"),
         _DRY_RUN,
         _OPEN_FIREWALL,
         YES,

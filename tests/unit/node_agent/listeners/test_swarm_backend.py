@@ -15,7 +15,9 @@ from shoal_common.api.operations.membership import LocalState
 OPEN, LOCKED = (SimpleNamespace(keys=SimpleNamespace(is_locked=locked)) for locked in (False, True))
 """State folders."""
 MEMBER = SimpleNamespace(metadata=SimpleNamespace(node_id="n1", advertise_addr="10.0.0.1:2377"))
-WORKER = SimpleNamespace(manager=None, managers=lambda: (ManagerAddr(node_id="m1", addr="10.0.0.9:2377"),))
+WORKER = SimpleNamespace(
+    manager=None, wireguard_status=None, managers=lambda: (ManagerAddr(node_id="m1", addr="10.0.0.9:2377"),)
+)
 
 
 def backend(**life: Any) -> SwarmBackend:

@@ -27,7 +27,7 @@ PEERS = (at_home(3), node(4, "203.0.113.4:51820"), FIRST, SECOND)
 def test_the_port_that_is_closed_is_that_of_the_manager_that_answers() -> None:
     assert find_manager_endpoint("203.0.113.2:2377", PEERS) == "203.0.113.2:4711"
     assert find_manager_endpoint("shoal.example.org:2377", PEERS) == "[2001:db8::1]:51820"
-    assert find_manager_endpoint("203.0.113.9:2377", ()) == "203.0.113.9:51820"
+    assert find_manager_endpoint("203.0.113.9:2377", ()) == "203.0.113.9:7946"
 
 
 def test_managers_in_the_tunnel_are_known_by_their_first_endpoints() -> None:

@@ -16,7 +16,7 @@ import pytest
 
 from shoal.cli.commands.cluster.provision import (
     _add_init_addresses,
-    _choose_encryption,
+    _predict_settings,
     _warn_about_nodes,
     choose_context,
 )
@@ -107,25 +107,24 @@ def test_a_repair_needs_a_node_of_this_cluster_and_never_downgrades():
 
 
 @pytest.mark.parametrize(
-    ("given", "server", "is_enabled", "warns"),
+    ("given", "server", "choice"),
     [
-        ({}, "203.0.113.1", True, False),
-        ({}, "10.0.0.5", False, False),
-        ({"wireguard": False}, "203.0.113.1", False, False),
-        ({"advertise-addr": "eth1"}, "203.0.113.1", False, False),
-        ({"advertise-addr": "eth0:2377"}, "10.0.0.5", True, False),
-        ({"listen-addr": "0.0.0.0:3000"}, "203.0.113.1", True, False),
-        ({"data-path-addr": "eth1"}, "203.0.113.1", False, False),
-        ({"data-path-addr": "eth0"}, "10.0.0.5", False, True),
-        ({"listen-addr": "eth0:2377"}, "10.0.0.5", False, True),
+        ({}, "203.0.113.1", "true"),
+        ({}, "10.0.0.5", None),
+        ({"wireguard": False}, "203.0.113.1", "false"),
+        ({"advertise-addr": "eth1"}, "203.0.113.1", None),
+        ({"advertise-addr": "eth0:2377"}, "10.0.0.5", "true"),
+        ({"listen-addr": "0.0.0.0:3000"}, "203.0.113.1", "true"),
+        ({"data-path-addr": "eth1"}, "203.0.113.1", None),
+        ({"data-path-addr": "eth0"}, "10.0.0.5", "true"),
+        ({"listen-addr": "eth0:2377"}, "10.0.0.5", "true"),
     ],
 )
-def test_wireguard_is_the_default_for_public_traffic(given, server, is_enabled, warns):
-    interfaces, warnings = {"203.0.113.1": "eth0", "10.0.0.5": "eth1"}, StringIO()
+def test_a_dry_run_predicts_wireguard_for_public_traffic(given, server, choice):
+    interfaces = {"203.0.113.1": "eth0", "10.0.0.5": "eth1"}
     facts = HOST._replace(addresses=[*interfaces], interfaces=interfaces)
-    session = Session(host=None, tls=None, env={}, config_dir="", out=StringIO(), err=warnings)
-    flags = _choose_encryption(session, SimpleNamespace(server_address=server), facts, Flags(given))
-    assert (flags.is_enabled("wireguard"), bool(warnings.getvalue())) == (is_enabled, warns)
+    settings = _predict_settings(SimpleNamespace(server_address=server), facts, Flags(given))
+    assert settings["Spec"]["Labels"].get("io.shoal.wireguard") == choice
 
 
 def test_each_problem_of_the_new_node_is_printed_once():
