@@ -77,6 +77,8 @@ class Indexes(Struct, frozen=True, kw_only=True, gc=False):
     """(service name, slot) -> anonymous volumes owned by that replica."""
     stack_services: Map[str, Map[Id, bool]] = Map()
     """Stack name -> services that carry its label."""
+    stack_hooks: Map[str, Map[Id, bool]] = Map()
+    """Stack name -> services with pre-start hooks, now or in their history."""
     stack_revisions: Map[str, tuple[Id, ...]] = Map()
     mount_users: Map[str, Map[Id, bool]] = Map()
     """Mount source, as written in the spec -> services that mount it."""
@@ -141,6 +143,7 @@ class IndexDraft:
     _template_uses: TableDraft[TemplateKey, int]
     _anonymous_volumes: ClaimsDraft[tuple[str, int]]
     _stack_services: GroupsDraft[str, Id, bool]
+    _stack_hooks: GroupsDraft[str, Id, bool]
     _stack_revisions: ClaimsDraft[str]
     _mount_users: GroupsDraft[str, Id, bool]
     _previous_users: GroupsDraft[Reference, Id, bool]
@@ -441,6 +444,11 @@ def _stack_names(service: Service | None) -> frozenset[str]:
     return frozenset({stack}) if stack else frozenset()
 
 
+def _hook_stack_names(service: Service | None) -> frozenset[str]:
+    states = () if service is None else (service, *service.history)
+    return _stack_names(service) if any(state.extensions.pre_start for state in states) else frozenset()
+
+
 def _mount_sources(service: Service | None) -> frozenset[str]:
     mounts = () if service is None else service.spec.task_template.container.mounts
     return frozenset(mount.source for mount in mounts if mount.source)
@@ -533,6 +541,7 @@ _SERVICE_INDEXES: tuple[tuple[str, Callable[..., None], Callable[[Service], froz
     ("_ingress_ports", _update_claims, partial(get_port_claims, mode="ingress")),
     ("_host_ports", _update_claims, partial(get_port_claims, mode="host")),
     ("_stack_services", _update_groups, _stack_names),
+    ("_stack_hooks", _update_groups, _hook_stack_names),
     ("_mount_users", _update_groups, _mount_sources),
     ("_previous_users", _update_groups, _previous_references),
     ("_service_keys", _update_groups, _service_keys),

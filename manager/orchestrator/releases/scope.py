@@ -138,6 +138,8 @@ def _allows_rollback(service: Service, revision: Revision) -> bool:
 
 def _is_one_shot(snapshot: Snapshot, service: Service) -> bool:
     """Return True for a job, or a service that has done its work, which a rollback would run again."""
+    if service.runs is not None and service.runs.schedule is not None:
+        return False  # no change of its spec starts a run
     tasks = [task for task, _ in snapshot.sample_tasks(service.id)]
     has_finished = any(task.state is TaskState.COMPLETE for task in tasks) and not any(
         task.is_desired for task in tasks

@@ -6,7 +6,8 @@ finish.
 
 The deadline resets whenever a new task starts or becomes ready, or a pre-start hook exits, so it does not
 limit the total duration of a large update. It is suspended while the disruption budget is used up by a node
-or a volume operation, because a rollback would have to wait as well, and during `client_waits`.
+or a volume operation, because a rollback would have to wait as well, during `client_waits`, and while the
+update waits for another service's pre-start hooks.
 """
 
 from datetime import timedelta
@@ -21,6 +22,7 @@ from manager.orchestrator.starts.dependencies import (
     find_all_dependencies,
     get_pre_start_job,
     get_wait_reason,
+    list_awaited_hook_owners,
 )
 from manager.orchestrator.stops.client_waits import explain_client_wait
 from manager.orchestrator.stops.handover import explain_engine_wait
@@ -52,11 +54,12 @@ def get_progress_timeout(
     """Return the seconds that the service's rollout may currently go without progress.
 
     `default` is the deadline, in nanoseconds, of a service that sets none. A service that waits for its
-    dependencies gets at least as long as they do.
+    dependencies, or for other services' hooks, gets at least as long as they do.
     """
     services = [service]
     if get_wait_reason(snapshot, service):
         services += find_all_dependencies(snapshot, service).values()
+        services += list_awaited_hook_owners(snapshot, service)
     return min(max(_get_own_timeout(snapshot, each, default) for each in services), MAX_TIMEOUT)
 
 
@@ -148,7 +151,7 @@ def _track_progress(service: Service, context: ReconcileContext) -> float:
         ),
         is_suspended=is_rolled_out
         or (wait is not None and wait.is_external)
-        or bool(explain_client_wait(snapshot, service)),
+        or bool(explain_client_wait(snapshot, service) or list_awaited_hook_owners(snapshot, service)),
     )
 
 

@@ -1,5 +1,7 @@
 """The builds that services run: whether two are the same under any name, and what their commits are. Pure."""
 
+from itertools import groupby
+
 from manager.store.snapshot import Snapshot
 from shoal_common.api.images.images import has_build_tag, identify_build
 from shoal_common.api.objects import Service
@@ -17,6 +19,21 @@ def has_same_build(first: Service, second: Service) -> bool:
 
 def has_new_build(service: Service) -> bool:
     return service.previous_spec is not None and get_build(service.previous_spec) != get_build(service.spec)
+
+
+def _list_builds(service: Service) -> list[tuple[str, int]]:
+    """Return the builds in the service's history, newest first, each with the index at which it began."""
+    states = [(service.spec, service.state_version), *((past.spec, past.version) for past in service.history)]
+    spans = groupby(states, key=lambda state: get_build(state[0]))
+    return [(build, min(version for _, version in span)) for build, span in spans]
+
+
+def has_gone_back_without(service: Service, other: Service) -> bool:
+    """Return True if the service has returned to an earlier build, and left `other` on the abandoned one."""
+    (current, returned_at), *earlier = _list_builds(service)
+    build, since = _list_builds(other)[0]
+    names = [name for name, _ in earlier]
+    return current in names and build in names[: names.index(current)] and since <= returned_at
 
 
 def describe_build_commit(snapshot: Snapshot, spec: ServiceSpec) -> str:

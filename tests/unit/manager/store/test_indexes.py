@@ -232,6 +232,11 @@ def rebuilt(snapshot: Snapshot) -> Indexes:
             for service in snapshot.services.values()
             if service.spec.labels
         ),
+        stack_hooks=grouped(
+            (service.spec.labels[STACK_LABEL], service.id)
+            for service in snapshot.services.values()
+            if service.spec.labels and any(each.extensions.pre_start for each in (service, *service.history))
+        ),
         mount_users=grouped(
             (mount.source, service.id)
             for service in snapshot.services.values()
