@@ -13,7 +13,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from shoal_common.aio.supervise import background
 from shoal_common.api.network.endpoint import EndpointUpdate
 from shoal_common.api.specs import NetworkAttachmentConfig, PortConfig, TaskSpec
 from testkit.commands import run
@@ -121,11 +120,52 @@ async def test_new_connection_waits_for_a_replacement_until_the_gap_ends(cluster
         await cluster.serve(successor)
     assert [greeting.result()[0] for greeting in greetings] == [successor.id] * 4
 
+    # No loop of the data plane runs, as if the daemon had stopped.
     await cluster.end(successor)
-    async with background(one.plane.run):
-        assert await packets_until_refused(client.inside, cluster.vip("web")) > 1
+    with pytest.raises(TimeoutError):
+        await connect(client.inside, vips[1], seconds=0.6)
+    assert await packets_until_refused(client.inside, cluster.vip("web")) > 1
     for vip in vips:
         assert await packets_until_refused(client.inside, vip) == 1
+
+    # The wait was in vain, so the client doesn't wait again until a task has served it.
+    await cluster.end(await cluster.run("web", two, serve=False))
+    for vip in vips:
+        assert await packets_until_refused(client.inside, vip) == 1
+    recovered = await cluster.run("web", two)
+    for vip in vips:
+        assert (await fetch_greeting(client.inside, vip))[0] == recovered.id
+    await cluster.end(recovered)
+    for vip in vips:
+        with pytest.raises(TimeoutError):
+            await connect(client.inside, vip, seconds=0.6)
+
+
+async def test_client_waits_only_for_a_port_that_was_serving_it(cluster: Rig) -> None:
+    net = network(1, ipv6=True)
+    one, two = cluster.nodes
+    cluster.service("client", net)
+    cluster.service("web", net)
+    cluster.services["web"] = msgspec.structs.replace(cluster.services["web"], expects_task=True)
+    refused, served = await cluster.run("client", one), await cluster.run("client", one)
+    vips = cluster.both(cluster.vip("web"))
+    first = await cluster.run("web", two, serve=False)
+    for vip in vips:
+        assert await packets_until_refused(refused.inside, vip) == 1
+    await cluster.serve(first)
+    for vip in vips:
+        await fetch_greeting(served.inside, vip)
+    # A task that crashes closes its port before any node knows. That refusal must not cancel the wait.
+    with first.inside():
+        chain = "add table inet t; add chain inet t c { type filter hook input priority 0; }"
+        run(("nft", f"{chain}; add rule inet t c tcp dport {PORT} reject with tcp reset"))
+    for vip in vips:
+        assert await packets_until_refused(served.inside, vip) == 1
+    await cluster.end(first)
+    for vip in vips:
+        assert await packets_until_refused(refused.inside, vip) == 1
+        with pytest.raises(TimeoutError):
+            await connect(served.inside, vip, seconds=0.6)
 
 
 async def test_a_container_that_is_quicker_than_its_rules_gets_through_by_the_next_packet(

@@ -360,7 +360,7 @@ class SandboxTables:
 
 # -- Conntrack cleanup ---------------------------------------------------------------------------------------
 def _is_awaited(rules: SandboxRules, vip: str) -> bool:
-    return any(vips[vip].backends.is_awaited for vips in rules.translations if vip in vips)
+    return any(vips[vip].backends.awaited_until for vips in rules.translations if vip in vips)
 
 
 def _reset_vip_flows(

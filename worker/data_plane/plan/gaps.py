@@ -1,8 +1,8 @@
 """Gaps: the ten seconds after a service loses its last ready task, in which its clients wait. No I/O.
 
-This module alone decides when clients wait. `vip`, the HTTP ingress proxy and the userspace load balancer
-only carry that out. Each node keeps its own time, because it learns of the loss of its own task before the
-managers do, and because a gap must also end while they are unreachable.
+This module alone decides when a gap begins and ends. `vip`, the HTTP ingress proxy and the userspace load
+balancer carry that out. Each node keeps its own time, because it learns of the loss of its own task before
+the managers do, and because a gap must also end while they are unreachable.
 """
 
 from collections.abc import Mapping

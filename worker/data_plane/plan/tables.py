@@ -25,13 +25,18 @@ class Chain(Value, frozen=True, kw_only=True):
 
 
 class NftSet(Value, frozen=True, kw_only=True):
-    """A named nftables set or map. Set elements have empty values."""
+    """A named nftables set or map.
+
+    The kernel never gets the value of a set's element. A new value adds it again, which restarts its timeout.
+    """
 
     type: str
     elements: Mapping[str, str] = {}
     is_map: bool = False
     uses_typeof: bool = msgspec.field(default=False, name="ByExample")
     """True to declare `type` with `typeof` expressions, for keys that have no named type."""
+    timeout: int = 0
+    """Seconds after which the kernel removes each element, or 0."""
 
 
 class ElementGroup(Protocol):
@@ -133,7 +138,7 @@ def _render_body(table: Table) -> Iterator[str]:
         yield " }"
     for name, nft_set in table.sets.items():
         yield f" {_set_keyword(nft_set)} {name} {{ {_render_type(nft_set)};"
-        elements = _render_elements(collect_elements(table, name))
+        elements = _render_elements(collect_elements(table, name), nft_set)
         if elements:
             yield f"  elements = {{ {elements} }}"
         yield " }"
@@ -145,11 +150,13 @@ def _set_keyword(nft_set: NftSet) -> str:
 
 def _render_type(nft_set: NftSet) -> str:
     keyword = "typeof" if nft_set.uses_typeof else "type"
-    return f"{keyword} {nft_set.type}"
+    # An expired element never matches, so the kernel need not look for them every second.
+    timeout = f"; timeout {nft_set.timeout}s; gc-interval 1m" if nft_set.timeout else ""
+    return f"{keyword} {nft_set.type}{timeout}"
 
 
-def _render_elements(elements: Mapping[str, str]) -> str:
-    return ", ".join(f"{key} : {value}" if value else key for key, value in elements.items())
+def _render_elements(elements: Mapping[str, str], nft_set: NftSet) -> str:
+    return ", ".join(f"{key} : {value}" if nft_set.is_map else key for key, value in elements.items())
 
 
 def collect_elements(table: Table, set_name: str) -> dict[str, str]:
@@ -219,6 +226,9 @@ def _diff_elements(before: Table, after: Table) -> Iterator[ElementsChange]:
         old_elements, new_elements = old[name], new[name]
         removed = tuple(key for key, value in old_elements.items() if new_elements.get(key) != value)
         added = {key: value for key, value in new_elements.items() if old_elements.get(key) != value}
+        if removed and after.sets[name].timeout:
+            # The deletion of an element that has expired would fail the transaction.
+            yield ElementsChange(set_name=name, added=dict.fromkeys(removed, ""))
         if removed or added:
             yield ElementsChange(set_name=name, removed=removed, added=added)
 
@@ -302,7 +312,7 @@ def _iter_update_commands(table_ref: str, before: Table, after: Table) -> Iterat
         if element_change.added:
             yield (
                 f"add element {table_ref} {element_change.set_name} {{ "
-                f"{_render_elements(element_change.added)} }}"
+                f"{_render_elements(element_change.added, after.sets[element_change.set_name])} }}"
             )
 
     # Flush all unused chains before deleting any, because they may reference each other.
