@@ -96,7 +96,7 @@ def _get_service_dependencies(service: Service, names: set[str]) -> dict[str, st
     for name, dependency in service.depends_on.items():
         entry_path = ("services", service.name, "depends_on", name)
         if name in names:
-            conditions[name] = _parse_condition(dependency and dependency.condition, entry_path)
+            conditions[name] = _parse_condition(dependency.condition if dependency else None, entry_path)
         # Docker does not validate the names in a list.
         elif dependency is not None and dependency.required is not False:
             raise FieldError(

@@ -72,7 +72,7 @@ def _read_dependencies(fields: Fields) -> dict[str, Dependency | None]:
     if mapping is None:
         return dict.fromkeys(fields.get_strs("depends_on"))
     entries = {name: mapping.get_child(name) for name in mapping}
-    return {name: entry and decode_struct(Dependency, entry) for name, entry in entries.items()}
+    return {name: decode_struct(Dependency, entry) if entry else None for name, entry in entries.items()}
 
 
 def _normalize_open_mapping(fields: Fields, struct_type: type[StackStruct], context: LoadContext) -> Fields:
