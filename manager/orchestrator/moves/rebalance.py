@@ -16,6 +16,7 @@ from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.policies import get_rebalance_parallelism, is_updating
 from manager.queries.availability.serving import is_serving
+from manager.queries.services.lan import has_lan_address
 from manager.queries.storage.volumes import has_one_writer, stays_with_data
 from manager.store.indexes import Slot
 from shoal_common.api.objects import Rebalance, Service, Task
@@ -30,7 +31,8 @@ def plan(service: Service, slots: Slots, context: ReconcileContext) -> bool:
     request = service.rebalance
     if request is None and service.id not in context.volatile.to_rebalance:
         return False
-    if service.extensions.stateful or has_one_writer(context.snapshot, service, 1):
+    is_exclusive = service.extensions.stateful or has_lan_address(context.snapshot, service)
+    if is_exclusive or has_one_writer(context.snapshot, service, 1):
         return False if request is None else _finish_rebalance(service, context)
     if request is None:
         return _maybe_start_rebalance(service, slots, context)
