@@ -445,8 +445,11 @@ def _stack_names(service: Service | None) -> frozenset[str]:
 
 
 def _hook_stack_names(service: Service | None) -> frozenset[str]:
-    states = () if service is None else (service, *service.history)
-    return _stack_names(service) if any(state.extensions.pre_start for state in states) else frozenset()
+    return _stack_names(service) if service is not None and has_had_hooks(service) else frozenset()
+
+
+def has_had_hooks(service: Service) -> bool:
+    return bool(service.extensions.pre_start) or any(past.extensions.pre_start for past in service.history)
 
 
 def _mount_sources(service: Service | None) -> frozenset[str]:
