@@ -16,9 +16,12 @@ from manager.allocator import plan as allocator
 from manager.diagnostics.explain_budget import explain_held_task
 from manager.orchestrator import plan as orchestrator
 from manager.orchestrator.context import ReconcileKey
-from manager.orchestrator.evictions import JOB_WAIT, Turns, should_move_start_first
+from manager.orchestrator.deadlines import get_progress_timeout, is_job
+from manager.orchestrator.evictions import JOB_WAIT, RESERVE_WAIT, Turns, should_move_start_first
+from manager.orchestrator.releases.update_deadline import format_timeout
 from manager.orchestrator.stops.primary_order import ELECTION_TIMEOUT
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
+from manager.queries.availability.reserves import is_relied_on
 from manager.queries.services.sidecars import find_sidecars
 from manager.queries.storage.volumes import (
     get_movable_volumes,
@@ -63,7 +66,7 @@ class TaskOutcome(enum.StrEnum):
     FINISHES = "finishes"
     """The task keeps running until it has finished its job."""
     ENDS = "ends"
-    """The task stops without a replacement, because its service is global."""
+    """The task stops without a replacement, because its service is global or it is a reserve."""
 
 
 class DrainedTask(Struct, frozen=True, kw_only=True, gc=False):
@@ -77,6 +80,7 @@ class DrainedTask(Struct, frozen=True, kw_only=True, gc=False):
     reason: str = ""
     """Why the replacement cannot be scheduled, or else what the task waits for."""
     nodes: tuple[NodeRejection, ...] = ()
+    interrupts_job: bool = False
 
 
 class DrainedService(Struct, frozen=True, kw_only=True, gc=False):
@@ -107,6 +111,7 @@ def preview_drain(
         node = replace(node, spec=replace(node.spec, labels={**node.spec.labels, DRAIN_VOLUMES: "move"}))
     order = order or node.spec.labels.get(DRAIN_ORDER, "")
     tasks = [task for task in snapshot.tasks_on(node.id).values() if _is_active(task)]
+    tasks = [task for task in tasks if not task.is_reserve or is_relied_on(snapshot, task)]
     tasks.sort(key=lambda task: (_format_task_name(snapshot, task), task.id))
     after, waits, kept = _run_drain(_mark_node_drained(snapshot, node, order, force=force), tasks)
 
@@ -121,12 +126,16 @@ def preview_drain(
     rejections = RejectionCache(after)
     if not order:
         order = PER_SERVICE if any(should_move_start_first(after, task) for task in tasks) else STOP_FIRST
+    effects = [
+        moved.get(task.id) or _predict_task_outcome(snapshot, after, task, rejections, waits[task.id])
+        for task in tasks
+    ]
+    kept |= {
+        one.task.id for one in effects if one.reason == RESERVE_WAIT and one.outcome is TaskOutcome.MOVES
+    }
     return DrainPreview(
         order=order,
-        tasks=tuple(
-            moved.get(task.id) or _predict_task_outcome(snapshot, after, task, rejections, waits[task.id])
-            for task in tasks
-        ),
+        tasks=tuple(replace(effect, interrupts_job=_interrupts_job(snapshot, effect)) for effect in effects),
         services=tuple(
             _predict_service_availability(snapshot, after, service, stopped, kept)
             for service in services
@@ -224,10 +233,16 @@ def _predict_task_outcome(
     """Determine a task's outcome by comparing its slot before and after the drain."""
     name, is_still_active = _format_task_name(snapshot, task), _is_active(after.tasks[task.id])
     if wait == JOB_WAIT:
-        return DrainedTask(task=task, name=name, outcome=TaskOutcome.FINISHES)
+        timeout = get_progress_timeout(snapshot, snapshot.services[task.service_id])
+        reason = f"its deadline is {format_timeout(timeout)}" if task.state is TaskState.RUNNING else ""
+        return DrainedTask(task=task, name=name, outcome=TaskOutcome.FINISHES, reason=reason)
     if reason := explain_held_task(after, after.tasks[task.id]):
         return DrainedTask(task=task, name=name, outcome=TaskOutcome.HELD, reason=reason)
-    other_tasks = [other for other in after.tasks_of_slot(*slot_of(task)) if other.id != task.id]
+    other_tasks = [
+        other
+        for other in after.tasks_of_slot(*slot_of(task))
+        if other.id != task.id and other.is_reserve == task.is_reserve
+    ]
     replacements = sorted(filter(_is_active, other_tasks), key=lambda other: (other.created_at, other.id))
     if not replacements:
         # A task that keeps running without a replacement is pinned to a volume on this node.
@@ -249,6 +264,14 @@ def _predict_task_outcome(
         nodes=tuple(rejections.explain(replacement)[:MAX_NODES_PER_TASK])
         if replacement.state is TaskState.PENDING
         else (),
+    )
+
+
+def _interrupts_job(snapshot: Snapshot, effect: DrainedTask) -> bool:
+    service = snapshot.services.get(effect.task.service_id)
+    stops = effect.outcome in (TaskOutcome.MOVES, TaskOutcome.WAITS, TaskOutcome.ENDS)
+    return (
+        stops and effect.task.state is TaskState.RUNNING and service is not None and is_job(snapshot, service)
     )
 
 
@@ -292,10 +315,12 @@ def _predict_service_availability(
 
 
 def _is_active(task: Task) -> bool:
-    return task.is_desired and not task.state.is_terminal
+    return (task.is_desired or task.is_reserve) and not task.state.is_terminal
 
 
 def _is_serving(snapshot: Snapshot, task: Task) -> bool:
+    if task.is_reserve:
+        return is_relied_on(snapshot, task)
     node = snapshot.nodes.get(task.node_id)
     is_reachable = node is not None and node.status.state is not NodeState.DOWN
     return is_reachable and _is_active(task) and task.is_ready

@@ -26,6 +26,7 @@ from manager.queries.availability.disruption import (
     find_budgets,
     is_reported_ready,
 )
+from manager.queries.availability.reserves import can_answer, is_relied_on
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Put
 from shoal_common.api.constraints import matches_constraints
@@ -73,7 +74,9 @@ def find_drain_blocker(snapshot: Snapshot, node: Node) -> str:
 
 def list_displaced_slots(snapshot: Snapshot, node: Node) -> dict[Id, tuple[int, ...]]:
     slots: dict[Id, set[int]] = {}
-    for task in _list_serving(snapshot, snapshot.tasks_on(node.id)):
+    tasks = snapshot.tasks_on(node.id)
+    reserves = [task for task in tasks.values() if task.slot and is_relied_on(snapshot, task)]
+    for task in (*_list_serving(snapshot, tasks), *reserves):
         slots.setdefault(task.service_id, set()).add(task.slot)
     return {service_id: tuple(sorted(numbers)) for service_id, numbers in slots.items()}
 
@@ -92,12 +95,12 @@ def find_shutdown_blocker(
         if not may_be_running(snapshot, task):
             continue
         service = snapshot.services.get(task.service_id)
+        if service is not None and (reason := turns.explain_wait(task)):
+            return f"{_format_slot(service, task.slot)} is {reason}"
         if service is None or not task.is_desired:
             # A hung engine stops nothing, and is a good reason to reboot.
             if not node.description.engine_unavailable:
                 return "waiting for tasks to stop"
-        elif reason := turns.explain_wait(task):
-            return f"{_format_slot(service, task.slot)} is {reason}"
         elif task.main_task_id or get_wait_reason(snapshot, service) or find_budget(snapshot, service):
             remaining.append(task)
         elif service.hook_run is not None:
@@ -146,7 +149,9 @@ def find_recovery_blocker(snapshot: Snapshot, node: Node, current: NodeReboot) -
     """Wait until each replica that was ready on the node is ready again, wherever it runs."""
     is_active = node.spec.availability is Availability.ACTIVE
     for service, slot, tasks in _iter_displaced(snapshot, current):
-        if any(is_reported_ready(snapshot, task) for task in tasks):
+        if any(is_reported_ready(snapshot, task) for task in tasks) or any(
+            can_answer(snapshot, task) for task in snapshot.tasks_of_slot(service.id, slot, node.id)
+        ):
             continue
         # A paused or drained node does not get its pinned tasks back.
         if not is_active and (all(map(is_task_unschedulable, tasks)) or get_wait_reason(snapshot, service)):

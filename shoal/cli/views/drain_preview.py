@@ -22,7 +22,8 @@ def format_drain_preview(preview: Json) -> Iterator[str]:
     yield f"Effect of draining {preview['Node']} ({preview['Order']}):"
     width = max(len(str(row["Name"])) for row in [*tasks, *services])
     for task in tasks:
-        yield f"  {task['Name']:<{width}}  {_describe_outcome(task)}"
+        interrupted = "interrupted, and " if task.get("InterruptsJob") else ""
+        yield f"  {task['Name']:<{width}}  {interrupted}{_describe_outcome(task)}"
         for node in task["Nodes"][:MAX_REJECTING_NODES]:
             yield from (f"  {'':<{width}}    {text}" for text in node["Refused"])
     if services:
@@ -42,7 +43,7 @@ def _describe_outcome(task: Json) -> str:
         case "held":
             return f"keeps running, {task['Reason']}"
         case "finishes":
-            return "keeps running until the job has finished"
+            return f"keeps running until the job has finished{reason}"
         case "waits":
             return f"stopped (replacement stays pending){reason}"
         case "ends":

@@ -1,6 +1,7 @@
 """A service has at most one reserve, which is never a replica or a second writer, and never comes back.
 
-Only a hold starts a reserve, and never in place of one that exited by itself.
+Only a hold starts a reserve, and never in place of one that exited by itself. It may start beside the one
+that it replaces.
 """
 
 from manager.dispatcher.service_endpoints import task_to_backend
@@ -43,9 +44,10 @@ def _check_replacement(before, task):
 
 def _check_reserve(snapshot, task):
     template, backend = snapshot.template_of(task), task_to_backend(snapshot, task, "")
+    reserves = {key: other for key, other in snapshot.tasks_of(task.service_id).items() if other.is_reserve}
     faults = {
-        "is not the only one": sum(other.is_reserve for other in snapshot.tasks_of(task.service_id).values())
-        > 1,
+        "is not the only one": len(reserves) > 2
+        or sum(one.replaces not in reserves for one in reserves.values()) > 1,
         "is a replica": task.desired_state is not TaskState.SHUTDOWN or (backend and backend.ready),
         "can write data": template.stateful
         or any(not mount.read_only for mount in template.spec.container.mounts),

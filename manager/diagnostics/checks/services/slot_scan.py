@@ -12,8 +12,8 @@ from manager.diagnostics.explain_task import (
     find_stranded_data,
     is_missing_generic_resources,
 )
+from manager.orchestrator.deadlines import get_progress_timeout
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_updating
-from manager.orchestrator.releases.update_deadline import get_progress_timeout
 from manager.orchestrator.starts.dependencies import creation_order
 from manager.orchestrator.stops.handover import explain_engine_wait
 from manager.orchestrator.versions.working_version import has_crashed, takes_traffic

@@ -14,6 +14,7 @@ from manager.diagnostics.explain_service import (
     explain_service_state,
     explain_task_state,
 )
+from manager.orchestrator.evictions import JOB_WAIT
 from manager.scheduler.explain import NodeRejection
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name
@@ -101,6 +102,7 @@ class ExplanationsResource:
                     "ServiceID": eviction.task.service_id,
                     "State": eviction.task.state.api_name,
                     "Held": eviction.is_held,
+                    "Job": eviction.reason == JOB_WAIT,
                     "Reason": eviction.reason,
                     "Stuck": node.description.engine_unavailable and not eviction.task.is_desired,
                 }
@@ -195,6 +197,7 @@ def _drain_preview_to_json(preview: DrainPreview, node: Node, snapshot: Snapshot
             "NodeID": move.node_id,
             "Node": get_node_name(snapshot, move.node_id) if move.node_id else "",
             "Reason": move.reason,
+            "InterruptsJob": move.interrupts_job,
             "Nodes": _node_rejections_to_json(move.nodes),
         }
         for move in preview.tasks

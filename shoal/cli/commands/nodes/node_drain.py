@@ -1,19 +1,20 @@
 """What `node update` does after it has requested a drain.
 
 As in Docker, it returns at once by default. Tasks can keep running on the node until it is their turn, so it
-then warns that the node must not be shut down yet. It also warns about tasks that stop and stay down.
+then warns that the node must not be shut down yet. It also warns about tasks that stop and stay down,
+and about jobs that it interrupts.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from shoal.cli.commands.volumes.volume_move import wait_for_drain_moves
 from shoal.cli.services import restarts
 from shoal.cli.services.progress_line import ProgressDisplay
 from shoal.cli.session import Session
-from shoal.client.connection.client import Json, Query
+from shoal.client.connection.client import Json, Query, encode_filters
 from shoal.client.errors import ApiError, CliError
 from shoal.client.waiting import Waiter
 from shoal_common.text.escape import escape_control_chars
@@ -45,13 +46,22 @@ def check_services(
     )
 
 
-def explain_stranded_tasks(session: Session, node_id: str, name: str, query: Mapping[str, str]) -> str:
-    """Return a warning about the tasks that no other node can run, or "". Call this before the drain."""
+def fetch_preview(session: Session, node_id: str, query: Mapping[str, str]) -> list[Json]:
+    """Return what the drain is going to do to each task. Call this before the drain."""
     try:
-        preview = session.client.get(f"/shoal/nodes/{node_id}/drain", query)
+        return list(session.client.get(f"/shoal/nodes/{node_id}/drain", query)["Tasks"])
     except ApiError:
-        return ""  # a failed preview must not prevent the drain
-    tasks = [task["Name"] for task in preview["Tasks"] if task["Outcome"] == "waits"]
+        return []  # a failed preview must not prevent the drain
+
+
+def explain_interrupted_jobs(preview: Sequence[Json]) -> str:
+    jobs = [task["Name"] for task in preview if task.get("InterruptsJob")]
+    return escape_control_chars(f"the drain interrupts unfinished jobs: {join_names(jobs)}") if jobs else ""
+
+
+def explain_stranded_tasks(preview: Sequence[Json], name: str) -> str:
+    """Return a warning about the tasks that no other node can run, or ""."""
+    tasks = [task["Name"] for task in preview if task["Outcome"] == "waits"]
     if not tasks:
         return ""
     if len(tasks) > _MAX_NAMED_TASKS:
@@ -108,7 +118,9 @@ def wait_for_evictions(
 ) -> None:
     """Show progress until the tasks have stopped. Raises CliError if the drain is canceled or stuck."""
     display, has_waited, responsive_at = ProgressDisplay(session), False, clock()
+    jobs: dict[str, str] = {}
     while evictions := _fetch_evictions(waiter, node_id, query):
+        jobs |= {eviction["ID"]: eviction["Name"] for eviction in evictions if eviction.get("Job")}
         more = f" (and {len(evictions) - 1} more)" if len(evictions) > 1 else ""
         if not all(eviction.get("Stuck") for eviction in evictions):
             responsive_at = clock()
@@ -127,6 +139,11 @@ def wait_for_evictions(
         availability = waiter.get(f"/nodes/{node_id}")["Spec"]["Availability"]
         if availability != "drain":
             raise CliError(f"the drain was canceled: the node's availability was changed to {availability}")
+    if jobs:
+        for task in waiter.get("/tasks", encode_filters({"id": [*jobs]})):
+            if task["Status"]["State"] not in ("complete", "failed"):
+                name = escape_control_chars(jobs[task["ID"]])
+                session.warn(f"the drain interrupted the job {name} before it had finished")
 
 
 def _warn_pending_evictions(session: Session, waiter: Waiter, node_id: str, name: str) -> None:

@@ -5,10 +5,14 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
+from manager.diagnostics.drain import TaskOutcome, preview_drain
+from manager.diagnostics.explain_budget import list_pending_evictions
 from manager.diagnostics.explain_service import explain_task_state
 from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.service_endpoints import task_to_backend
-from manager.queries.availability.reserves import NEVER_RESTARTED, find_reserve
+from manager.maintenance.workloads import list_displaced_slots
+from manager.orchestrator.evictions import RESERVE_WAIT
+from manager.queries.availability.reserves import NEVER_RESTARTED, find_reserve, list_reserves
 from manager.queries.services.rollback_decisions import get_hold
 from manager.web.traffic import TrafficHistory
 from node_agent.docker_api.passthrough.remote_containers import list_named_tasks
@@ -201,6 +205,79 @@ async def test_hold_replaces_only_a_reserve_that_was_lost(rig, case):
     await end_reserve(rig, case)
     await sleep(15)
     assert rig.serving("web") == (["v1"] if case in LOSSES else [])
+
+
+async def drain_reserve(rig):
+    """Drain the node of a held release's reserve, and return the reserve and the preview of the drain."""
+    reserve = get_reserve(rig)
+    preview = preview_drain(rig.snapshot, rig.snapshot.nodes[reserve.node_id])
+    await drain(rig, reserve.node_id)
+    return reserve, preview
+
+
+@with_rig
+async def test_held_reserve_serves_until_its_successor_is_ready(rig):
+    await hold(rig)
+    rig.held.add("v1")
+    old, preview = await drain_reserve(rig)
+    assert [(one.service.spec.name, one.min_running) for one in preview.services] == [("shop_web", 1)]
+    assert [one.outcome for one in preview.tasks if one.task == old] == [TaskOutcome.MOVES]
+    await sleep(30)
+    await rig.change_leader()
+    await sleep(30)
+    node, at = rig.snapshot.nodes[old.node_id], rig.clock.wall()
+    assert [one.reason for one in list_pending_evictions(rig.snapshot, node, at)] == [RESERVE_WAIT]
+    assert list_displaced_slots(rig.snapshot, node) == {old.service_id: (old.slot,)}
+    rig.held.remove("v1")
+    for _ in range(100):
+        assert "v1" in rig.serving("web")
+        await sleep(0.1)
+    assert [task.node_id != old.node_id for task in list_reserves(rig.snapshot, old.service_id)] == [True]
+
+
+@pytest.mark.parametrize("case", ["canceled", "deadline"])
+@with_rig
+async def test_move_of_a_reserve_ends_with_one_reserve(rig, case):
+    await hold(rig)
+    rig.held.add("v1")
+    old, _ = await drain_reserve(rig)
+    await sleep(20)
+    assert len(list_reserves(rig.snapshot, old.service_id)) == 2
+    if case == "canceled":
+        node = rig.snapshot.nodes[old.node_id]
+        await rig.put(node, spec=replace(node.spec, availability=Availability.ACTIVE))
+    await sleep(5 if case == "canceled" else 600)
+    [left] = list_reserves(rig.snapshot, old.service_id)
+    assert (left.id == old.id) is (case == "canceled")
+
+
+@with_rig
+async def test_held_reserve_without_room_returns_with_its_node(rig):
+    await hold(rig)
+    for key in {*rig.snapshot.nodes} - {get_reserve(rig).node_id}:
+        await drain(rig, key)
+    old, preview = await drain_reserve(rig)
+    assert [one.min_running for one in preview.services] == [0]
+    assert [one.outcome for one in preview.tasks if one.task.id == old.id] == [TaskOutcome.WAITS]
+    await sleep(30)
+    assert list_running(rig) == []
+    node = rig.snapshot.nodes[old.node_id]
+    await rig.put(node, spec=replace(node.spec, availability=Availability.ACTIVE))
+    await sleep(20)
+    assert rig.serving("web") == ["v1"]
+
+
+@with_rig
+async def test_reserve_that_answers_outside_a_hold_waits_for_a_new_task(rig):
+    await release(rig)
+    rig.held.add("v2")
+    await rig.report("web", end_cause=exit_reasons.ENDED_BY_NODE)
+    await drain(rig, get_reserve(rig).node_id)
+    await sleep(20)
+    assert rig.serving("web") == ["v1"]
+    rig.held.remove("v2")
+    await sleep(10)
+    assert list_running(rig) == ["v2"]
 
 
 @with_rig

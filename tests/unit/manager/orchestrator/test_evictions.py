@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.diagnostics.explain_budget import list_pending_evictions
+from manager.orchestrator.deadlines import HOOK_DEADLINE
 from manager.volumes.moves.plan import must_wait_for_dependents
 from shoal_common.api.changes import Put
 from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
@@ -254,16 +255,34 @@ def test_running_job_finishes_before_its_dependency_stops(site):
     assert (site.order, len(site.tasks("migrate"))) == (["db"], 1)
 
 
+def test_job_has_the_deadline_of_a_rollout_and_its_dependency_then_moves_in_order(site):
+    site.add("api", update_config=START_FIRST)
+    site.add("migrate", "api", options=Extensions(update_progress_deadline=40 * SECOND), **JOB)
+    assert not any(one.interrupts_job for one in site.evict().tasks)
+    site.wait(3 * DEADLINE, step=300)
+    assert site.left() == ["api", "migrate"]
+    site.report(site.task(1, "migrate").id, TaskState.COMPLETE)
+    site.settle()
+    assert (site.left(), site.least["api"]) == ([], 1)
+
+
+def test_forced_drain_predicts_that_it_interrupts_a_job(site):
+    site.add("web")
+    site.add("migrate", **JOB)
+    preview = site.evict(**{DRAIN_FORCE: "true"})
+    assert [one.task.service_id for one in preview.tasks if one.interrupts_job] == ["migrate"]
+
+
 def test_all_waits_share_one_deadline_across_leaders_and_label_changes(site):
     site.add("db")
     site.add("web", "db", replicas=2)
     site.add("report", "web", **JOB)
     site.script = lambda task: runs(task) if task.node_id == "n1" else None
     site.evict()
-    site.wait(DEADLINE / 2, step=100)
+    site.wait(HOOK_DEADLINE / 2, step=3600)
     site.change_leader()
     site.change_node("n1", rack="b")
-    site.wait(DEADLINE / 2 - 1, step=100)
+    site.wait(HOOK_DEADLINE / 2 - 1, step=3600)
     assert site.left() == ["db", "report", "web", "web"]
     site.wait(2)
     assert not site.left()
@@ -272,10 +291,10 @@ def test_all_waits_share_one_deadline_across_leaders_and_label_changes(site):
 def test_next_drain_has_a_new_deadline_and_a_canceled_one_stops_nothing(site):
     site.add("report", **JOB)
     site.evict()
-    site.wait(DEADLINE - 1, step=100)
+    site.wait(HOOK_DEADLINE - 1, step=3600)
     site.activate("n1")
     site.drain("n1")
-    site.wait(DEADLINE - 1, step=100)
+    site.wait(HOOK_DEADLINE - 1, step=3600)
     assert not site.order
 
 

@@ -42,6 +42,13 @@ def test_drain_fails_only_if_the_engine_stays_unresponsive():
     assert mentions(caught.value.message, "db.1")
 
 
+@pytest.mark.parametrize("state", ["complete", "failed", "running", "shutdown"])
+def test_drain_names_the_job_that_it_interrupted(state):
+    job = {"ID": "t1", "Name": "migrate.1", "Job": True, "Reason": "waiting for the job to finish"}
+    lines = follow([job], [], {"Spec": {"Availability": "drain"}}, [{"ID": "t1", "Status": {"State": state}}])
+    assert mentions(lines[-1], "interrupted", "migrate.1") is (state in ("running", "shutdown"))
+
+
 def test_daemon_without_budgets_is_not_waited_for():
     assert follow(ApiError(404, "page not found")) == []
 
