@@ -357,7 +357,7 @@ def test_everybody_sees_who_changed_their_stacks(world: World) -> None:
     assert {parse_actor_name(one["By"]) for one in told} == {"bob", "root"}
     assert asked == [one for one in told if one["By"] == "bob on m1"] != []
     assert [one["By"] for one in told if one["What"] == "service create bank_web"] == ["bob on m1"]
-    assert [one["By"] for one in told if one["What"] == "service update bank_web"] == ["root on m1"]
+    assert [one["By"] for one in told if one["What"].startswith("service update bank_web")] == ["root on m1"]
     assert not names_shop(told)
     assert {"team create shop", "service create shop_web"} <= set(
         world.manager.shoal("audit", "--format", "{{.What}}").splitlines()

@@ -4,11 +4,14 @@ Each command in `shoal_common.api.commands` supplies its own description. Object
 store.
 """
 
+from collections.abc import Sequence
 from typing import assert_never
 
 from manager.access.teams.scope import get_object_stack, get_teams, infer_stack, resolve_stack
 from manager.controlapi.setting_changes import (
+    describe_node_changes,
     describe_receivers,
+    describe_service_changes,
     describe_swarm_changes,
     describe_team_changes,
 )
@@ -34,16 +37,25 @@ from shoal_common.api.access.teams import (
     Token,
     TouchSessions,
 )
-from shoal_common.api.changes import AuditEntry
-from shoal_common.api.commands import ObjectRef, UnattributedCommand, UpdateCluster
+from shoal_common.api.changes import AuditEntry, Change, Put
+from shoal_common.api.commands import (
+    AsUser,
+    ObjectRef,
+    UnattributedCommand,
+    UpdateCluster,
+    UpdateNode,
+    UpdateService,
+)
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Config, Network, Secret, Service
+from shoal_common.api.objects import Config, Network, Node, Secret, Service
 from shoal_common.api.specs import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from shoal_common.api.states import Kind
 
 
-def build_audit_entry(snapshot: Snapshot, command: UnattributedCommand, actor: str) -> AuditEntry:
-    """Build the audit entry for a command. `snapshot` is the state before the command is applied."""
+def build_audit_entry(
+    snapshot: Snapshot, command: UnattributedCommand, actor: str, changes: Sequence[Change] = ()
+) -> AuditEntry:
+    """Build the audit entry for a command. `snapshot` is the state before its `changes` are applied."""
     words, stack = [], ""
     for part in command.audit_args():
         match part:
@@ -67,6 +79,12 @@ def build_audit_entry(snapshot: Snapshot, command: UnattributedCommand, actor: s
                 words.append(_describe_team_change(snapshot, part))
     if isinstance(command, UpdateCluster) and snapshot.cluster is not None:
         words += describe_swarm_changes(snapshot.cluster.spec, command.spec)
+    request = command.command if isinstance(command, AsUser) else command
+    for updated in (change.object for change in changes if isinstance(change, Put)):
+        if isinstance(request, UpdateNode) and isinstance(updated, Node) and updated.id == request.id:
+            words += describe_node_changes(snapshot.nodes[request.id].spec, updated.spec)
+        elif isinstance(request, UpdateService) and isinstance(updated, Service) and updated.id == request.id:
+            words += describe_service_changes(snapshot.services[request.id], updated)
     return AuditEntry(actor=actor, action=" ".join(words), stack=stack)
 
 

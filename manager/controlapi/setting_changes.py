@@ -1,4 +1,4 @@
-"""Formats the settings changed by `swarm update` and `team update` for the audit log. Pure.
+"""Formats what an update of the swarm, a team, a node or a service has changed, for the audit log. Pure.
 
 Audit entries outlive the settings, so values that may contain credentials are redacted.
 """
@@ -6,12 +6,13 @@ Audit entries outlive the settings, so values that may contain credentials are r
 import re
 from collections.abc import Mapping, Sequence
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from shoal_common.api.access.teams import Team
 from shoal_common.api.cluster_spec import ClusterSpec
+from shoal_common.api.objects import Service
 from shoal_common.api.operations.notifications import NOTIFY_LABEL, parse_receivers
-from shoal_common.api.specs import SECOND
+from shoal_common.api.specs import SECOND, NodeSpec, TaskSpec, replica_count
 from shoal_common.text.escape import escape_control_chars
 
 MAX_VALUE_LENGTH = 120
@@ -40,6 +41,24 @@ def describe_team_changes(before: Team, after: Team) -> Sequence[str]:
     return _describe_differences(_team_settings(before), _team_settings(after))
 
 
+def describe_node_changes(before: NodeSpec, after: NodeSpec) -> Sequence[str]:
+    """Return `name=value` for each changed setting. A removed label has an empty value."""
+    old, new = _node_settings(before), _node_settings(after)
+    names = (name for name in {**new, **old} if old.get(name) != new.get(name))
+    return [_format_setting(name, new.get(name, "")) for name in names]
+
+
+def describe_service_changes(before: Service, after: Service) -> Sequence[str]:
+    """Return the new replicas and image, and the names of the other changes, whose values may be secret."""
+    old, new = _service_fields(before), _service_fields(after)
+    changed = sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
+    shown = [
+        _format_setting(name, str(new.get(name, ""))) for name in ("replicas", "image") if name in changed
+    ]
+    others = [name for name in changed if name not in ("replicas", "image")]
+    return [*shown, _format_setting("changed", ",".join(others))] if others else shown
+
+
 def describe_receivers(entries: Sequence[str]) -> str:
     """Format notification receivers with the tokens in their URLs redacted."""
     return ",".join(receiver.display_name for receiver in parse_receivers(entries))
@@ -64,6 +83,28 @@ def _team_settings(team: Team) -> Mapping[str, str]:
         "default-limit-cpu": f"{team.default_limit_cpu / 1e9:g}",
         "default-limit-memory": f"{team.default_limit_memory / _MIB:.10g}MiB",
     }
+
+
+def _node_settings(spec: NodeSpec) -> Mapping[str, str]:
+    labels = {f"label.{name}": value for name, value in sorted(spec.labels.items())}
+    return {"name": spec.name, "availability": spec.availability, "role": spec.role, **labels}
+
+
+def _service_fields(service: Service) -> Mapping[str, object]:
+    spec, template = service.spec, service.spec.task_template
+    container = template.container
+    fields = {
+        **asdict(replace(container, env=(), labels={})),
+        **asdict(replace(template, container_spec=None)),
+        **asdict(replace(spec, task_template=TaskSpec())),
+        **asdict(service.extensions),
+        "container_labels": container.labels,
+    }
+    if spec.mode.replicated is not None:
+        fields["replicas"] = replica_count(spec)
+        del fields["mode"]
+    named = {name.replace("_", "-"): value for name, value in fields.items()}
+    return named | {f"env.{entry.partition('=')[0]}": entry for entry in container.env}
 
 
 def _describe_differences(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:

@@ -127,8 +127,7 @@ class UpdateNode(_Command, frozen=True, kw_only=True, tag=4):
     spec: NodeSpec
 
     def audit_args(self) -> AuditArgs:
-        options = f"--availability {self.spec.availability} --role {self.spec.role}"
-        return f"node update {options}", ObjectRef(Kind.NODE, self.id)
+        return "node update", ObjectRef(Kind.NODE, self.id)
 
 
 class RemoveNode(_Command, frozen=True, kw_only=True, tag=5):
@@ -507,7 +506,7 @@ class BackUpVolume(_Command, frozen=True, kw_only=True, tag=31):
     """Mark the last backup as good although it is suspect, instead of taking a new one."""
 
     def audit_args(self) -> AuditArgs:
-        return "volume backup", ObjectRef(Kind.VOLUME, self.name)
+        return "volume backup --trust" if self.trust else "volume backup", ObjectRef(Kind.VOLUME, self.name)
 
 
 class SetBackupPolicy(_Command, frozen=True, kw_only=True, tag=48):
@@ -600,8 +599,9 @@ class ReplicateVolume(_Command, frozen=True, kw_only=True, tag=35):
 
     def audit_args(self) -> AuditArgs:
         if self.node_id:
-            return "volume copy --node", ObjectRef(Kind.NODE, self.node_id), ObjectRef(Kind.VOLUME, self.name)
-        return "volume copy", ObjectRef(Kind.VOLUME, self.name)
+            node = ObjectRef(Kind.NODE, self.node_id)
+            return "volume replicate --node", node, ObjectRef(Kind.VOLUME, self.name)
+        return "volume replicate", ObjectRef(Kind.VOLUME, self.name)
 
 
 class DisableVolumeReplication(_Command, frozen=True, kw_only=True, tag=36):
@@ -611,7 +611,7 @@ class DisableVolumeReplication(_Command, frozen=True, kw_only=True, tag=36):
     name: str
 
     def audit_args(self) -> AuditArgs:
-        return "volume copy --rm", ObjectRef(Kind.VOLUME, self.name)
+        return "volume replicate --rm", ObjectRef(Kind.VOLUME, self.name)
 
 
 # -- Stacks --------------------------------------------------------------------------------------------------
