@@ -362,6 +362,10 @@ class Worker:
         for runner in self._runners.values():
             runner.wake()
 
+    def report_oom_kills(self, task_id: Id, count: int) -> None:
+        if runner := self._runners.get(task_id):
+            runner.report_oom_kills(count)
+
     def _dispatch_event(self, event: EngineEvent) -> None:
         """Forward an engine event to the runner of its task."""
         runner = self._runners.get(event.labels.get(TASK_LABEL, ""))

@@ -57,9 +57,13 @@ class UsageMeter:
         clock: Clock,
         *,
         fetch_relayed_bytes: Callable[[], Awaitable[Mapping[tuple[Id, Id], int]]] = _no_relayed_traffic,
+        on_oom_kills: Callable[[Id, int], None] = lambda _task_id, _count: None,
         proc: Path = Path("/proc"),
     ) -> None:
-        """`fetch_relayed_bytes` returns the cumulative bytes relayed for each pair of nodes."""
+        """`fetch_relayed_bytes` returns the cumulative bytes relayed for each pair of nodes. `on_oom_kills`
+        gets each sample of a task that has lost processes for lack of memory.
+        """
+        self._on_oom_kills = on_oom_kills
         self._get_running = get_running
         self._clock = clock
         self._fetch_relayed_bytes = fetch_relayed_bytes
@@ -157,6 +161,8 @@ class UsageMeter:
             cpu_time, memory = cgroup.read()
         except (OSError, ValueError):
             return None  # the container has exited
+        if cgroup.oom_kills:
+            self._on_oom_kills(task_id, cgroup.oom_kills)
         self._task_samples[task_id] = CounterSample(cpu_time, self._clock.monotonic())
         nano_cpus = self._task_samples[task_id].rate(previous.get(task_id))
         if nano_cpus is None:

@@ -178,7 +178,10 @@ async def run_worker(
                 runtime_was_empty=runtime_was_empty,
             )
             meter = UsageMeter(
-                lambda: worker.processes, deps.clock, fetch_relayed_bytes=plane.get_relayed_bytes
+                lambda: worker.processes,
+                deps.clock,
+                fetch_relayed_bytes=plane.get_relayed_bytes,
+                on_oom_kills=worker.report_oom_kills,
             )
             traffic = TrafficMeter(plane.get_request_totals, deps.clock)
             load = LoadMeter(lambda: worker.load_targets, deps.engine, plane, deps.clock)

@@ -200,6 +200,8 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension: why the task ended (see `exit_reasons`). Read it through `Task.end_cause`."""
     uptime: int | None = None
     """Shoal extension: how long an ended task was running, in ns."""
+    oom_kills: int = 0
+    """Shoal extension: how many processes were killed for lack of memory while the task ran on."""
 
     @property
     def may_get_traffic(self) -> bool:

@@ -234,7 +234,7 @@ class CgroupUsageReader:
         self._sample_count = 0
         self._memory_path = paths.memory
         self.oom_kills = 0
-        """Number of processes that the OOM killer has ended. Refreshed along with the memory breakdown."""
+        """Number of processes that the OOM killer has ended, as of the last `read`."""
         self._memory_total = 0
         self._reclaimable = 0
         """The reclaimable part of `_memory_total`."""
@@ -263,9 +263,9 @@ class CgroupUsageReader:
                 memory_total,
                 parse_reclaimable_memory(os.pread(stat_fd, _STAT_READ_SIZE, 0)),
             )
-            directory, name = os.path.split(self._memory_path)
-            with suppress(OSError):
-                self.oom_kills = _read_oom_kills(directory, is_v2=name == "memory.current")
+        directory, name = os.path.split(self._memory_path)
+        with suppress(OSError):
+            self.oom_kills = _read_oom_kills(directory, is_v2=name == "memory.current")
         self._sample_count += 1
         return cpu_time, max(0, memory_total - self._reclaimable)
 

@@ -186,6 +186,7 @@ def build_task_status(
         warning=record.status.warning,
         fence_timeout=record.status.fence_timeout,
         new_volumes=record.status.new_volumes,
+        oom_kills=record.status.oom_kills,
         anonymous_volumes=record.status.anonymous_volumes,
         anonymous_targets=record.status.anonymous_targets
         if container is None

@@ -4,6 +4,7 @@ Each change is journaled before it is sent to the managers, so that a restarted 
 """
 
 import logging
+from math import inf
 
 from msgspec.structs import replace
 
@@ -20,6 +21,7 @@ from worker.tasks.context import RunnerContext
 from worker.tasks.record import TaskRecord, build_task_status, merge_terminal_state
 from worker.tasks.status_messages import add_memory_kills
 
+OOM_REPORT_INTERVAL = 60.0
 _log = logging.getLogger(__name__)
 
 
@@ -32,6 +34,7 @@ class TaskRecorder:
         self.unassigned = False
         """True once the task is unassigned from this node, which suppresses status reports."""
         self._context = context
+        self._next_oom_report_at = -inf
 
     def initialize(self) -> None:
         """Journal the initial record, and report its status unless the task is new."""
@@ -96,6 +99,15 @@ class TaskRecorder:
         if process is None or not self._context.has_oom_kills(process.pid, self.record.container_id):
             return err
         return add_memory_kills(err, self.task)
+
+    def report_oom_kills(self, count: int) -> None:
+        """Report a new total of killed processes. Each report is a Raft write, so they are spaced out."""
+        now = self._context.clock.monotonic()
+        is_new = self.record.state is TaskState.RUNNING and count > self.record.status.oom_kills
+        if is_new and now >= self._next_oom_report_at and not self.unassigned:
+            self._next_oom_report_at = now + OOM_REPORT_INTERVAL
+            self.save(self.record.advance(replace(self.record.status, oom_kills=count)))
+            self._context.reporter.report(self.task.id, self.record.status)
 
     def report_files_version(self, version: int, error: str) -> None:
         """Report the version of secrets and configs that the task has loaded, and any reload error."""

@@ -11,6 +11,7 @@ Task and network events also carry the stack label, which decides who sees them 
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from manager.deployments.assessment import is_own_failure
 from manager.diagnostics.explain_task import summarize_task_state
 from manager.orchestrator.secret_versions.usage import describe_version_changes
 from manager.store.snapshot import Changes, Snapshot
@@ -149,19 +150,29 @@ def _task_event(
     attributes = _task_attributes(after, snapshot)
     if reason := summarize_task_state(snapshot, after):
         attributes["reason"] = reason
+    if "state.new" in differences and is_own_failure(snapshot, after):
+        attributes["failure"] = after.end_cause
     action = "create" if before is None else "update"
     return _build_event(Kind.TASK, action, task_id, attributes | differences, position)
 
 
 def _task_state_attributes(task: Task | None) -> Mapping[str, str]:
     if task is None:
-        return {"state": "", "desiredstate": "", "ready": "false", "role": "", "reserve": "false"}
+        return {
+            "state": "",
+            "desiredstate": "",
+            "ready": "false",
+            "role": "",
+            "reserve": "false",
+            "oomkills": "0",
+        }
     return {
         "state": task.state.api_name,
         "desiredstate": task.desired_state.api_name,
         "ready": "true" if task.is_ready else "false",
         "role": get_reported_role(task.status),
         "reserve": "true" if task.is_reserve else "false",
+        "oomkills": str(task.status.oom_kills),
     }
 
 
@@ -178,6 +189,8 @@ def _task_attributes(task: Task, snapshot: Snapshot) -> dict[str, str]:
         attributes[STACK_LABEL] = stack
     if (service := snapshot.services.get(task.service_id)) and service.job_status is not None:
         attributes["jobiteration"] = str(task.job_iteration)
+        if service.runs is not None:
+            attributes["run"] = attributes["jobiteration"]
     if task.node_id:
         attributes[f"{SWARM_LABEL_PREFIX}node.id"] = task.node_id
         attributes["node"] = snapshot.hostname_of(task.node_id)

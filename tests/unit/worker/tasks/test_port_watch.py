@@ -354,6 +354,17 @@ async def test_error_of_unready_task_names_memory_kills(
         assert len(stage.told) == reports
 
 
+async def test_memory_kills_are_reported_at_most_once_a_minute(stage: Stage) -> None:
+    async with stage.daemon() as daemon:
+        await daemon.complete(SITE, settle=3)
+        reported = []
+        for count in (1, 2, 2):
+            daemon.worker.report_oom_kills("t1", count)
+            await stage.clock.advance(31)
+            reported.append(stage.last("t1").oom_kills)
+        assert reported == [1, 1, 2]
+
+
 @pytest.mark.parametrize("has_exited", [True, False])
 async def test_task_without_a_visible_process_waits_for_the_engine(stage: Stage, has_exited: bool) -> None:
     """A busy engine reports an exit late. A process in another PID namespace only seems to be gone."""
