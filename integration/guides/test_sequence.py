@@ -429,7 +429,7 @@ def test_bad_release(site):
         site.edit("shop/app.py", "import psycopg9", "import psycopg2")
     assert "failed" in site.follow("rollback.md", "shoal stack status shop", status=2)
     site.follow("rollback.md", "--wait", status=2)
-    assert "shop" in site.follow("monitor.md", "shoal events")
+    assert "of shop failed" in site.follow("monitor.md", "shoal status --since 12h")
 
 
 def test_rollback(site):

@@ -17,6 +17,7 @@ from node_agent.docker_api.resources.cluster.swarm import SwarmHandlers
 from node_agent.docker_api.resources.cluster.upgrades import UpgradeHandlers
 from node_agent.docker_api.resources.cluster.usage import UsageHandlers
 from node_agent.docker_api.resources.events.problem_events import ProblemMonitor
+from node_agent.docker_api.resources.events.timeline_route import TimelineHandlers
 from node_agent.docker_api.resources.images.shared_images import SharedImages
 from node_agent.docker_api.resources.secrets import SecretConfigHandlers
 from node_agent.docker_api.resources.services.explanations import ExplanationsResource
@@ -147,6 +148,7 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
         TeamAdminHandlers(swarm, clock, machine.generate_serial),
         AccountsResource(swarm, clock, passwords),
         AuditResource(swarm, clock),
+        TimelineHandlers(swarm, events, clock),
     )
     routes = [*api.routes, *(route for resource in resources for route in resource.routes())]
     reads = ReadOnlyRoutes(routes, client, is_admin=True)

@@ -38,7 +38,7 @@ Frontend modules in page/js/:
     live.js    live.subscribe(channel, parameters, onItems, onEnd) returns an unsubscribe function. onEnd
                receives {status, message}. Status 0 means that the connection was lost: resubscribe
                immediately, which waits for the reconnect. Channels (channels.py):
-                   events {after | since}   cluster events; use the model for current state
+                   events {after}   cluster events; use the model for current state
                    logs {service | services | task, requests, tail, since}   {at, task, node, error, text}
                    stats {task}             {at, processors, memory, limit}, every second
     words.js   Pure formatting helpers: plain, shortened, count, series, when, clock, bytes.

@@ -12,7 +12,7 @@ _ID = r"[\w.~%:@!$&'()*+,;=-]+"
 _READ_PATHS = (
     r"/(info|version|swarm|nodes|services|tasks|networks|secrets|configs)",
     rf"/(nodes|services|tasks|networks|secrets|configs)/{_ID}",
-    r"/shoal/(audit|status|usage|load|stacks|volumes|backups|cluster/backup|users|teams|sessions|whoami)",
+    r"/shoal/(audit|timeline|status|usage|load|stacks|volumes|backups|cluster/backup|users|teams|sessions|whoami)",
     rf"/shoal/(services|tasks)/{_ID}/why",
     rf"/shoal/services/{_ID}/(history|load)",
     rf"/shoal/(secrets|configs)/{_ID}/versions",

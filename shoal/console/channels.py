@@ -30,23 +30,12 @@ Channel = Callable[[DaemonClient, Parameters], Items]
 async def stream_events(daemon: DaemonClient, parameters: Parameters) -> Items:
     """Stream cluster events after the index `after`, or from now.
 
-    A heartbeat item reports every second whether there is a leader. With a `since` timestamp, replays the
-    retained events from that time instead and omits heartbeats. If some are missing, the first item says
-    up to when.
+    A heartbeat item reports every second whether there is a leader.
     """
-    if parameters.get("since"):
-        query = {"filters": json.dumps({"scope": ["swarm"]}), "since": str(parameters["since"])}
-    else:
-        query = {"scope": "swarm", "alive": "1"}
-        if parameters.get("after"):
-            query["after"] = str(parameters["after"])
+    query = {"scope": "swarm", "alive": "1"}
+    if parameters.get("after"):
+        query["after"] = str(parameters["after"])
     stream = await daemon.stream("GET", f"/events?{urlencode(query)}")
-    if since := stream.head.headers.get("shoal-complete-since"):
-        try:
-            yield [{"CompleteSince": since}]
-        except BaseException:
-            stream.close()
-            raise
     async with aclosing(_iter_line_batches(stream)) as batches:
         async for lines in batches:
             yield [json.loads(line) for line in lines]

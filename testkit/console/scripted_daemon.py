@@ -71,6 +71,8 @@ class ScriptedDaemon:
                 return self.person
             case ["status"]:
                 return {"Leader": True, "Troubles": self.swarm.troubles}
+            case ["timeline"]:
+                return {"Manager": "m1", "Entries": [], "Missing": [], "Restarts": []}
             case ["usage"]:
                 return {"Nodes": [], "Tasks": []}
             case ["stacks"]:

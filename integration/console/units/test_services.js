@@ -1,6 +1,5 @@
 import { equal, model, ok, task } from "./check.js";
 import { actsOf, goingBack, paceOf, stepBack } from "/js/service/acts.js";
-import { together, told } from "/js/service/event_words.js";
 import { hasAll } from "/js/service/find.js";
 import { foundOf } from "/js/service/log_view.js";
 import { endsOf, placesOf, ranAt } from "/js/service/places.js";
@@ -179,78 +178,6 @@ export function test_a_host_name_leads_to_the_application() {
   };
   equal(sitesOf(service), { "a.example/api": "https://a.example/api", "b.example": "http://b.example" });
   equal(sitesOf({ Spec: {} }), {});
-}
-
-const event = (Type, Action, Attributes) => {
-  const row = told({ Type, Action, Actor: { ID: "x", Attributes }, timeNano: 1 });
-  return row && [row.name, row.does, row.reason].filter(Boolean).join(" ");
-};
-const ofTask = (facts) =>
-  event("task", "update", {
-    name: "web.2.abc",
-    "com.docker.swarm.service.name": "web",
-    node: "w1",
-    ...facts,
-  });
-
-export function test_events_are_sentences_with_their_reasons() {
-  equal(ofTask({ "state.new": "running", "ready.new": "true" }), "web.2 is ready on w1");
-  equal(ofTask({ "state.new": "failed", exitCode: "3" }), "web.2 failed on w1 exit 3");
-  equal(ofTask({ "ready.new": "false" }), "web.2 is not ready on w1");
-  equal(
-    event("service", "update", {
-      name: "web",
-      "replicas.old": "3",
-      "replicas.new": "5",
-      "image.new": "reg.example/nginx:1.27@sha256:0",
-    }),
-    "web was scaled from 3 to 5 replicas, changed image to nginx:1.27",
-  );
-  equal(
-    event("node", "update", { name: "w1", "state.new": "down", reason: "heartbeat failure" }),
-    "w1 is down heartbeat failure",
-  );
-  equal(event("swarm", "alive", {}), undefined);
-}
-
-export function test_a_deployment_is_a_few_lines_and_failures_are_told_one_by_one() {
-  const row = (at, slot, does, more = {}) => ({
-    at,
-    kind: "task",
-    name: `web.${slot}`,
-    service: "web",
-    address: "/services/web",
-    does,
-    reason: "",
-    ...more,
-  });
-  const lines = together([
-    row(9000, 3, "is ready on m1"),
-    row(8000, 1, "failed on m1", { failed: true }),
-    row(7000, 2, "is ready on w1"),
-    row(-29_000, 1, "is ready on w2"),
-  ]);
-  equal(
-    lines.map((line) => `${line.name} ${line.does}`),
-    ["2 web tasks are ready", "web.1 failed on m1", "web.1 is ready on w2"],
-  );
-  const fails = (at) => row(at, 1, "failed to start", { failed: true, reason: "no such image" });
-  equal(
-    together([
-      fails(9000),
-      row(8500, 2, "is ready on m1"),
-      fails(8000),
-      fails(-300_000),
-      fails(-2_000_000),
-    ]).map((line) => `${line.name} ${line.does}`),
-    ["web.1 failed to start (3 times)", "web.2 is ready on m1", "web.1 failed to start"],
-  );
-  equal(
-    together([row(9000, 1, "is ready on m1"), row(8000, 1, "is ready on w1")]).map(
-      (line) => `${line.name} ${line.does}`,
-    ),
-    ["web.1 is ready on m1"],
-  );
 }
 
 const registry = (asked) => ({

@@ -14,6 +14,7 @@ from node_agent.docker_api.resources.cluster.system import SystemHandlers
 from node_agent.docker_api.resources.events.event_log import EventLog
 from node_agent.docker_api.resources.events.events import EventsResource
 from node_agent.docker_api.resources.events.live_events import LiveEvents
+from node_agent.docker_api.resources.events.timeline_route import TimelineHandlers
 from node_agent.docker_api.resources.images.shared_images import SharedImages
 from node_agent.docker_api.resources.secrets import SecretConfigHandlers
 from node_agent.docker_api.resources.services.port_forward import PortForwardHandlers
@@ -97,6 +98,14 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
             get_complete_since=events.get_complete_since,
         ),
         AuditResource(swarm, clock),
+        TimelineHandlers(
+            swarm,
+            events,
+            clock,
+            unfiltered=swarm.unfiltered,
+            filter_event=swarm.filter_event,
+            redact=swarm.redact_messages,
+        ),
         ServiceHandlers(swarm, clock, images),
         LogHandlers(swarm, clock),
         TaskHandlers(swarm),

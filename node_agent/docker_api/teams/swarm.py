@@ -39,8 +39,8 @@ from manager.volumes.backups.nodes import RepositoryBackup
 from manager.web.traffic import TrafficHistory
 from manager.web.url_checks.checker import UrlChecker
 from node_agent.docker_api.passthrough.remote_containers import find_remote_task
-from node_agent.docker_api.resources.events.event_log import PROBLEM
 from node_agent.docker_api.resources.events.event_merge import Event
+from node_agent.docker_api.resources.events.incidents import PROBLEM
 from node_agent.docker_api.resources.events.swarm_events import SWARM_LABEL_PREFIX
 from node_agent.docker_api.resources.images.shared_images import SharedImages
 from node_agent.docker_api.resources.interfaces import AdminSwarm, Swarm

@@ -1,7 +1,8 @@
 """`status`: show cluster problems, their causes and how to fix them.
 
 The managers make the diagnosis, and this command only renders it. Exits with 1 if there is a problem, for use
-in scripts and monitoring. In a project's directory, a summary of the project follows.
+in scripts and monitoring. In a project's directory, a summary of the project follows. With --since, it
+prints the timeline instead, and exits with 0.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ from shoal.cli.text_width import display_width, wrap_words
 from shoal.cli.views.explanations import format_problem_details
 from shoal.client.connection.client import Json
 from shoal.client.errors import CliError, SilentExit
-from shoal.client.flags.parser import ParsedArguments
+from shoal.client.flags.parser import TEXT, Flag, ParsedArguments
 from shoal.client.util.humanize import format_decimal_size, format_time_ago, utc_now
 from shoal_common.text.humanize import format_count, humanize_future_time
 
 if TYPE_CHECKING:
     from shoal.deploy.summary import StackSummary
 
+SINCE = Flag("since", TEXT, "Show what happened after a timestamp or relative time (e.g. 12h or yesterday)")
 MAX_SERVICE_NAMES = 10
 MAX_RELAYED_PAIRS = 10
 """Maximum number of relayed node pairs to show, highest traffic first."""
@@ -190,6 +192,14 @@ def _add_project_summary(session: Session) -> None:
 
 def _show_status(session: Session, parsed: ParsedArguments) -> None:
     """Print the status report, and exit with 1 if there are problems."""
+    flags = parsed.flags
+    if "since" in flags:
+        from shoal.cli.views.timeline import print_timeline  # noqa: PLC0415 - lazy import
+
+        print_timeline(session, flags, stack=flags.text("stack"), service=flags.text("service"))
+        return
+    if flags.has_any("stack", "service"):
+        raise CliError("--stack and --service filter the timeline. Specify its period, as in --since 12h")
     use_json = is_json_format(parsed.flags)
     report = session.client.get("/shoal/status", {"urls": "wait"})
     if use_json:
@@ -207,7 +217,12 @@ status = Command(
     "status",
     _show_status,
     help="Show cluster problems with their causes and fixes",
-    flags=(JSON_FORMAT,),
+    flags=(
+        JSON_FORMAT,
+        Flag("service", TEXT, "With --since, show only this service's part", complete="service"),
+        SINCE,
+        Flag("stack", TEXT, "With --since, show only this stack's or project's part", complete="stack"),
+    ),
     scope="cluster",
     usage_hint="For one service, run `<service why SERVICE>`",
 )

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 
 from shoal.client.errors import CliError
 from shoal.client.flags import values
-from shoal.client.flags.parser import Flags
+from shoal.client.flags.parser import LONG_DURATION, Flags
 from shoal_common.text.timestamps import format_unix_timestamp, parse_rfc3339
 
 _UNIX_TIMESTAMP = r"\d+(\.\d+)?"
@@ -30,6 +30,14 @@ def parse_time_range(flags: Flags) -> dict[str, str]:
                 hint = "expected a value such as 2h, 3d, yesterday or 2026-01-31T15:04"
                 raise CliError(f'invalid value for "{name}": {error}; {hint}') from None
     return bounds
+
+
+def parse_since(flags: Flags) -> dict[str, str]:
+    """Like `parse_time_range`, but leave an age to the manager, whose clock dates its records."""
+    try:
+        return {"since": f"{LONG_DURATION.parse(flags.text('since'))}s"}
+    except ValueError:
+        return parse_time_range(flags)
 
 
 def parse_timestamp(text: str, *, now: datetime | None = None) -> str:

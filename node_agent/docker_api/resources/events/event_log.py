@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from node_agent.docker_api.manager_types import Snapshot
 from node_agent.docker_api.resources.events.event_merge import Event, LogPosition
+from node_agent.docker_api.resources.events.incidents import PROBLEM, IncidentArchive, classify
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.errors import Expired
 from shoal_common.api.specs import SECOND
@@ -28,8 +29,7 @@ MAX_EVENTS = 1_000
 MAX_TASK_EVENTS = 4_000
 """Task events have a separate buffer, so that their volume does not evict other events."""
 MAX_PROBLEM_EVENTS = 2_000
-PROBLEM = "problem"
-"""Type of the events that mark the start and end of a problem. They have no store index."""
+MAX_RESTARTS = 10
 _OTHER = "other"
 _FOUNDING_PERIOD = 60 * SECOND
 """A history that starts this soon after the cluster was created counts as complete."""
@@ -63,6 +63,9 @@ class SavedEvents(Struct, frozen=True, kw_only=True):
     """When this manager began to record."""
     missing_until: Mapping[str, int] = {}
     """Time of the newest evicted or missed event, by buffer."""
+    incidents_missing_until: int | None = None
+    """See `IncidentArchive.missing_until`. Releases before 2.0 had no archive."""
+    restarts: tuple[int, ...] = ()
 
 
 class EventLog:
@@ -77,6 +80,9 @@ class EventLog:
         self._last_sequence = WatchedValue(0)
         self._evicted = EvictionMark(0, 0)
         self._restored_sequence = 0
+        self.archive = IncidentArchive()
+        self.restarts: tuple[int, ...] = ()
+        """The latest times at which this manager resumed recording."""
         self.index = 0
         """Store index up to which the log is complete."""
 
@@ -101,6 +107,7 @@ class EventLog:
                     self._mark_gap(snapshot.version)
                     for name in (_OTHER, Kind.TASK.value):
                         self._mark_missing(name, snapshot.changed_at or get_time())
+                    self.archive.missing_until = self._missing_until[_OTHER]
                 if previous is not None:
                     self._append(snapshot.version, derive_events(previous, snapshot))
                 self.index = snapshot.version
@@ -132,6 +139,7 @@ class EventLog:
             if len(buffer) > capacities[name]:
                 oldest = buffer.popleft()
                 self._mark_missing(name, oldest.event.time_nano)
+                self.archive.add(oldest.sequence, oldest.event)
                 if oldest.version:
                     # The log is complete only after the latest eviction from any buffer.
                     self._evicted = max(self._evicted, EvictionMark(oldest.sequence, oldest.version))
@@ -151,10 +159,20 @@ class EventLog:
         """Return the time up to which events of these types (default: all) may be missing, or 0."""
         names = set(map(self._select_buffer, types or self._buffers))
         times = [self._missing_until.get(name, 0) for name in names]
-        # Unlike other events, earlier problems cannot be derived from the Raft log.
-        if PROBLEM in names and self._started_at > self._cluster_created_at + _FOUNDING_PERIOD:
-            times.append(self._started_at)
-        return max(times)
+        return max(*times, self.get_problems_since() if PROBLEM in names else 0)
+
+    def get_problems_since(self) -> int:
+        """Unlike other events, the problems from before this manager's start aren't in the Raft log."""
+        return self._started_at if self._started_at > self._cluster_created_at + _FOUNDING_PERIOD else 0
+
+    def list_incidents(self) -> list[Event]:
+        """Return the events that belong on the timeline, including the archived ones, oldest first."""
+        return [event for event in self._list_retained(0) if classify(event)]
+
+    def _list_retained(self, after: int) -> list[Event]:
+        events = {sequence: event for sequence, event in self.archive.items() if sequence > after}
+        events |= {entry.sequence: entry.event for entry in self._buffered_after(after)}
+        return [events[sequence] for sequence in sorted(events)]
 
     def wake(self) -> None:
         """Wake the watchers, so that they recheck state other than events."""
@@ -189,11 +207,14 @@ class EventLog:
     def export(self, after: int) -> tuple[SavedEvents, int]:
         """Return the events after a sequence number, and the number to pass to the next call."""
         saved = SavedEvents(
-            events=tuple(entry.event for entry in self._buffered_after(after)),
+            # Restoring the last events that the archive dropped makes it drop them again, and note the gap.
+            events=(*(() if after else self.archive.trimmed.values()), *self._list_retained(after)),
             index=self._position.version,
             changed_at=self._position.time,
             started_at=self._started_at,
             missing_until=dict(self._missing_until),
+            incidents_missing_until=self.archive.missing_until,
+            restarts=self.restarts,
         )
         return saved, self._last_sequence.value
 
@@ -202,6 +223,14 @@ class EventLog:
         last = parts[-1] if parts else SavedEvents(started_at=now)
         self._position, self._started_at = LogPosition(last.index, last.changed_at), last.started_at
         self._missing_until = dict(last.missing_until)
+        self.archive, self.restarts = (
+            IncidentArchive(),
+            (*last.restarts, now)[-MAX_RESTARTS:] if parts else (),
+        )
+        # The events of earlier releases don't tell crashes from other ends of tasks.
+        self.archive.missing_until = (
+            last.changed_at if last.incidents_missing_until is None else last.incidents_missing_until
+        )
         for buffer in self._buffers.values():
             buffer.clear()
         self._append(0, (event for part in parts for event in part.events))

@@ -18,7 +18,6 @@ from node_agent.docker_api.http.messages import ApiRequest, Handler, Response, S
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.http.scoped_task import scoped_task
 from node_agent.docker_api.http.timestamps import parse_timestamp
-from node_agent.docker_api.resources.events.event_log import PROBLEM
 from node_agent.docker_api.resources.events.event_merge import (
     REORDER_WINDOW,
     REPLAY_REORDER_WINDOW,
@@ -26,6 +25,7 @@ from node_agent.docker_api.resources.events.event_merge import (
     Event,
     EventMerger,
 )
+from node_agent.docker_api.resources.events.incidents import PROBLEM
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import ConflictingFields, ShoalError
 from shoal_common.api.specs import SECOND

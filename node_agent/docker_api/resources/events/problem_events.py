@@ -1,4 +1,4 @@
-"""Records the start and end of each problem in `shoal status` as an event.
+"""Records the start, the worsening and the end of each problem in `shoal status` as events.
 
 Every manager polls its own status, so nothing enters the Raft log, and a lost leader is recorded too.
 A problem is identified by its code and object. The open problems are derived from the event log, so a restart
@@ -10,11 +10,14 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice
 
+from msgspec.structs import replace
+
 from manager.queries.storage.volume_stacks import get_volume_stacks
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name
-from node_agent.docker_api.resources.events.event_log import MAX_PROBLEM_EVENTS, PROBLEM, EventLog
+from node_agent.docker_api.resources.events.event_log import MAX_PROBLEM_EVENTS, EventLog
 from node_agent.docker_api.resources.events.event_merge import Actor, Event
+from node_agent.docker_api.resources.events.incidents import PROBLEM
 from node_agent.docker_api.resources.views.views import Json
 from shoal_common.aio.clock import Clock, align_interval
 from shoal_common.api.errors import ShoalError
@@ -30,6 +33,8 @@ RESOLVE_DELAY = 15 * SECOND
 """How long a problem must stay absent before it has ended."""
 MAX_OPEN_PROBLEMS = MAX_PROBLEM_EVENTS // 4
 """Keeps one large outage from evicting the whole history."""
+MIN_WORSENING = 5
+"""Percentage points by which a problem's reading must grow for another event. This limits their number."""
 
 ProblemKey = tuple[str, str]
 """(code, object ID)."""
@@ -92,8 +97,14 @@ def plan_problem_events(
 
     `snapshot` is None if there is no leader. Other problems are then unknown, so none of them ends.
     """
-    latest = {(event.actor.attributes["code"], event.actor.id): event for event in history}
-    started = {key: event for key, event in latest.items() if event.action == "start"}
+    # Each open problem has the time of its start, and the attributes of its worst reading.
+    started: dict[ProblemKey, Event] = {}
+    for event in history:
+        key = event.actor.attributes["code"], event.actor.id
+        if event.action == "end":
+            started.pop(key, None)
+        else:
+            started[key] = replace(started.get(key, event), actor=event.actor)
     current = {(problem["Code"], id_): problem for problem in problems for id_ in problem["IDs"] or ("",)}
     new_keys = islice(
         (key for key in current if key not in started), max(0, MAX_OPEN_PROBLEMS - len(started))
@@ -103,6 +114,9 @@ def plan_problem_events(
     ]
     still_absent = {}
     for key, start in started.items():
+        worst = float(start.actor.attributes.get("reading", 0))
+        if key in current and _get_reading(current[key]) > worst + MIN_WORSENING:
+            events.append(_build_event("update", key[1], _describe(current[key], key[1], snapshot), now))
         if key in current or snapshot is None:
             continue
         ended_at = absent_since.get(key, now)
@@ -130,7 +144,15 @@ def _describe(problem: Json, object_id: str, snapshot: Snapshot | None) -> dict[
         attributes[STACK_LABEL] = stack
     if len(problem["IDs"]) > 1:
         attributes["objects"] = str(len(problem["IDs"]))
+    if reading := _get_reading(problem):
+        attributes["reading"] = str(reading)
     return {**attributes, "title": problem["Title"], "reason": problem["Reason"]}
+
+
+def _get_reading(problem: Json) -> int:
+    """Return the percentage of the problem's requests that fail, or 0 if it isn't about requests."""
+    details = problem.get("Details") or {}
+    return int(100 * details.get("Errors", 0) // details["Requests"]) if details.get("Requests") else 0
 
 
 def _build_event(action: str, object_id: str, attributes: Mapping[str, str], now: int) -> Event:

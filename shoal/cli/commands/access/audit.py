@@ -7,8 +7,8 @@ from shoal.cli.formatting.render import FORMAT, QUIET
 from shoal.cli.framework.command import Command
 from shoal.cli.session import Session
 from shoal.client.flags.key_values import FILTER, group_filters
-from shoal.client.flags.parser import LONG_DURATION, SWITCH, TEXT, Flag, ParsedArguments
-from shoal.client.flags.timestamps import parse_time_range
+from shoal.client.flags.parser import SWITCH, TEXT, Flag, ParsedArguments
+from shoal.client.flags.timestamps import parse_since
 from shoal.client.util import humanize
 
 COLUMNS = (
@@ -23,12 +23,9 @@ COLUMNS = (
 
 def _audit(session: Session, parsed: ParsedArguments) -> None:
     flags = parsed.flags
-    try:
-        # An age is relative to the manager's clock.
-        since = {"since": f"{LONG_DURATION.parse(flags.text('since'))}s"}
-    except ValueError:
-        since = dict(parse_time_range(flags))
-    entries = session.client.list("/shoal/audit", group_filters(flags.get_list("filter")), **since)
+    entries = session.client.list(
+        "/shoal/audit", group_filters(flags.get_list("filter")), **parse_since(flags)
+    )
     print_objects(
         session,
         COLUMNS,

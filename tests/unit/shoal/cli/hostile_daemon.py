@@ -279,6 +279,15 @@ def _of_revisions(parts: list[str]) -> Any:
     return [revision] if parts[-1] == "deployments" else revision
 
 
+_AT = "2026-01-01T00:00:00Z"
+TIMELINE = {
+    "Manager": EVIL,
+    "Entries": [{"At": _AT, "Text": EVIL, "Reason": EVIL, "By": EVIL, "IsFailure": True, "Count": 1}],
+    "Missing": [{"Records": EVIL, "Before": _AT}],
+    "Restarts": [_AT],
+}
+
+
 def answer(method: str, path: str) -> Any:
     parts = path.partition("?")[0].strip("/").split("/")
     if parts == ["shoal", "stacks", "check"]:
@@ -306,6 +315,7 @@ def answer(method: str, path: str) -> Any:
         version = {"Spec": made("ServiceSpec"), "Version": {"Index": 1}, "ReplacedAt": "2026-01-01T00:00:00Z"}
         known = {
             "why": WHY,
+            "timeline": TIMELINE,
             "pinned": {"Image": EVIL, "Platforms": []},
             "drain": DRAIN,
             "evictions": [],

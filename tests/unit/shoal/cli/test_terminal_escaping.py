@@ -180,7 +180,7 @@ LINES: dict[str, tuple[str, ...]] = {
     "project scale": (),
     "project start": (),
     "project stats": ("-p a --no-stream",),
-    "project status": ("-p a",),
+    "project status": ("-p a", "-p a --since 1h"),
     "project stop": (),
     "project top": ("-p a",),
     "project unpause": ("-p a", "-p a a"),
@@ -258,7 +258,7 @@ LINES: dict[str, tuple[str, ...]] = {
     "stack unpause": ("a",),
     "start": ("a",),
     "stats": ("--no-stream a",),
-    "status": ("", "--format json"),
+    "status": ("", "--format json", "--since 1h", "--since 1h --stack a --service b --format json"),
     "stop": ("a", "a b"),
     "swarm adopt": (),  # another program
     "swarm ca": ("",),

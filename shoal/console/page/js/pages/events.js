@@ -1,200 +1,127 @@
-// The recent events of the swarm with their reasons, live, the newest first.
+// The managers' timeline of the last day, newest first, as in `shoal status --since 24h`.
 
-import { keepInAddress } from "../address.js";
 import { element } from "../dom.js";
-import { clock, plain } from "../words.js";
-import { textOf, together, told } from "../service/event_words.js";
-import { hasAll, wordsOf } from "../service/find.js";
-import { renew, renewAloud } from "../service/rows.js";
+import { createAsking } from "../nodes/asking.js";
+import { renew } from "../service/rows.js";
 import { badge } from "../ui/badge.js";
 import { note } from "../ui/cells.js";
-import { emptyState, pageHeader } from "../ui/layout.js";
-import { createTable } from "../ui/table.js";
+import { createListPage } from "../ui/list_page.js";
+import { lasting, plain } from "../words.js";
 
-/** Number of events that are kept. */
-const KEPT = 7000;
-const SINCE = 24 * 3600;
-/** IDs in reasons, which are replaced by names. */
-const TASK_ID = /\b[a-z0-9]{25}\b/g;
-const KINDS = { "": "All", problem: "Problems", service: "Services", task: "Tasks", node: "Nodes" };
-const DATE = new Intl.DateTimeFormat("en", { day: "numeric", month: "short" });
+/**
+ * @typedef {object} Entry
+ * @property {string} At
+ * @property {string} Kind
+ * @property {string} Text
+ * @property {string} Reason
+ * @property {string} By
+ * @property {string[]} Stacks
+ * @property {boolean} IsFailure
+ * @property {number} Count
+ * @property {string} [LastAt]
+ * @property {number} [Seconds]
+ * @property {boolean} [IsOngoing]
+ *
+ * @typedef {object} Timeline
+ * @property {string} Manager
+ * @property {Entry[]} Entries
+ * @property {{Records: string, Before: string}[]} Missing
+ * @property {string[]} Restarts
+ *
+ * @typedef {Entry & {position: number, text: string}} Row
+ */
+
+const REFRESH_INTERVAL = 5_000;
+const TIME = new Intl.DateTimeFormat("en", {
+  month: "short",
+  day: "numeric",
+  hour: "2-digit",
+  minute: "2-digit",
+  second: "2-digit",
+  hourCycle: "h23",
+});
+
+/** @param {string} time */
+const formatTime = (time) => TIME.format(Date.parse(time));
+
+/** @param {Entry} entry */
+function listFacts({ By, Count, LastAt, Seconds, IsOngoing }) {
+  const total = Count > 1 ? " in all" : "";
+  return [
+    By && `by ${By}`,
+    LastAt && `${Count} times until ${formatTime(LastAt)}`,
+    Seconds !== undefined && `for ${lasting(Seconds * 1000)}${IsOngoing ? " so far" : total}`,
+  ].filter(Boolean);
+}
+
+/** @type {import("../ui/table.js").Column<Row>[]} */
 const COLUMNS = [
   {
-    key: "object",
-    title: "Object",
-    sortBy: (row) => row.name,
-    cell: (row) => element("a", { href: row.address }, element("bdi", {}, plain(row.name))),
+    key: "time",
+    title: "Time",
+    class: "nowrap",
+    sortBy: (row) => row.position,
+    cell: (row) => element("span", { class: "soft" }, formatTime(row.At)),
   },
   {
     key: "event",
     title: "Event",
     class: "wide",
-    sortBy: (row) => row.does,
-    cell: (row) => [plain(row.does), note(row.reason)],
-  },
-  {
-    key: "level",
-    title: "Level",
-    class: "status",
-    sortBy: (row) => Number(!row.failed),
-    cell: (row) => (row.failed ? badge("danger", "Error") : badge("neutral", "Normal")),
+    sortBy: (row) => row.Text,
+    cell: (row) => [plain(row.Text), note(row.Reason), note(listFacts(row).join(", "))],
   },
   {
     key: "type",
     title: "Type",
-    class: "nowrap optional",
-    sortBy: (row) => row.kind,
-    cell: (row) => row.kind,
-  },
-  {
-    key: "time",
-    title: "Time",
-    class: "nowrap",
-    sortBy: (row) => row.at,
-    cell: (row) => element("span", { class: "soft" }, row.day, clock(row.at)),
+    class: "status",
+    sortBy: (row) => row.Kind,
+    cell: (row) => badge(row.IsFailure ? "danger" : "neutral", row.Kind),
   },
 ];
 
-export function show(root, { live, keys, parameters }) {
-  const search = element("input", {
-    type: "search",
-    class: "long",
-    value: parameters.find,
-    placeholder: "Filter by name, node, action or reason",
-    "aria-label": "Search events",
-    oninput: draw,
+/** @param {Timeline} timeline */
+function listGaps({ Manager, Missing, Restarts }) {
+  const gaps = Missing.map((gap) => `Some ${gap.Records} before ${formatTime(gap.Before)} are missing.`);
+  if (Restarts.length) {
+    const times = Restarts.map(formatTime).join(" and ");
+    gaps.push(`Manager ${Manager} recorded no problems while it was down, before ${times}.`);
+  }
+  return gaps;
+}
+
+/**
+ * @param {HTMLElement} root
+ * @param {any} context
+ */
+export function show(root, context) {
+  const page = createListPage(root, context, {
+    noun: "event",
+    description: "Deployments, changes and failures in the last 24 hours.",
+    placeholder: "Filter by name, user, stack or reason",
+    table: { columns: COLUMNS, keyOf: (row) => String(row.position), sort: "-time" },
   });
-  const tabs = element("span", { class: "filters" });
-  const said = element("span", { class: "soft total", role: "status" });
-  const list = createTable({
-    label: "Events",
-    columns: COLUMNS,
-    keyOf: (row) => `${row.at} ${row.name} ${row.does}`,
-    sort: "-time",
-    parameter: "sort",
-  });
-  const steps = element("input", { type: "checkbox", onchange: draw });
-  const hold = element("button", { onclick: pause }, "Pause");
-  const nothing = element("div");
-  const incomplete = element("span");
-  root.append(
-    pageHeader([
-      element("h1", {}, "Events"),
-      element("p", { class: "soft" }, "Cluster activity in the last 24 hours, updated live.", incomplete),
-    ]),
-    element(
-      "div",
-      { class: "finder" },
-      search,
-      tabs,
-      element("label", {}, steps, " Show all task state changes"),
-      hold,
-      said,
-    ),
-    list.element,
-    nothing,
-  );
-  let rows = [];
-  let kind = parameters.kind ?? "";
-  let newest = 0;
-  let held;
-  let end;
-  let drawing = false;
-  let isOver = false;
-  const names = new Map();
+  const notes = element("div", { class: "soft" });
+  root.append(notes);
 
-  function follow() {
-    const since = newest ? newest / 1000 : Math.floor(Date.now() / 1000) - SINCE;
-    const behind = newest;
-    end = live.subscribe(
-      "events",
-      { since: since.toFixed(6) },
-      (events) => hear(events, behind),
-      ({ status, message }) => {
-        if (isOver) return;
-        if (status > 200) {
-          renew(nothing, message, () => emptyState("Cannot load events", plain(message)));
-          setTimeout(() => isOver || follow(), 3000);
-        } else {
-          follow();
-        }
-      },
-    );
-  }
-
-  function hear(events, behind) {
-    const fresh = [];
-    for (const event of events) {
-      if (event.CompleteSince) {
-        const since = Date.parse(event.CompleteSince);
-        incomplete.textContent = ` The history is incomplete before ${DATE.format(since)}, ${clock(since)}.`;
-      }
-      const row = told(event);
-      if (!row || row.at <= behind) continue;
-      if (row.kind === "task") names.set(event.Actor.ID, row.name);
-      row.reason = row.reason.replace(TASK_ID, (id) => names.get(id) ?? id);
-      row.text = textOf(row);
-      newest = Math.max(newest, row.at);
-      fresh.push(row);
+  /** @param {Timeline | undefined} timeline */
+  function render(timeline) {
+    if (!timeline) {
+      page.showUnavailable("Cannot load events", polling.again);
+      return;
     }
-    rows = [...fresh.reverse(), ...rows].slice(0, KEPT);
-    if (!drawing) {
-      requestAnimationFrame(() => {
-        drawing = false;
-        draw();
-      });
-    }
-    drawing = true;
+    page.update(
+      timeline.Entries.map((entry, position) => ({
+        ...entry,
+        position,
+        text: plain(
+          [entry.Kind, entry.Text, entry.Reason, entry.By, ...entry.Stacks].join(" "),
+        ).toLowerCase(),
+      })),
+    );
+    const gaps = listGaps(timeline);
+    renew(notes, gaps, () => gaps.map((gap) => element("p", {}, plain(gap))));
   }
 
-  function pause() {
-    held = held ? undefined : rows;
-    hold.textContent = held ? "Resume" : "Pause";
-    hold.classList.toggle("main", Boolean(held));
-    draw();
-  }
-
-  function draw() {
-    keepInAddress("find", search.value);
-    keepInAddress("kind", kind);
-    const words = wordsOf(search.value);
-    const from = held ?? rows;
-    const found = from.filter(
-      (row) => (!kind || row.kind === kind) && (steps.checked || !row.step) && hasAll(row.text, words),
-    );
-    const shown = steps.checked ? found : together(found);
-    renew(tabs, kind, () =>
-      Object.entries(KINDS).map(([name, label]) =>
-        element(
-          "button",
-          {
-            "aria-pressed": String(name === kind),
-            onclick: () => {
-              kind = name;
-              draw();
-            },
-          },
-          label,
-        ),
-      ),
-    );
-    const told = held ? `${rows.length - held.length} new while paused` : "";
-    const period = incomplete.textContent ? "in the retained history" : "in the last 24 hours";
-    renewAloud(said, told, () => told);
-    renew(
-      nothing,
-      [found.length > 0, from.length > 0, period],
-      () => !found.length && emptyState(from.length ? "No matching events" : `No events ${period}`),
-    );
-    const midnight = new Date().setHours(0, 0, 0, 0);
-    list.update(shown.map((row) => ({ ...row, day: row.at < midnight ? `${DATE.format(row.at)}, ` : "" })));
-  }
-
-  keys({ f: ["Search events", () => search.focus()] });
-  follow();
-  draw();
-  return () => {
-    isOver = true;
-    end();
-  };
+  const polling = createAsking(() => context.api.get("/shoal/timeline"), REFRESH_INTERVAL, render);
+  return polling.end;
 }

@@ -340,6 +340,10 @@ MEMBER_ROUTES = {
     "GET /plugins/{name:*}/json": public("/plugins/app/json", status=404),
     "GET /events": listing("/events?since=1&until=0s", app_name, service=app_name),
     "GET /shoal/audit": listing("/shoal/audit", lambda x: x.name("key"), stack=lambda x: x.stack),
+    "GET /shoal/timeline": [
+        read(lambda _: "/shoal/timeline?since=1", lambda x: x.name("key")),
+        read(lambda x: f"/shoal/timeline?since=1&stack={x.stack}", lambda x: x.name("key")),
+    ],
     "GET /shoal/usage": listing("/shoal/usage", task, service=app_name),
     # Teams
     "GET /shoal/teams/{name}": team_case(""),

@@ -1,0 +1,277 @@
+"""The timeline of `shoal status --since`: events, revisions and the audit log in one list. Pure.
+
+Entries with the same subject and cause are folded into the first one, which counts them.
+"""
+
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from manager.store.snapshot import AuditRecord, Snapshot
+from node_agent.docker_api.resources.events.event_merge import Event
+from node_agent.docker_api.resources.events.incidents import EntryKind, classify, get_object_name
+from node_agent.docker_api.resources.views.revision_outcomes import get_outcome
+from shoal_common.api.commands import VARIABLES_READ
+from shoal_common.api.services.schedules import RunState
+from shoal_common.api.specs import SECOND, STACK_LABEL
+from shoal_common.api.stacks.deployments import DeploymentSource, DeploymentState, Revision, revision_id
+from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
+from shoal_common.text.humanize import format_names
+
+_NOT_CHANGES = (
+    *("sign in ", "sign out ", "record session activity", "confirm SSO account", VARIABLES_READ),
+    *("network connect ", "network disconnect "),
+)
+"""The beginnings of audit entries that record the use of the cluster."""
+_HAVE_OWN_ENTRIES = ("node_down", "job_failed", "job_missed", "update_rolled_back", "deployment_failed")
+"""Codes of the problems that would repeat an entry from a more exact record."""
+_UPDATE_TEXTS: Mapping[str, str] = {
+    UpdateState.PAUSED: "The update of {} was paused",
+    UpdateState.ROLLBACK_STARTED: "The update of {} was undone",
+    UpdateState.ROLLBACK_PAUSED: "The rollback of {} was paused",
+}
+_MAX_NAMES = 5
+
+
+class Entry(Struct, frozen=True, kw_only=True):
+    """Times and durations are in nanoseconds."""
+
+    at: int
+    kind: EntryKind
+    text: str
+    reason: str = ""
+    author: str = ""
+    names: Sequence[str] = ()
+    """The objects that it concerns."""
+    stacks: Sequence[str] = ()
+    is_failure: bool = True
+    duration: int | None = None
+    """For a problem or a lost node. It is the total if the entry is folded."""
+    is_ongoing: bool = False
+    count: int = 1
+    last_at: int = 0
+    reading: float = 0.0
+    """How bad a problem became, compared with its other occurrences."""
+    fold_key: tuple[str | None, ...] = ()
+
+
+def build_timeline(
+    snapshot: Snapshot,
+    events: Sequence[Event],
+    *,
+    since: int,
+    now: int,
+    stack: str = "",
+    service: str = "",
+    redact: Callable[[str], str] = str,
+) -> list[Entry]:
+    """Return the entries that ended after `since`, oldest first. `events` must be in order.
+
+    The entries about nodes pass both filters, because they may be the cause of any other.
+    """
+    revisions = [
+        item for item in snapshot.revisions.values() if item.options.source != DeploymentSource.DRIFT
+    ]
+    deployed = {revision.version for revision in revisions}
+    changes = [
+        record
+        for record in snapshot.audit_log.values()
+        if record.at >= since
+        and record.version not in deployed
+        and not record.action.startswith(_NOT_CHANGES)
+    ]
+    by_kind: dict[EntryKind | None, list[Event]] = {}
+    for event in events:
+        by_kind.setdefault(classify(event), []).append(event)
+    requested = {str(version) for version in (*deployed, *(record.version for record in changes))}
+    by_kind[EntryKind.UPDATE] = [
+        event
+        for event in by_kind.get(EntryKind.UPDATE, ())
+        if event.actor.attributes.get("index") not in requested
+        and not _is_in_failed_revision(snapshot, event)
+    ]
+    entries = [
+        *(entry for revision in revisions for entry in _describe_revision(snapshot, revision, redact)),
+        *_describe_nodes(by_kind.pop(EntryKind.NODE, ()), {item.version: item for item in changes}, now),
+        *map(_describe_change, changes),
+        *_describe_problems(by_kind.pop(EntryKind.PROBLEM, ()), now),
+        *(_describe_failure(kind, event) for kind, found in by_kind.items() if kind for event in found),
+    ]
+    drains = {entry.at for entry in entries if entry.kind is EntryKind.NODE and entry.author}
+
+    def is_selected(entry: Entry) -> bool:
+        if entry.at + (entry.duration or 0) < since or (
+            entry.kind is EntryKind.CHANGE and entry.at in drains
+        ):
+            return False
+        is_named = (not stack or stack in entry.stacks) and (not service or service in entry.names)
+        return is_named or entry.kind is EntryKind.NODE
+
+    return _fold(sorted(filter(is_selected, entries), key=lambda entry: (entry.at, not entry.is_failure)))
+
+
+def _is_in_failed_revision(snapshot: Snapshot, event: Event) -> bool:
+    revisions = snapshot.revisions_of(event.actor.attributes.get(STACK_LABEL, ""))
+    return any(
+        deployment.state is DeploymentState.FAILED
+        and deployment.created_at <= event.time_nano <= deployment.finished_at
+        for deployment in (snapshot.deployments[revision.id] for revision in revisions)
+    )
+
+
+def _fold(entries: Iterable[Entry]) -> list[Entry]:
+    folded: dict[Hashable, Entry] = {}
+    for entry in entries:
+        key = entry.kind, entry.fold_key or (entry.text, entry.reason, entry.author)
+        if (first := folded.get(key)) is None:
+            folded[key] = entry
+            continue
+        worst = entry if entry.reading > first.reading else first
+        folded[key] = replace(
+            worst,
+            at=first.at,
+            last_at=entry.at,
+            count=first.count + entry.count,
+            duration=None if entry.duration is None else entry.duration + (first.duration or 0),
+            is_ongoing=entry.is_ongoing,
+        )
+    return [*folded.values()]
+
+
+# -- records in the store ------------------------------------------------------------------------------------
+def _describe_revision(
+    snapshot: Snapshot, revision: Revision, redact: Callable[[str], str]
+) -> Iterator[Entry]:
+    summary, deployment = revision.summary, snapshot.deployments[revision.id]
+    changed = {"created": summary.created, "updated": summary.updated, "removed": summary.removed}
+    details = [f"{verb} {format_names(names, _MAX_NAMES)}" for verb, names in changed.items() if names]
+    if commit := revision.origin.commit:
+        details.append(f"commit {commit[:7]}")
+    subject, target = f"Revision {revision.number} of {revision.stack}", revision.options.rollback_to
+    action = f"restored revision {target}" if target else "was deployed"
+    abandoned = snapshot.deployments.get(revision_id(revision.stack, revision.rollback_from))
+    # An automatic rollback is committed together with the failure, in the name of the release's author.
+    is_automatic = (
+        abandoned is not None
+        and abandoned.finished_at == revision.created_at
+        and abandoned.state is DeploymentState.FAILED
+    )
+    entry = Entry(
+        at=revision.created_at,
+        kind=EntryKind.DEPLOYMENT,
+        text=f"{subject} {action} (now {get_outcome(snapshot, revision)})",
+        reason="; ".join(details),
+        author="Shoal" if is_automatic else revision.author,
+        names=[name for names in changed.values() for name in names],
+        stacks=(revision.stack,),
+        is_failure=False,
+    )
+    yield entry
+    if deployment.state is DeploymentState.FAILED:
+        reason = redact(deployment.message)
+        yield replace(
+            entry,
+            at=deployment.finished_at,
+            text=f"{subject} failed",
+            reason=reason,
+            author="",
+            is_failure=True,
+        )
+
+
+def _describe_change(record: AuditRecord) -> Entry:
+    return Entry(
+        at=record.at,
+        kind=EntryKind.CHANGE,
+        text=record.action,
+        author=record.actor,
+        names=record.action.split(),
+        stacks=(record.stack,) if record.stack else (),
+        is_failure=False,
+    )
+
+
+# -- events --------------------------------------------------------------------------------------------------
+def _start_entry(kind: EntryKind, event: Event, text: str) -> Entry:
+    attributes = event.actor.attributes
+    return Entry(
+        at=event.time_nano,
+        kind=kind,
+        text=text,
+        reason=attributes.get("reason", ""),
+        names=(get_object_name(event),),
+        stacks=[*filter(None, attributes.get(STACK_LABEL, "").split(","))],
+    )
+
+
+def _describe_failure(kind: EntryKind, event: Event) -> Entry:
+    name, get = get_object_name(event), event.actor.attributes.get
+    if kind is EntryKind.UPDATE:
+        return _start_entry(kind, event, _UPDATE_TEXTS[get("updatestate.new", "")].format(name))
+    if kind is EntryKind.JOB:
+        verb = "was missed" if get("runstate.new") == RunState.MISSED else "failed"
+        # The reason can name a task or a time.
+        return replace(_start_entry(kind, event, f"A run of job {name} {verb}"), fold_key=(name, verb))
+    if kind is EntryKind.MEMORY:
+        subject = "A task" if get("failure") else "A process in a running task"
+        text = f"{subject} of {name} was killed for lack of memory"
+    else:
+        has_run = get("state.new") != TaskState.REJECTED.api_name and get("exitCode")
+        text = f"A task of {name} {'crashed' if has_run else 'failed to start'}"
+    count = max(1, int(get("oomkills.new", 0)) - int(get("oomkills.old", 0)))
+    key = text, get("specversion"), get("exitCode")
+    return replace(_start_entry(kind, event, text), count=count, last_at=event.time_nano, fold_key=key)
+
+
+def _describe_nodes(events: Iterable[Event], changes: Mapping[int, AuditRecord], now: int) -> Iterator[Entry]:
+    lost: dict[str, Entry] = {}
+    for event in events:
+        name, get = get_object_name(event), event.actor.attributes.get
+        if get("availability.new") == Availability.DRAIN:
+            change = changes.get(int(get("index", 0)))
+            entry = _start_entry(EntryKind.NODE, event, f"Node {name} was drained")
+            entry = replace(entry, author=change.actor, reason=change.action) if change else entry
+            yield replace(entry, is_failure=False)
+        elif get("state.new") == NodeState.DOWN:
+            lost.setdefault(event.actor.id, _start_entry(EntryKind.NODE, event, f"Node {name} was lost"))
+        elif start := lost.pop(event.actor.id, None):
+            yield replace(start, duration=event.time_nano - start.at)
+    yield from (replace(start, duration=now - start.at, is_ongoing=True) for start in lost.values())
+
+
+def _describe_problems(events: Iterable[Event], now: int) -> Iterable[Entry]:
+    """A problem that concerns several objects has events for each, and gets one entry."""
+    started: dict[tuple[str, str], int] = {}
+    latest: dict[tuple[str, str, int], Event] = {}
+    for event in events:
+        attributes = event.actor.attributes
+        if (key := (attributes["code"], event.actor.id))[0] in _HAVE_OWN_ENTRIES:
+            continue
+        if event.action == "end":
+            # Its start may no longer be retained.
+            latest[*key, started.pop(key, event.time_nano - _get_duration(event, 0))] = event
+        else:
+            latest[*key, started.setdefault(key, event.time_nano)] = event
+    entries: dict[tuple[str, str, int], Entry] = {}
+    for (code, _, at), event in latest.items():
+        attributes = event.actor.attributes
+        entry = replace(
+            _start_entry(EntryKind.PROBLEM, event, attributes.get("title", code)),
+            at=at,
+            duration=_get_duration(event, now - at),
+            is_ongoing=event.action != "end",
+            reading=float(attributes.get("reading", 0)),
+            fold_key=(code, event.actor.id),
+        )
+        if other := entries.get((code, entry.text, at)):
+            longest = max(other, entry, key=lambda item: item.duration or 0)
+            names, stacks = [*other.names, *entry.names], [*{*other.stacks, *entry.stacks}]
+            entry = replace(longest, names=names, stacks=sorted(stacks))
+        entries[code, entry.text, at] = entry
+    return entries.values()
+
+
+def _get_duration(event: Event, default: int) -> int:
+    text = event.actor.attributes.get("duration")
+    return default if text is None else int(text.removesuffix("s")) * SECOND

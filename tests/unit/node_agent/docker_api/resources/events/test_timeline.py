@@ -1,0 +1,116 @@
+"""The timeline folds a bad night, keeps each service's incidents, and shows a member only their part."""
+
+from types import SimpleNamespace
+
+import msgspec
+
+from manager.access.teams.scope import get_user_scope
+from node_agent.docker_api.http.messages import Query
+from node_agent.docker_api.resources.events.event_log import MAX_TASK_EVENTS, EventLog
+from node_agent.docker_api.resources.events.event_merge import Actor, Event
+from node_agent.docker_api.resources.events.incidents import MAX_ARCHIVED_PER_OBJECT, SERVICE_NAME
+from node_agent.docker_api.resources.events.problem_events import plan_problem_events
+from node_agent.docker_api.resources.events.timeline_route import TimelineHandlers
+from node_agent.docker_api.teams.swarm import TeamSwarm
+from shoal.cli.views.timeline import format_timeline
+from shoal_common.api.specs import SECOND, STACK_LABEL
+from testkit.assertions import mentions
+from tests.unit.node_agent.docker_api.teams.test_status import Swarm
+
+NOW = 100_000
+
+
+class LocalSwarm(Swarm):
+    node_id = "n1"
+
+    def local_snapshot(self):
+        return self.now
+
+
+def make_event(kind, second, attributes, action="update"):
+    actor = Actor(id=attributes.get("name", "task"), attributes=attributes)
+    return Event(type=kind, action=action, actor=actor, time=second, time_nano=second * SECOND)
+
+
+def crash(service, second, **more):
+    labels = {SERVICE_NAME: service, "com.docker.swarm.service.id": service, STACK_LABEL: service[:4]}
+    return make_event("task", second, {**labels, "failure": "itself", "exitCode": "1", **more})
+
+
+def record(*events):
+    log = EventLog()
+    log.add_problem_events(events)  # any event goes to the buffer of its type
+    return log
+
+
+async def fetch(log, query="since=1", user=""):
+    swarm, options = LocalSwarm(), {}
+    if user:
+        member = TeamSwarm(swarm, get_user_scope(swarm.now.cluster, user))
+        swarm, options = member, {"unfiltered": swarm, "filter_event": member.filter_event}
+    handlers = TimelineHandlers(swarm, log, SimpleNamespace(wall=lambda: NOW * SECOND), **options)
+    return msgspec.json.decode((await handlers.get(SimpleNamespace(query=Query(query)))).body)
+
+
+def summarize(timeline):
+    return [(entry["Kind"], entry["Count"], entry.get("Seconds")) for entry in timeline["Entries"]]
+
+
+async def test_a_crash_loop_evicts_only_its_own_crashes_even_across_a_restart():
+    loop = [crash("bank_web", 20 + number) for number in range(2 * MAX_TASK_EVENTS)]
+    log = record(crash("shop_web", 10, failure="out_of_memory"), *loop)
+    restarted = EventLog()
+    restarted.restore([log.export(0)[0]], now=NOW * SECOND)
+    for timeline in (await fetch(log), await fetch(restarted)):
+        assert summarize(timeline) == [
+            ("memory", 1, None),
+            ("crash", MAX_TASK_EVENTS + MAX_ARCHIVED_PER_OBJECT, None),
+        ]
+        assert [gap["Records"] for gap in timeline["Missing"]] == ["events of bank_web"]
+    assert mentions("\n".join(format_timeline(timeline)), "bank_web", "missing")
+
+    of_member = await fetch(log, user="eve")
+    assert summarize(of_member) == [("memory", 1, None)]
+    assert "bank" not in repr(of_member)
+    assert (await fetch(log, "since=1&stack=shop"))["Missing"] == []
+
+
+async def test_a_problem_has_its_total_duration_and_its_worst_reading():
+    history, absent = [], {}
+    for number, errors in enumerate((50, 52, 98, 60, 0, 0, 0, 0, 20, 0, 0, 0)):
+        details = {"Requests": 100, "Errors": errors}
+        problem = {
+            "Kind": "service",
+            "IDs": ["shop_web", "bank_web"],
+            "Code": "high_error_rate",
+            "Reason": "",
+        }
+        problems = [{**problem, "Title": f"{errors}% fail", "Details": details}] if errors else []
+        events, absent = plan_problem_events(
+            history, problems, Swarm().now, absent, now=(number + 1) * 10 * SECOND
+        )
+        history += events
+    own = [
+        (event.action, event.actor.attributes["title"]) for event in history if event.actor.id == "shop_web"
+    ]
+    assert own[:3] == [("start", "50% fail"), ("update", "98% fail"), ("end", "98% fail")]
+    timeline = await fetch(record(*history))
+    assert summarize(timeline) == [("problem", 2, 50)]
+    assert timeline["Entries"][0]["Text"] == "98% fail"
+    assert summarize(await fetch(record(*history), "since=80")) == [("problem", 1, 10)]
+
+
+async def test_a_node_is_lost_until_it_returns_or_is_removed():
+    def down(name, second):
+        return make_event("node", second, {"name": name, "state.old": "ready", "state.new": "down"})
+
+    back = make_event("node", 40, {"name": "a", "state.old": "down", "state.new": "ready"})
+    log = record(
+        down("a", 10), down("b", 11), down("c", 12), back, make_event("node", 61, {"name": "b"}, "remove")
+    )
+    entries = (await fetch(log, "since=20&service=shop_web"))["Entries"]
+    assert [(entry["Seconds"], entry["IsOngoing"]) for entry in entries] == [
+        (30, False),
+        (50, False),
+        (NOW - 12, True),
+    ]
