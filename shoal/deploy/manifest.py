@@ -15,6 +15,7 @@ from shoal_common.api.stacks.deployments import DeploymentOptions
 from shoal_common.api.stacks.variables import StoredUse
 from shoal_common.api.storage.file_deliveries import TreeUpdate
 from shoal_common.api.values import Value
+from shoal_common.api.variable_uses import ServiceUses
 from stack_specs.conversion.plan_note import PlanNote
 from stack_specs.conversion.requests import StackRequests
 from stack_specs.errors import FieldError, StackError, format_key_path
@@ -42,6 +43,8 @@ class StackFile(Value, frozen=True, kw_only=True):
     """See `StackSpec.env_files`."""
     stored: StoredUse | None = None
     """None if the project has no stored variables."""
+    uses: Mapping[str, ServiceUses] = {}
+    """Without stored variables, where the first ones would go. Empty if that is not known."""
 
 
 class ValueSource(Value, frozen=True, kw_only=True):

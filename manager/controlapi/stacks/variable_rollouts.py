@@ -158,6 +158,7 @@ def _needs_deployment(snapshot: Snapshot, stack: str, reason: str) -> FailedPrec
         f"cannot apply the stored values of {stack}: {reason}. No changes were made. To deploy the project "
         f"with them, run `{suggest_deployment(snapshot, stack)}`",
         code="deployment_required",
+        reason=reason,
         stack=stack,
     )
 
@@ -278,4 +279,6 @@ def _record_values(snapshot: Snapshot, spec: StackSpec, stored: Environment) -> 
     shown = {name for name, value in spec.variables.items() if value is not None} & stored.values.keys()
     used = shown.intersection(key for item in uses.values() for key in item.digests)
     variables = {**spec.variables, **{name: stored.values[name].decode() for name in used}}
-    return replace(spec, variables=variables, stored_digests=digests, stored_uses=uses)
+    # If the files were deployed without stored values, the next deployment must still check for lost ones.
+    recorded = digests if spec.stored_digests else {}
+    return replace(spec, variables=variables, stored_digests=recorded, stored_uses=uses)

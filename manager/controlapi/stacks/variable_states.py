@@ -138,7 +138,7 @@ def find_uses(snapshot: Snapshot, service: Service, version: int = 0) -> Service
 
 
 def _get_recorded_uses(spec: StackSpec, service: str) -> ServiceUses:
-    if not spec.stored_uses:  # it was deployed without stored values, or before 1.5
+    if not spec.stored_uses:  # from Git without stored values, or by an earlier release
         return ServiceUses(other=(ALL_VARIABLES, ALL_FILES), digests=spec.stored_digests)
     return spec.stored_uses.get(service, ServiceUses())
 
@@ -233,9 +233,9 @@ def get_stored_values(snapshot: Snapshot, stack: str) -> StoredValues:
 
 def has_values(snapshot: Snapshot, stack: str) -> bool:
     """Return True if the project has stored values, or was last deployed with some."""
-    return stack in snapshot.environments or (
-        stack in snapshot.stacks and bool(snapshot.stacks[stack].spec.stored_digests)
-    )
+    spec = snapshot.stacks[stack].spec if stack in snapshot.stacks else StackSpec()
+    has_applied = any(uses.digests for uses in spec.stored_uses.values())
+    return stack in snapshot.environments or bool(spec.stored_digests) or has_applied
 
 
 def list_rolled_back_keys(snapshot: Snapshot, stored: Environment, keys: set[str]) -> list[str]:

@@ -19,11 +19,13 @@ from shoal.deploy.stack_source import find_used_variables
 from shoal_common.api.stacks.variables import DOTENV_KEY, make_file_key
 from shoal_common.api.variable_uses import ALL_VARIABLES, ServiceUses, ValueUse
 from stack_specs.compose.dotenv import parse_dotenv
-from stack_specs.compose.files import chain_env
-from stack_specs.compose.interpolation import Lookup, iter_variable_uses, substitute
+from stack_specs.compose.files import ProjectOptions, chain_env
+from stack_specs.compose.interpolation import InterpolationError, Lookup, iter_variable_uses, substitute
 from stack_specs.compose.model import Config, EnvFile, Secret
 from stack_specs.compose.project import Project
+from stack_specs.compose.project_loader import read_merged_files
 from stack_specs.compose.swarm.names import with_valid_names
+from stack_specs.errors import StackError
 from stack_specs.syntax import envfile
 from stack_specs.syntax.limits import SizeBudget
 from stack_specs.syntax.yaml_scalars import Value, as_mapping
@@ -68,6 +70,35 @@ def find_service_uses(
             env_overrides=None if finder.overrides is None else tuple(sorted(finder.overrides)),
         )
     return uses
+
+
+def find_future_uses(project: Project, read: Callable[[str], bytes]) -> dict[str, ServiceUses]:
+    """Return the uses of a project without stored values, so that its first ones can be applied."""
+    files = _LoadedFiles(project, read)
+    options = ProjectOptions(files=tuple(files.sources), name=project.model.name)
+    try:
+        tree = read_merged_files(options, files=files, env=project.environment, cwd=project.directory)
+        return find_service_uses(project, tree, files.read, {})
+    except (StackError, InterpolationError):  # as when a variable selects the file to include
+        return {}
+
+
+class _LoadedFiles:
+    """Serves a project's files again. Standard input and pipes can be read only once."""
+
+    def __init__(self, project: Project, read: Callable[[str], bytes]) -> None:
+        self.sources = {
+            os.path.normpath(os.path.join(project.directory, name)): data
+            for name, data in project.sources.items()
+        }
+        self._contents = {**dict.fromkeys(project.variable_files, b""), **self.sources}
+        self._read = read
+
+    def read(self, path: str) -> bytes:
+        return self._contents[path] if path in self._contents else self._read(path)
+
+    def is_file(self, path: str) -> bool:
+        return path in self.sources
 
 
 class _Finder:
