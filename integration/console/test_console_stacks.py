@@ -84,8 +84,8 @@ def test_a_file_is_mended_planned_and_deployed(page: Page, first: Daemon, tmp_pa
     page.get_by_role("link", name="paged").click()
     page.get_by_role("button", name="Remove", exact=True).click()
     expect(page.locator(".asked:visible")).to_contain_text(
-        "This removes 1 service, 3 tasks and 1 network. Retained for reuse by a new stack with the same "
-        "name: config paged_motd."
+        "This removes 1 service, 3 tasks and 1 network. Retained for a new stack with the same "
+        "name: config paged_motd"
     )
     page.get_by_label("Type the stack name to confirm").fill("paged")
     page.get_by_role("button", name="Remove paged").click()
@@ -93,9 +93,8 @@ def test_a_file_is_mended_planned_and_deployed(page: Page, first: Daemon, tmp_pa
     assert "paged_motd" in first.shoal("config", "ls")
     page.goto("/stacks/paged")
     page.get_by_role("button", name="Remove", exact=True).click()
-    expect(page.locator(".asked:visible")).to_contain_text(
-        "This permanently removes the remaining resources: config paged_motd."
-    )
+    page.get_by_label("Also remove its data").check()
+    expect(page.locator(".asked:visible")).to_contain_text("Also removed permanently: config paged_motd")
     page.get_by_label("Type the stack name to confirm").fill("paged")
     page.get_by_role("button", name="Remove paged").click()
     expect(page.get_by_text("No stacks yet")).to_be_visible()
@@ -146,16 +145,17 @@ def test_an_application_from_a_private_repository_runs_after_a_form(
     first.shoal("volume", "create", "--label", "com.docker.stack.namespace=hats", "earlier_orders")
     page.get_by_role("button", name="Remove", exact=True).click()
     asked = page.locator(".asked:visible")
-    expect(asked).to_contain_text("Retained for reuse by a new stack with the same name: volume hats_orders")
-    page.get_by_label("Also remove volumes, secrets and configs").check()
-    expect(asked).to_contain_text("Also removed permanently: volume hats_orders.")
+    expect(asked).to_contain_text("Retained for a new stack with the same name: volume")
+    page.get_by_label("Also remove its data").check()
+    expect(asked).to_contain_text("Also removed permanently: volume")
+    expect(asked).to_contain_text("volume hats_orders on")
+    expect(asked).to_contain_text("volume earlier_orders on m1")
     page.get_by_label("Type the stack name to confirm").fill("hats")
     page.get_by_role("button", name="Remove hats and its data").click()
     expect(page.get_by_text("No stacks yet")).to_be_visible()
     remaining = first.shoal("volume", "ls", "--all-nodes")
     assert "hats" not in remaining
-    assert "earlier_orders" in remaining, "the dialog did not list it"
-    first.shoal("volume", "rm", "earlier_orders")
+    assert "earlier_orders" not in remaining
 
 
 @pytest.mark.soak

@@ -92,7 +92,7 @@ class Console:
         router.add_get("/live", self._handle_live)
         router.add_get("/terminal", self._handle_terminal)
         router.add_post(
-            "/api/stacks/{does:read|plan|keep|deploy|remove|variables}", self._handle_stack_operation
+            "/api/stacks/{does:read|plan|keep|deploy|data|remove|variables}", self._handle_stack_operation
         )
         router.add_get("/api/stacks/{name}/summary", self._handle_stack_summary)
         router.add_post("/api/lines/{does:read|change}", self._handle_service_editor)
@@ -249,6 +249,7 @@ class Console:
             "plan": stacks.plan,
             "keep": stacks.apply_edits,
             "deploy": stacks.deploy,
+            "data": stacks.list_data,
             "remove": stacks.remove,
             "variables": stacks.change_variables,
         }

@@ -9,8 +9,7 @@ import base64
 import errno
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from functools import partial
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
@@ -22,6 +21,7 @@ from yaml import YAMLError
 from shoal.client.context import ClientContext
 from shoal.client.errors import ApiError, CliError, DaemonUnavailable
 from shoal.client.images import registry_auth
+from shoal.console.hidden_values import HiddenValues
 from shoal.deploy import apply
 from shoal.deploy.deployed import check_manager, fetch_deployed_project, fetch_project_tasks
 from shoal.deploy.manifest import Manifest, Policies
@@ -29,6 +29,7 @@ from shoal.deploy.pending import RenderedStack
 from shoal.deploy.plan import (
     AMBIGUOUS_DATA,
     LOST_VALUES,
+    LOST_VARIABLES,
     MEMBER_VALUES,
     PRUNE_ALL,
     REPLICA_OUTAGE,
@@ -38,17 +39,20 @@ from shoal.deploy.plan import (
     Precondition,
     Rejection,
 )
+from shoal.deploy.planner.api import HttpApi
+from shoal.deploy.planner.existing import fetch_stored_file
 from shoal.deploy.planner.steps import step_to_json
 from shoal.deploy.project import console_deploy, removal
 from shoal.deploy.project.env_import import parse_import
 from shoal.deploy.project.render import COMPOSE_POLICIES
-from shoal.deploy.project.stored_values import fetch_stored_values, store_values
-from shoal.deploy.removal import remove_stack
+from shoal.deploy.project.stored_values import fetch_stored_keys, fetch_stored_values, store_values
+from shoal.deploy.removal import list_stack_objects, remove_stack
 from shoal.deploy.render import StackFiles, render_stack
 from shoal.deploy.stack_name import validate_stack_name
 from shoal.deploy.stack_source import InvalidStackError, find_used_variables
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
 from shoal_common.api.stacks.variables import StoredValues
+from stack_specs.conversion.requests import StackRequests
 from stack_specs.errors import StackError, format_field_error
 from stack_specs.names import scope_name
 from stack_specs.syntax.document import ScalarNode, parse
@@ -68,6 +72,7 @@ _EXPLICIT_CONFIRMATIONS = (
     REPLICA_OUTAGE,
     PRUNE_ALL,
     LOST_VALUES,
+    LOST_VARIABLES,
     MEMBER_VALUES,
 )
 """Codes that a deploy request must list. The page shows the other consequences next to the Deploy button."""
@@ -135,6 +140,9 @@ class TrackedVariables(Mapping[str, str]):
         The frontend shows an input for each.
         """
 
+    def update(self, values: Mapping[str, str]) -> None:
+        self._values.update(values)
+
     def discard(self, names: Sequence[str]) -> None:
         self._values = {name: value for name, value in self._values.items() if name not in names}
 
@@ -155,6 +163,7 @@ class ParsedFile(NamedTuple):
     service_count: int
     render: Callable[[], RenderedStack]
     """Returns the manifest. Needs the daemon."""
+    mask_step: Callable[[Json], Json] = dict
 
 
 class StackOperations:
@@ -167,11 +176,13 @@ class StackOperations:
         self._session = session
 
     def validate(self, payload: Json) -> Json:
-        """Validate the file. The daemon is asked only for a project's stored variables.
+        """Validate the file. The daemon is asked only for the stack's variables.
 
         The frontend calls this whenever the user pauses typing.
         """
-        return self._run_file_operation(payload, lambda _, file: {"services": file.service_count})
+        return self._run_file_operation(
+            payload, lambda _, file: {"services": file.service_count}, needs_daemon=False
+        )
 
     def plan(self, payload: Json) -> Json:
         """Return the deploy steps, required confirmations and precondition, or the reason for a rejection."""
@@ -186,7 +197,11 @@ class StackOperations:
         return self._run_file_operation(payload, partial(_deploy, payload))
 
     def _run_file_operation(
-        self, payload: Json, operation: Callable[[ClientContext, ParsedFile], Json]
+        self,
+        payload: Json,
+        operation: Callable[[ClientContext, ParsedFile], Json],
+        *,
+        needs_daemon: bool = True,
     ) -> Json:
         """Parse the file and run `operation` on it. Returns its result or rejection, with warnings."""
         text, name = str(payload.get("text", "")), str(payload.get("stack", ""))
@@ -196,17 +211,31 @@ class StackOperations:
         # The forked session's environment has the registry credentials, which the file must not read.
         variables = TrackedVariables(self._session.env, payload.get("variables") or {})
         stored: StoredValues | None = None
+        kept: dict[str, str] = {}
 
         def parse_and_run(session: ClientContext) -> Json:
-            nonlocal stored
-            if is_project and name:
-                with suppress(DaemonUnavailable):  # the plan reports it
+            nonlocal stored, kept
+            hidden, unset, typed = None, set[str](), payload.get("variables") or {}
+            try:
+                if is_project and name:
                     stored = fetch_stored_values(session.client, name)
-                    # The page fills in the deployed values, which would bring back one that was unset.
-                    variables.discard(stored.waiting if stored.keys else ())
+                hidden = _find_hidden_values(session, payload, stored)
+            except DaemonUnavailable:
+                if needs_daemon:
+                    raise
+            if hidden is not None:
+                # The deployed values, which the page fills in, would bring back one that was unset.
+                waiting = stored.waiting if stored else ()
+                unset = {key for key in waiting if typed.get(key) in (None, hidden.recorded.get(key))}
+                kept = {key: value for key, value in hidden.recover().items() if key not in {*typed, *unset}}
+                variables.update(kept)
+                variables.discard(sorted(unset))
             try:
                 parse_file = partial(_parse_project, stored=stored) if is_project else _parse_stack
-                return operation(session, parse_file(session, payload, uploads, variables))
+                file = parse_file(session, payload, uploads, variables)
+                return operation(
+                    session, file if hidden is None else _protect(file, hidden, variables, unset)
+                )
             except (StackError, InvalidStackError) as failure:
                 error = failure.error if isinstance(failure, InvalidStackError) else failure
                 hint = _choose_hint(error.remedy, uploads.missing)
@@ -222,6 +251,8 @@ class StackOperations:
             f"{kind} {name} is unchanged: upload {file} to update it"
             for (kind, name), file in uploads.unchanged.items()
         ]
+        if kept:
+            result["kept"] = sorted(kept)
         if not is_project:
             return {**result, "variables": variables.used}
         used = find_used_variables(text, variables) | {
@@ -266,19 +297,36 @@ class StackOperations:
                 return {"refusal": {"line": edit["Line"], "text": message}}
         return {"text": text}
 
+    def list_data(self, payload: Json) -> Json:
+        """Return the volumes and stored variables that outlive a stack's services."""
+
+        def fetch(session: ClientContext) -> Json:
+            stack = validate_stack_name(str(payload.get("stack", "")))
+            project = fetch_deployed_project(session, stack)
+            names = removal.get_mounted_volume_names(project, project.services)
+            volumes = removal.fetch_project_volumes(session, stack, names) if payload.get("volumes") else []
+            return {
+                "volumes": [{"name": one.name, "node": one.node, "size": one.size} for one in volumes],
+                "stored": fetch_stored_keys(session.client, stack).keys,
+            }
+
+        return self._run(payload, fetch)
+
     def remove(self, payload: Json) -> Json:
         """Remove a stack's services and networks (see `_RESTORABLE_KINDS`).
 
-        If the payload sets `files`, remove the stack's secrets and configs instead. If it sets `whole`,
-        remove the entire stack and the volumes listed in `volumes`.
+        If the payload sets `whole`, remove the entire stack, and the `volumes` and `stored` variables that
+        it lists.
         """
-        kinds = _FILE_KINDS if payload.get("files") else _RESTORABLE_KINDS
 
         def remove_objects(session: ClientContext) -> Json:
             stack = validate_stack_name(str(payload.get("stack", "")))
             if payload.get("whole"):
-                return {"removed": _remove_stack_and_volumes(session, stack, payload.get("volumes") or ())}
-            return {"removed": remove_stack(session, stack, kinds) is not False}
+                is_removed = _remove_stack_and_volumes(session, stack, payload.get("volumes") or ())
+                if is_removed and payload.get("stored"):
+                    store_values(session.client, stack, dict.fromkeys(payload["stored"]))
+                return {"removed": is_removed}
+            return {"removed": remove_stack(session, stack, _RESTORABLE_KINDS) is not False}
 
         return self._run(payload, remove_objects)
 
@@ -300,7 +348,7 @@ def _remove_stack_and_volumes(session: ClientContext, stack: str, names: Sequenc
     """Remove a stack and the volumes that the user has confirmed. Returns True on success."""
     project = fetch_deployed_project(session, stack)
     # Team members are not allowed to list node volumes, and send no names.
-    volumes = removal.fetch_listed_volumes(session, project, names) if names else []
+    volumes = removal.fetch_listed_volumes(session, stack, names) if names else []
     removal.check_replicas_reachable(session, volumes)
     # An unreachable node may store one of the volumes.
     is_missing = session.is_partial and not {*names} <= {volume.name for volume in volumes}
@@ -373,6 +421,49 @@ def _parse_project(
     return ParsedFile(len(edited), render)
 
 
+def _find_hidden_values(
+    session: ClientContext, payload: Json, stored: StoredValues | None
+) -> HiddenValues | None:
+    """Return None for a stack that is not deployed."""
+    name = str(payload.get("stack", ""))
+    file = fetch_stored_file(HttpApi(session), name) if name else {}
+    if "Text" not in file:
+        return None
+
+    def render(text: str, values: Mapping[str, str]) -> StackRequests | None:
+        def read(path: str) -> bytes:
+            return text.encode() if path == _STACK_FILE_NAME else b""
+
+        values = {**dict.fromkeys(_list_data_variables(text), "data"), **values}
+        try:
+            if payload.get("isProject"):
+                return console_deploy.convert_text(text, name, values, read)
+            files = StackFiles((_STACK_FILE_NAME,), read, BASE_DIRECTORY)
+            return render_stack(name, files, values, Policies(), DeploymentOptions()).objects
+        except (StackError, InvalidStackError):
+            return None
+
+    given = {**session.env, **(payload.get("variables") or {}), **(stored.variables if stored else {})}
+    services = list_stack_objects(session, "/services", name)
+    return HiddenValues(file, services, str(payload.get("text", "")), given, render)
+
+
+def _protect(
+    file: ParsedFile, hidden: HiddenValues, variables: Mapping[str, str], unset: Set[str]
+) -> ParsedFile:
+    """Mask the secret values in the preview, and have the managers ask before a deployed value is dropped."""
+
+    def render() -> RenderedStack:
+        rendered = file.render()
+        manifest = rendered.manifest
+        if manifest.file.stored is None:  # with stored variables, they check that by themselves
+            lost = tuple(name for name in hidden.list_lost({*variables}) if name not in unset)
+            manifest = replace(manifest, file=replace(manifest.file, unset_variables=lost))
+        return rendered._replace(manifest=manifest)
+
+    return file._replace(render=render, mask_step=hidden.mask_step)
+
+
 def _preview(payload: Json, session: ClientContext, file: ParsedFile) -> Json:
     rendered = file.render()
     policies = replace(rendered.manifest.policies, strict=True)
@@ -386,7 +477,7 @@ def _preview(payload: Json, session: ClientContext, file: ParsedFile) -> Json:
         if note.path == ("variables",) and not note.is_routine:
             session.warn(str(note))
     return {
-        "steps": list(map(step_to_json, plan.steps)),
+        "steps": [file.mask_step(step_to_json(step)) for step in plan.steps],
         "confirmations": [
             {"code": item.code, "text": item.message, "isRequired": item.code in _EXPLICIT_CONFIRMATIONS}
             for item in plan.confirmations

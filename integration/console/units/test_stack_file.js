@@ -4,7 +4,7 @@ import { equal, service } from "./check.js";
 import { createInFile } from "/js/service/in_file.js";
 import { marksOf, moved } from "/js/stacks/by_hand.js";
 import { takersOf, takingOf } from "/js/stacks/kept_files.js";
-import { valuesOf } from "/js/stacks/variables.js";
+import { applyEdit } from "/js/forms/verbatim.js";
 
 const changed = (Path, Before, After, more) => ({
   Service: "shop_web",
@@ -91,20 +91,11 @@ export function test_marks_move_with_their_lines_and_end_with_a_change() {
   equal(lines(moved(marks, ["a", "b", "c", "d", "e"], [""])), [0]);
 }
 
-export function test_a_file_gets_the_values_that_it_was_deployed_with() {
-  const web = service("shop_web", {
-    Spec: {
-      Name: "shop_web",
-      Labels: { "com.docker.stack.namespace": "shop" },
-      TaskTemplate: { ContainerSpec: { Env: ["PASSWORD=a=b", "KEY=k"] } },
-    },
-  });
-  const Text = "image: web:${TAG}\nPASSWORD: ${DB_PW?}\nKEY: $WEB_KEY\nA: $$NO\nB: ${UNKNOWN}\n";
-  equal(valuesOf({ Name: "shop", Text, Variables: { TAG: "1.2", DB_PW: null } }, new Map([["web", web]])), {
-    TAG: "1.2",
-    DB_PW: "a=b",
-    WEB_KEY: "k",
-  });
+export function test_an_edit_keeps_the_other_line_endings() {
+  equal(applyEdit("a\r\nb\rc\n", "a\nb\nc\n"), "a\r\nb\rc\n");
+  equal(applyEdit("a\r\nb\r\nc", "a\nB\nx\nc"), "a\r\nB\r\nx\r\nc");
+  equal(applyEdit("a\r\n\r\nb", "a\nb"), "a\r\nb");
+  equal(applyEdit("a\r\n🐟", ""), "");
 }
 
 export function test_new_content_says_who_restarts() {

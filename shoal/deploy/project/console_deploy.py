@@ -22,6 +22,7 @@ from stack_specs.compose.files import ProjectOptions
 from stack_specs.compose.model import Config, Secret
 from stack_specs.compose.project import Project
 from stack_specs.compose.project_loader import read_project
+from stack_specs.conversion.requests import StackRequests
 
 VIRTUAL_DIR = "/project"
 """Placeholder project directory, used to recognize project-relative paths."""
@@ -79,6 +80,13 @@ def parse_edited_project(
     check_relative_binds(project)
     convert_with_images(project, {}, read)  # finds unsupported keys and missing files
     return EditedProject(project, read)
+
+
+def convert_text(text: str, name: str, variables: Mapping[str, str], read: ReadFile) -> StackRequests:
+    """Return the requests for a Compose file, without any checks. Raises StackError or InvalidStackError."""
+    choice, files = ProjectOptions(files=(VIRTUAL_FILE,), name=name), _VirtualFiles(text, read)
+    project = read_project(choice, files=files, env=variables, cwd=VIRTUAL_DIR)
+    return convert_with_images(project, {}, read).requests
 
 
 def _keep_existing_data(project: Project, existing: Mapping[str, Collection[str]]) -> Project:

@@ -223,19 +223,9 @@ def fetch_used_volume_names(
     )
 
 
-def fetch_listed_volumes(
-    session: ClientContext, project: DeployedProject, names: Collection[str]
-) -> list[NodeVolume]:
-    """Return the named volumes and the services' anonymous ones, but none that an earlier release left."""
-    volumes = fetch_project_volumes(session, project.name, names)
-    owners = {f"{project.name}_{service}" for service in project.services}
-    listed = _add_derived_names(
-        {*names, *get_mounted_volume_names(project, project.services)},
-        owners,
-        [volume.name for volume in volumes],
-        session.client.list("/shoal/volumes"),
-    )
-    return [volume for volume in volumes if volume.name in listed]
+def fetch_listed_volumes(session: ClientContext, project: str, names: Collection[str]) -> list[NodeVolume]:
+    """Return those of the project's volumes that the user has confirmed by name."""
+    return [volume for volume in fetch_project_volumes(session, project, names) if volume.name in names]
 
 
 def _add_derived_names(

@@ -31,6 +31,9 @@ class StackFileBody(Value, frozen=True, kw_only=True):
     text: str = ""
     variables: Mapping[str, str | None] = {}
     author: str = ""
+    is_project: bool = False
+    directory: str = ""
+    env_files: tuple[str, ...] | None = None
     services: Mapping[str, DeployedService] | None = None
     following: GitOpsState | None = None
     withheld_variables: tuple[str, ...] = ()
@@ -89,7 +92,15 @@ class StackFileHandlers:
             following = replace(following, administrator=user)
         command = DeployStack(
             request_id=self._swarm.generate_id(),
-            spec=StackSpec(name=name, text=body.text, variables=body.variables, author=author),
+            spec=StackSpec(
+                name=name,
+                text=body.text,
+                variables=body.variables,
+                author=author,
+                is_project=body.is_project,
+                directory=body.directory,
+                env_files=body.env_files,
+            ),
             services=body.services,
             following=following,
         )

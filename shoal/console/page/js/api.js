@@ -8,8 +8,9 @@ const AWAY = new Set([502, 503, 504]);
 
 /** A refusal, with the daemon's message. `status` 0: the daemon did not answer. */
 export class Refused extends Error {
-  constructor(status, message, code = "") {
+  constructor(status, message, code = "", details = {}) {
     super(message);
+    this.details = details;
     this.status = status;
     this.code = code;
   }
@@ -70,12 +71,12 @@ async function answered(address, request) {
     );
   }
   if (answer.status === 401 && isOfSwarm) dispatchEvent(new Event("signed-out"));
-  if (!answer.ok) throw new Refused(answer.status, said(text) || `HTTP ${answer.status}`, errorCode(text));
+  if (!answer.ok) throw new Refused(answer.status, said(text) || `HTTP ${answer.status}`, ...errorCode(text));
   return { headers: answer.headers, text };
 }
 
 /** Remove the prefix of a manager's refusal, which only Docker's clients need. */
-const GRPC = /^rpc error: code = \w+ desc = /;
+const GRPC = /rpc error: code = \w+ desc = /g;
 
 function said(text) {
   try {
@@ -87,9 +88,10 @@ function said(text) {
 
 function errorCode(text) {
   try {
-    return JSON.parse(text).code;
+    const { code, details } = JSON.parse(text);
+    return [code, details];
   } catch {
-    return "";
+    return [];
   }
 }
 

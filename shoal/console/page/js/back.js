@@ -103,7 +103,7 @@ export function followRemovals(api, live) {
 /** Have the browser ask before somebody leaves a page that is still at work. */
 const askBefore = (event) => event.preventDefault();
 
-function drawOffer(api, { id, name, address, services, networks = [], file, left: seconds }) {
+function drawOffer(api, { id, name, address, services, networks = [], file, present, left: seconds }) {
   const made = new Map();
   const left = [...networks, ...services, ...(file ? [file] : [])];
   const called = () => element("bdi", {}, plain(name));
@@ -149,8 +149,24 @@ function drawOffer(api, { id, name, address, services, networks = [], file, left
     if (one === file) {
       const answer = await api.post(path`/shoal/stacks/${name}/file`, file);
       warnings = (answer?.Warnings ?? []).map((text) => ` Warning: ${plain(text)}.`);
+      if (file.IsProject && !file.Following && !(await recordRevision().catch(() => false))) {
+        warnings.push(" Deploy it once to restore automatic rollbacks.");
+      }
     } else if (one.Spec) await api.post("/services/create", ...serviceAgain(one, made));
     else made.set(one.Id, await makeNetwork(one));
+  }
+
+  /** A project's releases are judged against a revision. Deploy its file, but only if that changes nothing. */
+  async function recordRevision(attempts = 3) {
+    const variables = Object.fromEntries(
+      Object.entries(file.Variables).filter(([, value]) => value !== null),
+    );
+    const request = { stack: name, text: file.Text, isProject: true, keepNumbers: true, variables, present };
+    const { refusal, steps, confirmations, precondition } = await api.post("/stacks/plan", request);
+    if (refusal || confirmations.length || steps.some((step) => step.action !== "keep")) return false;
+    const answer = await api.post("/stacks/deploy", { ...request, precondition });
+    // A new service's version changes while it gets its addresses.
+    return !answer.refusal || (attempts > 1 && recordRevision(attempts - 1));
   }
 
   async function makeNetwork(network) {

@@ -213,8 +213,48 @@ def test_console_keeps_a_secret_without_a_value_and_prefers_stored_values_to_its
     assert "refusal" not in shop.console.deploy(payload)
     assert shop.deployed == {"COLOR": "blue", "TAG": "none", "key": "new-key"}
     shop.console.change_variables({"stack": shop.name, "values": {"COLOR": None}})
-    assert "refusal" not in shop.console.deploy(payload)
+    # The page fills in the deployed value.
+    assert "refusal" not in shop.console.deploy(payload | {"variables": {"COLOR": "blue"}})
     assert shop.deployed["COLOR"] == "gray"
+
+
+def test_first_stored_variable_is_applied_and_the_next_up_still_asks_before_it_drops_a_value(shop):
+    Path(".env").write_text("KEY=live-key\nTAG=v1\n")
+    shop.run("up -d")
+    shop.run("project env set COLOR=green TYPO=1")
+    assert shop.list_stored("Status") == {"COLOR": "waiting", "TYPO": "unused"}
+    shop.run("project env apply --detach")
+    assert shop.deployed == {"COLOR": "green", "TAG": "v1", "key": "live-key"}
+    shop.run("project env set KEY=live-key")
+    assert "lose the deployed value of TAG;" in shop.run("up -d", code=1)
+
+
+@pytest.mark.parametrize("is_project", [True, False])
+def test_console_keeps_and_masks_a_password_inside_a_longer_value(shop, is_project):
+    text = """services:
+  web:
+    image: web
+    environment: {URL: "db://${USER_NAME}:${PASSWORD}@db", PAIR: "${A_KEY}/${B_KEY}", STEP: "1"}
+    command: serve --auth=${TOKEN}
+"""
+    values = {"PASSWORD": "s3:c@r{et", "TOKEN": "t0ken", "A_KEY": "left", "B_KEY": "right"}
+    payload = {"stack": shop.name, "isProject": is_project, "text": text, "variables": {"USER_NAME": "app"}}
+
+    def with_values(**more):
+        return payload | {"variables": payload["variables"] | more}
+
+    assert "refusal" not in shop.console.deploy(with_values(**values))
+    before = shop.deployed
+    payload["text"] = text.replace('"1"', '"2"').replace("serve", "run")
+    preview = shop.console.plan(with_values(TOKEN="other"))
+    assert not any(value in str(preview) for value in (*values.values(), "other"))
+    assert preview["kept"] == ["A_KEY", "B_KEY", "PASSWORD"]
+    assert "refusal" not in shop.console.deploy(with_values(B_KEY="right"))
+    assert shop.deployed == before | {"STEP": "2"}
+
+    assert "refusal" not in shop.console.deploy(with_values(A_KEY="has/separator"))
+    assert shop.console.deploy(payload)["refusal"]["code"] == "confirmation_required"
+    assert shop.deployed["PAIR"] == "has/separator/right"
 
 
 @pytest.mark.parametrize("reference", ["${KEY:?}", "${KEY}"])

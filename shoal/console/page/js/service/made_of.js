@@ -3,6 +3,7 @@
 import { path } from "../api.js";
 import { deeds } from "../deeds.js";
 import { element } from "../dom.js";
+import { createValueArea } from "../forms/verbatim.js";
 import { mayDeploy } from "../rights.js";
 import { count, few, plain, sentence, shortened } from "../words.js";
 import { paceOf } from "./acts.js";
@@ -162,6 +163,15 @@ function choicesOf(options, lines, search) {
   ];
 }
 
+/** The unsaved changes of each service, which stay while the browser shows other pages. */
+const drafts = new Map();
+let number = 0;
+const changesIn = (edits) =>
+  [...edits.values()].filter(({ line, name, text }) => (line ? text !== line.text : text || name));
+addEventListener("beforeunload", (event) => {
+  if ([...drafts.values()].some((edits) => changesIn(edits).length)) event.preventDefault();
+});
+
 export function createMadeOf({ api, id, model, tasks }) {
   const variables = createLines("Environment variables", "Name");
   const settings = createLines("Settings", "Setting");
@@ -196,7 +206,8 @@ export function createMadeOf({ api, id, model, tasks }) {
   /**
    * The changes by their keys: {line, text}. `text` is undefined for a removed line, `line` for a new one.
    */
-  const edits = new Map();
+  const edits = drafts.get(id) ?? new Map();
+  drafts.set(id, edits);
   /** The inputs of each change, which can be in two cells. */
   const fields = new WeakMap();
   let of;
@@ -206,7 +217,6 @@ export function createMadeOf({ api, id, model, tasks }) {
   let shown = new Set();
   /** The stack, and the service's variables that come from its stored ones, which are edited there. */
   let stored = { stack: "", names: {} };
-  let number = 0;
   const names = (kind) => namesIn(model.now, kind);
   const ask = (does, service, more) =>
     api.post(`/lines/${does}`, {
@@ -264,7 +274,7 @@ export function createMadeOf({ api, id, model, tasks }) {
       drawChoices();
       adding.hidden = addVariable.hidden = !may();
       drawAll();
-      if (edits.size) effect.plan();
+      if (edits.size) effect.resume();
     } catch (refused) {
       of = undefined;
       said.textContent = plain(refused.message);
@@ -408,18 +418,19 @@ export function createMadeOf({ api, id, model, tasks }) {
         ? option.values.split("|")
         : [];
     const listed = choices.length > 0 && `choices-${option.option}`;
-    const value = element("input", {
+    const attributes = {
       ...common,
-      value: edit.text,
-      list: listed,
       placeholder: FIELDS[option.option]?.[1] ?? COMMON[option.option],
       class: secret && "hidden-text",
       "aria-label": `Value of ${plain([option.word, edit.name].filter(Boolean).join(" "))}`,
-      oninput: () => {
-        edit.text = value.value;
-        effect.change();
-      },
-    });
+    };
+    const typed = (text) => {
+      edit.text = text;
+      effect.change();
+    };
+    const value = listed
+      ? element("input", { ...attributes, value: edit.text, list: listed, oninput: () => typed(value.value) })
+      : createValueArea(edit.text, typed, attributes);
     const name =
       !edit.line &&
       option.named &&
@@ -465,12 +476,13 @@ export function createMadeOf({ api, id, model, tasks }) {
     input.select();
   }
 
-  /** Enter applies the changes, once something was typed and its effect is shown. */
+  /** Enter applies the changes once their effect is shown. In a text of several lines, it adds a line. */
   function pressed(event, key) {
     if (event.key === "Escape") leave(key);
-    if (event.key !== "Enter" || event.repeat) return;
+    if (event.key !== "Enter" || event.shiftKey || event.target.value.includes("\n")) return;
     if (event.target.list) return; // Enter may choose a name from the list
-    effect.confirm();
+    event.preventDefault();
+    if (!event.repeat) effect.confirm();
   }
 
   function takeOut(key) {
@@ -521,8 +533,7 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
   }
   new ResizeObserver(keepInSight).observe(asked);
 
-  const changes = () =>
-    [...edits.values()].filter(({ line, name, text }) => (line ? text !== line.text : text || name));
+  const changes = () => changesIn(edits);
 
   function change() {
     clearTimeout(timer);
@@ -653,5 +664,7 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
     else if (changes().length) plan();
   }
 
-  return { element: asked, change, plan, confirm, end: () => clearTimeout(timer) };
+  const resume = () => (asked.hidden ? change() : plan());
+
+  return { element: asked, change, resume, confirm, end: () => clearTimeout(timer) };
 }

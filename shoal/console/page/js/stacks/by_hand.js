@@ -134,12 +134,7 @@ function withoutKey({
   if (change === "added") return { service, says: "was added manually" };
   const [what, was, is] = readingOf(path, before, after);
   const isHidden = after === "(hidden)";
-  const why =
-    hasKey !== false
-      ? ""
-      : isHidden
-        ? " (the current value is under Variables)"
-        : " (not supported in stack files)";
+  const why = hasKey !== false ? "" : isHidden ? " (set by a variable)" : " (not supported in stack files)";
   return {
     service,
     line: line ?? undefined,

@@ -22,7 +22,7 @@ import { repositoryOf } from "./repository.js";
 import { createSince } from "./since.js";
 import { betterName, othersOf } from "./stacks.js";
 import { createStoredVariables } from "./stored_variables.js";
-import { createVariables, valuesOf } from "./variables.js";
+import { createVariables } from "./variables.js";
 
 /** Milliseconds without a key press before the file is checked. */
 const PAUSE = 400;
@@ -50,16 +50,20 @@ const empty = (stack) => ({
  * changes by hand that were put into the text.
  */
 let draft = empty("");
-const isLost = () => Boolean(draft.text.trim()) && draft.text !== draft.opened;
+/** By the stack that was opened. That of a new stack has an empty key. */
+const drafts = new Map();
+const isUnsaved = ({ text, opened, hasTypedValues }) =>
+  Boolean(text.trim()) && (text !== opened || Boolean(hasTypedValues));
 addEventListener("beforeunload", (event) => {
-  if (isLost()) event.preventDefault();
+  if ([...drafts.values()].some(isUnsaved)) event.preventDefault();
 });
 
-/** Begin with the file of a stack, unless the typed changes of the present one would be lost. */
+/** Continue the unsaved draft of a stack, or begin with its stored file. */
 function beginDraft(stack) {
-  const isSame = stack === draft.stack;
-  if (isLost() && (!stack || isSame)) return;
-  draft = { ...empty(stack), ...(isSame && { files: draft.files }) };
+  const earlier = [drafts.get(stack), drafts.get("")].find((one) => one?.stack === stack);
+  draft = drafts.get(stack);
+  if (!draft || !isUnsaved(draft)) draft = { ...empty(stack), files: new Map(earlier?.files) };
+  drafts.set(stack, draft);
 }
 
 /** Return the marks of a file at their lines in the text. `place`: from placesIn. */
@@ -119,7 +123,13 @@ export function showDeploying(root, { api, go, model, parameters }) {
     leave: async () => stored.settle(draft.newer, []),
     pause: stored.pause,
   });
-  const variables = createVariables({ values: draft.variables, changed: () => change(false) });
+  const variables = createVariables({
+    values: draft.variables,
+    changed() {
+      draft.hasTypedValues = true;
+      change(false);
+    },
+  });
   const storedVariables = createStoredVariables({ api, onChange: () => change(true) });
   const field = element(
     "section",
@@ -191,7 +201,7 @@ export function showDeploying(root, { api, go, model, parameters }) {
       })
       .catch(({ message }) => ({ refusal: { text: message } }));
     if (mine !== page.question) return undefined;
-    variables.draw(answer.variables ?? {}, !answer.refusal, draft.text);
+    variables.draw(answer.variables ?? {}, !answer.refusal, draft.text, answer.kept);
     storedVariables.draw(draft.stack, answer.stored);
     return { ...answer, sent };
   }
@@ -348,8 +358,8 @@ function createStored(page) {
 
   /** Values that were typed stay. */
   function fillVariables(file) {
-    for (const [variable, value] of Object.entries(valuesOf(file, model.now.services))) {
-      if (!draft.variables.has(variable)) draft.variables.set(variable, value);
+    for (const [variable, value] of Object.entries(file.Variables)) {
+      if (value !== null && !draft.variables.has(variable)) draft.variables.set(variable, value);
     }
   }
 
@@ -412,7 +422,6 @@ function createStored(page) {
       mark.line ? { ...mark, line: (place[mark.line - 1] ?? mark.line - 1) + 1 } : mark,
     );
     editor.text = draft.text = text;
-    fillVariables({ ...draft.file, Text: text });
     page.change(true);
   }
 
@@ -472,6 +481,12 @@ function createPlanning(page) {
       {
         name: `${changes ? "Deploy" : "Redeploy"} ${draft.stack}`,
         act: async () => {
+          if (mine !== page.question) {
+            await plan(
+              "The file changed after the preview, so nothing was deployed. Review the updated preview.",
+            );
+            return;
+          }
           if (draft.newer)
             throw new Error(
               "This stack has changed since you opened it. Merge or discard those changes first.",
@@ -543,8 +558,9 @@ function createPlanning(page) {
     }
   }
 
-  /** Deploy the plan that was shown, even if the text has changed since. */
+  /** Deploy the plan that was shown. What is typed meanwhile stays as a draft. */
   async function deploy(planned) {
+    const own = draft;
     const answer = await api.post("/stacks/deploy", {
       ...planned,
       ...authorized(),
@@ -555,8 +571,9 @@ function createPlanning(page) {
       return;
     }
     if (answer.refusal) throw new Error(answer.refusal.text);
-    Object.assign(draft, {
-      opened: draft.text,
+    Object.assign(own, {
+      opened: planned.text,
+      hasTypedValues: false,
       isProject: planned.isProject,
       file: undefined,
       newer: undefined,

@@ -1,6 +1,7 @@
 // A text area with line numbers. It can mark one line as wrong, and show short hints behind others.
 
 import { element } from "../dom.js";
+import { applyEdit } from "../forms/verbatim.js";
 
 /** `changed(pasted)`: called when the text has changed. */
 export function createEditor({ label, changed }) {
@@ -15,6 +16,7 @@ export function createEditor({ label, changed }) {
     wrap: "off",
     placeholder: "services:\n  web:\n    image: nginx:1.27",
     oninput: (event) => {
+      text = applyEdit(text, area.value);
       renew();
       changed(event.inputType === "insertFromPaste");
     },
@@ -27,6 +29,7 @@ export function createEditor({ label, changed }) {
     numbers,
     element("div", { class: "area" }, band, words, area),
   );
+  let text = "";
   let lines = 0;
   let marked;
 
@@ -107,10 +110,10 @@ export function createEditor({ label, changed }) {
     annotate,
     focus: () => area.focus(),
     get text() {
-      return area.value;
+      return text;
     },
     set text(value) {
-      area.value = value;
+      area.value = text = value;
       renew();
     },
     /** Scroll to the marked line, unless it is visible. */

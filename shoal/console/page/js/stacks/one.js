@@ -1,22 +1,21 @@
 // The page of one stack: its current deployment, its services, logs, variables, revisions and volumes, live.
 
-import { path } from "../api.js";
-import { BACK, offerBack } from "../back.js";
 import { deeds } from "../deeds.js";
 import { element } from "../dom.js";
 import { createStatus } from "../map/status.js";
 import { tilesOf } from "../map/tiles.js";
-import { isAdmin, mayDeployStack } from "../rights.js";
+import { mayDeployStack } from "../rights.js";
 import { renew } from "../service/rows.js";
 import { card, pageHeader } from "../ui/layout.js";
 import { createTabs } from "../ui/tabs.js";
-import { count, few, natural, plain, series } from "../words.js";
+import { natural, plain } from "../words.js";
 import { stackBadge } from "./list.js";
 import { createStackLog } from "./logs.js";
+import { createRemovalForm } from "./removal.js";
 import { showRepository } from "./repository.js";
 import { createRevisionView } from "./revision_view.js";
 import { createServicesTable } from "./services_table.js";
-import { LABEL, isDegraded, othersOf, stacksOf } from "./stacks.js";
+import { isDegraded, othersOf, stacksOf } from "./stacks.js";
 import { watchSummary } from "./summary.js";
 import { createVariablesTab } from "./variables_tab.js";
 import { createStackVolumes } from "./volumes.js";
@@ -95,7 +94,11 @@ export function showStack(root, context) {
             main: true,
             act: async () => go(`/stacks?deploy=${encodeURIComponent(name)}`),
           },
-          { name: "Remove", danger: true, ask: () => remove(api, () => model.now, name, go, follows) },
+          {
+            name: "Remove",
+            danger: true,
+            ask: (onChange) => createRemovalForm({ api, model, go, name, isSynced: follows }, onChange),
+          },
         ]),
     ]);
     renew(status, stack?.state ?? "", () => stack && stackBadge(stack.state));
@@ -150,129 +153,3 @@ const drawResources = (parts) =>
       ),
     ]),
   );
-
-/** Return the stack's services and networks from the API, from which they can be created again. */
-async function partsOf(api, name) {
-  const [services, networks] = await Promise.all([api.get("/services"), api.get("/networks")]);
-  return {
-    services: services.filter((one) => one.Spec.Labels?.[LABEL] === name),
-    networks: networks.filter((one) => one.Labels?.[LABEL] === name),
-  };
-}
-
-/**
- * Return the file that the stack was deployed from, or null if the daemon wrote it from the running services.
- */
-async function fileOf(api, name) {
-  const file = await api.get(`${path`/shoal/stacks/${name}/file`}?services=true`).catch(() => null);
-  return file?.Written ? null : file;
-}
-
-/** Return the volumes that belong to a stack, by the services that mount them. Pure. */
-export function volumesOf(services, stack) {
-  const mounts = [...services.values()]
-    .filter(({ Spec: spec }) => spec.Labels?.[LABEL] === stack)
-    .flatMap(({ Spec: spec }) => spec.TaskTemplate?.ContainerSpec?.Mounts ?? []);
-  return [
-    ...new Set(
-      mounts
-        .filter(
-          ({ Type: type, VolumeOptions: options }) => type === "volume" && options?.Labels?.[LABEL] === stack,
-        )
-        .map(({ Source: source }) => source),
-    ),
-  ].sort(natural);
-}
-
-/**
- * Return the button that removes the whole stack. The user has to type its name. Its volumes, secrets and
- * configs stay, as the page could not restore them, unless the user wants them gone, or nothing else is left.
- */
-function remove(api, now, name, go, follows) {
-  const volumes = isAdmin ? volumesOf(now().services, name) : [];
-  const files = othersOf(now(), name).filter(([kind]) => kind !== "networks");
-  const kept = [
-    ...volumes.map((one) => `volume ${one}`),
-    ...files.flatMap(([kind, names]) => names.map((one) => `${kind.slice(0, -1)} ${one}`)),
-  ];
-  const whole = element("input", { type: "checkbox" });
-  const typed = element("input", {
-    required: true,
-    spellcheck: "false",
-    autocomplete: "off",
-    autocapitalize: "off",
-    "aria-label": "Type the stack name to confirm",
-  });
-  let onlyFiles = false;
-  return {
-    fields: [
-      element("label", {}, "Type the stack name to confirm", typed),
-      now().services.size > 0 &&
-        kept.length > 0 &&
-        element(
-          "label",
-          {},
-          whole,
-          ` Also remove ${volumes.length ? "volumes, secrets and configs" : "secrets and configs"}`,
-        ),
-    ].filter(Boolean),
-    plan() {
-      const services = stacksOf(now(), tilesOf(now())).find((one) => one.name === name)?.services ?? [];
-      const tasks = services.reduce((sum, service) => sum + service.tiles.length, 0);
-      const others = othersOf(now(), name);
-      const said = ([kind, names]) => count(names.length, kind.slice(0, -1));
-      if (!services.length && !others.length && !follows)
-        return { will: "This stack has already been removed." };
-      onlyFiles = !services.length && !follows && files.length === others.length;
-      const parts = [
-        services.length && count(services.length, "service"),
-        tasks && count(tasks, "task"),
-        ...others.filter(([kind]) => kind === "networks").map(said),
-      ].filter(Boolean);
-      const left = plain(few(kept));
-      const goes = parts.length
-        ? `This removes ${series(parts)}.`
-        : "The stack will be disconnected from its repository.";
-      const stays = kept.length ? ` Retained for reuse by a new stack with the same name: ${left}.` : "";
-      const will = onlyFiles
-        ? `This permanently removes the remaining resources: ${left}.`
-        : whole.checked
-          ? `${goes} Also removed permanently: ${left}.${volumes.length ? " Volume backups are retained." : ""}`
-          : `${goes}${stays} ${parts.length ? BACK : ""}`;
-      return {
-        will,
-        name:
-          [name, plain(name)].includes(typed.value.trim()) &&
-          `Remove ${name}${whole.checked ? " and its data" : ""}`,
-        danger: true,
-      };
-    },
-    async act() {
-      if (whole.checked) {
-        const { refusal, removed, warnings } = await api.post("/stacks/remove", {
-          stack: name,
-          whole: true,
-          volumes,
-        });
-        if (refusal || !removed) throw new Error(refusal?.text ?? warnings.join(" "));
-        go("/stacks");
-        return;
-      }
-      const before = await partsOf(api, name);
-      const file = before.services.length ? await fileOf(api, name) : null;
-      const { refusal, removed, warnings } = await api.post("/stacks/remove", {
-        stack: name,
-        ...(onlyFiles && { files: true }),
-      });
-      const after = await partsOf(api, name).catch(() => ({ services: [], networks: [] }));
-      const left = new Set([...after.services, ...after.networks].map((one) => one.ID ?? one.Id));
-      const services = before.services.filter((one) => !left.has(one.ID));
-      const networks = before.networks.filter((one) => !left.has(one.Id));
-      if (services.length || networks.length) {
-        await offerBack(api, { name, address: path`/stacks/${name}`, services, networks, file });
-      }
-      if (refusal || !removed) throw new Error(refusal?.text ?? warnings.join(" "));
-      go("/stacks");
-    },
-  };
-}

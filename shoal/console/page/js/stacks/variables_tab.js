@@ -1,6 +1,6 @@
 // A project's Variables tab: its stored values, and the form that gives them to the running services.
 
-import { path } from "../api.js";
+import { Refused, path } from "../api.js";
 import { deeds } from "../deeds.js";
 import { element } from "../dom.js";
 import { createAsking } from "../nodes/asking.js";
@@ -9,7 +9,7 @@ import { count, few, plain, sentence } from "../words.js";
 import { createStoredVariables } from "./stored_variables.js";
 
 /** @typedef {import("./revisions.js").Api} Api */
-/** @typedef {import("./stored_variables.js").Stored & {ChangeID: string, IsStackFile?: boolean}} Listing */
+/** @typedef {import("./stored_variables.js").Stored & {ChangeID: string, IsStackFile?: boolean, IsSynced?: boolean}} Listing */
 
 /**
  * @typedef {object} Outcome
@@ -31,6 +31,7 @@ export function createVariablesTab(api, stack) {
   /** @type {ReturnType<typeof createAsking> | undefined} */
   let polling;
   let changeId = "";
+  let isSynced = false;
   const reload = () => void polling?.again();
   const variables = createStoredVariables({ api, onChange: reload });
   const problem = element("p", { class: "soft", role: "status" });
@@ -40,7 +41,10 @@ export function createVariablesTab(api, stack) {
       name: "Apply",
       main: true,
       ask: (/** @type {() => void} */ onPreview) =>
-        createApplyForm({ api, stack, getChangeId: () => changeId, onApply: reload }, onPreview),
+        createApplyForm(
+          { api, stack, getChangeId: () => changeId, isSynced: () => isSynced, onApply: reload },
+          onPreview,
+        ),
     },
   ]);
   const waiting = element("div", { class: "callout waiting-variables", hidden: true }, summary, apply);
@@ -54,6 +58,7 @@ export function createVariablesTab(api, stack) {
     problem.hidden = Boolean(listing);
     variables.draw(stack, listing);
     changeId = listing?.ChangeID ?? "";
+    isSynced = Boolean(listing?.IsSynced);
     const keys = listing?.Waiting ?? [];
     summary.textContent = plain(`Some services do not have the latest change of ${few(keys)}.`);
     waiting.hidden = !keys.length;
@@ -72,10 +77,10 @@ export function createVariablesTab(api, stack) {
 
 /**
  * Return the form for `deeds`, which shows a dry run first.
- * @param {{api: Api, stack: string, getChangeId: () => string, onApply: () => void}} context
+ * @param {{api: Api, stack: string, getChangeId: () => string, isSynced: () => boolean, onApply: () => void}} context
  * @param {() => void} onPreview
  */
-function createApplyForm({ api, stack, getChangeId, onApply }, onPreview) {
+function createApplyForm({ api, stack, getChangeId, isSynced, onApply }, onPreview) {
   const url = path`/shoal/stacks/${stack}/variables/apply`;
   const details = element("div");
   /** @type {string | undefined} */
@@ -99,6 +104,9 @@ function createApplyForm({ api, stack, getChangeId, onApply }, onPreview) {
     plan() {
       if (requested !== getChangeId()) loadPreview(getChangeId());
       if (!preview) return { will: "Loading preview…" };
+      if (preview instanceof Refused && preview.code === "deployment_required") {
+        return { will: renderDetour(stack, /** @type {any} */ (preview.details).reason, isSynced()) };
+      }
       if (preview instanceof Error) {
         return { will: element("span", { class: "failed" }, plain(sentence(preview.message))) };
       }
@@ -120,6 +128,19 @@ function createApplyForm({ api, stack, getChangeId, onApply }, onPreview) {
     },
   };
 }
+
+/**
+ * Lead to the deployment that these values need.
+ * @param {string} stack
+ * @param {string} reason
+ * @param {boolean} isSynced
+ */
+const renderDetour = (stack, reason, isSynced) => [
+  element("span", { class: "line" }, plain(`This change needs a deployment, because ${reason}. `)),
+  isSynced
+    ? element("a", { href: path`/stacks/${stack}` }, "Sync the repository")
+    : element("a", { href: path`/stacks?deploy=${stack}` }, "Preview the deployment"),
+];
 
 /**
  * @param {Outcome} preview

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from shoal.cli.project.data_loss import confirm_data_loss, describe_volumes
 from shoal.cli.session import Session
 from shoal.client.errors import ApiError, CliError
-from shoal.deploy.deployed import DeployedProject
 from shoal.deploy.project import removal
 from shoal.deploy.project.removal import (
     NodeVolume,
@@ -160,11 +159,11 @@ def test_a_volume_that_is_external_in_the_stored_file_is_kept(monkeypatch, tmp_p
     deleted = [] if is_kept else [NodeVolume("data", "w1", 0)]
     assert removal.fetch_project_volumes(session, "shop", (), external=()) == deleted
     # The console's list does not override the stored file, but local files that own the volume do.
-    assert removal.fetch_listed_volumes(session, DeployedProject("shop", {}), ["data"]) == deleted
+    assert removal.fetch_listed_volumes(session, "shop", ["data"]) == deleted
     assert removal.fetch_project_volumes(session, "shop", ["data"], external=())
 
 
-def test_a_confirmed_list_does_not_reach_the_volumes_of_earlier_releases(monkeypatch) -> None:
+def test_only_the_confirmed_volumes_are_deleted(monkeypatch) -> None:
     records = [
         {"Name": "data.2", "Claim": {"Slot": 2}},
         {"Name": "anonymous", "Owner": {"ServiceName": "shop_db"}},
@@ -176,8 +175,8 @@ def test_a_confirmed_list_does_not_reach_the_volumes_of_earlier_releases(monkeyp
     responses = {"/services": [service], "/shoal/volumes": records}
     session = answering(responses)
     monkeypatch.setattr(removal, "query_local_volumes", lambda *_: [("w1", usage)])
-    volumes = removal.fetch_listed_volumes(session, removal.fetch_deployed_project(session, "shop"), ["data"])
-    assert {volume.name for volume in volumes} == {"data", "data.2", "anonymous"}
+    volumes = removal.fetch_listed_volumes(session, "shop", ["data", "of-a-removed-service"])
+    assert {volume.name for volume in volumes} == {"data", "of-a-removed-service"}
 
 
 def test_a_volume_is_external_even_if_no_service_mounts_it(tmp_path) -> None:
