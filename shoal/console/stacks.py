@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from yaml import YAMLError
 
 from shoal.client.context import ClientContext
-from shoal.client.errors import ApiError, CliError, DaemonUnavailable
+from shoal.client.errors import ApiError, CliError
 from shoal.client.images import registry_auth
 from shoal.console.hidden_values import HiddenValues
 from shoal.deploy import apply
@@ -220,8 +220,8 @@ class StackOperations:
                 if is_project and name:
                     stored = fetch_stored_values(session.client, name)
                 hidden = _find_hidden_values(session, payload, stored)
-            except DaemonUnavailable:
-                if needs_daemon:
+            except CliError:
+                if needs_daemon:  # otherwise, the plan reports it
                     raise
             if hidden is not None:
                 # The deployed values, which the page fills in, would bring back one that was unset.
