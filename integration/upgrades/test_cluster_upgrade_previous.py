@@ -77,7 +77,7 @@ volumes: {{data: {{labels: {{owner: shop}}}}}}
 secrets: {{key: {{file: conf/key}}}}
 """
 STACK_FILES = {
-    "stack.yml": f"services: {{queue: {{image: localhost/box, {IDLE}}}}}",
+    "stack.yml": f"services: {{queue: {{image: localhost/box, {IDLE}, volumes: ['jobs:/jobs']}}}}\nvolumes: {{jobs: }}",
     "production.yml": "services: {queue: {deploy: {restart_policy: {delay: 1s}}, ulimits: {core: 0}}}",
 }
 SYNCED_FILE = f"services: {{docs: {{image: localhost/box, {IDLE}, volumes: ['./www:/www:ro']}}}}"
@@ -223,9 +223,12 @@ def test_a_rejected_manager_returns_to_the_previous_release(cloud):
 
 def test_the_upgrade_fails_no_request_and_restarts_no_container(cloud):
     builds = list_builds(cloud)
+    ((node, volume),) = re.findall(r" on (\w+): (.*)", cloud.shoal("cluster", "upgrade", "--dry-run"))
+    assert volume == "volume tools_jobs"
     with undisturbed_application(cloud):
         assert says(cloud.shoal("cluster", "upgrade"), "w1: upgraded", "complete")
         cloud.shoal("status")
+    assert re.search(rf"tools_jobs .*\b{node}\b", cloud.shoal("volume", "ls", "--long"))
     assert set(list_builds(cloud).values()).isdisjoint(builds.values())
 
 
