@@ -28,6 +28,21 @@ _GET_EVIDENCE = "evidence = get_outage_evidence(snapshot, node)"
 _INHERIT_OPTIONS = "manager.orchestrator.updates.pre_start:_inherit_extensions"
 _FIND_VOLUME_USERS = "manager.controlapi.storage.volume_replicas:find_services_using_volume"
 MUTANTS = {
+    # Default pins.
+    "application-fails-over-empty": Mutant(
+        "shoal_common.api.storage.default_pins:_holds_local_data",
+        "return is_writable",
+        "return False and is_writable",
+        "current-volume single-writer",
+        "files-volume",
+    ),
+    "replica-leaves-its-copy": Mutant(
+        "manager.queries.storage.default_pins:find_own_copy",
+        "if node_id :=",
+        "if node_id := '' and",
+        "current-volume",
+        "database",
+    ),
     # Reserves.
     "exited-reserve-restarts": Mutant(
         "manager.queries.availability.reserves:has_exited",

@@ -41,7 +41,7 @@ THEMES = {
     "reboots": "reboot_nodes stateful volume depends-on failover on-disconnect change_leader kill_daemon",
     "autoscaling": "autoscale set_load named-gpu one-per-node",
 }
-BLIPS, SERVING = "blips", "serving"
+BLIPS, PINS, SERVING = "blips", "pins", "serving"
 """Themes with their own generators, which are never combined with another."""
 THEME_DRAWS = (*THEMES, "failover")
 """Failover has the most preconditions, so it is drawn twice as often."""
@@ -85,6 +85,8 @@ class Script(NamedTuple):
 def generate_script(seed, theme=None):
     if theme == BLIPS or (theme is None and seed % 20 == 19):
         return _generate_blips(seed)
+    if theme == PINS or (theme is None and seed % 20 == 18):
+        return _generate_pins(seed)
     if theme == SERVING:
         return _generate_serving(seed)
     return Generator(seed, theme).generate()
@@ -116,6 +118,54 @@ def _generate_serving(seed):
         for delay, name in ((rng.choice((5, 12)), fault), (rng.choice((3, 8, 12)), action)):
             steps.append(Step(delay, name, {key: arguments[key] for key in STEP_TYPES[name].parameters}))
     return Script(Settings(seed=seed, managers=1, workers=3), (*steps, Step(10, "set_load", {"load": 0})))
+
+
+def _generate_pins(seed):
+    """An application and a database, whose volumes have no label, meet outages, drains and changes."""
+    rng = Random(f"pins {seed}")
+    managers, workers = rng.choice(((1, 3), (1, 3), (3, 1)))
+    extras = ({}, {"order": "start-first"}, {"update-canary": "1"}, {"pre-start": "migrate"})
+    scarce = ({}, {}, {"port": "host"}, {"one-per-node": True})
+    database = {"database": rng.choice(("one", "per-slot")), "replicas": rng.randint(1, 3)}
+    definitions = {
+        "web": {"image": "app:1", "files-volume": True, "replicas": 1}
+        | rng.choice(extras)
+        | rng.choice(scarce),
+        "db": {"image": "app:1", "one-per-node": True} | database | rng.choice(extras[:2]),
+    }
+    steps = [
+        Step(0.5, "create_service", {"new_service": name, "definition": definition})
+        for name, definition in definitions.items()
+    ]
+    faults = (
+        "partition",
+        "partition",
+        "reboot",
+        "shut_down",
+        "kill_daemon",
+        "kill_container",
+        "change_leader",
+    )
+    changes = ("update_service", "update_service", "scale", "drain", "set_availability", "move_volume")
+    for turn in range(2, 12):
+        service, node = rng.choice(sorted(definitions)), f"h{rng.randrange(managers + workers)}"
+        name = rng.choice(rng.choice((faults, changes)))
+        arguments = {
+            "service": service,
+            "host": rng.choice((node, f"host of {service}")),
+            "node": node,
+            "volume": "web-data",
+            "seconds": rng.choice((5, 30, 45)),
+            "flag": rng.random() < 0.5,
+            "labels": {},
+            "availability": "active",
+            "replicas": rng.randint(0, 3),
+            "changes": {"image": f"{rng.choice(('app', 'app', 'slow', rng.choice(BROKEN_IMAGES)))}:{turn}"},
+        }
+        delay = rng.choice((2, 5, 12, 25)) if turn > 2 else 15
+        steps.append(Step(delay, name, {key: arguments[key] for key in STEP_TYPES[name].parameters}))
+    settings = Settings(seed=seed, managers=managers, workers=workers, tick=0.3)
+    return Script(settings, (*steps, Step(10, "set_load", {"load": 0})))
 
 
 def _generate_blips(seed):

@@ -95,6 +95,7 @@ TRAITS = {
     "failure-action": ("rollback", "continue"),
     "grace": (1, 25),
 }
+DATABASE_DIRECTORY, FILES_DIRECTORY = "/var/lib/mysql", "/uploads"
 FIXED_KEYS = ("mode", "volume", "sticky-paths")
 """Updates leave these unchanged."""
 
@@ -310,13 +311,22 @@ def _build_mode(mode, replicas):
     return ServiceMode(replicated=ReplicatedMode(replicas=replicas))
 
 
-def _build_mounts(name, definition):
-    """Every mount is sticky, so the ledger protects them all. Global services have none.
+def has_own_copy(container, mount):
+    """Return True if a further replica mounts the unlabeled volume that the first one is pinned to."""
+    is_unlabeled = mount.target in (DATABASE_DIRECTORY, FILES_DIRECTORY)
+    return is_unlabeled and container.slot > 1 and mount.source.endswith("-data")
 
-    Only saved scripts define a `database`, whose volume has no label.
+
+def _build_mounts(name, definition):
+    """Every mount is sticky or pinned by default. Global services have none.
+
+    Only the theme of default pins and saved scripts define `database` and `files-volume`, which have no label.
     """
     if "database" in definition:
-        return (Mount(type="volume", source=f"{name}-data", target="/var/lib/mysql"),)
+        suffix = "slot{{.Task.Slot}}" if definition["database"] == "per-slot" else "data"
+        return (Mount(type="volume", source=f"{name}-{suffix}", target=DATABASE_DIRECTORY),)
+    if "files-volume" in definition:
+        return (Mount(type="volume", source=f"{name}-data", target=FILES_DIRECTORY),)
     if "global" in definition.get("mode", ""):
         return ()
     labels = {} if "stateful" in definition else {STICKY_LABEL: "true"}

@@ -35,6 +35,12 @@ def test_status_does_not_recommend_undoing_a_restore_after_one_of_its_volumes_ha
 
 
 @pytest.mark.slow
+def test_no_replica_that_is_pinned_by_default_starts_without_its_data():
+    output = run("--theme=pins", "--seeds=6")
+    assert all(event in output for event in ("volume writes", "own copy", "6 of 6 seeds passed"))
+
+
+@pytest.mark.slow
 def test_a_database_without_a_label_never_starts_empty_or_twice():
     output = run("--replay=tests/sim/scripts/unlabeled-database.txt", "--seeds=2")
     assert all(event in output for event in ("volume writes", "2 of 2 seeds passed"))

@@ -35,6 +35,7 @@ from tests.sim.invariants.blips import BlipChecker
 from tests.sim.invariants.consensus import ConsensusChecker, ManagerObserver
 from tests.sim.invariants.containers import ContainerChecker
 from tests.sim.invariants.deployments import DeploymentChecker
+from tests.sim.invariants.pins import PinChecker
 from tests.sim.invariants.releases import ReleaseChecker
 from tests.sim.invariants.reserves import ReserveChecker
 from tests.sim.invariants.serving import ServingChecker
@@ -101,6 +102,7 @@ class World:
         self.store_checker = StoreChecker()
         self.containers = ContainerChecker(self)
         self.ledger = Ledger(self)
+        self.pins = PinChecker(self)
         self.entry_checkers = [
             self.store_checker,
             self.containers,
@@ -199,6 +201,7 @@ class World:
             if self.settings.only_blips:
                 self.blips.check_start(container)
             self.ledger.on_start(container)
+            self.pins.check_start(container)
         self.running[container] = None
 
     def on_container_exit(self, container):
