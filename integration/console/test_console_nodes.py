@@ -92,7 +92,7 @@ def test_a_drain_takes_data_along_unless_it_is_told_not_to(page: Page, made_up: 
     expect(asked).to_contain_text("notes will move with its data")
     expect(drain).to_have_class("main")
     page.get_by_label("Move volumes with their tasks").uncheck()
-    expect(asked).to_contain_text("notes stores data here and will start without it on another node.")
+    expect(asked).to_contain_text("notes stores data here. Pinned tasks will wait for it")
     expect(drain).not_to_have_class("main")
     page.get_by_label("Move volumes with their tasks").check()
     drain.click()

@@ -188,7 +188,7 @@ export function test_a_change_of_role_says_which_tasks_it_moves() {
   equal(
     tasksAfter(now, "m1", "worker"),
     "db cannot run on a worker and will be rescheduled on other nodes. " +
-      "db stores data here and will start without it on another node.",
+      "db stores data here. Pinned tasks will wait for it, and others start without it.",
   );
   equal(
     tasksAfter(now, "w1", "manager"),
@@ -224,7 +224,7 @@ export function test_what_goes_with_a_lost_node_is_said_before_it_is_taken_out()
     ).split("start it instead. ")[1];
   equal(
     said(),
-    "db stores data there and will start without it on another node. " +
+    "db stores data there. Pinned tasks will wait for it, and others start without it. " +
       "db cannot run on any other node and will stay pending until a matching node is available. " +
       "The cluster will have 2 managers and no fault tolerance.",
   );

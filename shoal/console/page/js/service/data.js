@@ -131,6 +131,6 @@ export function leftBehind(services, where = "here") {
   if (!names.length) return "";
   return (
     `${series(names.length > 5 ? [...names.slice(0, 4), `${names.length - 4} more`] : names)} ` +
-    `${names.length === 1 ? "stores" : "store"} data ${where} and will start without it on another node.`
+    `${names.length === 1 ? "stores" : "store"} data ${where}. Pinned tasks will wait for it, and others start without it.`
   );
 }

@@ -9,7 +9,7 @@ import { LABEL } from "./stacks.js";
 
 const HINTS = {
   project: "Deploys like shoal up: services stay on the node that has their volumes.",
-  stack: "Deploys like shoal stack deploy: a service can start on another node, with empty volumes.",
+  stack: "Deploys like shoal stack deploy: replicas on different nodes have separate volumes.",
   fixed: "The format of a deployed stack cannot be changed.",
 };
 
