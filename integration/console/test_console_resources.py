@@ -330,6 +330,7 @@ def test_a_replaced_task_stays_with_its_data(page: Page, made_up: FakeSwarmConso
         "ledger",
         "--mount",
         "type=volume,source=ledger,target=/data",
+        "--label=io.shoal.sticky=false",  # otherwise, it is already pinned
         "ledger",
     )
     there = made_up.shoal("service", "ps", "--format", "{{.Node}}", "ledger")

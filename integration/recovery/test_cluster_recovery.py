@@ -321,6 +321,7 @@ def test_a_task_with_a_volume_is_not_started_beside_the_one_that_replaced_it(clu
     m1.docker("node", "update", "--label-add", "files=yes", "m1")
     m1.docker(
         "service", "create", "--detach", "--no-resolve-image", "--name", "files", "--constraint", "node.labels.files==yes",
+        "--label", "io.shoal.sticky=false",
         "--mount", "type=volume,source=files,destination=/data", "--stop-grace-period", "1s", IMAGE, *FOREVER,
     )  # fmt: skip
     [before] = m1.wait_running("files", 1)
