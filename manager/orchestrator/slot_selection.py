@@ -32,6 +32,7 @@ from manager.orchestrator.versions.working_version import is_working
 from manager.queries.availability.disruption import get_main_service
 from manager.queries.availability.serving import get_serving
 from manager.queries.availability.update_order import get_update_config, should_start_first
+from manager.queries.nodes.isolation import is_isolated
 from manager.queries.nodes.silence import is_on_silent_node
 from manager.queries.services.sidecars import find_sidecars
 from manager.store.indexes import Slot, slot_of
@@ -279,6 +280,7 @@ class _Classifier:
             and node is not None
             and is_node_schedulable(node)
             and node.is_responsive
+            and not is_isolated(node)
         )
 
     def _describe_update(self, slot: Slot) -> tuple[bool, bool]:

@@ -6,6 +6,7 @@ rebuilds it when the map changes.
 
 from collections import Counter
 
+from manager.queries.nodes.isolation import is_isolated
 from manager.queries.storage.volumes import is_draining_volumes
 from manager.scheduler.filters import Filter, check_node_filters
 from manager.scheduler.requirements import NO_NODE_REQUIREMENTS, NodeRequirements
@@ -38,6 +39,8 @@ class FeasibilityCache:
         )
         self.silent = frozenset(node.id for node in nodes.values() if node.is_silent)
         """These nodes remain feasible, but a task that needs one of them waits."""
+        self.isolated = frozenset(node.id for node in nodes.values() if is_isolated(node))
+        """These nodes remain feasible, but get only the tasks that no other node can run."""
         self._cache: dict[NodeRequirements, FeasibleNodes] = {}
 
     @classmethod

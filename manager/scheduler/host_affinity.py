@@ -6,6 +6,7 @@ its constraints tie to another node still runs.
 
 from collections import Counter
 
+from manager.queries.nodes.isolation import is_isolated
 from manager.queries.services.replicas import get_project_id
 from manager.queries.storage.volumes import get_slot_pinned_volumes
 from manager.scheduler.feasibility_cache import is_schedulable
@@ -59,7 +60,7 @@ class HostAffinityResolver:
         return bool(uses_host and get_project_id(self._snapshot, template)) and not self.resolve(task)
 
     def _select_node(self, members: list[Service], task: Task) -> Id:
-        """Rank the nodes by the members that they can run, then by those that they do.
+        """Rank the nodes by the members that they can run, by reachability, then by those that they do run.
 
         Among equals, the task stays where it last ran, or else takes the node with the fewest tasks.
         """
@@ -80,6 +81,7 @@ class HostAffinityResolver:
             eligible,
             key=lambda node_id: (
                 -eligible[node_id],
+                is_isolated(snapshot.nodes[node_id]),
                 -running[node_id],
                 node_id != previous,
                 len(snapshot.tasks_on(node_id)),

@@ -150,7 +150,7 @@ def schedule_tasks(
     scheduling_pass = _SchedulingPass(
         snapshot, node_set, predecessors_by_task, failures=failures, limit=limit, max_visits=max_visits
     )
-    ordered = [_make_group(snapshot, group_tasks) for group_tasks in groups.values()]
+    ordered = [make_group(snapshot, group_tasks) for group_tasks in groups.values()]
     if len(ordered) > 1 and any(group.is_restricted for group in ordered):
         ordered.sort(key=lambda group: (rank(group.tasks[0]), scheduling_pass.count_choices(group)))
     for group in ordered:
@@ -176,7 +176,7 @@ class _Group(Struct, frozen=True, gc=False):
         return self.has_sticky_volumes or self.requirements is not NO_REQUIREMENTS
 
 
-def _make_group(snapshot: Snapshot, tasks: list[Task]) -> _Group:
+def make_group(snapshot: Snapshot, tasks: list[Task]) -> _Group:
     service_id, template = tasks[0].service_id, snapshot.template_of(tasks[0])
     sidecars = find_sidecars(snapshot, service_id)
     colocated = ((service_id, template), *sidecars.items())
@@ -243,6 +243,15 @@ def _find_restored_image(snapshot: Snapshot, task: Task) -> Id:
     return max(earlier, key=attrgetter("created_at", "id"), default=task).node_id
 
 
+def find_rejecting_nodes(snapshot: Snapshot, task: Task) -> frozenset[Id]:
+    """Return the nodes that have rejected the task's version in its slot, as for a missing image."""
+    return frozenset(
+        other.node_id
+        for other in snapshot.tasks_of_slot(*slot_of(task))
+        if other.was_rejected and other.template_version == task.template_version
+    )
+
+
 def _is_superseded(task: Task, newer: Task) -> bool:
     return (
         task.template_version != newer.template_version and holds_resources(task) and counts_as_replica(task)
@@ -277,6 +286,7 @@ class _SchedulingPass:
         self._replica_nodes: dict[tuple[Id, int], Id] = {}
         """The node that this pass has given to each replica that stays with its data, or to its hook."""
         self._choices: dict[Requirements, int] = {}
+        self._isolated = node_set.feasibility_cache.isolated
         self._awaited_nodes = find_unconfirmed_nodes(snapshot)
         """Nodes that have not rejoined since a forced recovery."""
 
@@ -313,17 +323,16 @@ class _SchedulingPass:
         picker = _NodePicker(group_tasks[0], requirements, self._node_set, self._failures)
         suspect_nodes = self._find_suspect_nodes(template, requirements)
         needs_node_selection = not group_tasks[0].node_id and not group_tasks[0].main_task_id
-        if needs_node_selection and (
-            any(map(has_local_volumes, group.templates))
-            or self._host_affinities.should_stay(template, group_tasks[0])
-        ):
+        has_data = any(map(has_local_volumes, group.templates))
+        if needs_node_selection and (has_data or self._host_affinities.should_stay(template, group_tasks[0])):
+            preferred = requirements if has_data else requirements.exclude_nodes(self._isolated)
             # Try the tasks' previous nodes first, because `picker` makes only one pass over the nodes.
             group_tasks = [
                 task
                 for task in group_tasks
                 if self._is_budget_exhausted
                 or self._may_have_unknown_writer(task, suspect_nodes)
-                or not self._try_previous_node(task, requirements)
+                or not self._try_previous_node(task, preferred)
             ]
         for task in group_tasks:
             if self._is_budget_exhausted:
@@ -380,23 +389,33 @@ class _SchedulingPass:
         planned = affinity.planned_node or self._host_affinities.resolve(task)
         silent = self._node_set.feasibility_cache.silent
         if not planned and (node_id := _find_restored_image(self._snapshot, task)) not in affinity.avoided:
-            planned = "" if node_id in silent else node_id
+            planned = "" if node_id in silent or node_id in self._isolated else node_id
         if planned and self._check_node(planned, task, requirements.exclude_nodes(affinity.fenced)) is None:
             self._assign(
                 task, affinity, planned, self._node_set.add_task(task.service_id, planned, requirements)
             )
             return
+        if self._isolated:
+            fenced = affinity.fenced | self._isolated | find_rejecting_nodes(self._snapshot, task)
+            if self._try_ranked_nodes(task, requirements, replace(affinity, fenced=fenced), picker):
+                return
+        if not self._try_ranked_nodes(task, requirements, affinity, picker):
+            self._mark_unschedulable(task, picker.get_error(affinity.fenced))
+
+    def _try_ranked_nodes(
+        self, task: Task, requirements: Requirements, affinity: VolumeAffinity, picker: "_NodePicker"
+    ) -> bool:
+        """Assign the task to the highest-ranked node, or let it wait for one. Return False if none fits."""
+        silent = self._node_set.feasibility_cache.silent
         # A replica waits for a silent node rather than share one, because its volume would keep it there.
         for excluded in (affinity.fenced | affinity.avoided, affinity.fenced):
             if selection := picker.assign_next(excluded | silent) or picker.assign_next(excluded):
                 self._assign(task, affinity, *selection)
-                return
+                return True
         # No node has spare capacity. Fall back to the capacity that the task's predecessor will release.
-        if not (
-            self._try_predecessor_node(task, requirements, affinity)
-            or self._take_reserved_room(task, requirements.exclude_nodes(affinity.fenced))
-        ):
-            self._mark_unschedulable(task, picker.get_error(affinity.fenced))
+        return self._try_predecessor_node(task, requirements, affinity) or self._take_reserved_room(
+            task, requirements.exclude_nodes(affinity.fenced)
+        )
 
     def _try_previous_node(self, task: Task, requirements: Requirements) -> bool:
         """Try to assign the task to the node where its slot last ran. Return True on success.

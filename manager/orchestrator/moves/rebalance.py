@@ -16,6 +16,7 @@ from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.policies import get_rebalance_parallelism, is_updating
 from manager.queries.availability.serving import is_serving
+from manager.queries.nodes.isolation import is_isolated
 from manager.queries.services.lan import has_lan_address
 from manager.queries.storage.volumes import has_one_writer, stays_with_data
 from manager.store.indexes import Slot
@@ -134,7 +135,8 @@ def _choose_moves(
     """
     if limit <= 0:
         return []
-    nodes, table = context.list_eligible_nodes(service), context.get_table(service)
+    eligible, table = context.list_eligible_nodes(service), context.get_table(service)
+    nodes = [node_id for node_id in eligible if not is_isolated(context.snapshot.nodes[node_id])]
     locations = {slot: table.occupied[slot] for slot in context.expand_slots(slots).difference(slots)}
     locations |= {
         slot: (moving.get(slot) or filter_desired(tasks)[0]).node_id for slot, tasks in slots.items()
