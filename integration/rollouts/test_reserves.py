@@ -4,6 +4,7 @@ import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from datetime import datetime
 from http.client import HTTPConnection
 from types import SimpleNamespace
 
@@ -31,6 +32,7 @@ FAILING = {
 GOOD = RELEASES["good"]
 CASES = [(name, replicas) for name in FAILING for replicas in (1, 3)]
 SHELL = BASE | {"command": ["sleep", "9999"]}
+POLL_QUEUE = "trap 'exit 0' TERM; while :; do read now _ </proc/uptime; echo polled $now; sleep 0.02; done"
 SWITCH_SECONDS = 2
 """How long a published port or virtual IP may still lead to a failed task, on a busy machine."""
 
@@ -154,3 +156,60 @@ def test_reserve_is_reached_only_while_no_new_task_answers(lab):
     assert "app-v1" not in fetch("tasks.web")
     wait_until(lambda: fetch("web").startswith("app-v2"), what="the new version answers again", every=1)
     wait_until(lambda: not find_reserve(site), what="the reserve ends", seconds=150, every=2)
+
+
+def test_drain_moves_the_reserve_of_a_held_release_without_an_outage(lab):
+    cluster, client = lab
+    site = Site("held", DEFAULTS, cluster.daemons["m1"])
+    file = site.build_file(1)
+    web = file["services"]["web"]
+    script = Version("app", 1, GOOD._replace(script=f"sleep 4; {GOOD.script}")).script
+    web["command"] = ["sh", "-c", script.replace("$", "$$")]
+    web["x-shoal"]["update_reserve"] = True
+    site.deploy(file)
+    release = fail_after(0, "killall nc ash; exec sleep 9999")
+    options = {"host_name": site.hostname, "headers": HEADERS, "one_shot_clients": 1, "pause": 0.2}
+    with Traffic(client, [site.manager.address], port=80, keep_alive_clients=1, **options) as traffic:
+        with suppress(CommandFailed):
+            deploy(site, 2, release, port=8300)  # the new service `shell` rules out a rollback
+        wait_until(lambda: site.manager.problems("rollback_withheld"), what="a hold", seconds=150, every=1)
+        old, began = find_reserve(site), time.monotonic()
+        drain = ("node", "update", "--availability", "drain", old["NodeID"])
+        try:
+            assert re.search(r"held_web +1 of 1 tasks ready", site.run(*drain, "--dry-run"))
+            site.run(*drain, "--detach=false")
+            assert site.manager.get(f"/tasks/{old['ID']}")["Status"]["State"] == "shutdown"
+            assert find_reserve(site)["NodeID"] != old["NodeID"]
+            visits = traffic.between(began, time.monotonic())
+        finally:
+            site.run("node", "update", "--availability", "active", old["NodeID"])
+    site.run("down")
+    print(f"{len(visits)} requests")
+    assert [visit for visit in visits if visit.failed] == []
+    assert len({visit.body for visit in visits if visit.body.startswith("app-v1")}) == 2
+
+
+@pytest.mark.parametrize("keep_alive_clients", [0, 2])
+def test_without_a_reserve_old_code_stops_polling_within_a_second(lab, keep_alive_clients):
+    cluster, client = lab
+    site = Site(f"queue{keep_alive_clients}", DEFAULTS, cluster.daemons["m1"])
+
+    def release(number):
+        file = site.build_file(number)
+        script = Version("app", number, GOOD._replace(script=f"{GOOD.script} & {POLL_QUEUE}")).script
+        file["services"]["web"]["command"] = ["sh", "-c", script.replace("$", "$$")]
+        assert "reserve" not in (site.deploy(file) + site.run("status")).lower()
+        site.wait_for_takeover()
+        return site.manager.wait_running(f"{site.name}_web", 1)[0]
+
+    old = release(1)
+    options = {"host_name": site.hostname, "headers": HEADERS, "keep_alive_clients": keep_alive_clients}
+    with Traffic(client, [site.manager.address], port=80, one_shot_clients=1, **options) as traffic:
+        new = release(2)
+    polls = re.findall(r"polled (\S+)", site.run("service", "logs", old["ID"]))
+    site.run("down")
+    last_poll = max(map(float, polls)) + time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+    overlap = last_poll - datetime.fromisoformat(new["Status"]["Timestamp"]).timestamp()
+    print(f"the old code polled until {overlap:.2f} s after the new task became ready")
+    assert overlap < 1
+    assert traffic.failures == []
