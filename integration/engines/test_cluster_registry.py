@@ -216,7 +216,7 @@ def test_a_tag_that_moved_is_seen_before_the_deploy_that_follows_it(
     with_config(manager, home, "push", PRIVATE)
     for told in (stack("diff"), stack("deploy", "--dry-run")):
         assert mentions(told, "~ service moved_app", "restarts 1 task")
-        assert f"TaskTemplate.ContainerSpec.Image: {PRIVATE}@sha256:" in told
+        assert f"image: {PRIVATE}@sha256:" in told
     assert "1 unchanged" not in stack("diff", "--resolve-image", "changed"), (
         "a deploy with that flag would not ask either"
     )

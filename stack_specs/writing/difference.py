@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from shoal_common.api.images.images import FROM_NODES_AUTO
 from shoal_common.api.services.service_options import Effect, iter_effects
 
 FIELD_DEFAULTS: Mapping[str, Any] = {
@@ -20,6 +21,7 @@ FIELD_DEFAULTS: Mapping[str, Any] = {
     "Scope": "swarm",
     "FailureAction": "pause",
     "Order": "stop-first",
+    "ImageFrom": FROM_NODES_AUTO,  # the daemon's note, in place of no setting
 }
 _RESTART_CONDITION = "TaskTemplate.RestartPolicy.Condition"
 """Not in `FIELD_DEFAULTS`, which would display a change from `none` to `any` as `none -> (none)`."""

@@ -17,8 +17,8 @@ from shoal.client.tasks import PROGRESS_STATES
 from shoal.client.util.humanize import format_time_in_zone
 from shoal.client.util.redraw import format_redraw
 from shoal.deploy.progress import Progress, Replica, Result
-from shoal_common.api.services.exit_reasons import PROMOTION_COUNTDOWN, format_task_error
-from shoal_common.api.services.progress import MAX_LISTED_REPLICAS, ProgressCode
+from shoal_common.api.services.exit_reasons import PROCESS_EXITED, PROMOTION_COUNTDOWN, format_task_error
+from shoal_common.api.services.progress import MAX_LISTED_REPLICAS, ProgressCode, ProgressState
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import format_count
 from shoal_common.text.suggestion import Suggestion
@@ -107,7 +107,21 @@ def _build_note(result: Result) -> ProgressBar | None:
         return ProgressBar("rollback", row.update_message)
     if result.has_relapsed:
         return ProgressBar("verify", "Detected task failure")
-    return None if result.time_left is None else ProgressBar("waiting", describe_wait(result).strip("()"))
+    return _build_wait_note(result)
+
+
+def _build_wait_note(result: Result) -> ProgressBar | None:
+    """Name what the service waits for: another service at once, and anything else once it is slow."""
+    row = result.progress
+    if result.time_left is None and row.state != ProgressState.WAITING:
+        return None
+    # The other lines show the counts and the replicas' errors.
+    is_shown = row.message.endswith(f"out of {row.desired} tasks") or any(
+        replica.error and format_task_error(replica.error) == row.message for replica in row.replicas
+    )
+    cause = "" if is_shown else row.message.removeprefix("waiting for ")
+    text = "; ".join(filter(None, (cause, describe_wait(result).strip("()"))))
+    return ProgressBar("waiting", text) if text else None
 
 
 def _build_bars(row: Progress) -> tuple[ProgressBar, ...]:
@@ -131,7 +145,8 @@ def _build_bar(row: Progress, replica: Replica, position: int) -> ProgressBar:
     if row.mode.startswith("global"):
         label = replica.node_id[:12]
     # The error of a completed task may be left over from an earlier failure.
-    if replica.error and not (row.is_job and replica.state == "complete"):
+    is_finishing = row.is_job and (replica.state == "complete" or replica.error == PROCESS_EXITED)
+    if replica.error and not is_finishing:
         error = " ".join(format_task_error(replica.error).split())
         return ProgressBar(label, truncate_to_width(error, MAX_ERROR_WIDTH))
     steps = len(PROGRESS_STATES) - (not row.is_job)

@@ -23,6 +23,8 @@ from shoal.client.images import auto_updates
 from shoal.client.services import extensions
 from shoal.deploy.plan import CREATE, KEEP, REJECTED, REMOVE, UPDATE, PlanStep
 from shoal.deploy.planner.existing import ExistingStack
+from shoal.deploy.project.changed_keys import IGNORED_LABELS, RERUN_PATH
+from shoal.deploy.project.field_names import describe_change
 from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.api.services.service_options import Effect
 from shoal_common.text.humanize import format_count
@@ -53,11 +55,13 @@ def compute_steps(
     *,
     prune: bool,
     rotated: Set[tuple[str, str]] = frozenset(),
+    edited_secrets: Set[str] = frozenset(),
     is_project: bool = False,
 ) -> list[PlanStep]:
     """Return the plan's steps in deployment order.
 
-    `rotated` holds the (kind, name) of secrets and configs that get new data.
+    `rotated` holds the (kind, name) of secrets and configs that get new data. `edited_secrets` names the
+    secrets whose data differs, also those that may not change.
     """
     declared = {request.name for request in plan.services}
     result = []
@@ -100,7 +104,8 @@ def compute_steps(
                 )
             )
     for secret in plan.secrets:
-        result.append(_plan_file_step("secret", secret, existing.secrets.get(secret.name), rotated))
+        current, is_edited = existing.secrets.get(secret.name), secret.name in edited_secrets
+        result.append(_plan_file_step("secret", secret, current, rotated, is_edited=is_edited))
     for config in plan.configs:
         result.append(_plan_file_step("config", config, existing.configs.get(config.name), rotated))
     for request in plan.services:
@@ -191,7 +196,8 @@ def format_plan(plan_steps: Sequence[PlanStep]) -> Iterator[str]:
         note = f": {step.note}" if step.note else ""
         yield f"{ACTION_SYMBOLS[step.action]} {step.kind} {step.name}{_format_task_impact(step)}{note}"
         for change in step.changes:
-            yield f"    {change}"
+            if change.path not in (*IGNORED_LABELS, RERUN_PATH):
+                yield f"    {describe_change(change) if step.kind == 'service' else change}"
     counts = Counter(step.action for step in plan_steps)
     summary = (
         f"{counts[CREATE]} to create, {counts[UPDATE]} to update, {counts[REMOVE]} to remove, "
@@ -207,6 +213,8 @@ def _format_task_impact(step: PlanStep) -> str:
         effects.append(f"restarts {format_count(step.restart_count, 'task')}")
     if step.stop_count:
         effects.append(f"stops {format_count(step.stop_count, 'task')}")
+    if any(change.path == RERUN_PATH for change in step.changes):
+        effects = ["runs again"]
     if not effects and step.action == UPDATE and step.kind == "service":
         effects.append("no restarts")
     return f" ({', '.join(effects)})" if effects else ""
@@ -235,15 +243,14 @@ def step_to_json(step: PlanStep) -> dict[str, Any]:
 
 # -- secrets and configs -------------------------------------------------------------------------------------
 def _plan_file_step(
-    kind: str, request: FileRequest, existing: Json, rotated: Set[tuple[str, str]]
+    kind: str, request: FileRequest, existing: Json, rotated: Set[tuple[str, str]], *, is_edited: bool = False
 ) -> PlanStep:
     """Plan the step for a secret or config. Only labels can change unless rotation is enabled."""
     if existing is None:
         return PlanStep(kind=kind, name=request.name, action=CREATE)
     before, after = dict(existing["Spec"]), dict(request.body)
     if kind == "secret":  # the API never returns secret data
-        before.pop("Data", None)
-        after.pop("Data", None)
+        before["Data"], after["Data"] = "", "edited" if is_edited else ""
     differences = tuple(map(_redact_data, diff_specs(before, after)))
     if (kind, request.name) in rotated:
         differences = (ROTATED_DATA_CHANGE, *(change for change in differences if change.path != "Data"))
@@ -255,9 +262,6 @@ def _plan_file_step(
             f"only the labels of a {kind} can be updated. Use a different name, or set `x-shoal: {{rotate: "
             f"true}}` on the {kind}"
         )
-    # With rotation enabled, the managers have already compared the data.
-    elif not differences and kind == "secret" and not request.rotate:
-        note = "secret data not compared"
     return PlanStep(
         kind=kind, name=request.name, action=action, id=existing.get("ID", ""), changes=differences, note=note
     )
@@ -324,7 +328,8 @@ def _plan_service_step(
     if new_data := list_rotation_changes(after, rotated | held_back):
         differences += new_data
         if any("Job" in mode for mode in after["Mode"]):
-            note = "new data applies from the next task"
+            is_rerun = any(change.path == RERUN_PATH for change in differences)
+            note = "" if is_rerun else "new data applies from the next task"
         elif not is_restarted and next_options.get("FilesInPlace"):
             note = _describe_in_place(next_options["FilesInPlace"], get_desired_task_count(service))
         else:

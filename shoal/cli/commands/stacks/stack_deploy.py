@@ -104,7 +104,7 @@ def _deploy(session: Session, parsed: ParsedArguments) -> None:
 def _wait(session: Session, targets: Mapping[str, Target], options: WaitOptions, *, quiet: bool) -> None:
     """Wait for the services. As in `up`, a failure first prints the last log lines of the failed tasks."""
     try:
-        wait_for_convergence(session, targets, options, quiet=quiet)
+        wait_for_convergence(session, targets, options, quiet=quiet, headings=True)
     except ConvergenceError as error:
         from shoal.cli.project.failures import print_logs_of_failed_tasks  # noqa: PLC0415 - slow import
 

@@ -29,6 +29,32 @@ def test_durations_have_units(path, shown):
     assert describe_change(FieldChange(path, "40000000000", "")).endswith(f": {shown} -> (none)")
 
 
+@pytest.mark.parametrize(
+    ("path", "value", "shown"),
+    [
+        (
+            "TaskTemplate.ContainerSpec.Healthcheck.StartPeriod",
+            "15000000000",
+            "healthcheck.start_period: 15s",
+        ),
+        ("TaskTemplate.Resources.Limits.MemoryBytes", "209715200", "resources.limits.memory: 200M"),
+        ("TaskTemplate.Resources.Reservations.NanoCPUs", "500000000", "resources.reservations.cpus: 0.5"),
+        ("TaskTemplate.RestartPolicy.MaxAttempts", "3", "restart_policy.max_attempts: 3"),
+        (
+            "TaskTemplate.ContainerSpec.Mounts[/srv/a.Data].ReadOnly",
+            "True",
+            "volumes[/srv/a.Data].read_only: True",
+        ),
+        ("TaskTemplate.ContainerSpec.Env.MaxBytes", "1024", "environment.MaxBytes: 1024"),
+        ("Labels.org.Example.Team", "a", "labels.org.Example.Team: a"),
+        ("UpdateConfig.FailureAction", "rollback", "update_config.failure_action: rollback"),
+        ("Shoal.ImageFrom", "nodes", "x-shoal.image_from: nodes"),
+    ],
+)
+def test_a_change_has_the_keys_and_units_of_the_file(path, value, shown):
+    assert describe_change(FieldChange(path, value, "")) == f"{shown} -> (none)"
+
+
 @pytest.mark.parametrize(("before", "after", "verb"), [("", "users", "requires"), ("users", "", "keeps")])
 def test_plan_tells_an_added_login_from_a_removed_one(before, after, verb):
     (note,) = _describe_effects([FieldChange("Shoal.Web.Auth", before, after)], is_restarted=True)

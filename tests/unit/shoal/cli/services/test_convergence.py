@@ -18,6 +18,7 @@ from shoal.cli.services.progress import (
 )
 from shoal.client.util.redraw import format_redraw
 from shoal.deploy.progress import Progress, Replica, Tracker, WaitOptions
+from shoal_common.api.services.exit_reasons import PROCESS_EXITED
 from testkit.assertions import GoldenTable
 
 GOLDEN = GoldenTable("cli_messages")
@@ -52,6 +53,20 @@ def write_to_pipe(views):
     for lines in views:
         display.show(lines)
     return out.getvalue().splitlines()
+
+
+def test_a_wait_names_what_it_waits_for():
+    hook = row(state="waiting", message="waiting for service api.pre-start to complete")
+    assert view(hook).note == ProgressBar("waiting", "service api.pre-start to complete")
+    slow = row(replica(1, "starting"), message="starting: not checked yet", progress_timeout=600.0)
+    at_first, later = observe((0.0, slow), (60.0, slow))
+    assert at_first.note is None
+    assert later.note == ProgressBar("waiting", "starting: not checked yet; progress deadline in 9m0s")
+
+
+def test_a_job_that_is_finishing_shows_no_error():
+    (bar,) = view(row(replica(error=PROCESS_EXITED), desired=1, mode="replicated-job")).bars
+    assert bar.text == "running"
 
 
 def test_replicas_are_counted_and_drawn_slot_by_slot():

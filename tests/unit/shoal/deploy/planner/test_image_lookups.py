@@ -14,8 +14,8 @@ from shoal.client.errors import ApiError
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.planner.api import HttpApi
 from shoal.deploy.planner.existing import ExistingStack
-from shoal.deploy.planner.images import ImageLookups
-from shoal.deploy.planner.prepare import prepare_stack
+from shoal.deploy.planner.images import ImageLookups, get_image
+from shoal.deploy.planner.prepare import CHECK_PATH, prepare_stack
 from tests.unit.stack_specs.compose.swarm.test_project import on_swarm
 
 DIGEST = "sha256:" + "a" * 64
@@ -24,7 +24,8 @@ DIGEST = "sha256:" + "a" * 64
 class Daemon:
     """Knows `app` from a registry, and answers about several images only when all are asked about."""
 
-    def __init__(self, images: int = 1) -> None:
+    def __init__(self, images: int = 1, *, shares_images: bool = False) -> None:
+        self.shares_images = shares_images
         self.client, self.asked = self, Counter[str]()
         self._all_asked = Barrier(images)
 
@@ -34,6 +35,10 @@ class Daemon:
 
     def get(self, path: str, query: object = None, *, headers: object = None) -> dict[str, Any]:
         self.asked[path] += 1
+        if path == CHECK_PATH:
+            return {"SharesImages": self.shares_images}
+        if path == "/shoal/images/own:latest/pinned":
+            return {"Image": f"own:latest@{DIGEST}", "Platforms": []}
         self._all_asked.wait(timeout=10)
         if not path.startswith("/distribution/app"):
             raise ApiError(404, "no such image")
@@ -64,10 +69,31 @@ def test_different_images_are_looked_up_at_the_same_time() -> None:
     assert set(daemon.asked.values()) == {1}
 
 
+@pytest.mark.parametrize(
+    ("shares_images", "deployed", "image", "warns"),
+    [
+        (False, "", "own:latest", True),
+        (True, "", "own:latest", False),
+        (True, f"own:latest@{DIGEST}", f"own:latest@{DIGEST}", False),
+        (True, f"own:1@{DIGEST}", "own:latest", False),
+        (False, f"own:1@{DIGEST}", f"own:latest@{DIGEST}", False),
+    ],
+)
+def test_a_new_shared_image_is_left_for_the_daemon_to_pin(shares_images, deployed, image, warns) -> None:
+    api = HttpApi(Daemon(shares_images=shares_images))
+    manifest = Manifest(stack="shop", objects=on_swarm("services: {a: {image: own}}").requests)
+    spec = {"TaskTemplate": {"ContainerSpec": {"Image": deployed}}}
+    service = {"ID": "a", "Spec": spec, "Shoal": {"ImageFrom": "found"}}
+    services = {manifest.objects.services[0].name: service} if deployed else {}
+    prepared = prepare_stack(api, manifest, ExistingStack({}, {}, {}, services, {}), ImageLookups(api, {}))
+    assert get_image(prepared.plan.services[0].body) == image
+    assert bool(prepared.warnings) is warns
+
+
 def test_a_refusal_is_an_answer_too() -> None:
     daemon = Daemon()
     questions = ImageLookups(HttpApi(daemon), {})
     for _ in range(2):
         with pytest.raises(ApiError, match="no such image"):
-            questions.get("/shoal/images/own:latest/pinned")
+            questions.get("/shoal/images/other:latest/pinned")
     assert daemon.asked.total() == 1

@@ -137,6 +137,17 @@ def test_what_was_deployed_from_the_same_files_is_left_alone() -> None:
     assert not has_changes(found)
 
 
+def test_an_edited_secret_that_may_not_change_is_rejected_in_the_plan() -> None:
+    steps = compute_steps(requests(), deployed(requests()), prune=False, edited_secrets={"shop_key"})
+    assert [step.name for step in steps if step.action == REJECTED] == ["shop_key"]
+
+
+def test_the_source_that_the_daemon_found_for_an_image_is_no_change() -> None:
+    present = deployed(requests())
+    present.services["shop_db"]["Shoal"]["ImageFrom"] = "found"
+    assert not has_changes(compute_steps(requests(), present, prune=False))
+
+
 def test_a_network_that_the_file_wants_otherwise_is_named_with_the_way_to_get_it() -> None:
     """It stays as it is, and nobody would notice that it leads out or is not encrypted."""
 
@@ -167,8 +178,8 @@ def test_a_change_is_told_member_by_member_and_whether_it_restarts() -> None:
     assert (web.action, web.restart_count) == ("update", 2)
     told = list(format_plan([web]))
     GOLDEN.check("plan: image and replicas change", told)
-    assert "    Mode.Replicated.Replicas: 2 -> 3" in told
-    assert "    TaskTemplate.ContainerSpec.Image: nginx:1 -> nginx:2" in told
+    assert "    replicas: 2 -> 3" in told
+    assert "    image: nginx:1 -> nginx:2" in told
 
 
 def test_a_tag_that_moved_restarts_the_tasks() -> None:
