@@ -15,6 +15,7 @@ from collections.abc import Iterator, Sequence
 
 from shoal.cli.text_width import display_width, wrap_words
 from shoal.client.connection.client import Json
+from shoal.client.util.humanize import format_time_ago, utc_now
 from shoal.client.util.names import natural_sort_key, short_id
 from shoal_common.text.humanize import format_count, join_names
 from shoal_common.text.suggestion import Suggestion
@@ -28,7 +29,8 @@ def format_task_summary(explanation: Json) -> str:
     """Return the service's ready or completed task count, such as "2 of 3 tasks ready"."""
     ready, desired = explanation["RunningTasks"], explanation["DesiredTasks"]
     if "CompletedTasks" in explanation:
-        return f"{explanation['CompletedTasks']} of {desired} tasks completed"
+        running = f", {ready} running" if ready else ""
+        return f"{explanation['CompletedTasks']} of {desired} tasks completed{running}"
     surplus = f", and {ready - desired} more during the rollout" if ready > desired else ""
     return f"{min(ready, desired)} of {desired} tasks ready{surplus}"
 
@@ -84,7 +86,9 @@ def format_task_explanation(task: Json, *others: Json, max_node_lines: int) -> I
         subject, reasons = _format_task_names([task, *others]), _normalize_reasons(task)
     else:
         subject, reasons = f"{_format_task_name(task)} ({short_id(task['ID'])})", task.get("Reasons") or ()
-    yield f"{subject}, {task['State']} (desired: {task['DesiredState']}):"
+    ends = [each["EndedAt"] for each in (task, *others) if "EndedAt" in each]
+    age = f" {format_time_ago(max(ends), now=utc_now()).lower()}" if ends else ""
+    yield f"{subject}, {task['State']}{age} (desired: {task['DesiredState']}):"
     for reason in reasons:
         yield f"  {reason}"
     for line in format_node_rejections(task.get("Nodes") or (), limit=max_node_lines):

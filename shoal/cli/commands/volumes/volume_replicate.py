@@ -68,7 +68,9 @@ def _replicate(session: Session, parsed: ParsedArguments) -> None:
     display.clear()
     if status["Error"]:
         raise CliError(
-            f"failed to replicate {describe_volume(name)}: {escape_control_chars(status['Error'])}"
+            f"failed to replicate {describe_volume(name)}: {escape_control_chars(status['Error'])}\n"
+            "Replication stays enabled, and will try again. To disable it and delete the volume replica, run "
+            f"`{Suggestion('volume replicate --rm', name)}`"
         )
     session.print_line(format_sync_result(status))
 
