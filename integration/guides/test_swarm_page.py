@@ -128,6 +128,7 @@ def test_swarm_page(cluster, tmp_path):
         assert "authentication failed" in refusal
         reader.run("node1", "shoal service run shop_report")
     assert [task["ID"] for task in nodes[0].tasks("shop_db")] == [database["ID"]]
+    reader.run("node1", "shoal stack diff --exit-code -c shop.yml shop")
     assert "Cluster is healthy" in reader.run("node1", "shoal status")
 
     # The name that the page gives to gRPC clients has the address of each replica.
