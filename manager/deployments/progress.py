@@ -43,6 +43,7 @@ from manager.queries.availability.disruption import describe_decision
 from manager.queries.availability.readiness_checks import find_trial_failure, get_trial_result, has_trial
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.nodes.messages import Message
+from manager.queries.services.first_health_check import describe_health_wait
 from manager.queries.services.rollback_decisions import get_hold, get_undone_decision
 from manager.queries.services.secret_versions import with_latest_versions
 from manager.queries.services.sidecars import is_orphaned_sidecar
@@ -477,6 +478,8 @@ def _describe_pending(
         message = f"running, waiting up to {FIRST_PORT_TIMEOUT:.0f} s for {format_port_list(ports)} to open"
     elif pending and pending[0].state is TaskState.RUNNING:
         message = "running, not ready yet"
+    elif pending and (health_wait := describe_health_wait(snapshot, pending[0])):
+        message = f"{message}, {health_wait}"
     elif pending and pending[0].state is TaskState.READY:  # which means prepared, and not serving
         message = "waiting to restart" if pending[0].restarts else "waiting to start"
     if service.canaries is not None and service.update_status is not None:

@@ -21,6 +21,7 @@ from manager.orchestrator.stops.handover import explain_engine_wait
 from manager.orchestrator.versions.working_version import has_left_port_unserved, has_quit
 from manager.queries.availability.reserves import NEVER_RESTARTED, has_exited
 from manager.queries.nodes.messages import Message
+from manager.queries.services.first_health_check import describe_health_wait
 from manager.queries.storage.default_pins import find_own_copy
 from manager.queries.storage.volumes import format_node_name, is_same_host
 from manager.scheduler.explain import lacks_generic_resources
@@ -279,10 +280,7 @@ def _describe_next_step(snapshot: Snapshot, task: Task) -> str:
         return ""
     if task.state is TaskState.PREPARING:
         return f"pulling image {container.image} or creating the container"
-    health = container.healthcheck
-    if task.state is TaskState.STARTING and health is not None and health.test and health.test[0] != "NONE":
-        return "waiting for the health check to pass"
-    return ""
+    return describe_health_wait(snapshot, task)
 
 
 # -- volume affinity -----------------------------------------------------------------------------------------

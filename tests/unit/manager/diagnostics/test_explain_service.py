@@ -519,6 +519,27 @@ def test_a_task_that_starts_says_that_its_health_check_is_waited_for(test: tuple
     )
 
 
+@pytest.mark.parametrize(
+    ("check", "is_advised"),
+    [
+        (None, True),
+        (HealthConfig(test=("CMD", "up"), interval=1200 * SECOND, start_period=10 * SECOND), True),
+        (HealthConfig(test=("CMD", "up"), start_interval=SECOND), True),
+        (HealthConfig(test=("CMD", "up"), start_interval=SECOND, start_period=10 * SECOND), False),
+        (HealthConfig(interval=2 * SECOND), False),
+    ],
+)
+def test_the_wait_for_a_late_first_health_check_names_start_interval(check, is_advised) -> None:
+    checked, container = service(), ContainerSpec(image="i", healthcheck=check)
+    spec = replace(checked.object.spec, task_template=TaskSpec(container_spec=container))
+    snapshot = after(node("n1"), Put(object=replace(checked.object, spec=spec)))
+    process = ContainerStatus(container_id="c1", pid=7)
+    snapshot = task(snapshot, "t1", TaskState.STARTING, node_id="n1", message="starting", container=process)
+    (reason,) = explain_service.explain_task_state(snapshot, snapshot.tasks["t1"]).reasons
+    assert "health check" in reason
+    assert ("start_interval" in reason) is is_advised
+
+
 @pytest.mark.parametrize("message", ["preparing", "3 of 5 layers", ""])
 def test_a_task_that_is_made_ready_says_how_far_it_is(message: str) -> None:
     snapshot = task(after(node("n1"), service()), "t1", TaskState.PREPARING, node_id="n1", message=message)
