@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.assertions import mentions
+from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import CommandFailed
 from testkit.git_server import Repository, serve_repository
@@ -209,6 +209,48 @@ def test_a_service_reaches_itself_before_it_is_healthy_and_all_names_resolve(nod
     )
     assert project.sh("app", "wget -qO- http://peer-2/hostname") == "peer-2"
     nodes[0].shoal("service", "rm", "peer")
+
+
+SLOW_STARTER = """
+name: shop
+services:
+  slow: &slow
+    image: shoal-lab
+    init: true
+    command: sh -c 'sleep 3; touch /ready; exec sleep 600'
+    healthcheck: {test: "test -e /ready || kill 1", interval: 12s}
+  graceful:
+    <<: *slow
+    init: false
+    restart: always
+    command: sh -c 'trap "sleep 2; exit 0" TERM; sleep 3 & wait; touch /ready; sleep 600 & wait'
+"""
+
+
+@pytest.mark.soak
+def test_a_check_that_kills_a_slow_starter_does_so_only_once(nodes, project):
+    project.up(SLOW_STARTER)
+    for service in ("shop_slow", "shop_graceful"):
+        tasks = nodes[0].get(f'/tasks?filters={{"service":["{service}"]}}')
+        errors = [task["Status"].get("Err", "") for task in tasks]
+        assert len(nodes[0].tasks(service, "running")) == 1
+        assert all("early health check" in error for error in errors if error)
+        # Each node learns this once.
+        assert 1 <= len(tasks) - 1 <= len(nodes)
+
+
+@pytest.mark.soak
+def test_a_stack_waits_for_the_interval_and_names_start_interval(nodes, tmp_path):
+    file = tmp_path / "stack.yml"
+    check = "{test: 'true', interval: 20m, start_period: 1s}"
+    file.write_text(
+        f"services:\n  web: {{image: shoal-lab, init: true, command: sleep 600, healthcheck: {check}}}"
+    )
+    deploy = ("stack", "deploy", "--detach=false", "--wait-timeout", "15s", "-c", str(file), "late")
+    with fails_with("late_web", "20m0s", "start_interval"):
+        nodes[0].shoal(*deploy)
+    assert mentions(nodes[0].shoal("service", "why", "late_web"), "20m0s", "start_interval")
+    nodes[0].shoal("stack", "rm", "late")
 
 
 @pytest.mark.soak

@@ -80,6 +80,8 @@ class RunnerContext(WorkerDependencies, frozen=True, kw_only=True):
     get_networks: Callable[[AssignedTask], tuple[OverlayNetwork, ...]]
     failure_log: TaskFailureLog = field(default_factory=TaskFailureLog)
     """Rate-limits log messages for repeated task failures."""
+    probe_exempt_versions: set[int] = field(default_factory=set)
+    """Service versions that get no early health probes (see `worker.tasks.health`)."""
 
     async def wait_propagated(self, version: int) -> None:
         """Wait until all ready nodes have applied the given endpoint version."""

@@ -63,6 +63,7 @@ from worker.tasks.record import StopStage, TaskRecord
 from worker.tasks.sidecars import MainState
 from worker.tasks.status_messages import (
     CONTAINER_REMOVED_ERROR,
+    EARLY_PROBE_EXIT_ERROR,
     ENGINE_LOST_CONTAINER_ERROR,
     ENGINE_STOPPED_ERROR,
     EXIT_CODE_UNKNOWN_ERROR,
@@ -121,6 +122,10 @@ class Observations(Value, frozen=True, kw_only=True):
     """Whether the container got its stop signal, as in a restart, and has had no time to start again."""
     passed_early_probes: bool = False
     """Whether the early health probes have passed (see `worker.tasks.health`)."""
+    has_exited_during_probe: bool = False
+    """Whether the process exited during an early health probe, or just after one."""
+    is_exempt_from_probes: bool = False
+    """Whether such an exit has ended the early health probes of the task's version."""
     is_create_deferred: bool = False
     """Whether creating the container would mount a volume that the task's predecessor may still hold."""
     main_state: MainState = msgspec.field(default=MainState.RUNNING, name="Main")
@@ -268,6 +273,14 @@ def _next_run_action(
     if record.started_at and container.started_at != record.started_at:
         return SetFinalState(state=TaskState.FAILED, err=EXTERNAL_RESTART_ERROR, end_cause=ENDED_BY_RESTART)
     if not container.running:
+        if observations.has_exited_during_probe and _may_be_killed_by_probe(task, record, container):
+            return Report(
+                state=TaskState.FAILED,
+                message=record.status.message,
+                err=EARLY_PROBE_EXIT_ERROR,
+                exit_code=container.exit_code,
+                end_cause=ENDED_BY_NODE,
+            )
         # A restart begins like a stop, and the difference matters if the task might not be replaced.
         may_restart = record.end_cause == ENDED_BY_OPERATOR and observations.may_restart
         return (
@@ -310,7 +323,8 @@ def _next_startup_action(
         return PostStart()
     # As in Docker, a task with a health check becomes RUNNING only after the first success.
     if container.health == "starting" and not observations.passed_early_probes:
-        return ProbeHealth() if task.in_project and should_probe_early(container) else Wait()
+        should_probe = should_probe_early(task, container) and not observations.is_exempt_from_probes
+        return ProbeHealth() if should_probe else Wait()
     if container.health == "unhealthy":
         return Report(
             state=TaskState.RUNNING, message="started", err=format_unhealthy_error(container), ready=False
@@ -406,6 +420,21 @@ def _was_interrupted(task: AssignedTask, record: TaskRecord, container: Containe
     )
     is_server = task.desired_state is not TaskState.COMPLETE and not runs_once
     return is_server or container.exit_code in SIGNAL_EXIT_CODES
+
+
+def _may_be_killed_by_probe(task: AssignedTask, record: TaskRecord, container: ContainerState) -> bool:
+    """Return True if an exit during an early health probe should not count.
+
+    Without a signal's exit code, the process may have finished its work, so only its policy can restart it.
+    """
+    code, policy = container.exit_code, task.spec.restart_policy
+    if record.end_cause or container.oom_killed:
+        return False
+    if code in SIGNAL_EXIT_CODES:
+        return True
+    if code == 0:
+        return not _needs_exit_code(task)
+    return record.state is TaskState.STARTING and (policy is None or policy.condition != "none")
 
 
 def _was_killed(task: AssignedTask, container: ContainerState | None, observations: Observations) -> bool:

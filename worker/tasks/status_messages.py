@@ -24,6 +24,7 @@ EXTERNAL_STOP_ERROR = "task: container was stopped outside of Shoal"
 EXTERNAL_RESTART_ERROR = "task: container was restarted outside of Shoal"
 ENGINE_LOST_CONTAINER_ERROR = "task: the engine lost control of the container during an engine restart"
 ENGINE_STOPPED_ERROR = "task: the container engine was stopped or restarted"
+EARLY_PROBE_EXIT_ERROR = "task: exited during an early health check, so it starts again without early checks"
 RESULT_UNKNOWN_ERROR = (
     "task: exited with code 0, but may have been interrupted, because the container engine restarted while "
     "shoald was stopped"

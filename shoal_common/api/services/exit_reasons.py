@@ -16,7 +16,7 @@ ENDED_BY_ENGINE = "engine"
 ENDED_UNKNOWN = "unknown"
 """The process exited with 0, but the engine may have told it to. It is neither complete nor run again."""
 ENDED_BY_NODE = "node"
-"""The host shut down, the node was fenced, or a sidecar's main task ended."""
+"""The host shut down, the node was fenced, a sidecar's main task ended, or an early health check hit it."""
 ENDED_OUT_OF_MEMORY = "out_of_memory"
 ENDED_UNSTARTED = "never_started"
 

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from shoal_common.api.services.exit_reasons import ENDED_BY_NODE
 from shoal_common.api.specs import SECOND, STACK_LABEL, ContainerSpec, HealthConfig, Mount, RestartPolicy
 from shoal_common.api.states import TaskState
 from testkit.fakes.memory_engine import ContainerBehavior
@@ -79,11 +80,69 @@ async def test_the_anonymous_volumes_of_a_stack_are_removed_with_the_container(s
 async def test_only_a_replica_with_a_long_interval_is_probed_early(stage, task, exit_code, state):
     stage.engine.behave = lambda _: ContainerBehavior(has_health=True, answers=exit_code)
     async with stage.daemon() as daemon:
-        await daemon.complete(task, settle=1.5)
+        await daemon.complete(task, settle=1.0)
         assert stage.last("t1").state is TaskState.STARTING
         await stage.clock.advance(20)
         assert stage.last("t1").state is state
-    assert len(stage.engine.execs) < 20
+    assert len(stage.engine.execs) < 25
+
+
+async def run_until_first_probe(stage, daemon, task):
+    await daemon.complete(task, settle=0)
+    for _ in range(10):
+        await stage.clock.advance(0.05)
+        if stage.engine.execs:
+            return
+    pytest.fail("no probe within half a second")
+
+
+async def test_a_replica_that_is_healthy_at_once_waits_only_for_the_confirming_probe(stage):
+    stage.engine.behave = lambda _: ContainerBehavior(has_health=True, answers=0)
+    async with stage.daemon() as daemon:
+        await run_until_first_probe(stage, daemon, replica(healthcheck=CHECK))
+        await stage.clock.advance(1.2)
+        assert stage.last("t1").state is TaskState.RUNNING
+    assert len(stage.engine.execs) == 2
+
+
+async def test_a_job_is_not_probed_early(stage):
+    stage.engine.behave = lambda _: ContainerBehavior(has_health=True, answers=0)
+    async with stage.daemon() as daemon:
+        await daemon.complete(replace(replica(healthcheck=CHECK), desired_state=TaskState.COMPLETE), settle=5)
+    assert not stage.engine.execs
+
+
+@pytest.mark.parametrize(
+    ("answer", "seconds", "restart", "exit_code", "is_excused"),
+    [
+        (0, 0.5, "none", 143, True),  # `kill 1` succeeds
+        (1, 0.15, "any", 1, True),
+        (0, 4, "any", 0, True),  # a graceful shutdown outlasts the confirming probe
+        (1, 7.1, "any", 1, False),  # between two failed probes
+        (0, 4, "any", 1, False),
+        (0, 20, "any", 143, False),
+        (0, 0.5, "none", 0, False),  # finished work is never repeated
+        (0, 0.5, "on-failure", 0, False),
+        (0, 0.5, "none", 1, False),
+    ],
+)
+async def test_an_exit_during_an_early_probe_does_not_count_and_ends_the_probes_of_that_version(
+    stage, *, answer, seconds, restart, exit_code, is_excused
+):
+    stage.engine.behave = lambda _: ContainerBehavior(has_health=True, answers=answer)
+    async with stage.daemon() as daemon:
+        first = replica(healthcheck=CHECK, restart=restart, hostname="web-1")
+        await run_until_first_probe(stage, daemon, first)
+        await stage.clock.advance(seconds)
+        stage.engine.exit(stage.engine.container_of("t1").id, exit_code)
+        await stage.clock.advance(1)
+        assert stage.last("t1").state.is_terminal
+        assert (stage.last("t1").end_cause == ENDED_BY_NODE) is is_excused
+
+        same = replica("t2", healthcheck=CHECK, restart=restart, hostname="web-2")
+        await daemon.complete(same, replica("t3", healthcheck=CHECK, env=("VERSION=2",)), settle=5)
+    probed = {name.rpartition(".")[2] for name, _ in stage.engine.execs}
+    assert probed == ({"t1", "t3"} if is_excused else {"t1", "t2", "t3"})
 
 
 @pytest.mark.parametrize(("seconds", "delay"), [(3.5, 1), (7.5, 1), (30, 3), (100, 5)])
