@@ -21,10 +21,10 @@ import msgspec
 from shoal.client.connection.client import Json
 from shoal.client.images import auto_updates
 from shoal.client.services import extensions
+from shoal.deploy.changed_keys import IGNORED_LABELS, RERUN_PATH
+from shoal.deploy.field_names import describe_change
 from shoal.deploy.plan import CREATE, KEEP, REJECTED, REMOVE, UPDATE, PlanStep
 from shoal.deploy.planner.existing import ExistingStack
-from shoal.deploy.project.changed_keys import IGNORED_LABELS, RERUN_PATH
-from shoal.deploy.project.field_names import describe_change
 from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.api.services.service_options import Effect
 from shoal_common.text.humanize import format_count

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Sequence
 
+from shoal.deploy.changed_keys import to_compose_keys
 from shoal.deploy.plan import CREATE, KEEP, UPDATE, Plan, PlanStep
 from shoal.deploy.planner.steps import ACTION_SYMBOLS
-from shoal.deploy.project.changed_keys import to_compose_keys
 from shoal_common.text.humanize import format_count, format_names
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.conversion.plan_note import PlanNote

@@ -13,8 +13,8 @@ from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.flags.parser import ParsedArguments
 from shoal.client.util import humanize
-from shoal.deploy.project.changed_keys import IGNORED_LABELS, describe_changed_paths
-from shoal.deploy.project.field_names import describe_change
+from shoal.deploy.changed_keys import IGNORED_LABELS, describe_changed_paths
+from shoal.deploy.field_names import describe_change
 from shoal_common.text.images import without_digest
 from stack_specs.writing.difference import FieldChange, diff_specs
 

@@ -31,10 +31,10 @@ from shoal.client.connection.client import Json, Query
 from shoal.client.errors import CliError, DaemonUnavailable
 from shoal.client.flags.parser import SWITCH, UINT, Flag, Flags, ParsedArguments
 from shoal.client.util import humanize
+from shoal.deploy.changed_keys import IGNORED_LABELS, RERUN_PATH
+from shoal.deploy.field_names import describe_change
 from shoal.deploy.origin import get_local_user
 from shoal.deploy.progress import Target, WaitOptions
-from shoal.deploy.project.changed_keys import IGNORED_LABELS, RERUN_PATH
-from shoal.deploy.project.field_names import describe_change
 from shoal.deploy.revisions import describe_live, describe_state, format_commit
 from shoal.deploy.stack_name import validate_stack_name
 from shoal.deploy.wait import check_outcome, fetch_deployment, stack_path, wait_for_deployment

@@ -9,9 +9,9 @@ from shoal.cli.session import Session
 from shoal.client import waiting
 from shoal.client.errors import ApiError, CliError, ConvergenceError, DaemonUnavailable
 from shoal.deploy import wait
+from shoal.deploy.field_names import describe_change
 from shoal.deploy.planner.exited_services import find_failed_updates
 from shoal.deploy.planner.steps import _describe_effects
-from shoal.deploy.project.field_names import describe_change
 from shoal_common.api.services.progress import ProgressCode
 from shoal_common.api.stacks.deployments import REQUESTS_FAILING, RevisionHealth
 from stack_specs.writing.difference import FieldChange

@@ -13,13 +13,13 @@ from shoal.cli.confirmations import check_data_location
 from shoal.cli.session import Session
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import parse_args
+from shoal.deploy.changed_keys import to_compose_keys
 from shoal.deploy.data import ANY_SOURCE, PlacementPlan
 from shoal.deploy.plan import CREATE, KEEP, REMOVE, UPDATE, Plan, PlanStep
 from shoal.deploy.planner.existing import ExistingStack
 from shoal.deploy.planner.images import find_deployed_node_images, find_services_without_image
 from shoal.deploy.planner.placement import apply_placement, place
 from shoal.deploy.project import change_summary
-from shoal.deploy.project.changed_keys import to_compose_keys
 from shoal.deploy.project.mount_sources import describe_data
 from shoal_common.api.stacks.variables import StoredValues
 from stack_specs.conversion.plan_note import PlanNote

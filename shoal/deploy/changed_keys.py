@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from shoal.deploy.project.field_names import split_path
+from shoal.deploy.field_names import split_path
 from shoal_common.api.network.port_mismatch import EXPOSE_LABEL
 from shoal_common.api.services.replicas import ANONYMOUS_VOLUMES, CONTAINER_NAME_LABEL, NO_RESTART_LABEL
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL, STOPPED_REPLICAS

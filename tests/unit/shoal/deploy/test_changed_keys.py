@@ -1,6 +1,6 @@
 """Previews agree with the orchestrator on which options replace tasks, and list those options first."""
 
-from shoal.deploy.project.changed_keys import to_compose_keys
+from shoal.deploy.changed_keys import to_compose_keys
 
 
 def test_options_that_restart_tasks_come_first():
