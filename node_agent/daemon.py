@@ -25,6 +25,7 @@ from node_agent.docker_api.resources.storage.node_files import ReusedImages
 from node_agent.docker_socket.controller import DockerSocketController
 from node_agent.engine_setup.components import EngineComponents
 from node_agent.engine_setup.factory import open_engine_components
+from node_agent.host.mount_ledger import MountLedger
 from node_agent.host.reboot import reboot_host
 from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import ImageLedger
@@ -136,6 +137,7 @@ async def _serve(
     # Node lifecycle, restored from the state directory
     freezes, start_gate = FreezeTracker(clock), StartGate()
     engine_images, reused_images = EngineImages(client), ReusedImages(clock)
+    mounts = MountLedger(config.data / "mounts.json")
     dependencies = NodeDependencies(
         state=state,
         manager_loader=startup.manager_loader,
@@ -147,9 +149,10 @@ async def _serve(
         reused_images=reused_images,
         networks=engine.networks,
         volumes=volumes,
+        mounts=mounts,
         run_command=ExecRunner(client, clock).run,
         open_engine_api=ScopedProxy(
-            client, build_node_data_routes(client), freezes, start_gate, reused_images=reused_images
+            client, build_node_data_routes(client, mounts), freezes, start_gate, reused_images=reused_images
         ),
         standstills=freezes,
         start_gate=start_gate,

@@ -8,6 +8,7 @@ from msgspec import Struct, field
 
 from node_agent.docker_api.resources.events.event_log import EventLog
 from node_agent.docker_api.resources.storage.node_files import ReusedImages
+from node_agent.host.mount_ledger import MountLedger
 from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import ImageLedger
 from node_agent.inventory import Inventory
@@ -38,6 +39,7 @@ class NodeDependencies(Struct, frozen=True, kw_only=True):
     reused_images: ReusedImages
     networks: EngineNetworks
     volumes: VolumeStore
+    mounts: MountLedger
     run_command: StreamingExec
     open_engine_api: OpenEngineApi
     """Opens this node's Engine API for requests proxied from other nodes."""

@@ -149,6 +149,7 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
             "A task started with an empty volume, and its data is on another node.",
             "empty-volume",
         ),
+        ("mount_missing", "Tasks are waiting for a disk or share on their node.", "no-mount"),
         ("volume_missing", "A volume is missing from its primary node.", "missing"),
         (
             "volume_options_mismatch",

@@ -11,7 +11,9 @@ from typing import NamedTuple
 
 from manager.controlapi.storage.rebuild import can_rebuild
 from manager.diagnostics.admission import can_set_primary
+from manager.diagnostics.explain_mounts import is_awaiting_mount, suggest_mount_fix
 from manager.diagnostics.make_room import MAX_CANDIDATES, suggest_making_room
+from manager.diagnostics.problem import Remediation
 from manager.diagnostics.pull_failures import suggest_pull_fix
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator import policies
@@ -54,7 +56,7 @@ def iter_task_reasons(snapshot: Snapshot, task: Task) -> Iterator[str]:
         if restart_note:
             yield restart_note
         if fix := suggest_pull_fix(snapshot, task):
-            yield f"{fix.text[0].lower()}{fix.text[1:]}: `{fix.command}`"
+            yield _format_fix(fix)
         return
 
     node_failure = _describe_node_failure(snapshot, task)
@@ -91,6 +93,10 @@ def iter_task_reasons(snapshot: Snapshot, task: Task) -> Iterator[str]:
         data_node = stranded.node.called
         yield f"started with empty volume {', '.join(stranded.volumes)}; the existing data is on {data_node}"
     yield from _describe_overlap(snapshot, task)
+
+
+def _format_fix(fix: Remediation) -> str:
+    return f"{fix.text[0].lower()}{fix.text[1:]}" + (f": `{fix.command}`" if fix.command else "")
 
 
 def _describe_overlap(snapshot: Snapshot, task: Task) -> Iterator[str]:
@@ -229,12 +235,14 @@ def _describe_progress(snapshot: Snapshot, task: Task, node: Node | None) -> Ite
         yield task.status.err or _describe_unassigned(snapshot, task)
         pending = snapshot.select_tasks(task.service_id, lambda other: other.state is TaskState.PENDING)
         if task in islice(pending, MAX_CANDIDATES) and (fix := suggest_making_room(snapshot, task)):
-            yield f"{fix.text[0].lower()}{fix.text[1:]}: `{fix.command}`"
+            yield _format_fix(fix)
         else:
             yield from suggest_volume_recovery(snapshot, task)
     elif task.state < TaskState.RUNNING:
         details = task.status.err or _describe_startup(snapshot, task)
         yield f"{task.state.api_name}{_format_node_suffix(node)}" + (f": {details}" if details else "")
+        if is_awaiting_mount(snapshot, task):
+            yield _format_fix(suggest_mount_fix(snapshot, task))
     elif Message.PROCESS_EXITED.match(task.status.err):
         yield f"waiting for the exit code{_format_node_suffix(node)}: {format_task_error(task.status.err)}"
     elif not task.status.ready:

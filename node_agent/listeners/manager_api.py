@@ -42,6 +42,7 @@ from node_agent.docker_api.resources.stacks.variables import VariableHandlers
 from node_agent.docker_api.resources.stacks.webhooks import WebhookHandlers
 from node_agent.docker_api.resources.storage.data_locations import DataLocationsResource
 from node_agent.docker_api.resources.storage.existing_volumes import VolumeAdopter
+from node_agent.docker_api.resources.storage.mounts import MountHandlers
 from node_agent.docker_api.resources.storage.node_files import ContentImages
 from node_agent.docker_api.resources.storage.service_restores import ServiceRestoreHandlers
 from node_agent.docker_api.resources.storage.volume_backups import VolumeBackupHandlers
@@ -143,6 +144,7 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
         lists,
         VolumeHandlers(swarm, lists.engine_client_for),
         data_locations,
+        MountHandlers(swarm, lists.engine_client_for, dependencies.mounts),
         ProjectFileHandlers(swarm, lists, content),
         ImageUploadHandlers(uploads),
         TeamAdminHandlers(swarm, clock, machine.generate_serial),

@@ -308,6 +308,7 @@ def _build_worker(
         start_gate=deps.start_gate,
         kept_logs=retained_logs,
         watchdog=WatchdogClient(deps.runtime / "fencing", deps.clock),
+        host_mounts=deps.mounts,
         report_volumes=deps.inventory.request_refresh,
         has_oom_kills=has_oom_kills,
         is_process_gone=is_process_gone,
@@ -411,7 +412,7 @@ def _build_worker_side(
         cache_dir=deps.state.root / "worker" / "restic",
         clock=deps.clock,
     )
-    host_volumes = HostPathVolumeStore(deps.volumes)
+    host_volumes = HostPathVolumeStore(deps.volumes, deps.mounts)
     volume_snapshots = VolumeSnapshotter(host_volumes, RsyncCopier(), deps.standstills, deps.clock)
     backups = BackupRequestHandler(
         host_volumes,

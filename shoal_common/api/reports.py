@@ -137,6 +137,20 @@ class Standby(Value, frozen=True, kw_only=True):
     """The internal ports of its predecessor that the task has yet to open, if nothing else holds it back."""
 
 
+class MountWait(Value, frozen=True, kw_only=True):
+    """A host path that keeps a task from starting."""
+
+    path: str
+    absent: str = ""
+    """The mount point that held the path's data. Empty if the filesystem doesn't respond."""
+
+    @property
+    def message(self) -> str:
+        if not self.absent:
+            return f"the filesystem of host path {self.path} is not responding"
+        return f"the data of host path {self.path} is missing, because {self.absent} is not mounted"
+
+
 class TaskStatus(Value, frozen=True, kw_only=True):
     state: TaskState = TaskState.NEW
     timestamp: int = 0
@@ -163,6 +177,8 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """
     new_volumes: tuple[str, ...] = ()
     """Shoal extension: names of the volumes created for this task."""
+    mount_wait: MountWait | None = None
+    """Shoal extension."""
     port_mismatch: PortMismatch | None = None
     """Shoal extension: exposed ports on which the running task refuses connections."""
     open_ports: tuple[int, ...] = ()

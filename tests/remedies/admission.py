@@ -70,7 +70,7 @@ from worker.engines.docker.address import EngineAddress
 from worker.engines.docker.client import EngineClient
 
 NOT_CONTROL_API = re.compile(
-    r"shoald|shoal (doctor|status|system df|node (ls|ps)|service (why|logs|history|ps)|project history|user"
+    r"shoald|shoal (doctor|status|system df|node (ls|ps|forget-mount)|service (why|logs|history|ps)|project history|user"
     r"|volume (ls|rm)|swarm (unlock|join-token)|.* --notify-test)"
 )
 """Commands that only read, or that a host executes. They are parsed here, and run in the integration tests."""

@@ -11,7 +11,7 @@ from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.network.endpoint import OverlayNetwork
 from worker.images import TaskImageProvider
-from worker.interfaces import Engine, Sandbox
+from worker.interfaces import Engine, HostMounts, Sandbox
 from worker.logs.retention import RetainedLogs
 from worker.reporter import StatusReporter
 from worker.tasks.container_plan import HostInfo
@@ -39,6 +39,7 @@ class WorkerDependencies(Struct, frozen=True, kw_only=True):
     start_gate: StartGate = field(default_factory=StartGate)
     kept_logs: RetainedLogs | None = None
     watchdog: Watchdog | None = None
+    host_mounts: HostMounts | None = None
     report_volumes: Callable[[], None] = lambda: None
     """Called when a container mounts a volume that the node's description must list, to update it at once."""
     has_oom_kills: Callable[[int, str], bool] = lambda _pid, _container_id: False

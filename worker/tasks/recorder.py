@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.network.port_mismatch import PortMismatch
-from shoal_common.api.reports import Standby, TaskStatus, TrialResult
+from shoal_common.api.reports import MountWait, Standby, TaskStatus, TrialResult
 from shoal_common.api.services.exit_reasons import ENDED_UNSTARTED
 from shoal_common.api.services.roles import PRIMARY, REPLICA
 from shoal_common.api.states import TaskState
@@ -133,6 +133,15 @@ class TaskRecorder:
         if ports != self.record.status.internal_ports:
             self.save(self.record.advance(replace(self.record.status, internal_ports=ports)))
             self._context.reporter.report(self.task.id, self.record.status)
+
+    def report_mount_wait(self, wait: MountWait | None) -> None:
+        """Report the host path that the task is waiting for, if that has changed."""
+        if wait == self.record.status.mount_wait:
+            return
+        status = replace(self.record.status, mount_wait=wait, err="" if wait is None else wait.message)
+        self.save(self.record.advance(status))
+        if not self.unassigned:
+            self._context.reporter.report(self.task.id, status)
 
     def report_trial(self, result: TrialResult | None) -> None:
         """Report the result of the trial check, or that there is none."""

@@ -579,6 +579,8 @@ class VolumeRequestHandler:
             await run_shielded(asyncio.to_thread(cleanup.close))
 
     async def _find_shared(self, request: VolumeRequest) -> VolumeNames:
+        for path in request.command:
+            await self._find_volume_path(path)  # the directory beneath an absent share would look local
         paths = await inspect_host_paths(request.command, unscanned=request.command)
         return VolumeNames(names=tuple(path for path, info in paths.items() if info.share))
 

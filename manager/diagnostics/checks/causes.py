@@ -42,7 +42,7 @@ _SYMPTOMS = (
 )
 """The types of problems that describe one broken service. An earlier one explains the later ones."""
 _ROLLED_BACK, _REJECTED_COMMIT = "update-failed", "repository"
-_CONSEQUENCES = (*_SYMPTOMS, _ROLLED_BACK, "slow", "waiting", "unmet", "no-node", "waits-for")
+_CONSEQUENCES = (*_SYMPTOMS, _ROLLED_BACK, "slow", "no-mount", "waiting", "unmet", "no-node", "waits-for")
 """The types of service problems that explain a failed revision."""
 _LEFTOVERS = (_ROLLED_BACK, "http-hangs", "http-errors")
 """Those that can outlast the revision's successful rollback, because they describe the recent past."""

@@ -23,6 +23,7 @@ _SHOAL_ENTRIES = frozenset(
         "engine.address",
         "containerd",
         "images.json",
+        "mounts.json",
         "repositories",
         "upgrade",
     )

@@ -14,7 +14,7 @@ from testkit.fakes.local_images import local_images
 from testkit.fakes.memory_engine import ContainerBehavior, MemoryEngine
 from testkit.fakes.memory_sandbox import MemorySandbox
 from tests.unit.worker.worker_fixtures import HOST
-from worker.interfaces import ContainerPlan, Process
+from worker.interfaces import ContainerPlan, HostMounts, Process
 from worker.logs.retention import RetainedLogs
 from worker.reporter import StatusReporter
 from worker.tasks.context import WorkerDependencies
@@ -36,6 +36,7 @@ class Stage:
         self.directory = folder
         self.host = HOST
         self.watchdog = None
+        self.host_mounts: HostMounts | None = None
         self.clock = ManualClock()
         self.standstills = FreezeTracker(self.clock)
         self.engine = MemoryEngine(self.clock, images=["app"], behave=behave)
@@ -93,6 +94,7 @@ class Daemon:
             standstills=stage.standstills,
             kept_logs=kept_logs,
             watchdog=stage.watchdog,
+            host_mounts=stage.host_mounts,
             has_oom_kills=lambda _pid, _container_id: stage.has_oom_kills,
             is_process_gone=lambda _pid: stage.is_process_gone,
         )

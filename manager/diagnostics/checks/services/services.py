@@ -17,6 +17,7 @@ from manager.diagnostics.checks.services.placement import (
 )
 from manager.diagnostics.checks.services.registry_login import suggest_ecr_login
 from manager.diagnostics.checks.services.slot_scan import SlotScan, TaskIssues
+from manager.diagnostics.explain_mounts import suggest_mount_fix
 from manager.diagnostics.explain_service import (
     explain_insufficient_capacity,
     explain_task_state,
@@ -122,6 +123,10 @@ def _check_other_tasks(snapshot: Snapshot, service: Service, issues: TaskIssues)
     # Waiting for a dependency does not count as a slow start.
     if issues.slow and not get_wait_reason(snapshot, service):
         yield _slow_start_problem(snapshot, service, issues.slow)
+    for node_id in sorted({task.node_id for task in issues.awaiting_mount}):
+        yield _mount_problem(
+            snapshot, service, [task for task in issues.awaiting_mount if task.node_id == node_id]
+        )
     for task in issues.with_empty_volumes:
         yield from _check_empty_volumes(snapshot, service, task)
     if issues.with_warnings:
@@ -386,6 +391,20 @@ def _slow_start_problem(snapshot: Snapshot, service: Service, tasks: Sequence[Ta
         title,
         reason,
         remediation=_suggest_service_why("View details", service.spec.name),
+        **_describe_affected_tasks(snapshot, service, tasks),
+    )
+
+
+def _mount_problem(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) -> Problem:
+    """Return the problem for the tasks on one node that are waiting for a disk or share."""
+    first = min(tasks, key=creation_order)
+    waiting = f"waiting for storage on {format_node_name(snapshot, first.node_id)}"
+    return _make_problem(
+        service,
+        f"no-mount {first.node_id}",
+        _format_title(snapshot, service, tasks, f"is {waiting}", f"are {waiting}"),
+        first.status.err,
+        remediation=suggest_mount_fix(snapshot, first),
         **_describe_affected_tasks(snapshot, service, tasks),
     )
 

@@ -7,6 +7,7 @@ from itertools import pairwise
 from msgspec import Struct
 
 from manager.deployments.assessment import Assessment, assess_replicas, is_failure
+from manager.diagnostics.explain_mounts import is_awaiting_mount
 from manager.diagnostics.explain_task import (
     explain_no_restart,
     find_stranded_data,
@@ -52,6 +53,8 @@ class TaskIssues(Struct, kw_only=True):
     """Tasks waiting for a node or an IP address."""
     unready: list[Task] = []
     """Tasks that are unhealthy or have exceeded the readiness grace period."""
+    awaiting_mount: list[Task] = []
+    """Tasks whose node lacks the disk or share that held their data."""
     slow: list[Task] = []
     """Tasks that have exceeded the slow start threshold without failing."""
     with_warnings: list[Task] = []
@@ -168,6 +171,8 @@ def _classify_slot(snapshot: Snapshot, tasks: Sequence[Task], issues: TaskIssues
             and explain_no_restart(snapshot, last_failed)
         ):
             issues.failed.append(last_failed)
+    elif is_awaiting_mount(snapshot, desired):
+        issues.awaiting_mount.append(desired)
     elif _is_crash_looping(snapshot, desired, failed, now):
         issues.failing.append((last_failed or desired, desired))
     elif last_failed is not None and _is_waiting_to_retry(desired, last_failed, now):

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from manager.controlapi.storage.rebuild import can_rebuild
 from manager.diagnostics.admission import can_set_primary
+from manager.diagnostics.explain_mounts import is_awaiting_mount
 from manager.diagnostics.problem import Problem, Remediation
 from manager.orchestrator.drift import is_node_down
 from manager.queries.availability.disruption import get_main_service
@@ -15,7 +16,7 @@ from manager.store.snapshot import Snapshot
 from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate
 from shoal_common.api.objects import Node, Volume
 from shoal_common.api.states import Kind
-from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
+from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path, is_subpath
 from shoal_common.api.storage.volumes import Separation
 from shoal_common.text.suggestion import Suggestion
 
@@ -61,10 +62,12 @@ def _check_blocked_drain(snapshot: Snapshot, node: Node) -> Iterator[Problem]:
 def _check_missing_volumes(snapshot: Snapshot) -> Iterator[Problem]:
     """Yield a problem for each volume that is missing from its primary node."""
     for volume in sorted(snapshot.volumes.values(), key=lambda volume: volume.id):
-        if not _is_missing(volume):
+        if not _is_missing(volume) or _is_on_awaited_mount(snapshot, volume):
             continue
         node_name = format_primary_node(snapshot, volume)
         reason = "it was removed from the node outside Shoal"
+        if is_host_path(volume.id):
+            reason = f"its disk or share is not mounted, or {reason}"
         if volume.primary_set_at:
             reason += ", or was not there when the node was made its primary"
         remediation = _suggest_missing_volume_recovery(snapshot, volume)
@@ -88,6 +91,13 @@ def _check_missing_volumes(snapshot: Snapshot) -> Iterator[Problem]:
 def _is_missing(volume: Volume) -> bool:
     # A volume can be briefly missing while a restore replaces it.
     return bool(volume.missing_since) and volume.has_data and volume.restore is None
+
+
+def _is_on_awaited_mount(snapshot: Snapshot, volume: Volume) -> bool:
+    """The waiting task's problem has the cause, and a restore would be the wrong remedy."""
+    tasks = snapshot.tasks_on(volume.primary_node).values()
+    waits = (task.status.mount_wait for task in tasks if is_awaiting_mount(snapshot, task))
+    return any(wait and is_subpath(wait.path, volume.id) for wait in waits)
 
 
 def _suggest_rebuild(snapshot: Snapshot, volume: Volume) -> Remediation | None:

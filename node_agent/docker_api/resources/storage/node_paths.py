@@ -12,6 +12,7 @@ from worker.volumes.host_paths import inspect_host_paths
 HOST_PATHS_ENDPOINT = "/shoal/paths"
 """Endpoint at which each node describes its own host paths."""
 CREATE_DIRECTORY_PATH = "/shoal/folders"
+MOUNTS_ENDPOINT = "/shoal/mounts"
 
 
 async def fetch_host_paths(

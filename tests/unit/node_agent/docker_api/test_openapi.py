@@ -103,7 +103,7 @@ def test_description_is_valid_openapi():
 
 def test_operations_match_routes():
     mock = MagicMock()
-    node_routes = build_node_data_routes(mock)
+    node_routes = build_node_data_routes(mock, mock)
     team_routes = build_team_routes(SharedDependencies(*[mock] * len(SharedDependencies._fields)), mock)
     routes = [*daemon_routes(mock, ManualClock()), *team_routes, *node_routes]
     assert OPERATIONS.keys() == shoal_keys(routes)

@@ -128,6 +128,7 @@ LINES: dict[str, tuple[str, ...]] = {
     "network rm": ("a",),
     "node add": (),  # as `cluster create`
     "node demote": ("a",),
+    "node forget-mount": ("a /mnt",),
     "node inspect": ("a", "--pretty a", "-f {{.Spec.Labels}} a"),
     "node ls": ("", "--format {{.Hostname}}", "--usage"),
     "node promote": ("a",),

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from testkit.fakes.memory_mounts import MemoryMounts
 from worker.engines.docker.volumes import _uses_volume
 from worker.interfaces import EngineError, LocalVolume
 from worker.volumes.host_paths import ensure_host_file, find_changed_file, remove_host_path
@@ -16,7 +17,7 @@ NO_ENGINE: Any = None
 
 async def test_a_path_is_found_created_and_removed(tmp_path: Path) -> None:
     store, data, file = (
-        HostPathVolumeStore(NO_ENGINE),
+        HostPathVolumeStore(NO_ENGINE, MemoryMounts()),
         tmp_path / "new" / "data",
         tmp_path / "new" / "acme.json",
     )
@@ -36,7 +37,18 @@ async def test_a_path_is_found_created_and_removed(tmp_path: Path) -> None:
 @pytest.mark.parametrize("path", ["/", "/usr/lib", "/srv", "/srv/../etc"])
 async def test_folders_of_the_system_are_left_alone(path: str) -> None:
     with pytest.raises(EngineError):
-        await HostPathVolumeStore(NO_ENGINE).remove(path)
+        await HostPathVolumeStore(NO_ENGINE, MemoryMounts()).remove(path)
+
+
+async def test_the_directory_beneath_an_absent_mount_is_missing_and_left_alone(tmp_path: Path) -> None:
+    (data := tmp_path / "data").mkdir()
+    store = HostPathVolumeStore(NO_ENGINE, MemoryMounts(absent=[str(tmp_path)]))
+    assert await store.find(str(data)) is None
+    with pytest.raises(EngineError):
+        await store.create(str(tmp_path / "replica"))
+    with pytest.raises(EngineError):
+        await store.remove(str(data))
+    assert os.listdir(tmp_path) == ["data"]
 
 
 async def test_a_change_of_an_old_copy_is_found(tmp_path: Path) -> None:

@@ -549,7 +549,7 @@ CLOSED_ROUTES = """
     DELETE /images/{name:*} /nodes/{id} /shoal/account/passkeys/{id} /shoal/cluster/backup
     DELETE /shoal/credentials/{id} /shoal/session /shoal/sessions/{id} /shoal/stacks/{name}/repository
     DELETE /shoal/teams/{name} /shoal/users/{person} /shoal/volumes/{name}/copy /shoal/volumes/{name}/home
-    DELETE /shoal/volumes/{name}/move /shoal/nodes/{id}/images/{name:*}
+    DELETE /shoal/volumes/{name}/move /shoal/nodes/{id}/images/{name:*} /shoal/nodes/{id}/mounts
 """
 """Routes that the team listener denies to members: for administrators, or served by another listener."""
 

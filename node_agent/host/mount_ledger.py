@@ -1,0 +1,103 @@
+"""Remembers the mount points that have held tasks' data on this host, in order to notice when one is absent.
+
+A directory still exists while its disk or share isn't mounted, and a task would take it for empty data. Only
+mount points are compared: device IDs change between boots, and a marker file would be part of the data.
+"""
+
+import asyncio
+import logging
+import os
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from node_agent.state.durable import write_file
+from shoal_common.aio.blocking_thread import run_in_daemon_thread
+from shoal_common.api.errors import NotFound
+from shoal_common.api.storage.sticky_paths import is_subpath, is_system_path
+from shoal_common.kernel.mountinfo import MountEntry, find_containing_mount, read_process_mounts
+
+_log = logging.getLogger(__name__)
+
+
+def find_mount_point(path: str, mounts: Iterable[MountEntry]) -> str:
+    """Return the mount point of the filesystem that has the path. An automounter's placeholder is none."""
+    return find_containing_mount(path, (mount for mount in mounts if mount.type != "autofs")).mount_point
+
+
+def find_absent_mount(path: str, current: str, known: Iterable[str]) -> str:
+    """Return the known mount point that would hold `path` in place of the `current` one, or ""."""
+    absent = (point for point in known if len(point) > len(current) and is_subpath(path, point))
+    return max(absent, key=len, default="")
+
+
+class MountLedger:
+    """A `worker.interfaces.HostMounts` that is stored in one file."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self._known = _load(file)
+        self._saved = frozenset(self._known)
+        self._save_lock = asyncio.Lock()
+        self._lookups: dict[str, asyncio.Future[tuple[str, str]]] = {}
+        """The unfinished lookups, so that a hung share costs only one thread for each path."""
+
+    async def find_absent(self, path: str, *, remember: bool = False) -> str:
+        if is_system_path(path):
+            return ""  # such mounts come and go, like /run/user/1000
+        if path not in self._lookups:
+            self._lookups[path] = run_in_daemon_thread(lambda: _look_up(path), name="host mounts")
+            self._lookups[path].add_done_callback(lambda _: self._lookups.pop(path))
+        real_path, current = await asyncio.shield(self._lookups[path])
+        absent = find_absent_mount(real_path, current, self._known)
+        if remember and not absent and current != "/" and current.isprintable():
+            self._known.add(current)
+            try:
+                await self._save()
+            except OSError as error:  # a full disk must not stop tasks, and the next one tries again
+                _log.error("cannot save %s: %s", self._file, error)
+        return absent
+
+    async def forget(self, mount_point: str) -> None:
+        """Accept that paths below the mount point are on whichever filesystem has them now."""
+        if mount_point not in self._known:
+            known = ", ".join(sorted(self._known)) or "none"
+            raise NotFound(
+                f"no task on this node has stored data on a mount at {mount_point}. Known mounts: {known}",
+                kind="mount",
+                name=mount_point,
+            )
+        self._known.remove(mount_point)
+        await self._save()
+
+    async def _save(self) -> None:
+        async with self._save_lock:
+            if (known := frozenset(self._known)) != self._saved:
+                await asyncio.to_thread(write_file, self._file, _encode(known))
+                self._saved = known
+
+
+def _look_up(path: str) -> tuple[str, str]:
+    """Return the real path and its mount point."""
+    with suppress(OSError):
+        os.stat(f"{path}/.")  # without the dot, an automounter would not mount the directory itself
+    real_path = os.path.realpath(path)
+    return real_path, find_mount_point(real_path, read_process_mounts())
+
+
+def _encode(known: Collection[str]) -> bytes:
+    return msgspec.json.encode(sorted(known))
+
+
+def _load(file: Path) -> set[str]:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=set[str])
+    except FileNotFoundError:
+        return set()
+    except (OSError, msgspec.DecodeError) as error:
+        _log.error(
+            "cannot read %s, so absent mounts go unnoticed until tasks have used them: %s", file, error
+        )
+        return set()

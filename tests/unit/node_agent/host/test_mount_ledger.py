@@ -1,0 +1,52 @@
+"""A host remembers the mount points that held data, and notices when one is absent."""
+
+import subprocess
+
+import pytest
+
+from node_agent.host.mount_ledger import MountLedger, find_absent_mount, find_mount_point
+from shoal_common.api.errors import NotFound
+from shoal_common.kernel.mountinfo import MountEntry
+from testkit.assertions import raises_code
+
+
+@pytest.mark.parametrize(
+    ("path", "mounted", "absent"),
+    [
+        ("/mnt/disk/db", {"/mnt/disk": "ext4"}, ""),
+        ("/mnt/disk/db", {"/mnt": "ext4"}, "/mnt/disk"),
+        ("/mnt/disk", {}, "/mnt/disk"),
+        ("/mnt/disk2", {"/mnt": "ext4"}, ""),
+        ("/mnt/disk/db", {"/mnt/disk/db": "xfs"}, ""),
+        ("/mnt/disk", {"/mnt/disk": "autofs"}, "/mnt/disk"),
+        ("/srv/db", {}, ""),
+    ],
+)
+def test_a_path_is_missing_if_a_known_mount_would_hold_it(path, mounted, absent):
+    mounts = [MountEntry("/", point, (), kind, "", "") for point, kind in {"/": "ext4", **mounted}.items()]
+    assert find_absent_mount(path, find_mount_point(path, mounts), ["/mnt", "/mnt/disk"]) == absent
+
+
+@pytest.mark.root
+async def test_an_absent_mount_is_noticed_after_a_restart_until_it_is_forgotten(tmp_path):
+    file, disk, link = tmp_path / "mounts.json", tmp_path / "disk", str(tmp_path / "link")
+    disk.mkdir()
+    (tmp_path / "link").symlink_to("disk/db")
+    for _ in range(2):  # each tmpfs has another device ID
+        subprocess.run(("mount", "-t", "tmpfs", "none", disk), check=True)
+        try:
+            assert await MountLedger(file).find_absent(link, remember=True) == ""
+        finally:
+            subprocess.run(("umount", disk), check=True)
+        assert await MountLedger(file).find_absent(link, remember=True) == str(disk)
+
+    with raises_code(NotFound, "not_found", name=link):
+        await MountLedger(file).forget(link)
+    await MountLedger(file).forget(str(disk))
+    assert await MountLedger(file).find_absent(link) == ""
+
+
+async def test_a_damaged_or_unwritable_file_stops_no_task(tmp_path):
+    (file := tmp_path / "mounts.json").write_text("[")
+    assert await MountLedger(file).find_absent(str(tmp_path), remember=True) == ""
+    assert await MountLedger(file / "unwritable").find_absent(str(tmp_path), remember=True) == ""

@@ -1,0 +1,83 @@
+"""A task waits while the mount that held one of its writable host paths is absent."""
+
+import pytest
+from msgspec.structs import replace
+
+from shoal_common.api.reports import MountWait
+from shoal_common.api.specs import ContainerSpec, DriverConfig, Mount, VolumeOptions
+from shoal_common.api.states import TaskState
+from testkit.fakes.memory_mounts import MemoryMounts
+from tests.unit.worker.worker_fixtures import assigned
+from tests.unit.worker.worker_harness import Stage
+
+PATH = "/mnt/disk/db"
+BOUND = {"type": "none", "o": "bind", "device": PATH}
+BIND = Mount(type="bind", source=PATH, target="/data")
+VOLUME = Mount(type="volume", source="data", target="/data")
+MOUNTS = {
+    "bind": BIND,
+    "bound": replace(VOLUME, volume_options=VolumeOptions(driver_config=DriverConfig(options=BOUND))),
+    "external": replace(VOLUME, source="external"),
+}
+
+
+@pytest.fixture
+def stage(tmp_path):
+    stage = Stage(tmp_path)
+    stage.host_mounts = MemoryMounts(absent=["/mnt/disk"])
+    stage.engine.volumes["external"] = BOUND
+    return stage
+
+
+def task_with(mount):
+    return assigned(spec=ContainerSpec(image="app", mounts=(mount,)))
+
+
+@pytest.mark.parametrize("kind", MOUNTS)
+async def test_a_task_gets_no_container_until_the_mount_is_back(stage, kind):
+    async with stage.daemon() as daemon:
+        await daemon.complete(task_with(MOUNTS[kind]), settle=10)
+        status = stage.last("t1")
+        assert (status.state, status.container) == (TaskState.PREPARING, None)
+        assert status.mount_wait == MountWait(path=PATH, absent="/mnt/disk")
+        stage.host_mounts.absent.clear()
+        await stage.clock.advance(2)
+    status = stage.last("t1")
+    assert (status.state, status.mount_wait, status.err) == (TaskState.RUNNING, None, "")
+    assert stage.host_mounts.remembered == {PATH}
+
+
+async def test_a_container_that_was_prepared_before_the_mount_vanished_is_not_started(stage):
+    stage.host_mounts.absent.clear()
+    task = task_with(BIND)
+    async with stage.daemon() as daemon:
+        await daemon.complete(replace(task, desired_state=TaskState.READY))
+        stage.host_mounts.absent.add("/mnt/disk")
+        await daemon.step(task, settle=10)
+        assert stage.last("t1").mount_wait is not None
+        assert not daemon.worker.get_started_container_id("t1")
+        await daemon.step(replace(task, desired_state=TaskState.SHUTDOWN))
+    assert (stage.last("t1").state, stage.last("t1").mount_wait) == (TaskState.SHUTDOWN, None)
+
+
+async def test_a_read_only_path_does_not_wait(stage):
+    async with stage.daemon() as daemon:
+        await daemon.complete(task_with(replace(BIND, read_only=True)))
+    assert stage.last("t1").state is TaskState.RUNNING
+
+
+async def test_a_filesystem_that_hangs_is_reported(stage):
+    stage.host_mounts.hangs = True
+    async with stage.daemon() as daemon:
+        await daemon.complete(task_with(BIND), settle=7)
+    assert stage.last("t1").mount_wait == MountWait(path=PATH)
+
+
+async def test_the_mount_of_a_task_that_an_earlier_version_started_is_remembered(stage):
+    stage.host_mounts = None
+    async with stage.daemon() as daemon:
+        await daemon.complete(task_with(BIND))
+    stage.host_mounts = MemoryMounts()
+    async with stage.daemon() as daemon:
+        await daemon.complete(task_with(BIND))
+    assert stage.host_mounts.remembered == {PATH}

@@ -1,0 +1,78 @@
+"""Holds a task back while the disk or share that held one of its writable host paths isn't mounted.
+
+The task waits instead of failing, so that it starts when the mount is back, whatever its restart policy.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from shoal_common.aio.supervise import wait_first
+from shoal_common.api.reports import MountWait
+from shoal_common.api.services.templates import TemplateError
+from shoal_common.api.specs import DriverConfig, Mount, VolumeOptions
+from shoal_common.api.storage.volume_options import get_host_path
+from worker.interfaces import EngineError, HostMounts
+from worker.tasks.container_plan import InvalidTaskError, expand_container_spec
+from worker.tasks.context import RunnerContext
+from worker.tasks.recorder import TaskRecorder
+from worker.volumes.host_paths import FILESYSTEM_TIMEOUT
+
+POLL_INTERVAL = 1.0
+"""In seconds."""
+
+
+class MountGate:
+    def __init__(self, recorder: TaskRecorder, context: RunnerContext) -> None:
+        self._recorder = recorder
+        self._context = context
+        self._paths: Sequence[str] | None = None
+
+    async def is_open(self, wait_stop_requested: Callable[[], Awaitable[None]]) -> bool:
+        """Return True if the task may use its host paths. Otherwise, report why, and pause before a retry.
+
+        Raises EngineError, InvalidTaskError or TemplateError.
+        """
+        mounts, clock = self._context.host_mounts, self._context.clock
+        if mounts is None or not self._recorder.task.spec.container.mounts:
+            return True
+        for path in await self._list_paths():
+            if (wait := await self._check(mounts, path)) is not None:
+                self._recorder.report_mount_wait(wait)
+                await wait_first(wait_stop_requested, lambda: clock.sleep(POLL_INTERVAL))
+                return False
+        self._recorder.report_mount_wait(None)
+        return True
+
+    async def _check(self, mounts: HostMounts, path: str) -> MountWait | None:
+        try:
+            async with self._context.clock.timeout(FILESYSTEM_TIMEOUT):
+                absent = await mounts.find_absent(path, remember=True)
+        except TimeoutError:
+            return MountWait(path=path)
+        return MountWait(path=path, absent=absent) if absent else None
+
+    async def remember_running(self) -> None:
+        """Record the mounts of a task that an earlier version has started."""
+        if (mounts := self._context.host_mounts) is None:
+            return
+        with suppress(EngineError, InvalidTaskError, TemplateError):
+            for path in await self._list_paths():
+                await self._check(mounts, path)
+
+    async def _list_paths(self) -> Sequence[str]:
+        if self._paths is None:
+            mounts = expand_container_spec(self._recorder.task, self._context.host).mounts
+            paths = [await self._find_path(mount) for mount in mounts if not mount.read_only]
+            self._paths = [*filter(None, paths)]
+        return self._paths
+
+    async def _find_path(self, mount: Mount) -> str:
+        """A volume that exists keeps its own options, whatever the service asks for."""
+        if mount.type == "volume" and mount.source:
+            options = await self._context.engine.get_volume_options(mount.source)
+            if options is not None:
+                driver = DriverConfig(options=options)
+                mount = replace(mount, volume_options=VolumeOptions(driver_config=driver))
+        return get_host_path(mount)
