@@ -207,7 +207,7 @@ async def _serve(
         Auxiliary(errors.run, "error counter", "recurring errors are only logged"),
         Auxiliary(inventory.run, "inventory", "the node's description is out of date"),
         Auxiliary(
-            partial(inventory.watch_volumes, volumes.watch_created),
+            partial(inventory.watch_volumes, volumes.watch_changes),
             "volume watcher",
             "new volumes are noticed late",
         ),

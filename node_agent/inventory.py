@@ -1,10 +1,11 @@
 """The node description reported to the managers: engine, resources, networks and problems.
 
-`Inventory` refreshes it every 30 seconds, and when the engine creates a volume.
+`Inventory` refreshes it every 30 seconds, and when the engine creates or removes a volume.
 """
 
 import logging
 import os
+import re
 import socket
 import sys
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
@@ -26,7 +27,13 @@ from shoal_common.api.assignment import DiskUsage
 from shoal_common.api.errors import InvalidValue
 from shoal_common.api.ids import Id
 from shoal_common.api.operations.upgrades import Installation
-from shoal_common.api.reports import DISK_PROBLEM, EngineDescription, NodeDescription, RebootFailure
+from shoal_common.api.reports import (
+    DISK_PROBLEM,
+    EngineDescription,
+    NodeDescription,
+    RebootFailure,
+    VolumeKind,
+)
 from shoal_common.api.specs import (
     DiscreteResource,
     DriverConfig,
@@ -36,8 +43,10 @@ from shoal_common.api.specs import (
     Reservations,
 )
 from shoal_common.api.stacks.volume_stacks import get_labeled_stack
+from shoal_common.kernel.mountinfo import read_process_mounts
 from worker.data_plane.crypt.driver import UnavailableDriver, get_encryption_driver_name
 from worker.interfaces import Engine, EngineError, EngineInfo, VolumeStore
+from worker.volumes.locations import classify_volume
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +60,7 @@ REFRESH_INTERVAL = 30.0
 DAEMON_ERRORS = "errors"
 """The only problem subject that belongs to the daemon rather than to its cluster membership."""
 _WATCH_RETRY_DELAY = 5.0
+_ANONYMOUS_VOLUME = re.compile("[0-9a-f]{64}")
 _MAX_REPORTED_UNREACHABLE = 10
 """Any nodes beyond this limit still report the failure from their side."""
 
@@ -131,6 +141,7 @@ class Inventory:
         )
         self._host_volumes: Mapping[str, DriverConfig] = {}
         self._volume_stacks: Mapping[str, str] = {}
+        self._named_volumes: Mapping[str, VolumeKind] | None = None
         self._refresh_requests = WatchedValue(0)
         """Incremented to request an early refresh."""
         self._host_problems: tuple[str, ...] = ()
@@ -184,6 +195,7 @@ class Inventory:
             engine_unavailable=self._engine_unavailable,
             host_volumes=self._host_volumes,
             volume_stacks=self._volume_stacks,
+            named_volumes=self._named_volumes,
             boot_id=self._boot_id,
             reboot_required=os.path.exists(self._config.reboot_required_file),
             reboot_unsupported=self._reboot_unsupported,
@@ -289,13 +301,20 @@ class Inventory:
             self._info = await self._engine.info()
             host_volumes, volume_stacks = {}, {}
             # Sort to keep the description stable.
-            for volume in sorted(await self._volumes.list_local(), key=lambda volume: volume.name):
+            volumes = sorted(await self._volumes.list_local(), key=lambda volume: volume.name)
+            for volume in volumes:
                 driver = DriverConfig(name=volume.driver, options=volume.options)
                 if host_access_for_volume(driver) is not None:
                     host_volumes[volume.name] = driver
                 if stack := get_labeled_stack(volume.name, volume.labels):
                     volume_stacks[volume.name] = stack
             self._host_volumes, self._volume_stacks = host_volumes, volume_stacks
+            mounts = read_process_mounts() if host_volumes else ()
+            self._named_volumes = {
+                volume.name: classify_volume(volume, mounts)
+                for volume in volumes
+                if not _ANONYMOUS_VOLUME.fullmatch(volume.name)
+            }
         except EngineError as error:
             log.debug("failed to refresh the node inventory: %s", error)
         self.image_disk_usage.set(self.measure_image_disk())
@@ -311,14 +330,14 @@ class Inventory:
         """Make `run` refresh immediately, after a change in the engine."""
         self._refresh_requests.set(self._refresh_requests.value + 1)
 
-    async def watch_volumes(self, watch_created: Callable[[], AsyncGenerator[None, None]]) -> None:
-        """Refresh when a volume is created, because its label decides who may mount it, and when a plugin is
-        enabled or disabled. Never returns.
+    async def watch_volumes(self, watch_changes: Callable[[], AsyncGenerator[None, None]]) -> None:
+        """Refresh when a volume is created or removed, because that decides who may mount it and where, and
+        when a plugin is enabled or disabled. Never returns.
         """
         while True:
             try:
-                async with aclosing(watch_created()) as creations:
-                    async for _ in creations:
+                async with aclosing(watch_changes()) as changes:
+                    async for _ in changes:
                         self.request_refresh()
             except (EngineError, OSError) as error:
                 log.debug("failed to watch the engine's volumes: %s", error)

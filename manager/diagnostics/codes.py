@@ -156,6 +156,7 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
             "An existing volume has other options than the service sets.",
             "volume-options",
         ),
+        ("volume_not_shared", "A task uses a plain volume that is shared on another node.", "plain-volume"),
         ("volume_drain_blocked", "A volume can't be moved off a drained node.", "stays"),
         ("volume_stale_copy", "A node has a stale copy of a volume.", "old-copy"),
         ("volume_copy_removal_failed", "A stale copy can't be removed.", "copy-stays"),

@@ -1,9 +1,18 @@
-"""Explanations of why tasks wait for a disk or share on their node. Pure. See `worker.tasks.mount_gate`."""
+"""Explanations of why tasks wait for a mount or an external volume. Pure."""
+
+from shlex import quote
 
 from manager.diagnostics.node_removal import format_node_ref
 from manager.diagnostics.problem import Remediation
+from manager.queries.services.sidecars import find_sidecars
+from manager.queries.storage.external_volumes import lacks_volume, list_defining_nodes
+from manager.scheduler.explain import get_candidate_nodes
+from manager.scheduler.feasibility_cache import is_schedulable
+from manager.scheduler.filters import Filter, check_node_filters
+from manager.scheduler.requirements import build_task_requirements
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Task
+from shoal_common.api.states import TaskState
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -25,3 +34,24 @@ def suggest_mount_fix(snapshot: Snapshot, task: Task) -> Remediation:
         command=Suggestion("node forget-mount", node, mount_point),
         details={"node": node, "mount": mount_point},
     )
+
+
+def suggest_creating_volume(snapshot: Snapshot, task: Task) -> Remediation | None:
+    """Suggest creating an external volume on a node that is otherwise eligible for the pending task."""
+    if task.state is not TaskState.PENDING:
+        return None
+    sidecars = find_sidecars(snapshot, task.service_id).values()
+    required = build_task_requirements(snapshot, snapshot.template_of(task), sidecars).node_requirements
+    nodes = get_candidate_nodes(snapshot, task) if required.volumes else ()
+    for node in sorted(filter(is_schedulable, nodes), key=lambda node: node.called):
+        if check_node_filters(required, node) is Filter.VOLUMES:
+            name = next(name for name in required.volumes if lacks_volume(node, name))
+            source = min(other.called for other in list_defining_nodes(snapshot, name))
+            return Remediation(
+                code="create_volume",
+                text=f"Create the volume on {node.called}, with the driver and options that it has on "
+                f"{source}",
+                command=f"docker volume create --driver DRIVER --opt KEY=VALUE {quote(name)}",
+                details={"volume": name, "node": node.called},
+            )
+    return None

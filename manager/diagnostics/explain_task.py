@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from manager.controlapi.storage.rebuild import can_rebuild
 from manager.diagnostics.admission import can_set_primary
-from manager.diagnostics.explain_mounts import is_awaiting_mount, suggest_mount_fix
+from manager.diagnostics.explain_mounts import is_awaiting_mount, suggest_creating_volume, suggest_mount_fix
 from manager.diagnostics.make_room import MAX_CANDIDATES, suggest_making_room
 from manager.diagnostics.problem import Remediation
 from manager.diagnostics.pull_failures import suggest_pull_fix
@@ -234,7 +234,9 @@ def _describe_progress(snapshot: Snapshot, task: Task, node: Node | None) -> Ite
     if task.state < TaskState.ASSIGNED:
         yield task.status.err or _describe_unassigned(snapshot, task)
         pending = snapshot.select_tasks(task.service_id, lambda other: other.state is TaskState.PENDING)
-        if task in islice(pending, MAX_CANDIDATES) and (fix := suggest_making_room(snapshot, task)):
+        if task in islice(pending, MAX_CANDIDATES) and (
+            fix := suggest_making_room(snapshot, task) or suggest_creating_volume(snapshot, task)
+        ):
             yield _format_fix(fix)
         else:
             yield from suggest_volume_recovery(snapshot, task)

@@ -12,7 +12,7 @@ from manager.queries.services.sidecars import find_sidecars
 from manager.scheduler.explain import find_data_node_id
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import NodeCapacity, check_node_filters
-from manager.scheduler.requirements import Requirements, add_sidecar_requirements, build_requirements
+from manager.scheduler.requirements import Requirements, build_task_requirements
 from manager.scheduler.volume_affinity import VolumeAffinityResolver
 from manager.store.snapshot import Snapshot
 from manager.store.usage import NO_USAGE, Usage, UsageDraft, holds_resources
@@ -100,4 +100,4 @@ def _count_room(node: Node, usage: Usage, task: Task, requirements: Requirements
 
 def _get_requirements(snapshot: Snapshot, task: Task) -> Requirements:
     sidecars = find_sidecars(snapshot, task.service_id).values()
-    return add_sidecar_requirements(build_requirements(snapshot.template_of(task)), sidecars)
+    return build_task_requirements(snapshot, snapshot.template_of(task), sidecars)

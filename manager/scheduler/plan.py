@@ -35,8 +35,8 @@ from manager.scheduler.node_set import NodeSet
 from manager.scheduler.requirements import (
     NO_REQUIREMENTS,
     Requirements,
-    add_sidecar_requirements,
     build_requirements,
+    build_task_requirements,
     subtract_requirements,
 )
 from manager.scheduler.restart_claims import find_last_exit
@@ -183,7 +183,7 @@ def make_group(snapshot: Snapshot, tasks: list[Task]) -> _Group:
     return _Group(
         tasks,
         (template, *sidecars.values()),
-        add_sidecar_requirements(build_requirements(template), sidecars.values()),
+        build_task_requirements(snapshot, template, sidecars.values()),
         any(may_be_pinned(snapshot, each, owner) for owner, each in colocated),
     )
 

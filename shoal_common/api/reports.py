@@ -3,6 +3,7 @@
 Managers store them with the node or task. Fields that are not in Docker's API are marked as Shoal extensions.
 """
 
+import enum
 from collections.abc import Mapping
 
 from msgspec import field
@@ -62,6 +63,14 @@ class RebootFailure(Value, frozen=True, kw_only=True):
     message: str
 
 
+class VolumeKind(enum.StrEnum):
+    PLAIN = "plain"
+    MOUNTED = "mounted"
+    """It has mount options, for storage that only this node is known to have."""
+    SHARED = "shared"
+    """It belongs to a plugin, or its options lead to a network filesystem."""
+
+
 class NodeDescription(Value, frozen=True, kw_only=True):
     hostname: str = ""
     platform: Platform = Platform()
@@ -97,6 +106,8 @@ class NodeDescription(Value, frozen=True, kw_only=True):
     """Shoal extension: engine volumes backed by the host, such as by a host directory."""
     volume_stacks: Mapping[str, str] = {}
     """Shoal extension: the stacks of engine volumes, by name; see `shoal_common.api.stacks.volume_stacks`."""
+    named_volumes: Mapping[str, VolumeKind] | None = None
+    """Shoal extension: the engine's volumes, except anonymous ones. None until the engine has listed them."""
     wireguard: WireGuardStatus | None = field(default=None, name="Tunnel")
     """Shoal extension: status of the node's WireGuard device."""
     boot_id: str = ""

@@ -6,13 +6,11 @@ The task waits instead of failing, so that it starts when the mount is back, wha
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
-from msgspec.structs import replace
-
 from shoal_common.aio.supervise import wait_first
 from shoal_common.api.reports import MountWait
 from shoal_common.api.services.templates import TemplateError
-from shoal_common.api.specs import DriverConfig, Mount, VolumeOptions
-from shoal_common.api.storage.volume_options import get_host_path
+from shoal_common.api.specs import Mount
+from shoal_common.api.storage.volume_options import get_bound_path, get_host_path
 from worker.interfaces import EngineError, HostMounts
 from worker.tasks.container_plan import InvalidTaskError, expand_container_spec
 from worker.tasks.context import RunnerContext
@@ -73,6 +71,5 @@ class MountGate:
         if mount.type == "volume" and mount.source:
             options = await self._context.engine.get_volume_options(mount.source)
             if options is not None:
-                driver = DriverConfig(options=options)
-                mount = replace(mount, volume_options=VolumeOptions(driver_config=driver))
+                return get_bound_path(options)
         return get_host_path(mount)

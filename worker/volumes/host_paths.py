@@ -207,6 +207,10 @@ def _walk_files(root: str) -> Iterable[str]:
         yield from (os.path.join(directory, name) for name in names)
 
 
+def is_shared_filesystem(type_: str) -> bool:
+    return type_ in _SHARED_FILESYSTEMS
+
+
 def resolve_network_share(path: str, mounts: Iterable[MountEntry]) -> str:
     """Return a path's location on its network share, or an empty string if the path is local."""
     mount = find_containing_mount(path, mounts)

@@ -1,6 +1,6 @@
 """Tells where a volume's files really are, so that a manager can see whether two nodes share them.
 
-See `manager.volumes.separation`. All functions block.
+See `manager.volumes.separation`. Functions block unless they say otherwise.
 """
 
 import os
@@ -10,15 +10,28 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from shoal_common.api.reports import VolumeKind
 from shoal_common.api.storage.sticky_paths import is_subpath
+from shoal_common.api.storage.volume_options import get_bound_path
 from shoal_common.api.storage.volume_transfer import DataLocation
 from shoal_common.kernel.mountinfo import MountEntry, find_containing_mount
 from worker.interfaces import LocalVolume
-from worker.volumes.host_paths import resolve_network_share
+from worker.volumes.host_paths import is_shared_filesystem, resolve_network_share
 
 _LOCAL_FILESYSTEMS = frozenset(
     ("bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "jfs", "ntfs3", "overlay")
 ) | {"ramfs", "reiserfs", "tmpfs", "vfat", "xfs", "zfs"}
+
+
+def classify_volume(volume: LocalVolume, mounts: Sequence[MountEntry]) -> VolumeKind:
+    """Tell from the volume's driver and options whether other nodes can have its files. No I/O."""
+    if volume.driver != "local":
+        return VolumeKind.SHARED
+    if not volume.options:
+        return VolumeKind.PLAIN
+    path = get_bound_path(volume.options)
+    filesystem = find_containing_mount(path, mounts).type if path else volume.options.get("type", "")
+    return VolumeKind.SHARED if is_shared_filesystem(filesystem) else VolumeKind.MOUNTED
 
 
 def locate_volume(

@@ -10,6 +10,7 @@ from manager.controlapi.networks import release_node_attachments
 from manager.controlapi.storage.rebuild import can_rebuild
 from manager.queries.availability.identity import iter_replica_nodes
 from manager.queries.availability.lost_tasks import is_unrepeatable, may_have_started
+from manager.queries.storage.external_volumes import list_sole_definitions
 from manager.queries.storage.volumes import has_fixed_primary, has_replica_on, may_be_last_copy
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Expect, RecordRequest, Remove, TaskChange
@@ -155,6 +156,15 @@ def _check_safe_to_remove(snapshot: Snapshot, node: Node) -> None:
             code="node_has_volumes",
             node=name,
             volumes=sorted(volume.id for volume in volumes),
+        )
+    if external := list_sole_definitions(snapshot, node):
+        raise FailedPrecondition(
+            f"cannot remove node {node.called}: no other node has {describe_volume(external[0])} with a "
+            "driver or options, so its tasks would start with an empty volume. First create it on another "
+            f"node. To remove the node anyway, run `{Suggestion('node rm --force', node.called)}`",
+            code="node_has_volumes",
+            node=node.called,
+            volumes=external,
         )
     for volume in snapshot.volumes.values():
         if has_replica_on(snapshot, volume.id, node.id) and may_be_last_copy(snapshot, volume):

@@ -52,6 +52,7 @@ from manager.diagnostics.checks.stacks.reserves import add_reserves
 from manager.diagnostics.checks.stacks.variables import check_variables
 from manager.diagnostics.checks.storage.backups import check_backups
 from manager.diagnostics.checks.storage.cluster_backups import check_cluster_backups
+from manager.diagnostics.checks.storage.external_volumes import check_external_volumes
 from manager.diagnostics.checks.storage.image_volumes import check_image_volumes
 from manager.diagnostics.checks.storage.restores import name_restores
 from manager.diagnostics.checks.storage.second_servers import check_second_servers
@@ -126,6 +127,7 @@ def build_cluster_status(
         *check_disruption_budgets(snapshot),
         *check_roles(snapshot, at),
         *check_volumes(snapshot),
+        *check_external_volumes(snapshot),
         *check_image_volumes(snapshot),
         *check_volume_replicas(snapshot, at),
         *check_backups(snapshot, at),

@@ -62,10 +62,19 @@ def is_local_volume(mount: Mount) -> bool:
 
 def get_host_path(mount: Mount) -> str:
     """Return the host path of a bind mount, or of a volume whose options bind one. Otherwise return ""."""
-    path, driver = mount.source if mount.type == "bind" else "", mount.driver
+    driver = mount.driver
     if mount.type == "volume" and driver is not None and driver.name in ("", "local"):
-        is_bound = not {"bind", "rbind"}.isdisjoint(driver.options.get("o", "").split(","))
-        path = driver.options.get("device", "") if is_bound else ""
+        return get_bound_path(driver.options)
+    return _normalize_path(mount.source) if mount.type == "bind" else ""
+
+
+def get_bound_path(options: DriverOptions) -> str:
+    """Return the host path that the local driver's options bind, or ""."""
+    is_bound = not {"bind", "rbind"}.isdisjoint(options.get("o", "").split(","))
+    return _normalize_path(options.get("device", "")) if is_bound else ""
+
+
+def _normalize_path(path: str) -> str:
     return posixpath.normpath("/" + path.lstrip("/")) if path.startswith("/") else ""
 
 

@@ -48,11 +48,14 @@ class DockerVolumes:
         body = (await self._client.request_checked("GET", "/volumes", query=query)).json()
         return [_parse_volume(volume) for volume in body.get("Volumes") or ()]
 
-    async def watch_created(self) -> AsyncGenerator[None, None]:
-        """Yield whenever the engine has created volumes or switched a plugin, until it closes the stream."""
-        filters = {"type": ["volume"], "event": ["create"]}
+    async def watch_changes(self) -> AsyncGenerator[None, None]:
+        """Yield when the engine creates or removes a volume or switches a plugin, until it disconnects."""
+        filters = {"type": ["volume"], "event": ["create", "remove"]}
         if not (await self._client.get_versions()).is_podman:
-            filters = {"type": ["volume", "plugin"], "event": ["create", "enable", "disable", "remove"]}
+            filters = {
+                "type": ["volume", "plugin"],
+                "event": ["create", "destroy", "enable", "disable", "remove"],
+            }
         query = {"filters": json.dumps(filters)}
         async with self._client.stream("GET", "/events", query=query) as response:
             while await response.read_chunk():

@@ -17,7 +17,7 @@ from manager.diagnostics.checks.services.placement import (
 )
 from manager.diagnostics.checks.services.registry_login import suggest_ecr_login
 from manager.diagnostics.checks.services.slot_scan import SlotScan, TaskIssues
-from manager.diagnostics.explain_mounts import suggest_mount_fix
+from manager.diagnostics.explain_mounts import suggest_creating_volume, suggest_mount_fix
 from manager.diagnostics.explain_service import (
     explain_insufficient_capacity,
     explain_task_state,
@@ -574,6 +574,7 @@ def _unschedulable_problem(
         reason = f"{reason}; {competitors}"
     # Some recovery options lose data, so let the user choose instead of suggesting a single command.
     move = suggest_making_room(snapshot, tasks[0]) if rejections else None
+    move = move or suggest_creating_volume(snapshot, tasks[0])
     subject = _format_task_name(snapshot, tasks[0]) if len(tasks) == 1 else name
     fix = suggest_placement_fix(snapshot, service, subject, rejections)
     lacks_label = fix is not None and fix.code == "label_node"

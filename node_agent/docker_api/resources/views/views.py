@@ -376,7 +376,15 @@ def node_to_json(
     """
     description: Json = msgspec.to_builtins(node.description)
     # Remove the Shoal-only fields.
-    for field_name in ("Subnets", "FeatureLevel", "Trouble", "EngineAway", "Tunnel", "VolumeStacks"):
+    for field_name in (
+        "Subnets",
+        "FeatureLevel",
+        "Trouble",
+        "EngineAway",
+        "Tunnel",
+        "VolumeStacks",
+        "NamedVolumes",
+    ):
         description.pop(field_name, None)
     for field_name in ("BootID", "RebootRequired", "RebootUnsupported", "RebootFailure", "Installation"):
         description.pop(field_name, None)

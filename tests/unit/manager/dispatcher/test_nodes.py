@@ -21,7 +21,7 @@ from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.assignment import Hello
 from shoal_common.api.changes import Change, Put, TaskChange
 from shoal_common.api.objects import Node, NodeStatus, RaftMember, Service, Task
-from shoal_common.api.reports import NodeDescription, TaskStatus
+from shoal_common.api.reports import NodeDescription, TaskStatus, VolumeKind
 from shoal_common.api.specs import NodeSpec, ServiceSpec
 from shoal_common.api.states import Availability, NodeState, Role, TaskState
 from testkit.assertions import mentions
@@ -206,6 +206,14 @@ def test_hello_marks_the_node_ready_and_stores_its_description() -> None:
     )
     assert node.spec.availability is Availability.DRAIN
     assert plan_node_updates(snapshot, {"n1": HELLO}, []) == []
+
+
+def test_a_node_keeps_its_volumes_until_its_engine_has_listed_them_again() -> None:
+    volumes = {"uploads": VolumeKind.SHARED}
+    node = Node(id="n1", description=NodeDescription(named_volumes=volumes))
+    snapshot = put(EMPTY_SNAPSHOT, Put(object=node))
+    snapshot = put(snapshot, *plan_node_updates(snapshot, {"n1": HELLO}, []))
+    assert snapshot.nodes["n1"].description.named_volumes == volumes
 
 
 def test_only_a_first_hello_sets_the_availability() -> None:

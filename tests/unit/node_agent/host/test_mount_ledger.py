@@ -1,13 +1,12 @@
 """A host remembers the mount points that held data, and notices when one is absent."""
 
-import subprocess
-
 import pytest
 
 from node_agent.host.mount_ledger import MountLedger, find_absent_mount, find_mount_point
 from shoal_common.api.errors import NotFound
 from shoal_common.kernel.mountinfo import MountEntry
 from testkit.assertions import raises_code
+from testkit.commands import run
 
 
 @pytest.mark.parametrize(
@@ -33,11 +32,11 @@ async def test_an_absent_mount_is_noticed_after_a_restart_until_it_is_forgotten(
     disk.mkdir()
     (tmp_path / "link").symlink_to("disk/db")
     for _ in range(2):  # each tmpfs has another device ID
-        subprocess.run(("mount", "-t", "tmpfs", "none", disk), check=True)
+        run(("mount", "-t", "tmpfs", "none", str(disk)))
         try:
             assert await MountLedger(file).find_absent(link, remember=True) == ""
         finally:
-            subprocess.run(("umount", disk), check=True)
+            run(("umount", str(disk)))
         assert await MountLedger(file).find_absent(link, remember=True) == str(disk)
 
     with raises_code(NotFound, "not_found", name=link):

@@ -1,0 +1,49 @@
+"""Volumes whose driver or options are set on the nodes, and not in the service that mounts them. Pure.
+
+An engine creates a plain local volume for any name that it lacks, which would split the data between a share
+and a node's disk. Once any node has a volume with a driver or options, tasks that give only its name run
+only where it exists. An existing plain volume still counts, because it may hold data that is in use.
+"""
+
+from collections.abc import Iterable
+
+from manager.store.snapshot import Snapshot
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Template
+from shoal_common.api.reports import VolumeKind
+from shoal_common.api.storage.volume_options import local_volume_names
+
+
+def get_volume_kind(snapshot: Snapshot, name: str, node_id: Id) -> VolumeKind | None:
+    """Return None if the node lacks the volume, or has not listed its volumes."""
+    node = snapshot.nodes.get(node_id)
+    return None if node is None else (node.description.named_volumes or {}).get(name)
+
+
+def list_defining_nodes(snapshot: Snapshot, name: str) -> list[Node]:
+    """Return the nodes on which the volume has a driver or options."""
+    return [node for node in snapshot.nodes.values() if _defines(node, name)]
+
+
+def _defines(node: Node, name: str) -> bool:
+    return (node.description.named_volumes or {}).get(name) not in (None, VolumeKind.PLAIN)
+
+
+def list_sole_definitions(snapshot: Snapshot, node: Node) -> list[str]:
+    """Return the external volumes of services that only this node has with a driver or options."""
+    specs = (service.spec.task_template.container for service in snapshot.services.values())
+    names = local_volume_names(mount for spec in specs for mount in spec.mounts)
+    return sorted(
+        name for name in names if _defines(node, name) and len(list_defining_nodes(snapshot, name)) == 1
+    )
+
+
+def list_external_volumes(snapshot: Snapshot, templates: Iterable[Template]) -> tuple[str, ...]:
+    """Return the volumes that must exist on a node before the templates' tasks can run there."""
+    names = local_volume_names(mount for template in templates for mount in template.spec.container.mounts)
+    return tuple(name for name in names if list_defining_nodes(snapshot, name))
+
+
+def lacks_volume(node: Node, name: str) -> bool:
+    """Return False for a node that has not listed its volumes."""
+    return node.description.named_volumes is not None and name not in node.description.named_volumes
