@@ -119,7 +119,7 @@ SHARD_4 = $(filter-out $(SHARD_1) $(SHARD_2) $(SHARD_3),$(CHECK_AREAS))
 AREA_PATHS = $(foreach area,$(AREA),$(if $(filter $(area),$(AREAS)),integration/$(area),$(error AREA must be among: $(AREAS))))
 INTEGRATION = $(PYTEST) -n $(SIDE_BY_SIDE) --dist loadgroup --no-loadscope-reorder $(or $(AREA_PATHS),integration) -m "not soak"
 
-other-engines: setup-test  # that the tests want beside the installed one
+other-engines: setup-test setup-postgres  # that the tests want beside the installed one
 	@$(call OPTIONAL,28-containerd,The tests of Docker 28 will be skipped.)
 	@$(call OPTIONAL,cli-29,The test of Docker CLI 29 will be skipped.)
 	@$(call OPTIONAL,compose,The comparison with Docker Compose will be skipped.)
@@ -218,7 +218,7 @@ nightly: setup-test  ## Long suites: Run the long suites with further seeds, eng
 	@$(call RUN_STAGES,$(NIGHTLY_STAGES))
 
 .PHONY: tools-for-soak
-tools-for-soak: other-engines setup-apps setup-postgres
+tools-for-soak: other-engines setup-apps
 	@$(call OPTIONAL,$(if $(NIGHTLY),26) containerd buildx,Some tests of builds will be skipped.)
 	@$(call OPTIONAL,traefik,The test of Traefik will be skipped.)
 

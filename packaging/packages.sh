@@ -202,7 +202,7 @@ for group in ${groups:-node}; do
             TEST_SERVERS="iperf3 nginx-light"
             install_test_servers
             ;;
-        postgres) TEST_SERVERS=postgresql; install_test_servers ;;
+        postgres) install sshfs openssh-sftp-server; TEST_SERVERS=postgresql; install_test_servers ;;
         vm)
             install $NETWORK haproxy $busybox pebble mmdebstrap qemu-system-x86 qemu-system-arm kmod e2fsprogs openssh-client
             install_docker

@@ -1,6 +1,7 @@
 """Builds a managed volume and log plugin for `docker plugin create`.
 
 All of its volumes are one directory of this machine, so it acts as shared storage for the test's engines.
+A volume for which the test has made a subdirectory gets that instead.
 Like a cloud disk, the volume named `disk` can be mounted on only one of them at a time.
 """
 

@@ -45,7 +45,8 @@ def respond(method: str, request: Any) -> object:
         case "/VolumeDriver.Unmount" if request["Name"] == "disk":
             os.close(DISK_MOUNTS.pop())
         case "/VolumeDriver.Mount" | "/VolumeDriver.Path":
-            return {"Mountpoint": "/storage"}
+            has_directory = Path("/shared", request["Name"]).is_dir()
+            return {"Mountpoint": f"/storage/{request['Name']}" if has_directory else "/storage"}
         case "/LogDriver.Capabilities":
             return {"Cap": {"ReadLogs": True}}
         case "/LogDriver.StartLogging":
