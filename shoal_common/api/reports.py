@@ -107,7 +107,10 @@ class NodeDescription(Value, frozen=True, kw_only=True):
     volume_stacks: Mapping[str, str] = {}
     """Shoal extension: the stacks of engine volumes, by name; see `shoal_common.api.stacks.volume_stacks`."""
     named_volumes: Mapping[str, VolumeKind] | None = None
-    """Shoal extension: the engine's volumes, except anonymous ones. None until the engine has listed them."""
+    """Shoal extension: the engine's volumes, except anonymous ones. None until the engine has listed them.
+
+    The store has a plain volume only if its name has a driver or options on another node.
+    """
     wireguard: WireGuardStatus | None = field(default=None, name="Tunnel")
     """Shoal extension: status of the node's WireGuard device."""
     boot_id: str = ""

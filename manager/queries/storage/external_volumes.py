@@ -25,6 +25,16 @@ def list_defining_nodes(snapshot: Snapshot, name: str) -> list[Node]:
     return [node for node in snapshot.nodes.values() if _defines(node, name)]
 
 
+def collect_defined_volumes(snapshot: Snapshot) -> set[str]:
+    """Return the names of the volumes that have a driver or options on any node."""
+    return {
+        name
+        for node in snapshot.nodes.values()
+        for name in node.description.named_volumes or ()
+        if _defines(node, name)
+    }
+
+
 def _defines(node: Node, name: str) -> bool:
     return (node.description.named_volumes or {}).get(name) not in (None, VolumeKind.PLAIN)
 

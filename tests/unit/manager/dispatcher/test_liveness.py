@@ -24,7 +24,7 @@ from shoal_common.api.node_timeouts import NODE_DOWN_AFTER_LABEL, parse_down_aft
 from shoal_common.api.objects import Node, NodeStatus, RaftMember
 from shoal_common.api.operations.maintenance import Maintenance, Upgrade
 from shoal_common.api.operations.upgrades import Package
-from shoal_common.api.reports import NodeDescription
+from shoal_common.api.reports import NodeDescription, VolumeKind
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import NodeState, TaskState
 from testkit.snapshots import new_cluster
@@ -235,6 +235,19 @@ async def test_restart_grace_period_has_a_minimum_and_is_longer_for_locked_manag
             restart_grace_period(snapshot, "n1", announced_downtime_ms=SHUTDOWN_AWAY_MS)
             == SHUTDOWN_AWAY_MS / 1000
         )
+
+
+async def test_a_plain_volume_is_written_only_once_another_node_has_options_for_it(swarm: Swarm) -> None:
+    def describe(**volumes: VolumeKind) -> DescriptionChanged:
+        return DescriptionChanged(description=NodeDescription(named_volumes=volumes))
+
+    async with swarm.dispatching("n1", "n2") as [first, second]:
+        first.say(describe(uploads=VolumeKind.PLAIN, cache=VolumeKind.PLAIN))
+        await swarm.clock.advance(0.1)
+        assert swarm.store.snapshot.nodes["n1"].description.named_volumes == {}
+        second.say(describe(uploads=VolumeKind.SHARED))
+        await swarm.clock.advance(0.5)
+        assert swarm.store.snapshot.nodes["n1"].description.named_volumes == {"uploads": VolumeKind.PLAIN}
 
 
 async def test_a_changed_description_is_written_once(swarm: Swarm) -> None:
