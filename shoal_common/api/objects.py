@@ -102,7 +102,7 @@ class NodeStatus(Value, frozen=True, kw_only=True):
     restart_window: int = field(default=0, name="Away")
     """Duration of an announced restart in ns; 0 once the node is back. Each new leader restarts the timer."""
     outage: NodeOutage | None = None
-    """Set while the node is down, if it is the primary node of a replicated volume."""
+    """Set while the node is down, if it has a task with a lease or is a replicated volume's primary."""
     silent_since: int = 0
     """Unix time in ns at which a ready node had missed its heartbeats; 0 once it is back or down."""
 
