@@ -69,6 +69,7 @@ nav:
       - Store data:
           - guides/run-a-database.md
           - guides/highly-available-database.md
+          - guides/shared-storage.md
           - guides/move-volumes.md
           - guides/replicate-volumes.md
           - guides/back-up-volumes.md
