@@ -9,7 +9,7 @@ import shutil
 import signal
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -59,11 +59,13 @@ KINDS = {
 class Site:
     """Databases start on the worker. Each is the service `db` of a stack that is named after its kind."""
 
-    def __init__(self, cluster: MachineCluster, cleanup: ExitStack, kinds: Iterable[str]) -> None:
+    def __init__(self, cluster: MachineCluster, cleanup: ExitStack, entry_points: Mapping[str, str]) -> None:
+        self.entry_points = entry_points
+        """The command that creates the database of each kind."""
         self.cluster, self.directory = cluster, cluster.folder
         self.manager, self.worker = cluster.add("m1"), cluster.add("w1")
         self.disk, self.share = self.directory / "disk", self.directory / "share"
-        self.ledgers = {kind: Ledger(5500 + number) for number, kind in enumerate(kinds)}
+        self.ledgers = {kind: Ledger(5500 + number) for number, kind in enumerate(entry_points)}
         self._cleanup = cleanup
         self._has_share = any(KINDS[kind].place == "share" for kind in self.ledgers)
         if self._has_share and not (shutil.which("sshfs") and SFTP_SERVER.exists()):
@@ -111,6 +113,9 @@ class Site:
         node.host.run(
             "mount", "--bind", str(self.cluster.machines[node.name].disk / "second"), str(self.disk)
         )
+        self.mount_share(node)
+
+    def mount_share(self, node: Daemon) -> None:
         if self._has_share:
             options = f"ssh_command={self.directory}/sftp,allow_other,dir_cache=no"
             node.host.run("sshfs", "-o", options, f"nas:{self.directory}/exported", str(self.share))
@@ -141,15 +146,26 @@ class Site:
         self.manager.docker("node", "update", "--availability", availability, node)
 
     # -- databases -------------------------------------------------------------------------------------------
-    def deploy_all(self, entry_point: str) -> None:
+    def deploy_all(self) -> None:
         self.set_availability("m1", "pause")
         for kind in self.ledgers:
-            self.deploy(entry_point, kind)
-            self.wait_writable([kind], self.worker, self.manager)
-        self.set_availability("m1", "active")
+            self.deploy(kind)
+        self.gather_on_worker()
 
-    def deploy(self, entry_point: str, kind: str, *, version: int = 1) -> None:
+    def gather_on_worker(self) -> None:
+        self.set_availability("m1", "drain")
+        wait_until(
+            lambda: self.list_running(self.worker) == [*self.ledgers] and not self.list_running(self.manager),
+            what="every database runs on the worker",
+            seconds=150,
+            every=1,
+        )
+        self.set_availability("m1", "active")
+        self.assert_nothing_lost()
+
+    def deploy(self, kind: str, *, version: int = 1) -> None:
         """Create the database, or update it to a later version."""
+        entry_point = self.entry_points[kind]
         storage, port = KINDS[kind], self.ledgers[kind].port
         path = str((self.share if storage.place == "share" else self.disk) / kind)
         options = {"type": "none", "o": "bind", "device": path} if storage.mount == "bound" else {}
@@ -232,25 +248,21 @@ class Site:
 
     def assert_nothing_lost(self) -> None:
         self.wait_writable(self.ledgers, self.manager, self.worker)
-        lost = {
-            kind: wait_until(lambda ledger=ledger: [ledger.find_lost(self.manager)], what=f"{kind} answers")[
-                0
-            ]
-            for kind, ledger in self.ledgers.items()
-        }
-        assert lost == {kind: set() for kind in self.ledgers}
+        for kind, ledger in self.ledgers.items():
+            (lost,) = wait_until(lambda ledger=ledger: [ledger.find_lost(self.manager)], what="it answers")
+            assert not lost, f"{kind} has lost {len(lost)} of {len(ledger.acknowledged)} rows"
 
 
 @contextmanager
-def open_site(directory: Path, entry_point: str, kinds: Iterable[str]) -> Iterator[Site]:
+def open_site(directory: Path, entry_points: Mapping[str, str]) -> Iterator[Site]:
     """Yield a site whose databases are being written to. Afterward, check that they have every row."""
     skip_without_dockerd()
     if not postgres.is_installed():
         pytest.skip(f"needs PostgreSQL: {postgres.INSTALL}")
     with ExitStack() as cleanup, MachineCluster(directory) as cluster:
-        site = Site(cluster, cleanup, kinds)
+        site = Site(cluster, cleanup, entry_points)
         site.set_up()
         with site.clients():
-            site.deploy_all(entry_point)
+            site.deploy_all()
             yield site
             site.assert_nothing_lost()

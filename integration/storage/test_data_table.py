@@ -1,18 +1,18 @@
 """PostgreSQL loses no acknowledged row, whatever its storage, the command that created it, and the event.
 
-A case is one event and one entry point, with a database for each kind of storage. Clients write through both
-nodes all the time, so a second server or an empty one would acknowledge rows that are missing in the end.
+A case takes a database of each kind of storage through every event, and four cases give each kind every entry
+point. Clients write through both nodes all the time, so a second server or an empty one would acknowledge
+rows that are missing in the end.
 """
 
 import os
 import time
-from itertools import product
 
 import pytest
 
 from integration.storage.data_site import ENTRY_POINTS, IMAGE, KINDS, open_site
 from testkit.assertions import mentions
-from testkit.sampling import sample_table
+from testkit.sampling import draw_seeds
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(1500)]
@@ -42,16 +42,16 @@ def boot_with_late_mounts(site):
     assert [*site.disk.glob("*/*"), *site.share.glob("*/*")] == []
 
 
-def drain(site, _entry_point):
+def drain(site):
     site.set_availability("w1", "drain")
     wait_until(lambda: not site.list_running(site.worker), what="the databases stop")
     expect_on_manager(site, site.select(is_shared=True))
     site.set_availability("w1", "active")
 
 
-def update(site, entry_point):
+def update(site):
     for kind in site.ledgers:
-        site.deploy(entry_point, kind, version=2)
+        site.deploy(kind, version=2)
 
     def is_updated(kind):
         (task,) = site.manager.tasks(f"{kind}_db")
@@ -60,7 +60,7 @@ def update(site, entry_point):
     wait_until(lambda: all(map(is_updated, site.ledgers)), what="the new version runs")
 
 
-def partition(site, _entry_point):
+def partition(site):
     site.cluster.lab.unplug("w1")
     site.wait_for_worker("down")
     expect_on_manager(site, site.select(has_lease=True))
@@ -68,38 +68,36 @@ def partition(site, _entry_point):
     site.cluster.lab.plug("w1")
 
 
-def power_loss(site, _entry_point):
+def power_loss(site):
     site.power_off()
     site.wait_for_worker("down")
     expect_on_manager(site, site.select(has_lease=True))
     boot_with_late_mounts(site)
 
 
-def reboot(site, _entry_point):
+def reboot(site):
     site.power_off(is_clean=True)
     site.wait_for_worker("down")
     expect_on_manager(site, site.select(is_shared=True))
     boot_with_late_mounts(site)
 
 
-EVENTS = {event.__name__: event for event in (drain, update, partition, power_loss, reboot)}
-CASES = [*product(EVENTS, ENTRY_POINTS)]
-SAMPLE = sample_table(CASES)
-
-
 @pytest.mark.soak
-@pytest.mark.parametrize(
-    ("event", "entry_point"),
-    [pytest.param(*case, marks=() if case in SAMPLE else pytest.mark.nightly) for case in CASES],
-)
-def test_no_acknowledged_row_is_lost(tmp_path_factory, event, entry_point):
-    with open_site(tmp_path_factory.mktemp("t"), entry_point, KINDS) as site:
-        EVENTS[event](site, entry_point)
+@pytest.mark.parametrize("shift", draw_seeds(len(ENTRY_POINTS)))
+def test_no_acknowledged_row_is_lost(tmp_path_factory, shift):
+    entry_points = {kind: ENTRY_POINTS[(n + shift) % len(ENTRY_POINTS)] for n, kind in enumerate(KINDS)}
+    with open_site(tmp_path_factory.mktemp("t"), entry_points) as site:
+        for event in (power_loss, drain, update, partition, reboot):
+            event(site)
+            site.assert_nothing_lost()
+            site.gather_on_worker()
+            rows = sum(len(ledger.acknowledged) for ledger in site.ledgers.values())
+            print(f"{event.__name__}: all of {rows} rows are present with {entry_points}", flush=True)
 
 
 @pytest.mark.soak
 def test_a_database_on_shared_storage_is_writable_within_75_seconds_of_a_power_loss(tmp_path_factory):
-    with open_site(tmp_path_factory.mktemp("t"), "docker_service", ["shared-lease"]) as site:
+    with open_site(tmp_path_factory.mktemp("t"), {"shared-lease": "docker_service"}) as site:
         lost_at = time.monotonic()
         site.power_off()
         site.wait_writable(site.ledgers, site.manager)
@@ -109,11 +107,25 @@ def test_a_database_on_shared_storage_is_writable_within_75_seconds_of_a_power_l
         boot_with_late_mounts(site)
 
 
+@pytest.mark.soak
+def test_a_database_waits_on_a_node_that_has_never_mounted_its_share(tmp_path_factory):
+    with open_site(tmp_path_factory.mktemp("t"), {"shared": "docker_stack"}) as site:
+        site.manager.host.run("umount", str(site.share))
+        site.set_availability("w1", "drain")
+        wait_until(lambda: site.manager.problems("mount_missing"), what="the task waits")
+        assert "shoal node forget-mount m1 " in site.manager.shoal("service", "why", "shared_db")
+        site.mount_share(site.manager)
+        site.wait_writable(site.ledgers, site.manager)
+        assert [*site.share.glob("*/*")] == []
+
+
 def test_data_survives_a_power_loss_and_a_late_disk(tmp_path_factory):
     """CI's sample of the table, followed by the commands that end the waits for a volume and a mount."""
-    with open_site(tmp_path_factory.mktemp("t"), "docker_stack", ["local", "bound"]) as site:
+    with open_site(
+        tmp_path_factory.mktemp("t"), {"local": "docker_service", "bound": "docker_stack"}
+    ) as site:
         site.manager.set_down_after("3s")
-        power_loss(site, "docker_stack")
+        power_loss(site)
         site.manager.set_down_after()
         check_external_volume_and_removed_disk(site)
 
