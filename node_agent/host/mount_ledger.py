@@ -18,13 +18,15 @@ from shoal_common.aio.blocking_thread import run_in_daemon_thread
 from shoal_common.api.errors import NotFound
 from shoal_common.api.storage.sticky_paths import is_subpath, is_system_path
 from shoal_common.kernel.mountinfo import MountEntry, find_containing_mount, read_process_mounts
+from worker.interfaces import HostMount
+from worker.volumes.host_paths import is_shared_filesystem
 
 _log = logging.getLogger(__name__)
 
 
-def find_mount_point(path: str, mounts: Iterable[MountEntry]) -> str:
-    """Return the mount point of the filesystem that has the path. An automounter's placeholder is none."""
-    return find_containing_mount(path, (mount for mount in mounts if mount.type != "autofs")).mount_point
+def find_mount(path: str, mounts: Iterable[MountEntry]) -> MountEntry:
+    """Return the mount of the filesystem that has the path. An automounter's placeholder is none."""
+    return find_containing_mount(path, (mount for mount in mounts if mount.type != "autofs"))
 
 
 def find_absent_mount(path: str, current: str, known: Iterable[str]) -> str:
@@ -41,35 +43,47 @@ class MountLedger:
         self._known = _load(file)
         self._saved = frozenset(self._known)
         self._save_lock = asyncio.Lock()
-        self._lookups: dict[str, asyncio.Future[tuple[str, str]]] = {}
+        self._awaited: set[str] = set()
+        """The absent mount points that only other nodes have had."""
+        self._forgotten: set[str] = set()
+        self._lookups: dict[str, asyncio.Future[tuple[str, MountEntry]]] = {}
         """The unfinished lookups, so that a hung share costs only one thread for each path."""
 
-    async def find_absent(self, path: str, *, remember: bool = False) -> str:
+    async def check(self, path: str, *, remember: bool = False, share: str = "") -> HostMount:
         if is_system_path(path):
-            return ""  # such mounts come and go, like /run/user/1000
+            return HostMount()  # such mounts come and go, like /run/user/1000
         if path not in self._lookups:
             self._lookups[path] = run_in_daemon_thread(lambda: _look_up(path), name="host mounts")
             self._lookups[path].add_done_callback(lambda _: self._lookups.pop(path))
-        real_path, current = await asyncio.shield(self._lookups[path])
-        absent = find_absent_mount(real_path, current, self._known)
-        if remember and not absent and current != "/" and current.isprintable():
+        real_path, mount = await asyncio.shield(self._lookups[path])
+        current, is_shared = mount.mount_point, is_shared_filesystem(mount.type)
+        if absent := find_absent_mount(real_path, current, self._known):
+            return HostMount(absent=absent)
+        if not is_shared and find_absent_mount(real_path, current, {share} - self._forgotten):
+            self._awaited.add(share)
+            return HostMount(absent=share)
+        if current == "/" or not current.isprintable():
+            return HostMount()
+        if remember:
             self._known.add(current)
             try:
                 await self._save()
             except OSError as error:  # a full disk must not stop tasks, and the next one tries again
                 _log.error("cannot save %s: %s", self._file, error)
-        return absent
+        return HostMount(share=current if is_shared else "")
 
     async def forget(self, mount_point: str) -> None:
         """Accept that paths below the mount point are on whichever filesystem has them now."""
-        if mount_point not in self._known:
-            known = ", ".join(sorted(self._known)) or "none"
+        if mount_point not in (expected := self._known | self._awaited):
+            known = ", ".join(sorted(expected)) or "none"
             raise NotFound(
                 f"no task on this node has stored data on a mount at {mount_point}. Known mounts: {known}",
                 kind="mount",
                 name=mount_point,
             )
-        self._known.remove(mount_point)
+        self._known.discard(mount_point)
+        self._awaited.discard(mount_point)
+        self._forgotten.add(mount_point)
         await self._save()
 
     async def _save(self) -> None:
@@ -79,12 +93,12 @@ class MountLedger:
                 self._saved = known
 
 
-def _look_up(path: str) -> tuple[str, str]:
-    """Return the real path and its mount point."""
+def _look_up(path: str) -> tuple[str, MountEntry]:
+    """Return the real path and its mount."""
     with suppress(OSError):
         os.stat(f"{path}/.")  # without the dot, an automounter would not mount the directory itself
     real_path = os.path.realpath(path)
-    return real_path, find_mount_point(real_path, read_process_mounts())
+    return real_path, find_mount(real_path, read_process_mounts())
 
 
 def _encode(known: Collection[str]) -> bytes:

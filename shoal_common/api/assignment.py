@@ -103,6 +103,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """Volumes that the task is pinned to, mapped to whether they hold data. If a volume with data is missing
     on the node, the task must not start with an empty one.
     """
+    expected_shares: Mapping[str, str] = {}
+    """For a database, its predecessor's `TaskStatus.shares`. It waits while one of those mounts is absent."""
     post_start: tuple[Hook, ...] = ()
     """Hooks run in the container after it starts and before the task is RUNNING."""
     pre_stop: tuple[Hook, ...] = ()

@@ -193,6 +193,8 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension: names of the volumes created for this task."""
     mount_wait: MountWait | None = None
     """Shoal extension."""
+    shares: Mapping[str, str] = {}
+    """Shoal extension: the writable host paths that are on shared filesystems, with their mount points."""
     port_mismatch: PortMismatch | None = None
     """Shoal extension: exposed ports on which the running task refuses connections."""
     open_ports: tuple[int, ...] = ()

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterable
 
 from shoal_common.api.storage.sticky_paths import is_subpath
+from worker.interfaces import HostMount
 
 
 class MemoryMounts:
@@ -11,13 +12,16 @@ class MemoryMounts:
 
     def __init__(self, *, absent: Iterable[str] = ()) -> None:
         self.absent = set(absent)
+        self.shares: set[str] = set()
         self.hangs = False
         self.remembered: set[str] = set()
 
-    async def find_absent(self, path: str, *, remember: bool = False) -> str:
+    async def check(self, path: str, *, remember: bool = False, share: str = "") -> HostMount:
         if self.hangs:
             await asyncio.Event().wait()
         absent = next((point for point in self.absent if is_subpath(path, point)), "")
+        current = next((point for point in self.shares if is_subpath(path, point)), "")
+        absent = absent or ("" if current else share)
         if remember and not absent:
             self.remembered.add(path)
-        return absent
+        return HostMount(absent=absent, share=current)

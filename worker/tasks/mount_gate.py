@@ -44,12 +44,17 @@ class MountGate:
         return True
 
     async def _check(self, mounts: HostMounts, path: str) -> MountWait | None:
+        share = self._recorder.task.expected_shares.get(path, "")
         try:
             async with self._context.clock.timeout(FILESYSTEM_TIMEOUT):
-                absent = await mounts.find_absent(path, remember=True)
+                mount = await mounts.check(path, remember=True, share=share)
+            wait = MountWait(path=path, absent=mount.absent) if mount.absent else None
+            share = share if mount.absent else mount.share
         except TimeoutError:
-            return MountWait(path=path)
-        return MountWait(path=path, absent=absent) if absent else None
+            wait = MountWait(path=path)
+        # A task that is replaced while it waits passes the share on.
+        self._recorder.report_share(path, share)
+        return wait
 
     async def remember_running(self) -> None:
         """Record the mounts of a task that an earlier version has started."""

@@ -187,6 +187,7 @@ def build_task_status(
         fence_timeout=record.status.fence_timeout,
         new_volumes=record.status.new_volumes,
         oom_kills=record.status.oom_kills,
+        shares=record.status.shares,
         anonymous_volumes=record.status.anonymous_volumes,
         anonymous_targets=record.status.anonymous_targets
         if container is None

@@ -143,6 +143,15 @@ class TaskRecorder:
         if not self.unassigned:
             self._context.reporter.report(self.task.id, status)
 
+    def report_share(self, path: str, mount_point: str) -> None:
+        """Report the shared filesystem that has one of the task's host paths, or that none does."""
+        shares = {**self.record.status.shares, path: mount_point}
+        status = replace(self.record.status, shares={key: point for key, point in shares.items() if point})
+        if status != self.record.status:
+            self.save(self.record.advance(status))
+            if not self.unassigned:
+                self._context.reporter.report(self.task.id, status)
+
     def report_trial(self, result: TrialResult | None) -> None:
         """Report the result of the trial check, or that there is none."""
         self.save(self.record.advance(replace(self.record.status, trial=result)))

@@ -24,7 +24,7 @@ class HostPathVolumeStore:
     async def find(self, name: str) -> LocalVolume | None:
         if not is_host_path(name):
             return await self._volumes.find(name)
-        if await self._mounts.find_absent(name) or not await asyncio.to_thread(os.path.exists, name):
+        if (await self._mounts.check(name)).absent or not await asyncio.to_thread(os.path.exists, name):
             return None
         return LocalVolume(name=name, path=name, is_file=not await asyncio.to_thread(os.path.isdir, name))
 
@@ -57,5 +57,5 @@ class HostPathVolumeStore:
         """Raise EngineError for a system or shared path or an absent mount, whatever a manager says."""
         if reason := sticky_path_error(path):
             raise EngineError(reason)
-        if absent := await self._mounts.find_absent(path, remember=True):
+        if absent := (await self._mounts.check(path, remember=True)).absent:
             raise EngineError(MountWait(path=path, absent=absent).message)

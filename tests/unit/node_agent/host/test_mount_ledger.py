@@ -2,7 +2,7 @@
 
 import pytest
 
-from node_agent.host.mount_ledger import MountLedger, find_absent_mount, find_mount_point
+from node_agent.host.mount_ledger import MountLedger, find_absent_mount, find_mount
 from shoal_common.api.errors import NotFound
 from shoal_common.kernel.mountinfo import MountEntry
 from testkit.assertions import raises_code
@@ -23,7 +23,7 @@ from testkit.commands import run
 )
 def test_a_path_is_missing_if_a_known_mount_would_hold_it(path, mounted, absent):
     mounts = [MountEntry("/", point, (), kind, "", "") for point, kind in {"/": "ext4", **mounted}.items()]
-    assert find_absent_mount(path, find_mount_point(path, mounts), ["/mnt", "/mnt/disk"]) == absent
+    assert find_absent_mount(path, find_mount(path, mounts).mount_point, ["/mnt", "/mnt/disk"]) == absent
 
 
 @pytest.mark.root
@@ -34,18 +34,26 @@ async def test_an_absent_mount_is_noticed_after_a_restart_until_it_is_forgotten(
     for _ in range(2):  # each tmpfs has another device ID
         run(("mount", "-t", "tmpfs", "none", str(disk)))
         try:
-            assert await MountLedger(file).find_absent(link, remember=True) == ""
+            assert (await MountLedger(file).check(link, remember=True)).absent == ""
         finally:
             run(("umount", str(disk)))
-        assert await MountLedger(file).find_absent(link, remember=True) == str(disk)
+        assert (await MountLedger(file).check(link, remember=True)).absent == str(disk)
 
     with raises_code(NotFound, "not_found", name=link):
         await MountLedger(file).forget(link)
     await MountLedger(file).forget(str(disk))
-    assert await MountLedger(file).find_absent(link) == ""
+    assert (await MountLedger(file).check(link)).absent == ""
 
 
 async def test_a_damaged_or_unwritable_file_stops_no_task(tmp_path):
     (file := tmp_path / "mounts.json").write_text("[")
-    assert await MountLedger(file).find_absent(str(tmp_path), remember=True) == ""
-    assert await MountLedger(file / "unwritable").find_absent(str(tmp_path), remember=True) == ""
+    assert (await MountLedger(file).check(str(tmp_path), remember=True)).absent == ""
+    assert (await MountLedger(file / "unwritable").check(str(tmp_path), remember=True)).absent == ""
+
+
+async def test_a_share_that_only_another_node_has_had_is_awaited_until_it_is_forgotten(tmp_path):
+    ledger, share = MountLedger(tmp_path / "mounts.json"), str(tmp_path / "nas")
+    assert (await ledger.check(f"{share}/db", remember=True, share=share)).absent == share
+    assert (await ledger.check(f"{share}/cache")).absent == ""
+    await ledger.forget(share)
+    assert (await ledger.check(f"{share}/db", share=share)).absent == ""

@@ -81,3 +81,15 @@ async def test_the_mount_of_a_task_that_an_earlier_version_started_is_remembered
     async with stage.daemon() as daemon:
         await daemon.complete(task_with(BIND))
     assert stage.host_mounts.remembered == {PATH}
+
+
+async def test_a_task_waits_for_the_share_of_its_predecessor_and_passes_it_on(stage):
+    stage.host_mounts.absent.clear()
+    shares = {PATH: "/mnt/disk"}
+    async with stage.daemon() as daemon:
+        await daemon.complete(replace(task_with(BIND), expected_shares=shares), settle=10)
+        assert stage.last("t1").mount_wait == MountWait(path=PATH, absent="/mnt/disk")
+        assert stage.last("t1").shares == shares
+        stage.host_mounts.shares.add("/mnt")
+        await stage.clock.advance(2)
+    assert (stage.last("t1").state, stage.last("t1").shares) == (TaskState.RUNNING, {PATH: "/mnt"})
