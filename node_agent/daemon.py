@@ -25,7 +25,6 @@ from node_agent.docker_api.resources.storage.node_files import ReusedImages
 from node_agent.docker_socket.controller import DockerSocketController
 from node_agent.engine_setup.components import EngineComponents
 from node_agent.engine_setup.factory import open_engine_components
-from node_agent.host.mount_ledger import MountLedger
 from node_agent.host.reboot import reboot_host
 from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import ImageLedger
@@ -47,6 +46,7 @@ from node_agent.process.watchdog import Watchdog
 from node_agent.snapshots.status import SnapshotStatus
 from node_agent.startup import StartupTasks
 from node_agent.state.directory import StateDirectory
+from node_agent.state.mount_ledger import MountLedger
 from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.loop_supervisor import Auxiliary, Critical, Supervisor
 from shoal_common.aio.supervise import wait_first

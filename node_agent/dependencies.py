@@ -8,7 +8,6 @@ from msgspec import Struct, field
 
 from node_agent.docker_api.resources.events.event_log import EventLog
 from node_agent.docker_api.resources.storage.node_files import ReusedImages
-from node_agent.host.mount_ledger import MountLedger
 from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import ImageLedger
 from node_agent.inventory import Inventory
@@ -16,6 +15,7 @@ from node_agent.manager_loader import ManagerLoader
 from node_agent.manager_types import RegistriesFactory, StorageVerifier
 from node_agent.snapshots.status import SnapshotStatus
 from node_agent.state.directory import StateDirectory
+from node_agent.state.mount_ledger import MountLedger
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.loop_supervisor import Supervisor
 from shoal_common.api.features import FEATURE_LEVEL

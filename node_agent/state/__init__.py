@@ -3,5 +3,6 @@
 directory            the state directory: node metadata, certificate and Raft log
 keylock, key_files   private keys and autolock
 quarantine           Raft logs of fenced managers
+mount_ledger         the mount points that have held tasks' data
 durable              crash-safe file writes
 """

@@ -25,3 +25,6 @@ class MemoryMounts:
         if remember and not absent:
             self.remembered.add(path)
         return HostMount(absent=absent, share=current)
+
+    async def forget(self, mount_point: str) -> None:
+        self.absent.remove(mount_point)

@@ -9,12 +9,12 @@ from node_agent.docker_api.resources.interfaces import AdminSwarm
 from node_agent.docker_api.resources.requests import resolve_object
 from node_agent.docker_api.resources.storage.node_paths import MOUNTS_ENDPOINT
 from node_agent.docker_api.resources.storage.volumes import EngineClientFactory
-from node_agent.host.mount_ledger import MountLedger
 from shoal_common.api.states import Kind
+from worker.interfaces import HostMounts
 
 
 class MountHandlers:
-    def __init__(self, swarm: AdminSwarm, make_client: EngineClientFactory, local: MountLedger) -> None:
+    def __init__(self, swarm: AdminSwarm, make_client: EngineClientFactory, local: HostMounts) -> None:
         self._swarm = swarm
         self._make_client = make_client
         self._local = local

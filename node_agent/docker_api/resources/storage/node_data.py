@@ -12,14 +12,14 @@ from node_agent.docker_api.resources.storage.node_paths import (
     HOST_PATHS_ENDPOINT,
     MOUNTS_ENDPOINT,
 )
-from node_agent.host.mount_ledger import MountLedger
 from shoal_common.api.errors import InvalidArgument
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.image_mounts import seed_volume
+from worker.interfaces import HostMounts
 from worker.volumes.host_paths import ensure_host_directory, inspect_host_paths
 
 
-def build_node_data_routes(engine: EngineClient, mounts: MountLedger) -> Sequence[Route]:
+def build_node_data_routes(engine: EngineClient, mounts: HostMounts) -> Sequence[Route]:
     """Return the routes through which managers query and provision this node's data."""
 
     async def handle_paths(request: ApiRequest) -> ApiResponse:

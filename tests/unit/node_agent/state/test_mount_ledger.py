@@ -2,7 +2,7 @@
 
 import pytest
 
-from node_agent.host.mount_ledger import MountLedger, find_absent_mount, find_mount
+from node_agent.state.mount_ledger import MountLedger, find_absent_mount, find_mount
 from shoal_common.api.errors import NotFound
 from shoal_common.kernel.mountinfo import MountEntry
 from testkit.assertions import raises_code
