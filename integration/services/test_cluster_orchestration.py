@@ -385,6 +385,38 @@ def test_a_database_that_left_its_data_behind_is_named_and_finds_it_again(manage
     manager.docker("service", "rm", "base")
 
 
+def test_an_only_replica_keeps_its_files_without_a_label(manager: Daemon) -> None:
+    """Each task appends to a file, which must have every line after a start-first update and a drain."""
+    script = "echo started >>/files/log; exec sleep 100000"
+    manager.docker(
+        *("service", "create", "--detach", "--no-resolve-image", "--stop-grace-period=0s", "--name=wiki"),
+        *("--update-order", "start-first", "--mount", "source=wiki,target=/files"),
+        *("--constraint", "node.hostname!=m1", IMAGE, "sh", "-c", script),
+    )
+
+    def wait_for_starts(count: int) -> None:
+        def read() -> bool:
+            with suppress(CommandFailed):
+                return manager.shoal("exec", "wiki.1", "cat", "/files/log").split() == ["started"] * count
+            return False
+
+        wait_until(read, what=f"{count} tasks to have written to one volume")
+
+    wait_for_starts(1)
+    [home] = places(manager, "wiki")
+    there = str(manager.get(f"/nodes/{home}")["Description"]["Hostname"])
+    manager.docker("service", "update", "--detach", "--env-add", "A=1", "wiki")
+    wait_for_starts(2)
+    manager.docker("node", "update", "--availability", "drain", there)
+    wait_until(saying(manager, ("volume move wiki",), "service", "why", "wiki"), what="it waits")
+    manager.shoal("node", "update", "--availability", "active", there)
+    wait_for_starts(3)
+    manager.docker("service", "rm", "wiki")
+    wait_until(
+        lambda: not failed(manager, "volume", "rm", "--node", there, "wiki"), what="its volume is free"
+    )
+
+
 STICKY = """
 services:
   db:
