@@ -1,0 +1,90 @@
+"""Replicas that use one volume name on different nodes keep their own data, without any label."""
+
+import json
+import time
+from contextlib import suppress
+
+import pytest
+
+from integration.faults.rig import state_of
+from testkit.cluster_rig import Cluster
+from testkit.commands import CommandFailed
+from testkit.waits import engine_start_lock, wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak, pytest.mark.timeout(900)]
+WORKERS = {"placement": {"constraints": ["node.role==worker"]}}
+
+
+def build_service(mount, **deploy):
+    """Each replica's first task names the directory after itself."""
+    name = f"{mount.partition(':')[2]}/name"
+    return {
+        "image": "shoal-lab",
+        "command": ["sh", "-c", f"test -e {name} || hostname >{name}; exec sleep 100000"],
+        "stop_grace_period": "0s",
+        "volumes": [mount],
+        "deploy": {**WORKERS, **deploy},
+    }
+
+
+STACK = {
+    "version": "3.8",
+    "services": {
+        "db": build_service("rows:/var/lib/mysql", replicas=2),
+        "first": build_service("files:/files"),
+        "second": build_service("files:/files", placement={"constraints": ["node.hostname==w2"]}),
+    },
+    "volumes": {"rows": {}, "files": {}},
+}
+FILES = {"db.1": "/var/lib/mysql", "db.2": "/var/lib/mysql", "first.1": "/files", "second.1": "/files"}
+
+
+@pytest.fixture
+def cluster(archive, tmp_path_factory):
+    with Cluster("copies", tmp_path_factory.mktemp("copies"), network="10.97.171") as cluster:
+        cluster.bring_up(managers=1, workers=2, archive=archive)
+        yield cluster
+
+
+def read_names(manager):
+    def read():
+        with suppress(CommandFailed):
+            names = {
+                key: manager.shoal("exec", f"s_{key}", "cat", f"{path}/name") for key, path in FILES.items()
+            }
+            return all(names.values()) and names
+
+    return wait_until(read, what="every replica answers", seconds=180)
+
+
+def test_each_replica_returns_to_its_data(cluster, tmp_path):
+    manager = cluster.daemons["m1"]
+    (tmp_path / "stack.json").write_text(json.dumps(STACK))
+    deploy = ("stack", "deploy", "--resolve-image=never", "-c", str(tmp_path / "stack.json"), "s")
+    manager.docker(*deploy)
+    names = read_names(manager)
+    assert names["db.1"] != names["db.2"]
+
+    for worker in ("w1", "w2"):
+        cluster.lab.unplug(worker)
+        wait_until(lambda worker=worker: state_of(manager, worker) == "down", what=f"{worker} is down")
+        time.sleep(5)  # a replacement would start within seconds
+        assert any(word in manager.shoal("service", "why", "s_db") for word in ("volume forget", "node rm"))
+        cluster.lab.plug(worker)
+        wait_until(lambda worker=worker: state_of(manager, worker) == "ready", what=f"{worker} is back")
+        assert read_names(manager) == names
+
+    manager.docker("stack", "rm", "s")
+    wait_until(lambda: not manager.get("/tasks"), what="the tasks are gone")
+    with engine_start_lock():
+        cluster.join(cluster.add("w3").start(), manager, "worker")
+    manager.docker(*deploy)
+    assert read_names(manager) == names
+
+    task = next(task for task in manager.tasks("s_db") if task["Slot"] == 2)
+    node = manager.get(f"/nodes/{task['NodeID']}")["Description"]["Hostname"]
+    manager.docker("node", "update", "--availability", "drain", node)
+    advice = "service update --label-add io.shoal.sticky=false s_db"
+    wait_until(lambda: advice in manager.shoal("service", "why", "s_db"), what="the replica waits")
+    manager.shoal(*advice.split())
+    manager.wait_running("s_db", 2)
