@@ -101,8 +101,8 @@ def test_a_plain_drain_follows_the_update_order(manager: Daemon) -> None:
     manager.shoal("node", "update", "--availability", "pause", "w2")
     manager.shoal(*CREATE, "--name", "web", *flags, IMAGE, "sleep", "1d")
     manager.shoal(*CREATE, "--name", "side", "--sidecar-of", "web", IMAGE, "sleep", "1d")
-    mount = "source=drained,target=/data,volume-label=io.shoal.sticky=false"
-    manager.shoal(*CREATE, "--name", "db", *flags, "--mount", mount, IMAGE, "sleep", "1d")
+    volume = ("--mount", "source=drained,target=/data", "--label", "io.shoal.sticky=false")
+    manager.shoal(*CREATE, "--name", "db", *flags, *volume, IMAGE, "sleep", "1d")
     old = {name: manager.wait_running(name, 1)[0]["ID"] for name in ("web", "side", "db")}
     manager.shoal("node", "update", "--availability", "active", "w2")
     try:
