@@ -228,7 +228,11 @@ def test_the_upgrade_fails_no_request_and_restarts_no_container(cloud):
     with undisturbed_application(cloud):
         assert says(cloud.shoal("cluster", "upgrade"), "w1: upgraded", "complete")
         cloud.shoal("status")
-    assert re.search(rf"tools_jobs .*\b{node}\b", cloud.shoal("volume", "ls", "--long"))
+    wait_until(
+        lambda: re.search(rf"tools_jobs .*\b{node}\b", cloud.shoal("volume", "ls", "--long")),
+        what="the volume is pinned",
+        every=1,
+    )
     assert set(list_builds(cloud).values()).isdisjoint(builds.values())
 
 
