@@ -8,6 +8,7 @@ import pytest
 from integration.conftest import IMAGE
 from testkit.api_client import filtered
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.forked_cli import shoal
 from testkit.traffic import Traffic
 from testkit.waits import wait_until
 
@@ -93,6 +94,23 @@ def test_drain_stops_dependents_first_and_lets_a_job_finish(
     assert manager.shoal("service", "logs", "--raw", "migrate").split() == ["started", "finished"]
     manager.remove_services()
     manager.shoal("network", "rm", NETWORK)
+
+
+@pytest.mark.soak
+def test_job_outlasts_the_plain_deadline_and_a_forced_drain_names_it(
+    manager: Daemon, on_w1: Callable[..., None]
+) -> None:
+    on_w1("migrate", JOB, "--mode", "replicated-job", "--update-progress-deadline", "10s")
+    wait_until_running(manager, "migrate", 1, "w1")
+    drain = ("node", "update", "--availability", "drain", "w1")
+    assert "6 hours" in manager.shoal(*drain, "--dry-run")
+    manager.shoal(*drain)
+    time.sleep(15)
+    assert manager.shoal("service", "logs", "--raw", "migrate").split() == ["started"]
+    assert "interrupted" in manager.shoal(*drain, "--force", "--dry-run")
+    forced = shoal("-H", manager.url, *drain, "--force", "--detach=false")
+    assert (forced.returncode, b"interrupts unfinished jobs: migrate.1" in forced.stderr) == (0, True)
+    assert manager.shoal("service", "logs", "--raw", "migrate").split() == ["started", "interrupted"]
 
 
 @pytest.mark.soak
