@@ -24,6 +24,7 @@ from manager.controlapi.stacks.variable_states import (
 )
 from manager.orchestrator.drift import is_same_release
 from manager.orchestrator.starts.dependencies import count_completions
+from manager.queries.services.rollback_decisions import get_hold
 from manager.queries.services.secret_versions import get_hot_reload_option
 from manager.queries.services.stopped import is_stopped
 from manager.queries.stacks.revisions import require_revision, unpack_content
@@ -67,6 +68,11 @@ def suggest_deployment(snapshot: Snapshot, stack: str) -> Suggestion:
     return Suggestion("stack sync", stack) if is_synced else Suggestion("up -d", project=stack)
 
 
+def find_held_service(snapshot: Snapshot, stack: str) -> Service | None:
+    """Return a service whose failed release a deployment from the unchanged files would try again."""
+    return next(filter(get_hold, list_stack_services(snapshot, stack)), None)
+
+
 def find_obstacle(snapshot: Snapshot, stack: str, updates: Sequence[Update]) -> str:
     """Return why the waiting values need a deployment from the files, or an empty string."""
     if stack not in snapshot.stacks or not snapshot.stacks[stack].spec.is_project:
@@ -101,7 +107,11 @@ def _iter_obstacles(snapshot: Snapshot, stored: Environment, update: Update) -> 
         if not all(
             is_same_release(_without_variables(snapshot.template_of(t), names), release) for t in tasks
         ):
-            yield f"{name} has an unfinished update, which would continue. Let it finish, or roll it back"
+            yield (
+                f"the failed release of {name} is held, and would continue"
+                if get_hold(service)
+                else f"{name} has an unfinished update, which would continue. Let it finish, or roll it back"
+            )
 
 
 def _list(keys: Sequence[str]) -> str:
@@ -154,9 +164,11 @@ def apply_variables(snapshot: Snapshot, command: ApplyVariables, admit: Admit, a
 
 
 def _needs_deployment(snapshot: Snapshot, stack: str, reason: str) -> FailedPrecondition:
+    advice = f"To deploy the project with them, run `{suggest_deployment(snapshot, stack)}`"
+    if find_held_service(snapshot, stack):
+        advice = f"End the hold first. For the ways out, run `{Suggestion('status')}`"
     return FailedPrecondition(
-        f"cannot apply the stored values of {stack}: {reason}. No changes were made. To deploy the project "
-        f"with them, run `{suggest_deployment(snapshot, stack)}`",
+        f"cannot apply the stored values of {stack}: {reason}. No changes were made. {advice}",
         code="deployment_required",
         reason=reason,
         stack=stack,

@@ -134,6 +134,20 @@ def find_held_back_services(snapshot: Snapshot, kind: Kind, file_id: Id) -> Iter
 
 def warn_old_secrets(snapshot: Snapshot, targets: Iterable[ServiceSpec]) -> list[str]:
     """Return a warning for each replaced secret value that a rollback to the specs would bring back."""
+    return [
+        f"this rollback restores an old value of secret {name} (version {version}) for "
+        f"{', '.join(sorted(services))}, which may have been revoked"
+        for (name, version), services in sorted(_find_old_secrets(snapshot, targets).items())
+    ]
+
+
+def describe_old_secrets(snapshot: Snapshot, targets: Iterable[ServiceSpec]) -> str:
+    """Return the same as a clause for the advice to roll back, or ""."""
+    names = ", ".join(sorted({name for name, _ in _find_old_secrets(snapshot, targets)}))
+    return names and f", which restores a replaced value of secret {names}"
+
+
+def _find_old_secrets(snapshot: Snapshot, targets: Iterable[ServiceSpec]) -> dict[tuple[str, int], set[str]]:
     users: dict[tuple[str, int], set[str]] = {}
     for spec in targets:
         live = snapshot.get_by_name(Kind.SERVICE, spec.name)
@@ -144,11 +158,7 @@ def warn_old_secrets(snapshot: Snapshot, targets: Iterable[ServiceSpec]) -> list
             current = get_version_data(snapshot, secret, in_use.get(secret.id, secret.versions.number))
             if get_version_data(snapshot, secret, reference.data_version) not in (current, secret.spec.data):
                 users.setdefault((secret.spec.name, reference.data_version), set()).add(spec.name)
-    return [
-        f"this rollback restores an old value of secret {name} (version {version}) for "
-        f"{', '.join(sorted(services))}, which may have been revoked"
-        for (name, version), services in sorted(users.items())
-    ]
+    return users
 
 
 def check_no_old_secrets(snapshot: Snapshot, targets: Iterable[ServiceSpec]) -> None:

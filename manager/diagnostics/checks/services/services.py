@@ -45,6 +45,7 @@ from manager.orchestrator.starts.dependencies import creation_order, get_failed_
 from manager.orchestrator.updates.canaries import count_ready_canaries, format_canary_status
 from manager.queries.availability.readiness_checks import find_trial_failure, has_trial
 from manager.queries.nodes.messages import Message
+from manager.queries.services.secret_versions import describe_old_secrets
 from manager.queries.stacks.revisions import find_restorable_project, has_failed
 from manager.queries.storage.volumes import format_node_name
 from manager.scheduler.explain import NodeRejection, explain_rejections
@@ -873,7 +874,7 @@ def suggest_rollback(snapshot: Snapshot, service: Service) -> Remediation | None
     target_text = "the previous version" if image == _get_short_image(service.spec) else image
     return Remediation(
         code="roll_back_service",
-        text=f"Roll back to {target_text}",
+        text=f"Roll back to {target_text}{describe_old_secrets(snapshot, [previous_spec])}",
         command=Suggestion("service rollback", service.spec.name),
         action=RemediationAction.ROLL_BACK,
         target=service.id,

@@ -4,12 +4,13 @@ from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
-from manager.controlapi.stacks.rollback import list_default_downgrades
+from manager.controlapi.stacks.rollback import build_rollback, list_default_downgrades
 from manager.deployments.auto_rollback import ROLLBACK_FAILED
 from manager.deployments.progress import get_service_progress
 from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.services.services import ROLLBACK_REPORT_PERIOD
 from manager.diagnostics.problem import Problem, Remediation
+from manager.queries.services.secret_versions import describe_old_secrets
 from manager.queries.stacks.revisions import (
     describe_origin,
     find_rollback_cause,
@@ -18,7 +19,7 @@ from manager.queries.stacks.revisions import (
     is_blamed,
 )
 from manager.store.snapshot import Snapshot
-from shoal_common.api.commands import RollbackStack
+from shoal_common.api.commands import CreateService, RollbackStack, UpdateService
 from shoal_common.api.ids import Id
 from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.stacks.deployments import (
@@ -132,9 +133,12 @@ def suggest_stack_rollback(snapshot: Snapshot, stack: str) -> Remediation | None
         snapshot, RollbackStack(request_id="", name=stack)
     ):
         return None
+    parts = build_rollback(snapshot, RollbackStack(request_id="", name=stack)).command.parts
+    specs = (part.spec for part in parts if isinstance(part, CreateService | UpdateService))
+    secrets = describe_old_secrets(snapshot, specs)
     return Remediation(
         code="roll_back_stack",
-        text="Deploy a fix, or roll back to the last successful revision",
+        text=f"Deploy a fix, or roll back to the last successful revision{secrets}",
         command=format_rollback_command(stack, is_project=snapshot.stacks[stack].spec.is_project),
         details={"stack": stack},
     )

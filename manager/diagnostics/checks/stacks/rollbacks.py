@@ -15,10 +15,12 @@ from manager.diagnostics.checks.services.services import suggest_rollback
 from manager.diagnostics.checks.stacks.deployments import suggest_stack_rollback, suggest_why
 from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation, format_name_list
 from manager.orchestrator.releases.scope import list_jobs
+from manager.orchestrator.starts.dependencies import creation_order
 from manager.orchestrator.versions.downgrades import explain_conversion, find_downgrades
 from manager.orchestrator.versions.working_version import describe_exit, takes_traffic
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.services.rollback_decisions import get_hold, has_followed
+from manager.queries.services.secret_versions import describe_old_secrets
 from manager.queries.stacks.revisions import find_rollback_cause, find_service_revision, has_failed, is_blamed
 from manager.store.snapshot import Snapshot
 from shoal_common.api.commands import RollbackStack
@@ -29,7 +31,7 @@ from shoal_common.api.services.rollback_decisions import RollbackDecision
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentState, Revision, revision_id
 from shoal_common.api.stacks.origins import describe_commit
-from shoal_common.api.states import Kind, UpdateState
+from shoal_common.api.states import Kind, TaskState, UpdateState
 from shoal_common.text.suggestion import Suggestion
 
 _ROLLED_BACK = "update_rolled_back"
@@ -209,7 +211,8 @@ def _suggest_way_back(snapshot: Snapshot, service: Service) -> Remediation | Non
     # The stack's rollback undoes its latest change, which may have come after the held one.
     is_latest = revision and (service.state_version >= revision.version or has_failed(snapshot, revision))
     rollback = (is_latest and suggest_stack_rollback(snapshot, stack)) or suggest_rollback(snapshot, service)
-    return rollback and replace(rollback, text="Go back to the previous version")
+    secrets = describe_old_secrets(snapshot, filter(None, [service.previous_spec]))
+    return rollback and replace(rollback, text=f"Go back to the previous version{secrets}")
 
 
 # -- rollbacks that took place -------------------------------------------------------------------------------
@@ -309,8 +312,29 @@ def _add_migrations(
             if symptom is not problem:
                 problems.items.remove(symptom)
                 notes.append(f"{symptom.title} ({symptom.reason})")
-        remediation = _suggest_return(snapshot, release)
+        failed = [name for name in jobs if _has_job_failed(snapshot, release, name)]
+        remediation = _suggest_job_logs(snapshot, failed[0]) if failed else _suggest_return(snapshot, release)
     problems.extend(problem, notes, remediation)
+
+
+def _has_job_failed(snapshot: Snapshot, release: Revision, name: str) -> bool:
+    """Return True if the job or hook didn't complete, so that a return to the release would fail again."""
+    job = snapshot.get_by_name(Kind.SERVICE, name)
+    tasks = sorted(snapshot.tasks_of(job.id).values(), key=creation_order) if job else []
+    if tasks and tasks[-1].created_at >= release.created_at:
+        return tasks[-1].state is not TaskState.COMPLETE
+    return name in snapshot.deployments[release.id].message
+
+
+def _suggest_job_logs(snapshot: Snapshot, name: str) -> Remediation | None:
+    if snapshot.get_by_name(Kind.SERVICE, name) is None:
+        return None
+    return Remediation(
+        code="view_logs",
+        text=f"See why {name} failed, then deploy a fix",
+        command=Suggestion("service logs --tail 20", name),
+        details={"service": name},
+    )
 
 
 def _suggest_return(snapshot: Snapshot, release: Revision) -> Remediation | None:

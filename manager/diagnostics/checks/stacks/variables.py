@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from manager.access.teams.variables import get_environment
-from manager.controlapi.stacks.variable_rollouts import find_obstacle, suggest_deployment
+from manager.controlapi.stacks.variable_rollouts import find_held_service, find_obstacle, suggest_deployment
 from manager.controlapi.stacks.variable_states import Update, has_values, list_rolled_back_keys, list_updates
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
@@ -39,4 +39,7 @@ def _suggest_remedy(snapshot: Snapshot, name: str, updates: Sequence[Update], ke
             command = Suggestion("project env import --as", undone[0], "FILE", project=name)
     elif find_obstacle(snapshot, name, updates):
         text, command = "Deploy the project", suggest_deployment(snapshot, name)
+        if held := find_held_service(snapshot, name):
+            text = f"End the hold of {held.spec.name} first. To see why it failed"
+            command = Suggestion("service why", held.spec.name)
     return Remediation(code="deploy_variables", text=text, command=command, details={"stack": name})

@@ -155,6 +155,18 @@ async def test_service_that_stays_on_an_undone_build_keeps_waiting(rig, case):
     assert (rig.serving("worker"), rig.serving("added")) == (["v2"], ["v2"])
 
 
+@pytest.mark.parametrize("case", [True, False], ids=["stack rollback", "own rollback"])
+@with_rig
+async def test_revision_whose_hook_failed_is_not_recommended(rig, case):
+    await deploy(rig, api("v1", update_config=ROLLS_BACK), seconds=70)
+    await deploy(rig, api("v2", "crash-3", update_config=ROLLS_BACK), rollback_on_failure=case)
+    commands = [
+        str(problem.remediation.command) for problem in status(rig.snapshot, at=rig.clock.wall()).problems
+    ]
+    assert [command.split()[1:3] for command in commands] == [["service", "logs"]]
+    assert commands[0].endswith("shop_api.pre-start")
+
+
 @with_rig
 async def test_return_to_a_failed_revision_waits_for_its_hook(rig):
     await deploy(rig, api("v1"), service("worker"))

@@ -5,9 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from manager.diagnostics.checks.services.services import suggest_rollback
+from manager.diagnostics.checks.stacks.deployments import suggest_stack_rollback
 from shoal.cli import prompts
 from shoal.cli.services import outages
 from shoal.cli.session import Session
+from shoal_common.api.states import Kind
 from testkit.assertions import mentions
 from tests.unit.shoal.cli import test_redeploy
 
@@ -64,6 +67,15 @@ def test_stack_rollback_names_only_a_secret_that_it_changes(shoal):
     deploy(shoal, "dry", "second", A="2")
     assert "old value" not in shoal("stack rollback --dry-run dry")
     assert mentions(shoal("stack rollback --dry-run --to 1 dry"), "old value", "dry_key", "dry_web")
+
+
+def test_advice_to_roll_back_names_the_replaced_secret(shoal, swarm):
+    deploy(shoal, "tip", "first")
+    deploy(shoal, "tip", "second", A="1")
+    snapshot = swarm.local_snapshot()
+    service = snapshot.get_by_name(Kind.SERVICE, "tip_web")
+    for advice in (suggest_stack_rollback(snapshot, "tip"), suggest_rollback(snapshot, service)):
+        assert mentions(advice.text, "replaced value", "tip_key")
 
 
 @pytest.mark.parametrize(
