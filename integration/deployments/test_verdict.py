@@ -24,6 +24,7 @@ SERVER = r"""
 read -r method path rest
 while read -r line && [ ${#line} -gt 1 ]; do :; done
 [ $path = / ] && [ ! -e /outage ] || STATUS=500
+[ ! -e /maintenance ] || STATUS=503
 for name in $BACKENDS; do nc -w 1 $name 80 </dev/null >/dev/null 2>&1 || STATUS=500; done
 printf 'HTTP/1.1 %s X\r\nConnection: close\r\nContent-Length: %s\r\n\r\n%s' $STATUS ${#VERSION} $VERSION
 """
@@ -205,11 +206,7 @@ def report_dead_release(project):
 
 def assert_stays(project):
     wait_until(lambda: not project.status["Probation"], what="the probation ends", every=2, seconds=200)
-    assert (project.status["Revision"], project.status["State"], project.status["Code"]) == (
-        2,
-        "successful",
-        "",
-    )
+    assert [project.status[key] for key in ("Revision", "State", "Code")] == [2, "successful", ""]
 
 
 def keep_despite_a_scanner(project):
@@ -223,6 +220,8 @@ def keep_despite_a_scanner(project):
 def keep_in_maintenance_mode(project):
     with project.visit() as traffic:
         wait_for_body(traffic, "one")
+        project.run("exec", "-T", "web", "touch", "/maintenance")
+        wait_until(lambda: traffic.samples[-1].failed, what="the maintenance begins")
         project.release("two", 503, "--rollback-on-failure")
         assert_stays(project)
 
@@ -233,7 +232,9 @@ def keep_during_an_outage(project):
         project.release("two", 200, "--rollback-on-failure")
         wait_for_body(traffic, "two")
         project.run("exec", "-T", "web", "touch", "/outage")
-        assert_stays(project)
+        wait_until(lambda: project.status["Code"], what="the outage is recorded", every=1)
+        time.sleep(PROBATION_PERIOD)
+        assert (project.states, project.status["Code"]) == (["successful"] * 2, "site_down")
         assert "degraded" in project.run("history")
         with fails_with("5xx"):
             project.release("two", 200)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from manager.controlapi.stacks.rollback_images import CheckImages, check_no_images
+from manager.deployments.auto_rollback import find_protected_release
 from manager.orchestrator.releases.outages import has_data
 from manager.orchestrator.versions.downgrades import find_downgrades
 from manager.queries.stacks.revisions import require_revision
@@ -75,8 +76,8 @@ class AdmittedActions:
         await self._proposer.propose(changes)
 
     async def roll_back(self, snapshot: Snapshot, status: Deployment, to: int) -> None:
-        """Roll back with the permissions and quota that the revision's author has now."""
-        revision = snapshot.revisions[status.id]
+        """Roll back with the permissions and quota that the author of the protected release has now."""
+        revision = find_protected_release(snapshot, status) or snapshot.revisions[status.id]
         rollback = RollbackStack(
             request_id=self._generate_id(), name=status.stack, to=to, reason=status.message, is_automatic=True
         )

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from manager.deployments.auto_rollback import ROLLBACK_FAILED, choose_rollback, mark_commit_rejected
 from manager.deployments.images import uses_node_local_images
 from manager.deployments.outcome import NEVER, RolloutTimers, Step, mark_failed, plan_step
-from manager.deployments.probation import plan_probation
+from manager.deployments.probation import list_discredited, plan_probation
 from manager.loops.commit import try_commit
 from manager.orchestrator.releases.record import is_under_review
 from manager.orchestrator.releases.state import ReleaseState
@@ -28,12 +28,13 @@ from manager.store.snapshot import Changes, Snapshot
 from manager.store.store import Store
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.stall_detector import StallDetector
-from shoal_common.api.changes import Change, Put
+from shoal_common.api.changes import Put
 from shoal_common.api.errors import ShoalError, StaleSnapshot, Unavailable
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import Deployment, DeploymentState, describe_kept_databases
+from shoal_common.text.humanize import join_names
 
 log = logging.getLogger(__name__)
 
@@ -209,9 +210,11 @@ class DeploymentController:
     async def _record_failure(self, snapshot: Snapshot, status: Deployment) -> None:
         """Store a failure, along with its rollback if one was requested and is possible."""
         rollback = choose_rollback(snapshot, status)
-        changes: list[Change] = []
+        changes = list_discredited(snapshot, status.stack)
         if rollback.to:
             note = f". {describe_kept_databases(rollback.kept)}" if rollback.kept else ""
+            if rollback.later:
+                note += f". The rollback keeps the later changes to {join_names(rollback.later)}"
             try:
                 await self._actions.roll_back(
                     snapshot, replace(status, message=status.message + note), rollback.to

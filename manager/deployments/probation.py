@@ -3,11 +3,13 @@
 A deployment succeeds quickly, so that clients need not wait. Its services then stay on probation, and it
 fails after all if one of them breaks. Failing requests can change the state even later:
 
-- Successful, with a code of `REQUEST_CODES`: suspected, or only some paths fail. It is no rollback target.
+- Successful, with a code of `REQUEST_CODES`: requests fail, but the release is not, or not yet, to blame. It
+  is no rollback target.
 - Failed, with the code `REQUESTS_FAILING`: confirmed. `Deployment.probation` then names the site, because the
   release is successful after all if the paths recover without a change.
 
-Probation ends with the next revision, because that one may be what breaks the old tasks.
+The next revision takes over the probation. If a version fails there before it has passed, none of the
+revisions that have it is a rollback target.
 """
 
 from collections.abc import Iterable
@@ -18,16 +20,24 @@ from manager.deployments.outcome import Step, mark_failed
 from manager.deployments.progress import get_service_progress
 from manager.orchestrator.releases.probation import RECHECK_INTERVAL
 from manager.orchestrator.releases.record import is_under_review
-from manager.orchestrator.releases.scope import find_outside_change, was_modified
+from manager.orchestrator.releases.requests import rank_failure
+from manager.orchestrator.releases.scope import find_origin, list_later_changes, was_modified
 from manager.orchestrator.releases.state import ReleaseState
 from manager.queries.services.rollback_decisions import get_hold, has_followed
-from manager.queries.services.verdicts import compute_version, is_proven, list_failures
+from manager.queries.services.verdicts import compute_version
 from manager.store.snapshot import Snapshot
+from shoal_common.api.changes import Change, Put
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressState
-from shoal_common.api.services.verdicts import Failure, Severity
-from shoal_common.api.stacks.deployments import REQUEST_CODES, Deployment, DeploymentState, Revision
+from shoal_common.api.services.verdicts import Failure, Severity, Verdict
+from shoal_common.api.stacks.deployments import (
+    REQUEST_CODES,
+    Deployment,
+    DeploymentSource,
+    DeploymentState,
+    Revision,
+)
 from shoal_common.api.states import Kind
 
 
@@ -51,24 +61,49 @@ def plan_probation(snapshot: Snapshot, deployment: Deployment, releases: Release
 
 
 def end_probation(snapshot: Snapshot, deployment: Deployment) -> Deployment:
-    """Return the deployment's final status when the next revision cuts its probation short.
+    """Return the deployment's status once another revision has replaced it.
 
     It remains successful only if its services have recovered from any failures. Those that the judge has
-    counted against it outlast the probation, which also ends after five minutes, or when a user scales.
+    counted against it outlast the probation, which also ends after five minutes.
     """
-    ended, revision = replace(deployment, probation=()), snapshot.revisions[deployment.id]
+    ended = replace(deployment, probation=())
     if deployment.state is not DeploymentState.SUCCESSFUL:
         return ended
-    if deployment.code in REQUEST_CODES:  # suspected, and replaced before a request could clear it
+    if deployment.code in REQUEST_CODES:  # it was replaced before a request could clear it
         return replace(ended, state=DeploymentState.SUPERSEDED)
-    for service in _list_services(snapshot, {*deployment.probation, *deployment.services.values()}):
-        is_on_probation = service.id in deployment.probation and not was_modified(service, revision)
-        for failure in list_failures(service):
-            # The next revision may be the fix for an earlier one's requests.
-            is_inherited = is_on_probation and not (failure.site or is_proven(service))
-            if failure.revision == revision.version or is_inherited:
+    for service in _list_services(snapshot, snapshot.services_of_stack(deployment.stack)):
+        verdict = service.verdict or Verdict()
+        for failure in filter(None, (verdict.tasks, verdict.requests)):
+            if _counts_against(snapshot, deployment, service, failure):
                 return replace(_fail(deployment, service, failure), state=DeploymentState.SUPERSEDED)
     return ended
+
+
+def list_discredited(snapshot: Snapshot, stack: str) -> list[Change]:
+    """Return the changes to the earlier deployments that have a version that has failed since."""
+    earlier = (snapshot.deployments[revision.id] for revision in snapshot.revisions_of(stack)[:-1])
+    return [
+        Put(object=ended, base=deployment.version)
+        for deployment in earlier
+        if (ended := end_probation(snapshot, deployment)).state is not deployment.state
+    ]
+
+
+def _counts_against(snapshot: Snapshot, deployment: Deployment, service: Service, failure: Failure) -> bool:
+    revision, is_current = snapshot.revisions[deployment.id], failure.version == compute_version(service)
+    if not is_current and not (failure.revision and failure.severity is Severity.CONFIRMED):
+        return False
+    if failure.revision == revision.version and revision.options.source is not DeploymentSource.DRIFT:
+        return is_current
+    if failure.version in (service.verdict or Verdict()).proven:
+        return False
+    # A later revision may be the fix for failing requests, but not for the tasks that it has inherited.
+    if is_current and service.id in deployment.probation and not failure.site:
+        return not was_modified(service, revision)
+    origin = find_origin(snapshot, service, failure.revision or snapshot.version)
+    if origin is None or (not failure.revision and was_modified(service, origin)):
+        return False
+    return origin.number <= revision.number and revision.version <= (failure.revision or origin.version)
 
 
 def _review_requests(snapshot: Snapshot, deployment: Deployment, releases: ReleaseState) -> Deployment:
@@ -76,13 +111,13 @@ def _review_requests(snapshot: Snapshot, deployment: Deployment, releases: Relea
     verdicts = [*filter(None, map(releases.get_verdict, services.values()))]
     failures = (verdict.requests for verdict in verdicts if verdict.requests is not None)
     own = (item for item in failures if item.revision == revision.version and item.code in REQUEST_CODES)
-    failure = max(own, key=lambda item: item.severity, default=None)
+    failure = max(own, key=rank_failure, default=None)
     if deployment.state is DeploymentState.FAILED:
         # Only the orchestrator's own rollback clears the previous spec.
         has_reverted = any(
             item.previous_spec is None and item.state_version > revision.version for item in services.values()
         )
-        if has_reverted or find_outside_change(snapshot, deployment):
+        if has_reverted or list_later_changes(snapshot, revision):
             return replace(deployment, probation=())
     if failure is None:
         # A new leader's judge has yet to take over a verdict that was never stored.

@@ -11,7 +11,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manager.deployments.assessment import FAILED_STATES, Replica, assess_replicas, is_own_failure
-from manager.deployments.auto_rollback import is_repeating_late_failure
 from manager.deployments.unopened_ports import find_unopened_ports
 from manager.jobs.states import get_active_run, get_effective_mode
 from manager.orchestrator.drift import (
@@ -25,6 +24,7 @@ from manager.orchestrator.policies import (
 )
 from manager.orchestrator.releases.new_checks import prepare_rollback
 from manager.orchestrator.releases.rollback import can_roll_back
+from manager.orchestrator.releases.scope import is_repeating_late_failure
 from manager.orchestrator.starts.dependencies import (
     count_completions,
     creation_order,

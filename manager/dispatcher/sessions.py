@@ -46,6 +46,9 @@ class SessionRegistry:
         """Return the node's open session, or None."""
         return self._open.get(node_id)
 
+    def list_open(self) -> list[NodeSession]:
+        return [*self._open.values()]
+
     def open(self, session: NodeSession) -> None:
         """Register a session, replacing the node's previous one and resuming from it if possible."""
         node_id = session.node_id

@@ -157,6 +157,8 @@ class LoadCollector:
 
     async def traffic(self, caller: Caller, request: TrafficRequest) -> TrafficPage:  # noqa: ARG002
         """Return the request counts that the calling manager is missing."""
+        if request.is_awaited:
+            self._traffic.awaited.set()
         samples = self._traffic.get_page(request.after)
         return TrafficPage(samples, has_more=bool(samples) and samples[-1].end < self._traffic.updated_at)
 

@@ -7,6 +7,7 @@ A period without a sample is unknown. A service that is absent from a sample had
 seconds.
 """
 
+import asyncio
 from collections.abc import Iterable, Iterator
 from math import inf
 from typing import NamedTuple
@@ -72,6 +73,8 @@ class TrafficHistory:
     def __init__(self, started_at: float = 0.0) -> None:
         self._started_at = started_at
         self._samples: dict[float, TrafficSample] = {}
+        self.awaited = asyncio.Event()
+        """Set when a command needs newer reports. See `manager.load.traffic_sync`."""
 
     def record(self, report: NodeTraffic, *, now: float) -> None:
         """Add a node's report."""
@@ -164,7 +167,7 @@ def _shift_times(counts: RequestCounts, skew: float) -> RequestCounts:
         )
         for key, path in counts.known_paths.items()
     }
-    return replace(counts, known_paths=paths)
+    return replace(counts, known_paths=paths, answered_at=counts.answered_at and counts.answered_at + skew)
 
 
 def list_failing_paths(counts: RequestCounts) -> list[str]:

@@ -1,5 +1,6 @@
 """Turns the ingress proxy's request totals into the differences that heartbeats carry."""
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 
@@ -30,6 +31,7 @@ class TrafficMeter:
         self._totals: Mapping[Id, SiteMetrics] = {}
         self._measured_at = self._unreported_since = clock.monotonic()
         self._unreported: Mapping[Id, RequestCounts] | None = None
+        self._lock = asyncio.Lock()
 
     def pop_traffic(self) -> NodeTraffic | None:
         """Return the requests since the last call, or None if nothing was measured."""
@@ -42,12 +44,16 @@ class TrafficMeter:
     async def run(self) -> None:
         while True:
             await self._clock.sleep(align_interval(self._clock.monotonic(), SAMPLE_INTERVAL))
-            try:
-                await self.measure()
-            except Exception:  # metrics must not stop the worker
-                log.exception("failed to read the HTTP ingress counters")
+            await self.measure()
 
     async def measure(self) -> None:
+        try:
+            async with self._lock:
+                await self._add_changes()
+        except Exception:  # metrics must not stop the worker
+            log.exception("failed to read the HTTP ingress counters")
+
+    async def _add_changes(self) -> None:
         now = self._clock.monotonic()
         previous, self._totals = self._totals, await self._fetch_totals()
         # The proxy outlives the daemon, so a service's first totals can be of any age.
@@ -58,7 +64,7 @@ class TrafficMeter:
             active = {
                 id_: counts
                 for id_, counts in changes.items()
-                if counts.requests or counts.abandoned or counts.known_paths
+                if counts.requests or counts.abandoned or counts.known_paths or counts.answered_at
             }
             self._unreported = merge_counts(self._unreported, active)
         self._measured_at = now
@@ -81,6 +87,7 @@ def _subtract(new: SiteMetrics, old: SiteMetrics) -> RequestCounts:
         known_paths=_subtract_paths(new, old),
         reserve_successes=max(0, new.reserve_responses[0] - old.reserve_responses[0]),
         reserve_errors=max(0, new.reserve_responses[1] - old.reserve_responses[1]),
+        answered_at=new.answered_at if new.answered_at != old.answered_at else 0.0,
     )
 
 

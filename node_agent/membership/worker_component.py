@@ -202,6 +202,7 @@ async def run_worker(
                 rng=deps.rng,
                 get_usage=partial(_collect_usage, meter, load, deps.inventory),
                 get_traffic=traffic.pop_traffic,
+                measure_traffic=traffic.measure,
                 requests=plane.open_requests,
                 node_id=node.node_id,
             )

@@ -389,6 +389,8 @@ class Ping(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=
     """Follows all earlier changes. The node sends it back at once, which shows that it has received them."""
 
     sequence: int
+    wants_traffic: bool = False
+    """Asks for an extra heartbeat with the requests so far, because a release is waiting for them."""
 
 
 MaintenanceOrder = RebootOrder | UpgradeOrder

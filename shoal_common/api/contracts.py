@@ -374,6 +374,8 @@ class UsageBuckets(Struct, frozen=True, gc=False, array_like=True):
 class TrafficRequest(Struct, frozen=True, gc=False, array_like=True):
     after: float = 0.0
     """End of the caller's latest sample."""
+    is_awaited: bool = False
+    """True if a command is waiting for newer requests, which the leader then asks the nodes for."""
 
 
 class TrafficPage(Struct, frozen=True, gc=False, array_like=True):

@@ -90,6 +90,7 @@ class DatapathChoice(Struct, frozen=True):
             proxy=proxy,
             console_handler=console_handler,
             find_ssh_listeners=partial(find_ssh_listeners, (state or runtime) / "ssh-ports"),
+            paths_on_disk=state and state / "known-paths",
         )
 
     def _create_datapath(

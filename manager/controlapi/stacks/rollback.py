@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Set
 from graphlib import TopologicalSorter
 from itertools import count
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -26,8 +26,10 @@ from manager.controlapi.stacks.revisions import (
     with_runtime_state,
 )
 from manager.controlapi.stacks.rollback_files import plan_tree_updates
+from manager.deployments.auto_rollback import find_protected_release, list_later_trees
 from manager.deployments.migrations import list_one_shot_services, list_skipped_jobs, should_migrate
 from manager.deployments.probation import end_probation
+from manager.orchestrator.releases.scope import list_later_changes
 from manager.orchestrator.starts.dependencies import find_all_dependencies
 from manager.orchestrator.versions.downgrades import find_downgrades
 from manager.queries.services.references import PREDEFINED_NETWORKS
@@ -69,6 +71,8 @@ from shoal_common.api.stacks.gitops import IMAGE_MISSING, Commit, GitOpsState
 from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Suggestion
 
+T = TypeVar("T")
+
 
 class Rollback(NamedTuple):
     command: DeployStack
@@ -83,14 +87,17 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     content = unpack_content(target)
     rotated = _find_rotated_secrets(snapshot, target)
     services = _pin_images(_with_versions(content.services, rotated), request.images)
-    restored, baseline, downgrades = target, content.baseline, find_downgrades(snapshot, target)
+    restored, downgrades, previews = target, find_downgrades(snapshot, target), request.files
     warnings: list[str] = []
     if request.is_automatic:
-        live = capture_stack(snapshot, request.name)
-        kept = {name: live.services[name] for name in _add_new_dependencies(snapshot, downgrades, services)}
-        services = {**services, **kept}
-        if baseline is not None:
-            baseline = {**baseline, **{name: (live.baseline or kept).get(name, kept[name]) for name in kept}}
+        release = find_protected_release(snapshot, snapshot.deployments[current.id]) or current
+        live, later = capture_stack(snapshot, request.name), list_later_changes(snapshot, release)
+        names = _add_new_dependencies(snapshot, {*downgrades, *later} & live.services.keys(), services)
+        kept = {name: live.services[name] for name in names}
+        services = {name: item for name, item in services.items() if name not in later}
+        services = {**_keep_scaling(services, unpack_content(release).services, live.services), **kept}
+        content = _keep_definitions(content, live, {*later, *kept})
+        previews = {**previews, **dict.fromkeys(list_later_trees(snapshot, release))}
         in_use = {
             (file.kind, file.name)
             for item in kept.values()
@@ -112,7 +119,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
     def generate_id() -> str:
         return id_from_bytes(hashlib.sha256(f"{request.request_id}/{next(counter)}".encode()).digest())
 
-    trees = tuple(plan_tree_updates(snapshot, target, request.files))
+    trees = tuple(plan_tree_updates(snapshot, target, previews))
     # A process may have loaded the abandoned files, or have crashed because of them.
     stale = {name for tree in trees for name in tree.services if _can_restart(snapshot, name)}
     stale |= {name for name, item in services.items() if _would_keep_loaded_files(snapshot, item)}
@@ -141,7 +148,7 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
         request_id=request.request_id,
         # The directory identifies a project's working copy, which a rollback does not move.
         spec=replace(content.spec, directory=snapshot.stacks[request.name].spec.directory),
-        services=baseline,
+        services=content.baseline,
         parts=parts,
         trees=trees,
         following=following,
@@ -156,6 +163,31 @@ def build_rollback(snapshot: Snapshot, request: RollbackStack) -> Rollback:
         ),
     )
     return Rollback(command, target, tuple(warnings))
+
+
+def _keep_scaling(services: Services, released: Services, live: Services) -> Services:
+    """Return the services with the replica counts that someone has set since the release."""
+    scaled = {
+        name: replace(item, spec=replace(item.spec, mode=live[name].spec.mode))
+        for name, item in services.items()
+        if name in live and name in released and live[name].spec.mode != released[name].spec.mode
+        if service_mode(live[name].spec) is service_mode(item.spec)
+    }
+    return {**services, **scaled}
+
+
+def _keep_definitions(content: RevisionContent, live: RevisionContent, names: Set[str]) -> RevisionContent:
+    """Return the content with the current definitions of the services that the rollback leaves alone."""
+
+    def merge(old: Mapping[str, T], new: Mapping[str, T]) -> dict[str, T]:
+        restored = {name: item for name, item in old.items() if name not in names}
+        return restored | {name: item for name, item in new.items() if name in names}
+
+    return replace(
+        content,
+        spec=replace(content.spec, stored_uses=merge(content.spec.stored_uses, live.spec.stored_uses)),
+        baseline=merge(content.baseline or content.services, live.baseline or live.services),
+    )
 
 
 def _would_keep_loaded_files(snapshot: Snapshot, target: DeployedService) -> bool:

@@ -254,7 +254,8 @@ class Judge:
         if failure and is_sudden and is_own and not held and self._awaits_responses(service, probation):
             failure = None
         verdict = self._records.update(service, probation, failure)
-        probation.is_over |= has_ended and not held
+        is_prolonged = probation.is_unknown and self._now < probation.started_at + MAX_PROBATION
+        probation.is_over |= has_ended and not (held or is_prolonged)
         if (wake_at := probation.get_wake_time(self._now)) < inf:
             self._context.requeue_at(wake_at, service.id)
         # A stack that can't go back still needs its reserve.
@@ -312,14 +313,13 @@ class Judge:
         status, now, probation = service.update_status, self._now, self.state.probations.get(service.id)
         update = (service.template_version, service.update_started_at)
         verdict = self.state.get_verdict(service)
-        failures = list_failures(service, verdict)
-        is_settled = not failures and is_proven(service, verdict)
+        is_settled = not list_failures(service, verdict) and is_proven(service, verdict)
         if probation is None or probation.update != update:
             probation = Probation(started_at=now, last_incident_at=now, update=update)
             is_new = status is not None and status.state is UpdateState.UPDATING and not get_decision(service)
             probation.may_have_answered = not is_new
-            # An earlier leader may have been about to reach a verdict.
-            is_undecided = any(not item.site for item in failures) or find_reserve(self._snapshot, service.id)
+            # What an earlier leader has seen is lost, so a version that hasn't passed starts again.
+            is_undecided = not is_settled or find_reserve(self._snapshot, service.id)
             is_recent = self._is_recent(status, MAX_PROBATION if is_undecided else PROBATION_PERIOD)
             probation.is_over = not (is_recent or self._has_failing_reserve(service))
         elif probation.is_over and is_settled:

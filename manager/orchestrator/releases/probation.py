@@ -69,6 +69,8 @@ class Probation(Struct, kw_only=True):
     is_over: bool = False
     """True once a failure can no longer fail the release. The version is still watched until it is proven."""
     is_watched: bool = True
+    is_unknown: bool = False
+    """True while reports that would show whether the version works are missing."""
     running_since: float | None = None
     """Since when the version has been rolled out, and without an incident."""
     took_over_at: float = inf

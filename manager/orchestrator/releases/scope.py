@@ -10,13 +10,15 @@ from manager.queries.services.builds import has_new_build, has_same_build
 from manager.queries.services.image_versions import is_automatic_update
 from manager.queries.services.references import ROLLBACK
 from manager.queries.services.secret_versions import get_file_references, with_data_versions
+from manager.queries.services.verdicts import list_failures
 from manager.queries.stacks.revisions import find_service_revision, is_revisioned, unpack_content
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import PastSpec, Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.hooks import pre_start_job_name
+from shoal_common.api.services.verdicts import Severity
 from shoal_common.api.specs import STACK_LABEL, ServiceMode, ServiceSpec
-from shoal_common.api.stacks.deployments import Deployment, DeploymentSource, DeploymentState, Revision
+from shoal_common.api.stacks.deployments import DeploymentSource, DeploymentState, Revision
 from shoal_common.api.states import TaskState
 
 
@@ -41,6 +43,16 @@ def is_rollback_requested(snapshot: Snapshot, service: Service) -> bool:
     revision = find_open_revision(snapshot, service)
     has_flag = revision is not None and revision.options.rollback_on_failure
     return has_flag or is_automatic_update(service) or service.canaries is not None
+
+
+def is_repeating_late_failure(snapshot: Snapshot, service: Service) -> bool:
+    """Return True while a deployment tries a version again whose tasks have failed a release."""
+    revision = find_open_revision(snapshot, service)
+    if revision is None or snapshot.deployments[revision.id].state is not DeploymentState.RUNNING:
+        return False
+    if revision.options.rollback_to or service.spec.name in revision.summary.files:
+        return False
+    return any(item.severity is Severity.CONFIRMED and not item.site for item in list_failures(service))
 
 
 def list_other_changes(snapshot: Snapshot, service: Service) -> list[str]:
@@ -147,25 +159,27 @@ def _is_one_shot(snapshot: Snapshot, service: Service) -> bool:
     return service.job_status is not None or has_finished
 
 
-def find_outside_change(snapshot: Snapshot, deployment: Deployment) -> str:
-    """Return the name of a service that someone created, modified or removed since the deploy, or "".
+def find_origin(snapshot: Snapshot, service: Service, version: int) -> Revision | None:
+    """Return the last deploy up to the index `version` that changed the service."""
+    for revision in reversed(snapshot.revisions_of(service.spec.labels.get(STACK_LABEL, ""))):
+        is_deploy = revision.version <= version and revision.options.source is not DeploymentSource.DRIFT
+        if is_deploy and service.spec.name in (*revision.summary.created, *revision.summary.updated):
+            return revision
+    return None
 
-    A rollback would silently discard that change.
-    """
-    revision = snapshot.revisions[deployment.id]
-    services = snapshot.services_of_stack(deployment.stack).values()
-    names = {service.spec.name for service in services}
-    changed = [name for name in unpack_content(revision).services if name not in names]
-    changed += [
-        service.spec.name
-        for service in services
-        if is_revisioned(service) and was_modified(service, revision)
-    ]
-    return min(changed, default="")
+
+def list_later_changes(snapshot: Snapshot, revision: Revision) -> list[str]:
+    """Return the services that someone has created, modified or removed since the revision."""
+    services = snapshot.services_of_stack(revision.stack).values()
+    changed = unpack_content(revision).services.keys() - {service.spec.name for service in services}
+    changed.update(
+        item.spec.name for item in services if is_revisioned(item) and was_modified(item, revision)
+    )
+    return sorted(changed)
 
 
 def was_modified(service: Service, revision: Revision) -> bool:
-    """Return True if the service has had a spec that neither the deploy nor the orchestrator gave it."""
+    """Return True if the service has changed since the deploy, other than automatically or by scaling."""
     if service.state_version <= revision.version:
         return False
     states = [(service.spec, service.extensions)]
@@ -176,7 +190,8 @@ def was_modified(service: Service, revision: Revision) -> bool:
         if past.version <= revision.version:
             deployed = strip_automatic_changes(past.spec, past.extensions)
             return any(
-                strip_automatic_changes(spec, extensions) != deployed or _has_newer_files(spec, revision)
+                strip_automatic_changes(replace(spec, mode=past.spec.mode), extensions) != deployed
+                or _has_newer_files(spec, revision)
                 for spec, extensions in states
             )
         states.append((past.spec, past.extensions))

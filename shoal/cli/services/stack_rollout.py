@@ -48,5 +48,9 @@ def wait_for_stack(
     status = wait_for_verdict(session, options.stack, options.revision, targets)
     # Without a change, the command asks what `stack status` does, even if it records a revision.
     files = pending.rendered.files
-    if status and not plan.has_changes and not (files and files.needs_revision):
+    if status and (plan.has_changes or (files and files.needs_revision)):
+        check_not_degraded(
+            status, {row["Name"] for row in status["Services"] if row["IsChanged"]} & {*targets}
+        )
+    elif status:
         check_not_degraded(status, targets)

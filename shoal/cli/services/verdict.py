@@ -11,7 +11,7 @@ from shoal.client.errors import ApiError, ConvergenceError
 from shoal.client.waiting import RolloutWaiter
 from shoal.deploy.wait import describe_ongoing, fetch_deployment, wait_for_deployment
 from shoal_common.api.services.progress import ProgressState
-from shoal_common.api.stacks.deployments import REQUESTS_FAILING, RevisionHealth
+from shoal_common.api.stacks.deployments import REQUESTS_FAILING, SITE_DOWN, RevisionHealth
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
 
@@ -22,46 +22,38 @@ _VERDICT_TIMEOUT = 60.0
 def wait_for_verdict(
     session: Session, stack: str, revision: int = 0, services: Collection[str] | None = None
 ) -> Json:
-    """Return the status, or raise ConvergenceError if one of the services fails nearly all requests.
+    """Return the status once the stack's sites are known to work, and otherwise raise ConvergenceError.
 
-    This waits only if one was doing so before, or if the managers have yet to judge the first responses. If
-    no verdict comes, that is a failure too. `revision` is the one that the command created, if any.
-    By default, all services count.
+    `revision` is the one that the command created, if any. Without one, only `services` count.
     """
     deadlines: dict[int, float] = {}
     with RolloutWaiter(session, describe_ongoing(stack)) as waiter:
         while status := waiter.poll(lambda: _fetch_status(session, stack, revision)):
-            if revision and (_has_failed(status) or (deadlines and status["State"] == "failed")):
+            if revision and _has_failed(status, has_waited=bool(deadlines)):
                 wait_for_deployment(session, stack, revision)  # raises, after any automatic rollback
-            health = status.get("Health")
-            if not health or (services is not None and health["Service"] not in services):
-                health = {}
-            state = health.get("State")
-            is_suspected = revision and (status["State"], status["Code"]) == ("successful", REQUESTS_FAILING)
+            health = status.get("Health") or {}
+            if not revision and health and services is not None and health["Service"] not in services:
+                break
             # The tasks were healthy when this wait began, but can break before the report arrives.
-            is_pending = revision and (
-                status.get("IsVerdictPending") or (deadlines and _has_relapsed(status))
-            )
-            may_be_undone = is_pending and status["RollbackOnFailure"]
-            if state == RevisionHealth.DOWN and not (is_suspected or may_be_undone):
+            is_pending = status.get("IsVerdictPending") or (revision and deadlines and _has_relapsed(status))
+            if health.get("State") == RevisionHealth.DOWN and not (revision and is_pending):
                 raise _describe_downtime(health)
-            if not (is_pending or is_suspected or state == RevisionHealth.CHECKING):
+            if not is_pending:
                 break
             deadline = deadlines.setdefault(waiter.outages, time.monotonic() + _VERDICT_TIMEOUT)
             if waiter.is_expired or time.monotonic() >= deadline:
                 raise _describe_missing_verdict(stack, status, health)
-            if state == RevisionHealth.CHECKING:
+            if health.get("State") == RevisionHealth.CHECKING:
                 name = health["Service"]
                 session.warn_once(f"Requests to {name} were failing. Checking whether they succeed now.")
             waiter.pause()
     return status
 
 
-def _has_failed(status: Json) -> bool:
-    """Return True if requests failed the revision, or if any failure of it leads to a rollback."""
-    return status["State"] in ("failed", "superseded") and bool(
-        status["Code"] == REQUESTS_FAILING or status.get("RollbackOnFailure")
-    )
+def _has_failed(status: Json, *, has_waited: bool) -> bool:
+    """Return False if the revision had failed only in services that the command did not select."""
+    is_relevant = has_waited or status["Code"] == REQUESTS_FAILING or status.get("RollbackOnFailure")
+    return status["State"] in ("failed", "superseded") and bool(is_relevant)
 
 
 def _has_relapsed(status: Json) -> bool:
@@ -91,6 +83,9 @@ def _describe_downtime(health: Json, advice: str = "") -> ConvergenceError:
 def _describe_missing_verdict(stack: str, status: Json, health: Json) -> ConvergenceError:
     outlook = ". The release may still be rolled back" if status.get("RollbackOnFailure") else ""
     advice = f"{outlook}. To check, run `{Suggestion('stack status', stack)}`"
+    if status["Code"] == SITE_DOWN:
+        name, _, reason = status["Message"].partition(": ")
+        return _describe_downtime({"Service": name, "Message": reason})
     if health.get("State") == RevisionHealth.DOWN:
         return _describe_downtime(health, advice)
     reason = health.get("Message") or status.get("Message") or "no request is known to have succeeded"

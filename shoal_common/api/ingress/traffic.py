@@ -12,7 +12,7 @@ MAX_FAILING_PATHS = 5
 
 
 class PathFailures(Struct, frozen=True, gc=False, array_like=True):
-    """The 5xx responses, other than 503, on a path that has succeeded before. Times are Unix seconds."""
+    """The tasks' 5xx responses on a path that has succeeded before. Times are Unix seconds."""
 
     errors: int = 0
     status: int = 0
@@ -41,6 +41,8 @@ class RequestCounts(Struct, frozen=True, gc=False, array_like=True):
     reserve_successes: int = 0
     reserve_errors: int = 0
     """The responses below 400, and the 5xx responses, while the service's reserve had the traffic."""
+    answered_at: float = 0.0
+    """The start of the latest request that a task answered with 2xx or 3xx, to within a few seconds."""
 
     @property
     def known_errors(self) -> int:
@@ -69,7 +71,7 @@ class NodeTraffic(Struct, frozen=True, gc=False, array_like=True):
     """Time since the start of the period."""
     services: Mapping[Id, RequestCounts] = {}
     sent_at: float = 0.0
-    """The node's time, against which the leader corrects the times in `PathFailures`."""
+    """The node's time, against which the leader corrects the times in the counts."""
 
 
 class TrafficSample(Struct, frozen=True, gc=False, array_like=True):
@@ -97,6 +99,7 @@ class ErrorCheck(Value, frozen=True, kw_only=True):
 
 def sum_counts(parts: Iterable[RequestCounts]) -> RequestCounts:
     requests = errors = local = abandoned = successes = failures = 0
+    answered_at = 0.0
     within, paths, known = Counter[int](), Counter[str](), dict[int, PathFailures]()
     for part in parts:
         requests += part.requests
@@ -105,6 +108,7 @@ def sum_counts(parts: Iterable[RequestCounts]) -> RequestCounts:
         abandoned += part.abandoned
         successes += part.reserve_successes
         failures += part.reserve_errors
+        answered_at = max(answered_at, part.answered_at)
         within.update(part.within)
         paths.update(part.failing_paths)
         for key, path in part.known_paths.items():
@@ -120,6 +124,7 @@ def sum_counts(parts: Iterable[RequestCounts]) -> RequestCounts:
         select_worst_paths(known),
         successes,
         failures,
+        answered_at,
     )
 
 

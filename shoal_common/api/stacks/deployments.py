@@ -22,9 +22,12 @@ PROTECT_REVISIONS_LABEL = "io.shoal.protect-revisions"
 DEFAULT_PROGRESS_DEADLINE = 600 * SECOND
 REQUESTS_FAILING = "requests_failing"
 """Code of a deployment after which nearly all requests fail. See `manager.orchestrator.releases.requests`."""
+SITE_DOWN = "site_down"
+"""Code of a successful deployment after which nearly all requests fail or hang, maybe for another reason."""
 PATHS_FAILING = "paths_failing"
 """Code of a successful deployment after which only some paths fail."""
-REQUEST_CODES = (REQUESTS_FAILING, PATHS_FAILING)
+DOWNTIME_CODES = (REQUESTS_FAILING, SITE_DOWN)
+REQUEST_CODES = (*DOWNTIME_CODES, PATHS_FAILING)
 MAX_DEPLOY_BYTES = 32 * 1024 * 1024
 """Maximum size of an encoded request to check, plan or deploy a stack, including its secrets and configs."""
 

@@ -39,7 +39,8 @@ class DeploymentChecker:
     def __init__(self, world):
         self._counts = world.counts
         self._revisions = {}
-        self._has_outside_change = False
+        self._later = {}
+        """For each revision, the services that a user has changed since, with or without a deploy."""
         self._has_rotation = False
         """A rotated secret or config is an outside change once it reaches one of the stack's services."""
         self._allowed_restarts = set()
@@ -62,7 +63,11 @@ class DeploymentChecker:
         is_rotated = UpdateSecret in commands or UpdateConfigObject in commands
         self._has_rotation = is_rotated or (self._has_rotation and not added)
         is_changed = is_outside and _get_settings(before) != _get_settings(after)
-        self._has_outside_change = is_changed or (self._has_outside_change and not added)
+        if is_changed or added:
+            old, new = _get_settings(before), _get_settings(after)
+            changed = {name for name in old.keys() | new.keys() if old.get(name) != new.get(name)}
+            self._later = {number: names | changed for number, names in self._later.items()}
+            self._later |= {revision.number: set() for revision in added}
 
     def _check_atomicity(self, before, after, added, commands, *, is_outside):
         """The stack changes only by a complete revision, an outside change, or a service's own rollback."""
@@ -82,8 +87,11 @@ class DeploymentChecker:
             expected = self._revisions[revision.options.rollback_to]
             upgraded = () if RollbackStack in commands else _list_upgraded(before, expected)
             kept = [name for name in upgraded if new.get(name) == old[name]]
-            kept += _list_added_dependencies(before, kept, expected)
-            expected = expected | {name: old[name] for name in kept}
+            if RollbackStack not in commands:
+                kept += self._list_later_changes(before, old, new)
+            kept += _list_added_dependencies(before, [name for name in kept if name in old], expected)
+            expected = {name: item for name, item in expected.items() if name not in kept}
+            expected |= {name: old[name] for name in kept if name in old}
         else:
             expected = {
                 part.spec.name: get_definition(part) for part in deploy.parts if hasattr(part, "spec")
@@ -92,6 +100,16 @@ class DeploymentChecker:
             raise Violation(
                 "atomic-deployment", f"revision {revision.number} is incomplete: {new} instead of {expected}"
             )
+
+    def _list_later_changes(self, snapshot, old, new):
+        """An automatic rollback may keep what users changed after the release, or gave a rotated file."""
+        current, services = snapshot.current_revision(STACK), get_services(snapshot)
+        later = set(self._later[current.number])
+        if not current.options.rollback_on_failure:
+            flagged = (item for item in snapshot.revisions_of(STACK) if item.options.rollback_on_failure)
+            later = later.union(*(self._later[item.number] for item in flagged))
+        later |= {name for name in services if old[name].get("files")}
+        return [name for name in later if new.get(name) == old.get(name)]
 
     def _check_restarts(self, before, after, added, *, is_outside):
         """A dependent restarts once for a deploy that recreates its dependency, and only after that update."""
@@ -157,7 +175,10 @@ class DeploymentChecker:
             new = after.deployments.get(key, old)
             if new.state is old.state:
                 continue
-            is_late = old.state is DeploymentState.SUCCESSFUL and bool(old.probation)
+            is_late = old.state is DeploymentState.SUCCESSFUL and (
+                bool(old.probation)
+                or (new.state is DeploymentState.SUPERSEDED and _has_failed_version(before))
+            )
             if new.state is DeploymentState.RUNNING or not (is_late or old.state is DeploymentState.RUNNING):
                 raise Violation("atomic-deployment", f"deployment {key} went from {old.state} to {new.state}")
             self._counts[f"deployments {new.state.value}"] += 1
@@ -175,12 +196,15 @@ class DeploymentChecker:
                 new.state is DeploymentState.FAILED
                 and self._should_roll_back(before, old)
                 and not is_forbidden
-                and not self._has_only_identical_targets(before, new)
+                and not self._has_only_identical_targets(after, new)
+                and not self._was_changed_since(new)
                 and not self._would_downgrade(before, new)
                 and not self._would_drop_access(before, new)
                 and new.finished_at != old.finished_at  # otherwise, the next revision ended its probation
             ):
                 expected.append(old.number)
+            elif new.state is DeploymentState.FAILED and self._has_inherited_protection(before, old):
+                expected += rolled_back
         is_withheld = (
             self._has_rotation
             and not rolled_back
@@ -221,12 +245,24 @@ class DeploymentChecker:
         )
 
     def _has_only_identical_targets(self, snapshot, failed):
-        """A superseded revision with the same services is no way back, and the user is told so."""
+        """A revision with the same services is no way back, and the user is told so."""
+        earlier = [item for item in snapshot.deployments.values() if item.number < failed.number]
+        successful = [item.number for item in earlier if item.state is DeploymentState.SUCCESSFUL]
+        others = [item.number for item in earlier if item.code in ("superseded", "drift")]
         return "No automatic rollback" in failed.message and all(
-            item.state is DeploymentState.SUPERSEDED
-            and self._revisions[item.number] == self._revisions[failed.number]
-            for item in snapshot.deployments.values()
-            if item.state is not DeploymentState.FAILED and item.id != failed.id
+            self._revisions[number] == self._revisions[failed.number]
+            for number in (sorted(successful)[-1:] or others)
+        )
+
+    def _was_changed_since(self, failed):
+        """A user's change to the release's own services prevents its rollback, and the user is told so."""
+        return any(f"because {name} was changed" in failed.message for name in self._later[failed.number])
+
+    def _has_inherited_protection(self, snapshot, failed):
+        """The rollback may be that of an earlier release, which has had no time to pass."""
+        earlier = (item for item in snapshot.revisions_of(STACK) if item.number < failed.number)
+        return not snapshot.revisions[failed.id].options.rollback_to and any(
+            item.options.rollback_on_failure for item in earlier
         )
 
     def _should_roll_back(self, snapshot, deployment):
@@ -234,9 +270,14 @@ class DeploymentChecker:
         if not options.rollback_on_failure or options.source is DeploymentSource.ROLLBACK:
             return False
         targets = (DeploymentState.SUCCESSFUL, DeploymentState.SUPERSEDED)
-        return not self._has_outside_change and any(
+        return any(
             item.state in targets and item.id != deployment.id for item in snapshot.deployments.values()
         )
+
+
+def _has_failed_version(snapshot):
+    """An earlier revision stops being a way back only if the judge has seen one of the services fail."""
+    return any(service.verdict and service.verdict.tasks for service in get_services(snapshot).values())
 
 
 def _list_upgraded(snapshot, target):

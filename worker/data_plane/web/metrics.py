@@ -47,6 +47,7 @@ class SiteMetrics(Value, frozen=True, kw_only=True):
     known_paths: Mapping[int, PathFailures] = {}
     reserve_responses: tuple[int, int] = (0, 0)
     """The successes and errors of the service's reserves."""
+    answered_at: float = 0.0
 
 
 class CounterReading(Value, frozen=True, kw_only=True):

@@ -26,11 +26,14 @@ from worker.data_plane.web.metrics import (
 from worker.data_plane.web.request_log import READ_INTERVAL, RequestSampler
 from worker.interfaces import RequestBatch
 
+_DISK_SAVE_INTERVAL = 60.0
+
 
 class RequestMonitor:
     """The request metrics and the request log of one node."""
 
-    def __init__(self, proxy: WebProxy, clock: Clock) -> None:
+    def __init__(self, proxy: WebProxy, clock: Clock, paths_on_disk: Path | None = None) -> None:
+        """`paths_on_disk` is a file for the known paths that survives a reboot, unlike the proxy's."""
         self._proxy = proxy
         self._clock = clock
         self._owners: dict[int, Id] = {}
@@ -39,8 +42,10 @@ class RequestMonitor:
         self._verbose = self._muted = frozenset[Id]()
         self._sampler = RequestSampler()
         self._paths, self._has_unsaved_paths = KnownPaths(), False
-        with suppress(OSError):
-            self._paths = KnownPaths(proxy.known_paths_path.read_bytes())
+        for path in filter(None, (paths_on_disk, proxy.known_paths_path)):
+            with suppress(OSError):
+                self._paths = KnownPaths(path.read_bytes())
+        self._paths_on_disk, self._disk_save_at, self._saved_failures = paths_on_disk, 0.0, set[int]()
         self._services = NO_SERVICES
         self._reserve_ports = frozenset[int]()
         self._reserve_totals = RequestTotals()
@@ -91,19 +96,27 @@ class RequestMonitor:
         if self._owners:
             await self._update_totals()
         if self._has_unsaved_paths:
-            # Without them, the next daemon could not tell that a release has broken a site.
-            self._has_unsaved_paths = False
-            _save(self._proxy.known_paths_path, self._paths.encode())
+            await self._save_paths()
         return {
             service_id: replace(
                 summarize_counters(self._totals.by_service.get(service_id, {})),
                 failing_paths=self._sampler.get_failing_paths(service_id, now=self._clock.wall()),
                 abandoned=self._sampler.abandoned[service_id],
                 known_paths=self._paths.get_failures(service_id),
+                answered_at=self._paths.answered_at.get(service_id, 0.0),
                 reserve_responses=count_task_responses(self._reserve_totals.by_service.get(service_id, {})),
             )
             for service_id in self._owners.values()
         }
+
+    async def _save_paths(self) -> None:
+        """Without them, the next daemon could not tell that a site has broken, or that it has recovered."""
+        self._has_unsaved_paths, content = False, self._paths.encode()
+        _save(self._proxy.known_paths_path, content)
+        now, failures = self._clock.monotonic(), self._paths.list_failing()
+        if self._paths_on_disk and (now >= self._disk_save_at or failures != self._saved_failures):
+            self._disk_save_at, self._saved_failures = now + _DISK_SAVE_INTERVAL, failures
+            await asyncio.to_thread(_save, self._paths_on_disk, content)
 
     async def _update_totals(self) -> None:
         async with self._lock:
@@ -136,7 +149,7 @@ class RequestMonitor:
 
 
 def _save(path: Path, content: bytes) -> None:
-    """Write a file for the next daemon. Its directory is in memory, so this doesn't block."""
+    """Write a file for the next daemon. The proxy's directory is in memory, so only a disk can block."""
     with suppress(OSError):
         path.touch(mode=0o600)
         path.write_bytes(content)

@@ -8,12 +8,11 @@ from msgspec.structs import replace
 from manager.diagnostics.checks.services.services import suggest_rollback
 from manager.diagnostics.checks.stacks.deployments import suggest_stack_rollback
 from manager.diagnostics.problem import Problem, Remediation
-from manager.orchestrator.policies import was_checked_for_errors
+from manager.orchestrator.policies import is_updating, was_checked_for_errors
 from manager.orchestrator.releases.error_rate import Observation, select_baseline
+from manager.orchestrator.releases.facts import Reports, drop_maintenance, find_downtime
 from manager.orchestrator.releases.requests import (
-    Reports,
     broke_known_paths,
-    find_downtime,
     find_first_attempt,
     get_drain_time,
 )
@@ -36,7 +35,7 @@ from manager.web.traffic import (
 from shoal_common.api.ingress.traffic import RequestCounts, sum_counts
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND, STACK_LABEL
-from shoal_common.api.stacks.deployments import REQUEST_CODES
+from shoal_common.api.stacks.deployments import PATHS_FAILING, REQUESTS_FAILING
 from shoal_common.api.states import Kind, UpdateState
 from shoal_common.api.storage.volumes import MovePhase
 from shoal_common.text.percentages import format_percentage, parse_percentage
@@ -50,8 +49,11 @@ MIN_QUIET_PERIOD, _MAX_CHANCE = 14, 0.001
 _PARTIAL_HANG_PERIOD, _PARTIAL_HANG_SHARE = 15, 0.2
 """Some replicas hang if this share of the requests was abandoned in each of the last two periods."""
 RECENT_UPDATE_PERIOD = 3600 * SECOND
+_MAX_OUTAGE_PAUSE = 30
+"""Seconds without an error that separate two outages."""
 _MOVE_RECOVERY_PERIOD = 60
 """Seconds after a volume move in which its service may still be starting."""
+_BLAMING_CODES = (REQUESTS_FAILING, PATHS_FAILING)
 
 
 def check_requests(snapshot: Snapshot, traffic: TrafficHistory, at: int) -> Iterator[Problem]:
@@ -95,7 +97,7 @@ def find_request_problem(
         serving_since = max(
             (time for time in ready_times if time <= status.completed_at), default=serving_since
         )
-    history = [*traffic.iter_counts(service.id, 0.0)]
+    history = drop_maintenance([*traffic.iter_counts(service.id, 0.0)])
     serving_since = max(serving_since, _get_repair_time(snapshot, service, history))
     since = max(now - RECENT_PERIOD, serving_since / SECOND + PROPAGATION_DELAY)
     reports = [(now - sample.end, counts) for sample, counts in traffic.iter_counts(service.id, since)]
@@ -200,40 +202,44 @@ def _has_later_release(snapshot: Snapshot, service: Service, since: int) -> bool
 def _began_with_update(snapshot: Snapshot, service: Service, history: Reports, at: int) -> bool:
     """Return True if the first requests after the update failed far more often than those before."""
     status = service.update_status
-    if status is None or not _is_recently_updated(service, at):
-        return False
+    if status is None or not status.completed_at or not _is_recently_updated(service, at):
+        return False  # until the new version has all traffic, the errors may be the old one's
     if _has_later_release(snapshot, service, status.started_at):
         return False  # as with a probation, that release may be what broke the service
-    began_at, ended_at = status.started_at / SECOND, (status.completed_at or at) / SECOND
+    began_at, ended_at = status.started_at / SECOND, status.completed_at / SECOND
     before, first, later = list[Observation](), list[RequestCounts](), list[RequestCounts]()
     for sample, counts in history:
         # Here, a request that hangs is a failure too.
         outcomes = RequestCounts(counts.requests + counts.abandoned, counts.errors + counts.abandoned)
         if sample.end <= began_at:
             before.append(Observation(began_at - sample.end, outcomes))
-        elif not status.completed_at or sample.start >= ended_at:
+        elif sample.start >= ended_at:
             later.append(counts)
-            if not status.completed_at or sum(part.requests for part in first) < RECOVERY_REQUESTS:
+            if sum(part.requests for part in first) < RECOVERY_REQUESTS:
                 first.append(outcomes)
     total, baseline = sum_counts(later), select_baseline(before).error_rate
-    took_over_at = get_drain_time(snapshot, service, status.started_at) if status.completed_at else 0.0
+    took_over_at = get_drain_time(snapshot, service, status.started_at)
     # A reserve doesn't drain. It loses its traffic when the last new task is ready.
     times = [task.state_since for task in snapshot.select_tasks(service.id, lambda task: task.is_desired)]
-    ready_at = max(times, default=0) / SECOND if status.completed_at else 0.0
+    ready_at = max(times, default=0) / SECOND
     took_over_at = max(took_over_at, ready_at if began_at < ready_at < ended_at else 0.0)
     took_over_at = (took_over_at or ended_at) + PROPAGATION_DELAY
     # If paths have stopped working altogether, their own history is the best evidence.
     if find_downtime(history) or at / SECOND - began_at > TRAFFIC_RETENTION:
         return baseline < 0.5 and broke_known_paths(total, began_at, took_over_at)
-    if not first:  # all errors are from the update itself
-        return baseline < 0.5
     rate = sum_counts(first).error_rate
     return rate > 2 * baseline or (not baseline and broke_known_paths(total, began_at, took_over_at))
 
 
 def _find_move(snapshot: Snapshot, service: Service, history: Reports) -> str:
-    """Return a volume of the service's application whose move coincides with its latest errors, or ""."""
-    last = max((sample.start for sample, counts in history if counts.errors or counts.abandoned), default=0.0)
+    """Return a volume of the service's application whose move coincides with most of its errors, or ""."""
+    errors = [(sample.start, count) for sample, item in history if (count := item.errors + item.abandoned)]
+    last = began_at = errors[-1][0] if errors else 0.0
+    for at, _ in reversed(errors):
+        began_at = at if began_at - at < _MAX_OUTAGE_PAUSE else began_at
+    earlier = sum(count for at, count in errors if last - RECENT_PERIOD < at < began_at)
+    if earlier > sum(count for at, count in errors if at >= began_at):
+        return ""
     moved = {
         volume.id
         for volume in snapshot.volumes.values()
@@ -255,9 +261,9 @@ def _add_remediation(
     problem: Problem, snapshot: Snapshot, service: Service, at: int, history: Reports
 ) -> Problem:
     revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
-    if revision and snapshot.deployments[revision.id].code in REQUEST_CODES:
+    if revision and snapshot.deployments[revision.id].code in _BLAMING_CODES:
         first = snapshot.revisions[find_first_attempt(snapshot, snapshot.deployments[revision.id]).id]
-        if snapshot.deployments[first.id].code not in REQUEST_CODES:
+        if snapshot.deployments[first.id].code not in _BLAMING_CODES:
             first = revision
         summary, cause = first.summary, f"the errors began with revision {first.number}"
         if changed := sorted((*summary.created, *summary.updated, *summary.removed)):
@@ -275,6 +281,8 @@ def _add_remediation(
         rollback := suggest_rollback(snapshot, service)
     ):
         return replace(problem, context="the errors began with the service's update", remediation=rollback)
+    elif is_updating(service) and not is_rolling_back(service):
+        problem = replace(problem, context="its update is in progress, and may end errors of the old tasks")
     name = service.spec.name
     remediation = Remediation(
         code="view_requests",

@@ -1,34 +1,34 @@
 """Outcomes of revisions: which one is live, where it serves, and what may still undo it. Pure."""
 
 from collections.abc import Iterator, Sequence
-from typing import Any
+from math import inf
+from typing import Any, NamedTuple
 
 from manager.controlapi.stacks.revisions import (
     find_last_successful,
     find_live_revision,
 )
 from manager.deployments.auto_rollback import choose_rollback
-from manager.deployments.outcome import is_web_release
 from manager.diagnostics.checks.stacks.rollbacks import list_ways_out
-from manager.orchestrator.policies import is_updating
-from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD
-from manager.orchestrator.releases.requests import (
+from manager.orchestrator.releases.facts import (
+    Fact,
+    Finding,
+    assess_site,
     find_downtime,
-    find_restored,
-    get_latest_outcome,
     get_ready_time,
     list_sites,
 )
+from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD
 from manager.orchestrator.releases.rollback import can_roll_back, predict_hold
 from manager.orchestrator.releases.scope import is_rollback_requested
 from manager.orchestrator.versions.working_version import PROBATION_PERIOD
 from manager.store.snapshot import Snapshot
-from manager.web.traffic import REPORT_DELAY, SAMPLE_SECONDS, TrafficHistory
+from manager.web.traffic import PROPAGATION_DELAY, TrafficHistory
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.specs import SECOND, STACK_LABEL
 from shoal_common.api.stacks.deployments import (
-    REQUESTS_FAILING,
+    DOWNTIME_CODES,
     Deployment,
     DeploymentState,
     Revision,
@@ -40,8 +40,6 @@ from shoal_common.api.states import UpdateState
 _MAX_EVIDENCE_AGE = 60.0
 _MAX_VERDICT_DELAY = 2 * PROBATION_PERIOD
 """Seconds after a deployment by which every client has given up, unless an outage prolonged the probation."""
-_STEADY_VISITS, _QUIET_REPORTS = 3, 5
-"""A site that had requests in three recent reports has lost its visitors only after five without any."""
 
 
 def get_outcome(snapshot: Snapshot, revision: Revision) -> RevisionOutcome:
@@ -115,98 +113,80 @@ def has_current_errors(snapshot: Snapshot, service: Service, traffic: TrafficHis
     return bool(counts.errors or counts.abandoned)
 
 
-def describe_health(
+class Assessment(NamedTuple):
+    health: dict[str, str] | None = None
+    """What is most wrong with the services of the current revision."""
+    fact: Fact = Fact.WORKING
+    """The fact about its sites, for as long as a command may be waiting for it."""
+
+
+def assess_revision(
     snapshot: Snapshot, revision: Revision, rows: Sequence[dict[str, Any]], traffic: TrafficHistory, at: int
-) -> dict[str, str] | None:
-    """Return what is most wrong with the services of a finished deployment. `rows` has their progress."""
-    deployment = snapshot.deployments.get(revision.id)
-    if not rows or deployment is None or deployment.state is DeploymentState.RUNNING:
-        return None
-    findings = [
-        (*verdict, service.spec.name)
-        for service in list_sites(snapshot, revision.stack)
-        if (verdict := assess_site(snapshot, deployment, service, traffic, at / SECOND))
-    ]
-    findings += [
+) -> Assessment:
+    """Assess a finished deployment. `rows` has the progress of its services if it is the current one."""
+    deployment, now = snapshot.deployments.get(revision.id), at / SECOND
+    if deployment is None or deployment.state is DeploymentState.RUNNING:
+        return Assessment()
+    problems, facts = [], set[Fact]()
+    if sites := list_sites(snapshot, revision.stack):
+        released_at, ready_at = _get_last_change(snapshot, deployment)
+        # Only a report ends a wait, because time also passes during an outage of the managers.
+        is_awaited = bool(deployment.probation) or abs(now - ready_at) < _MAX_VERDICT_DELAY
+        is_awaited &= (
+            deployment.state is DeploymentState.SUCCESSFUL or released_at > revision.created_at / SECOND
+        )
+        for site in sites:
+            finding = assess_site(snapshot, site, traffic, released_at, ready_at)
+            facts.add(finding.fact if is_awaited else Fact.WORKING)
+            if problem := _describe_site(site, finding, traffic, now, is_awaited=is_awaited):
+                problems.append((*problem, site.spec.name))
+        # The judge's record outlasts the reports.
+        if deployment.state is DeploymentState.SUCCESSFUL and deployment.code in DOWNTIME_CODES:
+            name, _, message = deployment.message.partition(": ")
+            problems.append((RevisionHealth.DEGRADED, message, name))
+            facts.add(Fact.FAILING if is_awaited else Fact.WORKING)
+    problems += [
         (RevisionHealth.DEGRADED, row["Message"], row["Name"])
         for row in rows
         if row["State"] is ProgressState.DEGRADED or (row["IsDown"] and row["State"] is ProgressState.FAILED)
     ]
-    if not findings:
-        return None
-    state, message, name = min(findings, key=lambda finding: [*RevisionHealth].index(finding[0]))
-    return {"State": state, "Service": name, "Message": message}
+    fact = next((fact for fact in (Fact.UNKNOWN, Fact.FAILING) if fact in facts), Fact.WORKING)
+    if not (problems and rows):
+        return Assessment(None, fact)
+    state, message, name = min(problems, key=lambda problem: [*RevisionHealth].index(problem[0]))
+    return Assessment({"State": state, "Service": name, "Message": message}, fact)
 
 
-def is_verdict_pending(snapshot: Snapshot, revision: Revision, traffic: TrafficHistory, at: int) -> bool:
-    """Return True while a release's responses are errors, or its first ones have yet to be reported.
-
-    Only a report ends this while a client waits, because time also passes during an outage of the managers.
-    """
-    deployment = snapshot.deployments.get(revision.id)
-    if deployment is None or deployment.state is not DeploymentState.SUCCESSFUL or not deployment.services:
-        return False
-    changed = filter(None, map(snapshot.services.get, deployment.services.values()))
-    is_awaited = revision.options.rollback_on_failure or any(
-        is_web_release(item, revision) for item in changed
-    )
-    if revision.options.rollback_to or not is_awaited:
-        return False
-    if not deployment.probation and abs(at - deployment.finished_at) > _MAX_VERDICT_DELAY * SECOND:
-        return False
-    ready_at = get_ready_time(snapshot, deployment)
-    return any(
-        _is_unproven(site, traffic, deployment.created_at / SECOND, ready_at)
-        for site in list_sites(snapshot, revision.stack)
-        if site.created_at < deployment.created_at
-    )
-
-
-def _is_unproven(site: Service, traffic: TrafficHistory, released_at: float, ready_at: float) -> bool:
-    if reports := [*traffic.iter_counts(site.id, ready_at)]:
-        return get_latest_outcome(reports) is False
-    since = released_at - REPORT_DELAY - SAMPLE_SECONDS
-    visits = sum(1 for _ in traffic.iter_counts(site.id, since))
-    is_history_lost = traffic.began_at > max(since, site.created_at / SECOND)
-    # A report without requests proves little, because the visitors' node may be restarting.
-    needed = _QUIET_REPORTS if is_history_lost or visits >= _STEADY_VISITS else min(visits, 1)
-    return traffic.count_samples(ready_at) < needed
-
-
-def assess_site(
-    snapshot: Snapshot, deployment: Deployment, service: Service, traffic: TrafficHistory, now: float
+def _describe_site(
+    site: Service, finding: Finding, traffic: TrafficHistory, now: float, *, is_awaited: bool
 ) -> tuple[RevisionHealth, str] | None:
-    """Return whether a site is down after the stack's latest change, whatever the cause, and the evidence."""
-    reports = [*traffic.iter_counts(service.id, 0.0)]
-    if not reports or now - reports[-1][0].end > _MAX_EVIDENCE_AGE:
+    if finding.fact is Fact.WORKING:
         return None
-    downtime, finished_at = find_downtime(reports), _get_last_change(snapshot, deployment, now)
+    # If the fact is unknown, the latest change may have ended an earlier downtime.
+    downtime = finding.downtime or find_downtime([*traffic.iter_counts(site.id, 0.0)])
     if downtime is None or now - downtime.reported_at > _MAX_EVIDENCE_AGE:
-        restored = find_restored(snapshot, deployment)
-        if restored and restored.code == REQUESTS_FAILING and abs(now - finished_at) < REPORT_DELAY:
-            return RevisionHealth.CHECKING, f"nearly all requests failed in revision {restored.number}"
         return None
-    current = find_downtime(reports, finished_at)
-    if current is not None and current.is_confirmed:
-        return RevisionHealth.DOWN, current.message
-    # The deployment may have ended the downtime.
-    is_visited = now - max(finished_at, downtime.reported_at) < REPORT_DELAY
-    if is_visited and abs(now - finished_at) < CONFIRMATION_PERIOD + REPORT_DELAY:
+    if finding.downtime and downtime.is_confirmed:
+        return RevisionHealth.DOWN, downtime.message
+    if is_awaited and not (finding.downtime and downtime.seconds >= CONFIRMATION_PERIOD):
         return RevisionHealth.CHECKING, downtime.message
-    return None if current is None else (RevisionHealth.DEGRADED, current.message)
+    return finding.downtime and (RevisionHealth.DEGRADED, downtime.message)
 
 
-def _get_last_change(snapshot: Snapshot, deployment: Deployment, now: float) -> float:
-    """Return when the deployment or a later restart, which creates no revision, took effect."""
-    is_failed = deployment.state is DeploymentState.FAILED  # its end is then the time of the verdict
-    times = [(deployment.created_at if is_failed else deployment.finished_at) / SECOND]
+def _get_last_change(snapshot: Snapshot, deployment: Deployment) -> tuple[float, float]:
+    """Return when the deployment or a later update, which creates no revision, began and took effect."""
+    released_at = ready_at = deployment.created_at / SECOND
+    if deployment.state is not DeploymentState.FAILED:  # its end is then the time of the verdict
+        ready_at = get_ready_time(snapshot, deployment)
     version = snapshot.revisions[deployment.id].version
     for service in snapshot.services_of_stack(deployment.stack).values():
-        if (status := service.update_status) and service.state_version > version:
-            times.append(status.completed_at / SECOND)
-            if is_updating(service):
-                times.append(min(now, status.started_at / SECOND + _MAX_EVIDENCE_AGE))
-    return max(times)
+        status = service.update_status
+        if status and service.state_version > version and status.started_at > deployment.created_at:
+            tasks = snapshot.select_tasks(service.id, lambda task: task.is_desired and task.is_ready)
+            times = [task.state_since for task in tasks if task.state_since <= (status.completed_at or inf)]
+            released_at = max(released_at, status.started_at / SECOND)
+            ready_at = max(ready_at, max((status.started_at, *times)) / SECOND + PROPAGATION_DELAY)
+    return released_at, ready_at
 
 
 def _has_untried_files(snapshot: Snapshot, service: Service, revision: Revision) -> bool:

@@ -214,9 +214,10 @@ def _status(session: Session, parsed: ParsedArguments) -> None:
             statuses.append(fetch_deployment(session, stack))
             check_outcome(statuses[0])
         elif is_json:
-            wait_for_deployment(session, stack, on_status=partial(_replace, statuses))
+            status = wait_for_deployment(session, stack, on_status=partial(_replace, statuses))
+            _replace(statuses, wait_for_verdict(session, stack, status["Revision"]))
         else:
-            check_not_degraded(watch_deployment(session, stack))
+            check_not_degraded(wait_for_verdict(session, stack, watch_deployment(session, stack)["Revision"]))
         for status in statuses:
             check_not_degraded(status)
     finally:
@@ -278,9 +279,7 @@ def roll_back(session: Session, stack: str, flags: Flags, *, is_project: bool = 
         _print_steps(session, response["Steps"], project=stack if is_project else "")
     if not is_dry_run and not flags.is_enabled("detach"):
         status = watch_deployment(session, stack, response["Revision"], quiet=is_quiet, is_project=is_project)
-        if status.get("Health"):
-            wait_for_verdict(session, stack, status["Revision"])
-            status = fetch_deployment(session, stack, status["Revision"])
+        status = wait_for_verdict(session, stack, status["Revision"])
         if not is_quiet:
             print_wrapped(session, describe_live(status))
             session.print_line("Data and migrations were not rolled back.")

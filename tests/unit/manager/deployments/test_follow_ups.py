@@ -213,19 +213,47 @@ async def test_a_one_off_run_neither_cancels_the_rollback_nor_is_removed_by_it(r
 
 @pytest.mark.parametrize("case", ["update", "create", "remove"])
 @with_rig
-async def test_an_outside_change_cancels_the_rollback(rig, case):
+async def test_rollback_keeps_an_outside_change_to_another_service(rig, case):
+    def list_others():
+        return {
+            item.spec.name: item.spec for item in rig.snapshot.services.values() if item != rig.get("app")
+        }
+
     await rig.deploy(service("db"), service("app"))
     await sleep(2)
     await rig.deploy(service("app", "pulling"), rollback_on_failure=True)
     if case == "update":
-        await rig.update(*service("db", replicas=2))
+        await rig.update(*service("db", "v2"))
     elif case == "create":
         await rig.execute(CreateService(id="new", spec=service("db2")[0]))
     else:
         await rig.execute(RemoveService(id=rig.get("db").id))
+    others = list_others()
     await sleep(700)
-    assert (rig.states, rig.image("app")) == (["successful", "failed"], "pulling")
-    assert "shop_db" in rig.deployment.message
+    assert (rig.states[1], rig.image("app"), list_others()) == ("failed", "v1", others)
+    assert "shop_db" in rig.snapshot.deployments["shop/2"].message
+
+
+@with_rig
+async def test_outside_change_to_the_failing_service_cancels_the_rollback_and_says_so(rig):
+    await rig.deploy(service("db"), service("app"))
+    await sleep(2)
+    await rig.deploy(service("db", "v2"), service("app", "pulling"), rollback_on_failure=True)
+    await rig.update(*service("app", "unready"))
+    await sleep(700)
+    assert (rig.states, rig.image("app")) == (["successful", "failed"], "unready")
+    assert "No automatic rollback, because shop_app" in rig.deployment.message
+
+
+@with_rig
+async def test_failure_says_that_the_last_successful_revision_is_no_different(rig):
+    await rig.deploy(service("app"))
+    await sleep(70)
+    rig.outage = "pulling"
+    await rig.deploy(parts=[rig.build_restart("app")], rollback_on_failure=True)
+    await sleep(700)
+    assert rig.states == ["successful", "failed"]
+    assert "No automatic rollback, because revision 1" in rig.deployment.message
 
 
 @with_rig

@@ -6,13 +6,15 @@ from contextlib import asynccontextmanager
 from itertools import product
 
 import pytest
+from msgspec.structs import replace
 
+from manager.controlapi.stacks.revisions import find_pending_drift
 from manager.controlapi.stacks.rollback import find_rollback_target
-from manager.orchestrator.releases.requests import list_sites
+from manager.orchestrator.releases.facts import Fact
+from manager.queries.services.verdicts import is_proven
 from node_agent.docker_api.resources.views.revision_outcomes import (
-    assess_site,
+    assess_revision,
     get_outcome,
-    is_verdict_pending,
 )
 from node_agent.host.traffic_meter import TrafficMeter
 from shoal_common.aio.supervise import background
@@ -66,26 +68,32 @@ class Site:
 
     async def fetch_totals(self):
         key = self.rig.get("app").id
-        return {key: SiteMetrics(responses={**self.responses}, known_paths=self.known.get_failures(key))}
+        paths, answered_at = self.known.get_failures(key), self.known.answered_at.get(key, 0.0)
+        return {key: SiteMetrics(responses={**self.responses}, known_paths=paths, answered_at=answered_at)}
 
     def request(self, path):
-        image = min(self.rig.serving("app"), default="503")
-        code = self.statuses.get(path) or (int(image) if image.isdigit() else 200)
+        image = min(self.rig.serving("app"), default="")
+        code = self.statuses.get(path) or (int(image) if image.isdigit() else 200 if image else 503)
         self.responses[f"{code // 100}xx"] += 1
-        line = f"80 {code} {self.wall() // 1000} 1 1 -- - 192.0.2.1 GET a.test {path}\n"
+        line = (
+            f"80 {code} {self.wall() // 1000} 1 1 {'--' if image else 'SC'} - 192.0.2.1 GET a.test {path}\n"
+        )
         self.known.observe(line.encode(), {80: self.rig.get("app").id})
 
     async def run(self):
         meter = TrafficMeter(self.fetch_totals, self)
         await meter.measure()
         while True:
-            for _ in range(5):
+            for second in range(1, 6):
                 await sleep(1)
                 for path in self.paths:
                     self.request(path)
-            await meter.measure()
-            report = meter.pop_traffic() if self.is_reporting else NodeTraffic(5000)
-            self.rig.traffic.record(report, now=self.rig.clock.wall() / SECOND)
+                if second == 5 or self.rig.traffic.awaited.is_set():
+                    self.rig.traffic.awaited.clear()
+                    await meter.measure()
+                    report = meter.pop_traffic()
+                    report = report if self.is_reporting else NodeTraffic(report.age_ms)
+                    self.rig.traffic.record(report, now=self.rig.clock.wall() / SECOND)
 
     async def restart_daemon(self, seconds, *, is_manager):
         self.is_reporting = False
@@ -115,12 +123,15 @@ def list_problems(rig):
 
 
 def assess(rig):
-    if not list_sites(rig.snapshot, "shop"):
-        return None
-    verdict = assess_site(
-        rig.snapshot, rig.deployment, rig.get("app"), rig.traffic, rig.clock.wall() / SECOND
-    )
-    return verdict and verdict[0]
+    revision, rows = rig.snapshot.current_revision("shop"), [{"State": "healthy", "IsDown": False}]
+    health = assess_revision(rig.snapshot, revision, rows, rig.traffic, rig.clock.wall()).health
+    return health and health["State"]
+
+
+def is_verdict_pending(snapshot, revision, traffic, at):
+    if (fact := assess_revision(snapshot, revision, (), traffic, at).fact) is Fact.UNKNOWN:
+        traffic.awaited.set()
+    return fact is not Fact.WORKING
 
 
 @pytest.mark.parametrize("case", [0, 90, -90])
@@ -207,10 +218,11 @@ WAITS = {
     # The image, the requested paths, the flag, and the seconds after the release within which the wait ends.
     "errors": ("500", ["/"], True, range(20, 40)),
     "errors that may be a slow start": ("502", ["/"], True, range(120, 130)),
-    "good responses": ("v2", ["/"], True, range(5, 15)),
+    "a new status of 503": ("503", ["/"], True, range(120, 130)),
+    "good responses": ("v2", ["/"], True, range(5, 7)),
     "no visitors": ("500", [], True, range(7)),
     "errors without the flag": ("500", ["/"], False, range(20, 40)),
-    "good responses without the flag": ("v2", ["/"], False, range(5, 15)),
+    "good responses without the flag": ("v2", ["/"], False, range(5, 7)),
     "no visitors and no flag": ("500", [], False, range(7)),
 }
 
@@ -272,13 +284,143 @@ async def test_first_successes_end_the_wait_however_many_errors_came_before(rig)
         assert rig.clock.monotonic() - recovered_at < 11
 
 
+@pytest.mark.parametrize("case", [(200, "successful", 4), (500, "failed", 40)])
 @with_rig
-async def test_release_of_a_worker_does_not_wait_for_a_report(rig):
-    async with visited(rig, service("worker")):
+async def test_release_of_a_backend_waits_for_the_first_responses_of_its_site(rig, case):
+    code, expected, limit = case
+    async with visited(rig, service("api")) as site:
         began_at = rig.clock.monotonic()
+        await rig.deploy(service("api", "v2"))
+        await sleep(0.2)
+        site.statuses["/"] = code
+        assert (await wait_for_verdict(rig)).state == expected
+        assert rig.clock.monotonic() - began_at < limit
+
+
+@with_rig
+async def test_maintenance_mode_that_predates_the_release_does_not_count(rig):
+    async with visited(rig) as site:
+        site.statuses["/"] = 503
+        await sleep(2)
+        await rig.deploy(web("v2"), rollback_on_failure=True)
+        assert (await wait_for_verdict(rig)).code == ""
+        await sleep(80)
+        assert (list_running(rig), is_proven(rig.get("app"))) == (["v2"], True)
+
+
+@pytest.mark.parametrize("case", ["503", "errors before", "errors later"])
+@with_rig
+async def test_excuse_prevents_the_rollback_but_makes_no_way_back(rig, case):
+    async with visited(rig) as site:
+        if case == "errors before":
+            site.statuses["/"] = 500
+            await sleep(20)
+        await rig.deploy(web("503" if case == "503" else "v2"), rollback_on_failure=True)
+        await sleep(20)
+        if case == "errors later":
+            site.statuses["/"] = 500
+        await sleep(700)
+        assert (rig.states, rig.deployment.code) == (["successful"] * 2, "site_down")
+        assert not is_proven(rig.get("app"))
+        await rig.deploy(web("crash"), rollback_on_failure=True)
+        await sleep(60)
+    assert (rig.image("app"), rig.snapshot.current_revision("shop").options.rollback_to) == ("v1", 1)
+
+
+@with_rig
+async def test_release_during_the_outage_of_a_good_one_is_not_blamed(rig):
+    async with visited(rig) as site:
+        await rig.deploy(web("v2"))
+        await sleep(30)
+        site.statuses["/"] = 500
+        await sleep(30)
+        await rig.deploy(web("v3"), rollback_on_failure=True)
+        await sleep(120)
+    assert rig.image("app") == "v3"
+
+
+@with_rig
+async def test_site_that_was_down_before_discredits_no_other_service(rig):
+    async with visited(rig, service("worker")) as site:
+        site.statuses["/"] = 500
+        await sleep(30)
         await rig.deploy(service("worker", "v2"))
-        await wait_for_verdict(rig)
-        assert rig.clock.monotonic() - began_at < 2
+        await sleep(80)
+        assert (assess(rig), is_proven(rig.get("worker")), rig.deployment.code) == ("down", True, "")
+
+
+@with_rig
+async def test_probation_waits_for_the_reports_of_a_node_that_is_away(rig):
+    async with visited(rig) as site:
+        await rig.deploy(web("500"), rollback_on_failure=True)
+        site.is_reporting, node = False, rig.snapshot.nodes["n2"]
+        await rig.put(node, status=replace(node.status, restart_window=600 * SECOND))
+        await sleep(100)
+        revision = rig.snapshot.current_revision("shop")
+        assert is_verdict_pending(rig.snapshot, revision, rig.traffic, rig.clock.wall())
+        assert not is_proven(rig.get("app"))
+        site.is_reporting = True
+        await rig.put(rig.snapshot.nodes["n2"], status=node.status)
+        await sleep(40)
+    assert (rig.states[1], rig.image("app")) == ("failed", "v1")
+
+
+@pytest.mark.parametrize("case", [*product(["500", "crash-10"], [1, 6, 14], ["deploy", "both"])], ids=str)
+@with_rig
+async def test_release_keeps_its_protection_when_another_service_is_deployed(rig, case):
+    image, seconds, change = case
+    async with visited(rig, service("worker"), service("mail")):
+        await rig.deploy(web(image, update_reserve=False), service("mail", "v2"), rollback_on_failure=True)
+        await sleep(seconds)
+        if change == "both":
+            await rig.update(*service("worker", replicas=2))
+        await rig.deploy(service("worker", "v2"))
+        await sleep(200)
+    assert [rig.image(name) for name in ("app", "mail", "worker")] == ["v1", "v1", "v2"]
+    assert [number for number, state in enumerate(rig.states, 1) if state == "successful"][:-1] == [1, 2]
+
+
+@with_rig
+async def test_release_is_neither_undone_nor_discredited_for_the_errors_of_the_next(rig):
+    async with visited(rig, service("api")) as site:
+        await rig.deploy(web("v2"), rollback_on_failure=True)
+        await sleep(20)
+        await rig.deploy(service("api", "v2"))
+        await sleep(0.2)
+        site.statuses["/"] = 500
+        await sleep(100)
+    assert (rig.image("app"), rig.states[2:]) == ("v2", ["successful", "failed"])
+
+
+@with_rig
+async def test_release_that_is_itself_replaced_loses_its_protection(rig):
+    async with visited(rig):
+        await rig.deploy(web("500"), rollback_on_failure=True)
+        await sleep(15)
+        await rig.deploy(web("501"))
+        await sleep(100)
+    assert (rig.image("app"), rig.states[-1]) == ("501", "failed")
+
+
+@with_rig
+async def test_history_names_the_outside_change_that_fails(rig):
+    async with visited(rig):
+        await rig.update(*web("500"))
+        await sleep(20)
+    assert (rig.states, find_pending_drift(rig.snapshot, "shop").deployment.state) == (
+        ["successful"],
+        "failed",
+    )
+
+
+@with_rig
+async def test_errors_of_old_tasks_during_an_update_recommend_no_rollback(rig):
+    async with visited(rig) as site:
+        await rig.deploy(web("slow"))
+        site.statuses["/"] = 500
+        await sleep(30)
+        (problem,) = (item for item in list_problems(rig) if item.code == "high_error_rate")
+    assert problem.remediation.code == "view_requests"
 
 
 @with_rig
@@ -292,16 +434,16 @@ async def test_suspicion_outlasts_the_probation_and_a_restart_of_the_manager(rig
     assert (rig.states[1], rig.serving("app")) == ("failed", ["v1"])
 
 
+@pytest.mark.parametrize("case", ["worker", "app"])
 @with_rig
-async def test_change_by_someone_else_prevents_the_rollback_but_not_the_verdict(rig):
+async def test_rollback_keeps_the_scaling_of_someone_else(rig, case):
     async with visited(rig, service("worker")):
         await rig.deploy(web("500"), rollback_on_failure=True)
-        await rig.update(*service("worker", replicas=2))
-        deployment = await wait_for_verdict(rig)
-        assert (deployment.state, "shop_worker" in deployment.message) == ("failed", True)
+        live = rig.get(case)
+        await rig.update(replace(live.spec, mode=service(case, replicas=2)[0].mode), live.extensions)
+        assert (await wait_for_verdict(rig)).state == "failed"
         await sleep(100)
-        assert list_running(rig).count("v1") == 3  # the workers and the reserve
-    assert find_rollback_target(rig.snapshot, "shop").number == 2
+    assert (rig.image("app"), rig.serving(case)) == ("v1", ["v1", "v1"])
 
 
 @with_rig
@@ -330,7 +472,7 @@ async def test_revision_that_breaks_some_paths_is_named_and_is_no_way_back(rig, 
         if case in ("broken", "recovers"):
             assert problem.context == "the errors began with revision 3, which changed shop_api"
             assert problem.remediation.code == "roll_back_stack"
-        site.paths, site.statuses["/"] = ["/"], 200 if case == "recovers" else 500
+        site.statuses["/"] = 200 if case == "recovers" else 500
         await sleep(40)
         assert rig.states == ["successful"] * 3
         await rig.execute(RollbackStack(request_id="r", name="shop"))
@@ -373,7 +515,6 @@ async def test_update_is_not_blamed_after_a_release_of_another_service(rig, case
 GOOD = {
     "scanner": ("v2", ["/probe"] * 20, {}),
     "scanner and one broken page": ("500", ["/", "/static", "/static", *["/probe"] * 40], {}),
-    "maintenance mode": ("503", ["/"], {}),
     "some pages work": ("500", ["/", "/", "/static"], {}),
     "turned off": ("500", ["/"], {"web_error_threshold": "off"}),
 }
@@ -507,20 +648,14 @@ async def test_release_is_successful_once_its_failed_paths_recover(rig):
         assert (rig.deployment.state, list_problems(rig)) == ("successful", ())
 
 
-FORGETS_PATHS = pytest.mark.xfail(
-    strict=True,
-    reason="only a path that failed can show a recovery, and a rebooted node has forgotten those paths",
-)
-
-
-@pytest.mark.parametrize("case", [pytest.param("recovery", marks=FORGETS_PATHS), "next release"])
+@pytest.mark.parametrize("case", ["recovery", "next release"])
 @with_rig
-async def test_failure_of_the_requests_ends_after_a_reboot_of_the_ingress_node(rig, case):
+async def test_failure_of_the_requests_ends_after_a_reboot_or_replacement_of_the_ingress_node(rig, case):
     async with visited(rig) as site:
         await rig.deploy(web("500"))
         await sleep(60)
         assert (rig.deployment.state, list_running(rig)) == ("failed", ["500", "v1"])
-        site.known = KnownPaths()
+        site.known = KnownPaths(site.known.encode() if case == "recovery" else b"")
         await sleep(10)
         site.statuses["/"] = 200
         if case == "next release":
@@ -545,6 +680,24 @@ async def test_errors_of_a_volume_move_name_it_and_recommend_nothing(rig):
         await sleep(50)
         (problem,) = (item for item in list_problems(rig) if item.code == "high_error_rate")
     assert (problem.details["volume"], problem.remediation) == ("data", None)
+
+
+@with_rig
+async def test_volume_move_is_not_blamed_for_an_earlier_outage(rig):
+    rig.held.clear()
+    async with visited(rig, service("db", container=DB)) as site:
+        await sleep(80)
+        for status, seconds in ((500, 60), (200, 45), (500, 3)):
+            site.statuses["/"] = status
+            await sleep(seconds)
+        (task,) = rig.snapshot.tasks_of(rig.get("db").id).values()
+        await rig.put(
+            Volume(id="data", primary_node=task.node_id), last_move=MoveResult(id="m", at=rig.clock.wall())
+        )
+        site.paths = []
+        await sleep(6)
+        (problem,) = (item for item in list_problems(rig) if item.code == "high_error_rate")
+    assert ("volume" in problem.details, problem.remediation.code) == (False, "view_requests")
 
 
 @with_rig

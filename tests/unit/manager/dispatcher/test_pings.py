@@ -5,8 +5,9 @@ import asyncio
 import pytest
 
 from manager.dispatcher.dispatcher import PING_TIMEOUT
-from shoal_common.api.assignment import Assignments, Ping
+from shoal_common.api.assignment import Assignments, NodeHeartbeat, Ping
 from shoal_common.api.errors import NoLeader
+from shoal_common.api.ingress.traffic import NodeTraffic
 from tests.unit.manager.dispatcher.sessions import Swarm, task
 
 
@@ -15,6 +16,15 @@ async def start_ping(swarm: Swarm) -> asyncio.Task[tuple[str, ...]]:
     asking = asyncio.create_task(swarm.dispatcher.ping_nodes())
     await swarm.clock.advance(0)
     return asking
+
+
+async def test_only_ingress_nodes_are_asked_for_their_requests(swarm: Swarm) -> None:
+    async with swarm.dispatching("n1", "n2") as lines:
+        lines[0].say(NodeHeartbeat(traffic=NodeTraffic(5000)))
+        await swarm.clock.advance(0.1)
+        swarm.dispatcher.request_traffic()
+        await swarm.clock.advance(0.1)
+        assert [[ping.wants_traffic for ping in line.pop_usage(Ping)] for line in lines] == [[True], []]
 
 
 async def test_ping_follows_the_changes_and_ends_with_the_last_answer(swarm: Swarm) -> None:

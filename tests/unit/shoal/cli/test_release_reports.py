@@ -13,7 +13,7 @@ from shoal.deploy.field_names import describe_change
 from shoal.deploy.planner.exited_services import find_failed_updates
 from shoal.deploy.planner.steps import _describe_effects
 from shoal_common.api.services.progress import ProgressCode
-from shoal_common.api.stacks.deployments import REQUESTS_FAILING, RevisionHealth
+from shoal_common.api.stacks.deployments import REQUESTS_FAILING, SITE_DOWN, RevisionHealth
 from stack_specs.writing.difference import FieldChange
 
 
@@ -63,7 +63,7 @@ def test_plan_tells_an_added_login_from_a_removed_one(before, after, verb):
 
 LIVE = {"Revision": 2, "State": "successful", "Code": "", "RollbackOnFailure": True, "Services": []}
 PENDING = LIVE | {"IsVerdictPending": True}
-DOWN = LIVE | {
+DOWN = PENDING | {
     "Code": REQUESTS_FAILING,
     "Health": {"Service": "shop_web", "State": RevisionHealth.DOWN, "Message": "21 of 21 requests failed"},
 }
@@ -94,7 +94,7 @@ def wait_for_verdict(monkeypatch, tmp_path):
 
 @pytest.mark.parametrize(
     ("first", "code"),
-    [(DOWN, REQUESTS_FAILING), (DOWN | PENDING, REQUESTS_FAILING), (PENDING, ProgressCode.CRASH_LOOP)],
+    [(DOWN, REQUESTS_FAILING), (PENDING, ProgressCode.CRASH_LOOP)],
 )
 def test_failure_during_the_wait_is_reported_with_its_rollback(wait_for_verdict, first, code):
     failed = LIVE | {
@@ -119,8 +119,14 @@ def test_command_fails_without_a_verdict(wait_for_verdict, last, reason):
         wait_for_verdict(last, timeout=0)
 
 
+def test_command_says_why_a_failing_release_is_not_rolled_back(wait_for_verdict):
+    excused = DOWN | {"Code": SITE_DOWN, "Message": "shop_web: no rollback, because the database is down"}
+    with pytest.raises(ConvergenceError, match="because the database is down"):
+        wait_for_verdict(excused, timeout=0)
+
+
 def test_site_that_recovers_before_the_verdict_does_not_fail_the_command(wait_for_verdict):
-    assert wait_for_verdict(PENDING | DOWN, PENDING, LIVE, timeout=60) == []
+    assert wait_for_verdict(DOWN, PENDING, LIVE, timeout=60) == []
 
 
 def test_task_that_breaks_before_the_first_report_fails_the_command(wait_for_verdict):

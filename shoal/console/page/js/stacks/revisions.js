@@ -79,9 +79,8 @@ export function outcomeBadge(
   isDegraded,
 ) {
   if (HoldReason) return badge("danger", "Held");
-  if (state === "successful" && (isDegraded || ["requests_failing", "paths_failing"].includes(code))) {
-    return badge("warning", "Degraded");
-  }
+  const hasErrors = ["requests_failing", "site_down", "paths_failing"].includes(code);
+  if (state === "successful" && (isDegraded || hasErrors)) return badge("warning", "Degraded");
   // An automatic rollback that succeeds still means that the user's deployment did not.
   if (cause && state === "successful") return badge("warning", "Rolled back");
   const [tone, text] = OUTCOMES[state] ?? ["neutral", state];
