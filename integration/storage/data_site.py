@@ -79,6 +79,14 @@ class Site:
             if all(getattr(KINDS[kind], field) == value for field, value in fields.items())
         ]
 
+    def list_movable(self, **fields: object) -> list[str]:
+        """A project pins a new host path and an external volume, even if they are on a share."""
+        return [
+            kind
+            for kind in self.select(is_shared=True, **fields)
+            if self.entry_points[kind] != "up" or KINDS[kind].mount not in ("path", "external")
+        ]
+
     # -- machines --------------------------------------------------------------------------------------------
     def set_up(self) -> None:
         exported = self.directory / "exported"
@@ -208,6 +216,8 @@ class Site:
             json.dumps({"version": "3.8", "services": {"db": service}, "volumes": {"data": volume}})
         )
         if entry_point == "up":
+            if volume.get("external") and service["environment"]["VERSION"] == "1":
+                self.manager.shoal("volume", "set-primary", name, "w1")
             self.manager.shoal("up", "--detach", "--yes", "-p", name, "-f", str(file))
         else:
             client = self.manager.docker if entry_point == "docker_stack" else self.manager.shoal

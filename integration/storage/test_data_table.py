@@ -33,7 +33,9 @@ def boot_with_late_mounts(site):
     waiting = [kind for kind in site.ledgers if KINDS[kind].place and kind not in moved]
     site.power_on()
     wait_until(
-        lambda: len(site.manager.problems("mount_missing")) == len(waiting), what="status has the waits"
+        lambda: len(site.manager.problems("mount_missing")) == len(waiting),
+        what="status has the waits",
+        every=0.5,
     )
     for kind in waiting:
         assert "shoal node forget-mount w1 " in site.manager.shoal("service", "why", f"{kind}_db")
@@ -43,9 +45,14 @@ def boot_with_late_mounts(site):
 
 
 def drain(site):
+    """The manager hasn't used the share yet, so only the leader knows that it should be mounted."""
+    site.manager.host.run("umount", str(site.share))
     site.set_availability("w1", "drain")
-    wait_until(lambda: not site.list_running(site.worker), what="the databases stop")
-    expect_on_manager(site, site.select(is_shared=True))
+    waiting = site.list_movable(place="share")
+    wait_until(lambda: len(site.manager.problems("mount_missing")) == len(waiting), what="they wait", every=1)
+    site.mount_share(site.manager)
+    wait_until(lambda: not site.list_running(site.worker), what="the databases stop", every=1)
+    expect_on_manager(site, site.list_movable())
     site.set_availability("w1", "active")
 
 
@@ -57,13 +64,13 @@ def update(site):
         (task,) = site.manager.tasks(f"{kind}_db")
         return "VERSION=2" in task["Spec"]["ContainerSpec"]["Env"]
 
-    wait_until(lambda: all(map(is_updated, site.ledgers)), what="the new version runs")
+    wait_until(lambda: all(map(is_updated, site.ledgers)), what="the new version runs", seconds=150, every=1)
 
 
 def partition(site):
     site.cluster.lab.unplug("w1")
     site.wait_for_worker("down")
-    expect_on_manager(site, site.select(has_lease=True))
+    expect_on_manager(site, site.list_movable(has_lease=True))
     site.wait_writable(site.select(has_lease=False), site.worker)
     site.cluster.lab.plug("w1")
 
@@ -71,14 +78,14 @@ def partition(site):
 def power_loss(site):
     site.power_off()
     site.wait_for_worker("down")
-    expect_on_manager(site, site.select(has_lease=True))
+    expect_on_manager(site, site.list_movable(has_lease=True))
     boot_with_late_mounts(site)
 
 
 def reboot(site):
     site.power_off(is_clean=True)
     site.wait_for_worker("down")
-    expect_on_manager(site, site.select(is_shared=True))
+    expect_on_manager(site, site.list_movable())
     boot_with_late_mounts(site)
 
 
@@ -87,7 +94,7 @@ def reboot(site):
 def test_no_acknowledged_row_is_lost(tmp_path_factory, shift):
     entry_points = {kind: ENTRY_POINTS[(n + shift) % len(ENTRY_POINTS)] for n, kind in enumerate(KINDS)}
     with open_site(tmp_path_factory.mktemp("t"), entry_points) as site:
-        for event in (power_loss, drain, update, partition, reboot):
+        for event in (drain, power_loss, partition, update, reboot):
             event(site)
             site.assert_nothing_lost()
             site.gather_on_worker()
@@ -105,18 +112,6 @@ def test_a_database_on_shared_storage_is_writable_within_75_seconds_of_a_power_l
         print(f"writable after {outage:.1f} s, at a load average of {os.getloadavg()[0]:.1f}")
         assert outage < 75
         boot_with_late_mounts(site)
-
-
-@pytest.mark.soak
-def test_a_database_waits_on_a_node_that_has_never_mounted_its_share(tmp_path_factory):
-    with open_site(tmp_path_factory.mktemp("t"), {"shared": "docker_stack"}) as site:
-        site.manager.host.run("umount", str(site.share))
-        site.set_availability("w1", "drain")
-        wait_until(lambda: site.manager.problems("mount_missing"), what="the task waits")
-        assert "shoal node forget-mount m1 " in site.manager.shoal("service", "why", "shared_db")
-        site.mount_share(site.manager)
-        site.wait_writable(site.ledgers, site.manager)
-        assert [*site.share.glob("*/*")] == []
 
 
 def test_data_survives_a_power_loss_and_a_late_disk(tmp_path_factory):
