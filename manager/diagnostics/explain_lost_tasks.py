@@ -58,7 +58,7 @@ def _explain_wait(snapshot: Snapshot, service: Service, task: Task) -> NodeWait:
         )
         if service.runs is not None and service.runs.schedule is not None:
             outlook += ", unless the next scheduled run has started by then"
-    elif has_local_data(snapshot, snapshot.template_of(task)):
+    elif has_local_data(snapshot, task):
         risk = "no other node has its data"
         text = f"If {node.called} is lost for good, remove it to start the task elsewhere without its data"
         remediation = suggest_removal(snapshot, node, text, fallback=f"Bring {node.called} back")

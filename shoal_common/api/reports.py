@@ -194,7 +194,7 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     mount_wait: MountWait | None = None
     """Shoal extension."""
     shares: Mapping[str, str] = {}
-    """Shoal extension: the writable host paths that are on shared filesystems, with their mount points."""
+    """Shoal extension: the host mount points of shared filesystems, by the source of a writable mount."""
     port_mismatch: PortMismatch | None = None
     """Shoal extension: exposed ports on which the running task refuses connections."""
     open_ports: tuple[int, ...] = ()

@@ -3,7 +3,7 @@
 The task waits instead of failing, so that it starts when the mount is back, whatever its restart policy.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
 from shoal_common.aio.supervise import wait_first
@@ -25,7 +25,7 @@ class MountGate:
     def __init__(self, recorder: TaskRecorder, context: RunnerContext) -> None:
         self._recorder = recorder
         self._context = context
-        self._paths: Sequence[str] | None = None
+        self._paths: Mapping[str, str] | None = None
 
     async def is_open(self, wait_stop_requested: Callable[[], Awaitable[None]]) -> bool:
         """Return True if the task may use its host paths. Otherwise, report why, and pause before a retry.
@@ -35,16 +35,16 @@ class MountGate:
         mounts, clock = self._context.host_mounts, self._context.clock
         if mounts is None or not self._recorder.task.spec.container.mounts:
             return True
-        for path in await self._list_paths():
-            if (wait := await self._check(mounts, path)) is not None:
+        for source, path in (await self._find_paths()).items():
+            if (wait := await self._check(mounts, source, path)) is not None:
                 self._recorder.report_mount_wait(wait)
                 await wait_first(wait_stop_requested, lambda: clock.sleep(POLL_INTERVAL))
                 return False
         self._recorder.report_mount_wait(None)
         return True
 
-    async def _check(self, mounts: HostMounts, path: str) -> MountWait | None:
-        share = self._recorder.task.expected_shares.get(path, "")
+    async def _check(self, mounts: HostMounts, source: str, path: str) -> MountWait | None:
+        share = self._recorder.task.expected_shares.get(source, "")
         try:
             async with self._context.clock.timeout(FILESYSTEM_TIMEOUT):
                 mount = await mounts.check(path, remember=True, share=share)
@@ -53,7 +53,7 @@ class MountGate:
         except TimeoutError:
             wait = MountWait(path=path)
         # A task that is replaced while it waits passes the share on.
-        self._recorder.report_share(path, share)
+        self._recorder.report_share(source, share)
         return wait
 
     async def remember_running(self) -> None:
@@ -61,14 +61,15 @@ class MountGate:
         if (mounts := self._context.host_mounts) is None:
             return
         with suppress(EngineError, InvalidTaskError, TemplateError):
-            for path in await self._list_paths():
-                await self._check(mounts, path)
+            for source, path in (await self._find_paths()).items():
+                await self._check(mounts, source, path)
 
-    async def _list_paths(self) -> Sequence[str]:
+    async def _find_paths(self) -> Mapping[str, str]:
+        """Return the writable host paths, by the source of their mounts."""
         if self._paths is None:
             mounts = expand_container_spec(self._recorder.task, self._context.host).mounts
-            paths = [await self._find_path(mount) for mount in mounts if not mount.read_only]
-            self._paths = [*filter(None, paths)]
+            paths = {mount.source: await self._find_path(mount) for mount in mounts if not mount.read_only}
+            self._paths = {source: path for source, path in paths.items() if path}
         return self._paths
 
     async def _find_path(self, mount: Mount) -> str:

@@ -143,9 +143,9 @@ class TaskRecorder:
         if not self.unassigned:
             self._context.reporter.report(self.task.id, status)
 
-    def report_share(self, path: str, mount_point: str) -> None:
-        """Report the shared filesystem that has one of the task's host paths, or that none does."""
-        shares = {**self.record.status.shares, path: mount_point}
+    def report_share(self, source: str, mount_point: str) -> None:
+        """Report the shared filesystem that has one of the task's mounts, or that none does."""
+        shares = {**self.record.status.shares, source: mount_point}
         status = replace(self.record.status, shares={key: point for key, point in shares.items() if point})
         if status != self.record.status:
             self.save(self.record.advance(status))

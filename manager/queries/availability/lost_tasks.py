@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from manager.queries.availability.identity import is_on_down_node
 from manager.queries.services.replicas import get_project_id
 from manager.queries.storage.default_pins import has_local_data
+from manager.queries.storage.external_volumes import is_node_volume
 from manager.queries.storage.fencing import get_fence_timeout
 from manager.queries.storage.volumes import get_pinned_volumes, is_slot_pinned
 from manager.store.snapshot import Snapshot
@@ -80,7 +81,7 @@ def is_sole_writer(snapshot: Snapshot, task: Task) -> bool:
     is_server = (
         bool(list_server_mounts(container)) if service is None else is_database(service.spec, container)
     )
-    is_leased = _may_share_data(container) and bool(get_fence_timeout(snapshot, task))
+    is_leased = _may_share_data(snapshot, task) and bool(get_fence_timeout(snapshot, task))
     return (is_server or is_leased) and not get_pinned_volumes(snapshot, task)
 
 
@@ -89,11 +90,12 @@ def awaits_lease(snapshot: Snapshot, task: Task) -> bool:
     template = snapshot.template_of(task)
     if template.stateful or not get_fence_timeout(snapshot, task) or is_unrepeatable(snapshot, task):
         return False
-    return not has_local_data(snapshot, template)
+    return not has_local_data(snapshot, task)
 
 
-def _may_share_data(container: ContainerSpec) -> bool:
-    return not all(map(is_local_volume, list_data_mounts(container)))
+def _may_share_data(snapshot: Snapshot, task: Task) -> bool:
+    mounts = list_data_mounts(snapshot.template_of(task).spec.container)
+    return not all(is_node_volume(snapshot, task, mount) for mount in mounts)
 
 
 def find_previous_writer(snapshot: Snapshot, service: Service, slot: int) -> Task | None:
@@ -128,7 +130,7 @@ def _may_inherit(snapshot: Snapshot, service: Service, task: Task) -> bool:
     """Return True if the service's only replica could mount what the task of another slot writes to."""
     template = snapshot.template_of(task)
     is_numbered = all(".Task.Slot" in mount.source for mount in list_server_mounts(template.spec.container))
-    return has_one_replica(service.spec) and not is_numbered and not has_local_data(snapshot, template)
+    return has_one_replica(service.spec) and not is_numbered and not has_local_data(snapshot, task)
 
 
 def _may_write(snapshot: Snapshot, task: Task) -> bool:

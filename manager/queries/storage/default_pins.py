@@ -12,6 +12,7 @@ import posixpath
 from collections.abc import Iterator
 
 from manager.queries.services.sidecars import find_sidecars
+from manager.queries.storage.external_volumes import is_node_volume
 from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import InvalidConstraint, matches_constraints, parse_constraints
 from shoal_common.api.ids import Id
@@ -201,13 +202,14 @@ def list_recorded_paths(snapshot: Snapshot, template: Template) -> list[Volume]:
     return [record for record in records if record is not None]
 
 
-def has_local_data(snapshot: Snapshot, template: Template) -> bool:
+def has_local_data(snapshot: Snapshot, task: Task) -> bool:
     """Return True for a database whose data is known not to be on shared storage."""
-    return any(_is_local(snapshot, mount) for mount in list_server_mounts(template.spec.container))
+    mounts = list_server_mounts(snapshot.template_of(task).spec.container)
+    return any(_is_local(snapshot, task, mount) for mount in mounts)
 
 
-def _is_local(snapshot: Snapshot, mount: Mount) -> bool:
-    return is_local_volume(mount) or _find_record(snapshot, mount) is not None
+def _is_local(snapshot: Snapshot, task: Task, mount: Mount) -> bool:
+    return is_node_volume(snapshot, task, mount) or _find_record(snapshot, mount) is not None
 
 
 # -- a replica's own copy ------------------------------------------------------------------------------------
@@ -261,7 +263,7 @@ def find_local_predecessor(snapshot: Snapshot, service: Service, slot: int) -> T
         return None
     mounts = [mount for mount in snapshot.template_of(task).spec.container.mounts if mount.source in sources]
     # Whether a host path is shared is known only once a task has run.
-    return task if any(not task.has_run or _is_local(snapshot, mount) for mount in mounts) else None
+    return task if any(not task.has_run or _is_local(snapshot, task, mount) for mount in mounts) else None
 
 
 def find_own_node(snapshot: Snapshot, service: Service, slot: int) -> Id:

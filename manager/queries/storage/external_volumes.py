@@ -9,15 +9,33 @@ from collections.abc import Iterable
 
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Node, Template
+from shoal_common.api.objects import Node, Task, Template
 from shoal_common.api.reports import VolumeKind
-from shoal_common.api.storage.volume_options import local_volume_names
+from shoal_common.api.specs import Mount
+from shoal_common.api.storage.volume_options import is_local_volume, local_volume_names
 
 
 def get_volume_kind(snapshot: Snapshot, name: str, node_id: Id) -> VolumeKind | None:
     """Return None if the node lacks the volume, or has not listed its volumes."""
     node = snapshot.nodes.get(node_id)
     return None if node is None else (node.description.named_volumes or {}).get(name)
+
+
+def is_node_volume(snapshot: Snapshot, task: Task, mount: Mount) -> bool:
+    """Like `is_local_volume`, but False if the task's node has defined the volume as shared storage.
+
+    While any node has a plain volume of the name, the task can't move safely, so it counts as local.
+    """
+    if not is_local_volume(mount):
+        return False
+    name = mount.source
+    # A node no longer lists a bound volume as shared while the share is absent, but the task remembers.
+    if (
+        name not in task.status.shares
+        and get_volume_kind(snapshot, name, task.node_id) is not VolumeKind.SHARED
+    ):
+        return True
+    return any(get_volume_kind(snapshot, name, node_id) is VolumeKind.PLAIN for node_id in snapshot.nodes)
 
 
 def list_defining_nodes(snapshot: Snapshot, name: str) -> list[Node]:
