@@ -148,7 +148,7 @@ class AdoptionLab:
     def adopt(self, command: str, *flags: str, node: str = "n1", timeout: float = 300) -> str:
         """Run `shoald adopt` on a node, and return its output, including progress messages."""
         result = subprocess.run(
-            self._build_adopt_command(command, *flags, node=node),
+            self.build_adopt_command(command, *flags, node=node),
             capture_output=True,
             timeout=timeout,
             check=False,
@@ -158,7 +158,7 @@ class AdoptionLab:
 
     def kill_adopt(self, command: str, *flags: str, after_output: str, node: str = "n1") -> None:
         """Run `shoald adopt`, and kill its process group as soon as it prints `after_output`."""
-        command_line = self._build_adopt_command(command, *flags, node=node)
+        command_line = self.build_adopt_command(command, *flags, node=node)
         with subprocess.Popen(
             command_line, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, start_new_session=True
         ) as process:
@@ -167,7 +167,7 @@ class AdoptionLab:
                 raise AssertionError(f"adopt {command} ended before it said {after_output!r}")
             os.killpg(process.pid, signal.SIGKILL)
 
-    def _build_adopt_command(self, command: str, *flags: str, node: str) -> tuple[str, ...]:
+    def build_adopt_command(self, command: str, *flags: str, node: str = "n1") -> tuple[str, ...]:
         engine = self.engines[node]
         source_flags = (
             ("--from", f"unix://{engine.socket}", "--remote-shell", self.remote_shell)

@@ -25,7 +25,7 @@ table bridge cloud {
         tcp dport != 7946 tcp dport @closed drop
         tcp flags & (syn | ack) != syn accept
         tcp dport { 22, 80, 443, 2377, 7946 } accept
-        udp dport { 4789, 7946 } accept
+        udp dport { 4789, 7946, 51820 } accept
         udp sport 53 accept
         drop
     }

@@ -14,12 +14,14 @@ import pytest
 
 from integration.installation.test_provision import pytestmark, says
 from integration.storage.test_backup_repositories import RCLONE
+from integration.upgrades.test_cluster_upgrade_previous import install_client
 from testkit.cloud_lab import NEIGHBORS, Cloud
 from testkit.images import busybox_archive
 from testkit.netlab import Lab
 from testkit.packet_capture import PacketCapture
 from testkit.pebble import pebble
 from testkit.pseudo_terminal import Terminal
+from testkit.releases import PREVIOUS_RELEASE
 from testkit.waits import wait_until
 
 __all__ = ["pytestmark"]
@@ -200,6 +202,33 @@ class TestDefaults:
         flags = ("--restore", "../encrypted", "--advertise-addr", private, "--open-firewall")
         output = cloud.shoal("cluster", "create", *(f"root@{server.address}" for server in servers), *flags)
         assert says(output, "ufw allow 7946/udp", f"{HOSTNAME} -> {servers[0].address}")
+        assert count_exposed_packets(cloud) == 0
+
+
+class TestUndecidedCluster:
+    def test_the_upgrade_offers_wireguard(self, cloud):
+        cloud.close_ports()
+        old_client, first = install_client(cloud, PREVIOUS_RELEASE), cloud.rent("old1")
+        # That release did without WireGuard if it listened on one address.
+        old_client("cluster", "create", f"root@{first.address}", "--listen-addr", f"{first.address}:2377")
+        old_client("node", "add", f"root@{cloud.rent('old2').address}")
+        old_client("up", "-d")
+        assert says(
+            cloud.shoal("cluster", "upgrade"), "complete", "unencrypted", "7946/udp", "--wireguard=false"
+        )
+        assert says(cloud.shoal("status", status=1), "unencrypted")
+        assert count_exposed_packets(cloud) > 0
+        add = ("node", "add", f"root@{cloud.rent('new3').address}")
+        assert says(cloud.shoal(*add, status=1), "is a public address", "swarm update --wireguard")
+
+        assert says(cloud.shoal("cluster", "upgrade", "--yes"), "moving to WireGuard")
+        wait_until(
+            lambda: "healthy" in (status := first.run("shoal status || true")) and "WireGuard" not in status,
+            what="the mesh",
+            every=2,
+        )
+        cloud.shoal(*add)
+        cloud.shoal("up", "-d")
         assert count_exposed_packets(cloud) == 0
 
 
