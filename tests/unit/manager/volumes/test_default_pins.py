@@ -43,6 +43,7 @@ REPLICA_DATA = {
     "named": volume(),
     "numbered": replace(volume(), source="data-{{.Task.Slot}}"),
     "host path": bind("/srv/db"),
+    "numbered host path": bind("/srv/db{{.Task.Slot}}"),
 }
 each_replica_data = pytest.mark.parametrize("mount", REPLICA_DATA.values(), ids=REPLICA_DATA)
 
