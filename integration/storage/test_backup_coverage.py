@@ -266,7 +266,8 @@ def test_cluster_of_release_1_1_is_restored_and_opts_in_after_its_upgrade(tmp_pa
         create_service(old, "kept", ",volume-label=io.shoal.sticky=true")
         create_service(old, "loose")
         execute(old, "kept", "echo monday >/data/book")
-        old.wait_running("loose", 1)
+        old.docker("service", "scale", "-d", "loose=2")  # the upgrade would pin an only replica's volume
+        old.wait_running("loose", 2)
         make_repository(directory / "repository", "night")
         (directory / "keys").write_text("RESTIC_PASSWORD=night\n")
         files = ("--credentials", directory / "keys", "--recovery-file", directory / "recovery")
