@@ -129,7 +129,9 @@ async def _serve(
         log.warning("%s", warning.removeprefix("WARNING: "))
     client = engine.api
     volumes = DockerVolumes(client)
-    inventory = Inventory(engine.engine, volumes, config, clock, mesh_attached=not data_plane.reason)
+    inventory = Inventory(
+        engine.engine, volumes, config, clock, mesh_attached=not data_plane.reason, networks=engine.networks
+    )
     # The node description must be ready before the first session with a manager.
     await inventory.refresh()
     supervisor = Supervisor(clock, rng, template=NODE_LOOP_FAILURE, on_change=inventory.report_loop_failures)

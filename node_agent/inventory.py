@@ -26,6 +26,7 @@ from shoal_common.api.access.host_paths import host_access_for_volume
 from shoal_common.api.assignment import DiskUsage
 from shoal_common.api.errors import InvalidValue
 from shoal_common.api.ids import Id
+from shoal_common.api.network.lan import LanLinks
 from shoal_common.api.operations.upgrades import Installation
 from shoal_common.api.reports import (
     DISK_PROBLEM,
@@ -44,8 +45,9 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.stacks.volume_stacks import get_labeled_stack
 from shoal_common.kernel.mountinfo import read_process_mounts
+from worker.data_plane.bridges import read_lan_links
 from worker.data_plane.crypt.driver import UnavailableDriver, get_encryption_driver_name
-from worker.interfaces import Engine, EngineError, EngineInfo, VolumeStore
+from worker.interfaces import Engine, EngineError, EngineInfo, EngineNetworks, VolumeStore
 from worker.volumes.locations import classify_volume
 
 log = logging.getLogger(__name__)
@@ -127,9 +129,12 @@ class Inventory:
         clock: Clock,
         *,
         mesh_attached: bool = True,
+        networks: EngineNetworks | None = None,
     ) -> None:
         """`mesh_attached` is True if this node uses the kernel datapath."""
         self._engine, self._volumes = engine, volumes
+        self._networks = networks
+        self._lan: LanLinks | None = None
         self._config = config
         self._clock = clock
         self._mesh_attached = mesh_attached
@@ -196,6 +201,7 @@ class Inventory:
             host_volumes=self._host_volumes,
             volume_stacks=self._volume_stacks,
             named_volumes=self._named_volumes,
+            lan=self._lan,
             boot_id=self._boot_id,
             reboot_required=os.path.exists(self._config.reboot_required_file),
             reboot_unsupported=self._reboot_unsupported,
@@ -315,7 +321,9 @@ class Inventory:
                 for volume in volumes
                 if not _ANONYMOUS_VOLUME.fullmatch(volume.name)
             }
-        except EngineError as error:
+            if self._networks is not None and self._mesh_attached:
+                self._lan = await read_lan_links(self._networks)
+        except (EngineError, OSError) as error:
             log.debug("failed to refresh the node inventory: %s", error)
         self.image_disk_usage.set(self.measure_image_disk())
         self._publish()

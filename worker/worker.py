@@ -224,6 +224,9 @@ class Worker:
         """Record the endpoint version that all ready nodes have applied."""
         self._propagated_version.set(max(version, self._propagated_version.value))
 
+    def has_leader(self) -> bool:
+        return self._leader_reachable.value
+
     def set_connected(self, *, leader: bool) -> None:
         """Record whether the node has a session with the leader.
 

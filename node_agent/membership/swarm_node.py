@@ -449,6 +449,7 @@ class SwarmNode:
         ) as self.worker_side:
             if self.manager is not None:
                 self.manager.images.open_local_stream = self.worker_side.images.open_local
+            self.worker_side.plane.has_leader = self.worker_side.worker.has_leader
             self.worker_side.plane.relayed_streams = lambda: (
                 {} if self.manager is None else self.manager.stream_broker.relayed_bytes
             )

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from msgspec import field
 
 from shoal_common.api.ids import Id
+from shoal_common.api.network.lan import LanLinks
 from shoal_common.api.network.port_mismatch import PortMismatch
 from shoal_common.api.network.wireguard import WireGuardStatus
 from shoal_common.api.operations.recoveries import QuarantinedLog
@@ -122,6 +123,8 @@ class NodeDescription(Value, frozen=True, kw_only=True):
     installation: Installation = Installation()
     quarantined_logs: tuple[QuarantinedLog, ...] = ()
     """Shoal extension."""
+    lan: LanLinks | None = None
+    """Shoal extension. None if the node can't run tasks on macvlan networks."""
 
 
 class ContainerStatus(Value, frozen=True, kw_only=True):

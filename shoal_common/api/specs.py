@@ -452,6 +452,10 @@ class IPAM(Value, frozen=True, kw_only=True):
         return next((pool for pool in self.config if ":" in pool.subnet), IPAMConfig())
 
 
+class ConfigFrom(Value, frozen=True, kw_only=True):
+    network: str = ""
+
+
 class NetworkSpec(Value, frozen=True, kw_only=True):
     """The body of `POST /networks/create`."""
 
@@ -466,3 +470,5 @@ class NetworkSpec(Value, frozen=True, kw_only=True):
     enable_ipv6: bool = field(default=False, name="EnableIPv6")
     ipam: IPAM | None = None
     options: Labels = {}
+    config_from: ConfigFrom = ConfigFrom()
+    """The config-only network that the settings were copied from. Each node's own may name another parent."""

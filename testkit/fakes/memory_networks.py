@@ -52,6 +52,9 @@ class MemoryNetworks:
     async def get_default_dns(self) -> DNSConfig:
         return self.dns
 
+    async def list_lan_configs(self) -> dict[str, str]:
+        return {}
+
     async def has_network(self, name: str) -> bool:
         return name in self.networks
 

@@ -23,6 +23,7 @@ class MemorySandbox:
         self.served: dict[Id, OverlayNetwork] = {}
         self.attached: dict[Id, int] = {}
         """Container PID by task ID."""
+        self.conflicts: dict[Id, str] = {}
         self.hosts_files: dict[Id, str] = {}
         self.proxy_connections: dict[Id, int] = {}
         """How many of a task's `connections` come from HTTP ingress."""
@@ -50,6 +51,9 @@ class MemorySandbox:
     async def write_hosts_file(self, task_id: Id, text: str) -> str:
         self.hosts_files[task_id] = text
         return f"/tasks/{task_id}/hosts"
+
+    async def find_address_conflict(self, task_id: Id) -> str:
+        return self.conflicts.get(task_id, "")
 
     async def repair(self) -> None:
         self.calls.append("repair")

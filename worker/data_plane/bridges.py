@@ -1,7 +1,8 @@
 """Manages the engine bridge network that backs each overlay network on this node.
 
 A bridge is created for the network's first task and removed after its last, under a per-network lock. A task
-is registered before its bridge is created, so the concurrent removal of another task keeps the bridge.
+is registered before its bridge is created, so the concurrent removal of another task keeps the bridge. The
+engine's macvlan network for a LAN has the same life cycle, but no interface on the host.
 """
 
 import asyncio
@@ -18,7 +19,9 @@ from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.ids import Id
 from shoal_common.api.network.addresses import MIN_IPV6_MTU
 from shoal_common.api.network.endpoint import OverlayNetwork
+from shoal_common.api.network.lan import LanLinks, find_parent
 from shoal_common.kernel.routes import Route, find_overlapping_route
+from worker.data_plane.kernel import lan
 from worker.data_plane.plan.object_names import (
     GATEWAY_BRIDGE,
     NETWORK_LABEL,
@@ -70,6 +73,16 @@ SUBNET_RELEASE_TIMEOUT = 10.0
 """Seconds to wait for the bridge of a deleted network to release its subnet."""
 
 
+async def read_lan_links(engine: EngineNetworks) -> LanLinks | None:
+    """Return None if the engine can't run tasks on a LAN. Raises EngineError or OSError."""
+    configs = await engine.list_lan_configs()
+    return (
+        None
+        if configs is None
+        else LanLinks(addresses=await asyncio.to_thread(lan.list_parents), configs=configs)
+    )
+
+
 class BridgeManager:
     """Manages the engine's bridge networks that have Shoal's label."""
 
@@ -99,9 +112,7 @@ class BridgeManager:
     def gateways(self) -> dict[Id, str]:
         """This node's bridge addresses by network ID. The gateway bridge is keyed by its name."""
         return {
-            network.labels[NETWORK_LABEL]: network.gateway
-            for network in self._networks.values()
-            if network.gateway
+            network.labels[NETWORK_LABEL]: network.gateway for network in self.networks if network.gateway
         }
 
     @property
@@ -117,7 +128,7 @@ class BridgeManager:
     @property
     def networks(self) -> tuple[BridgeNetwork, ...]:
         """All bridge networks, sorted by name."""
-        return tuple(self._networks[name] for name in sorted(self._networks))
+        return tuple(network for _, network in sorted(self._networks.items()) if not network.parent)
 
     def load_saved(self, bridges: Sequence[BridgeNetwork]) -> None:
         """Use the previous daemon's saved bridges until the engine can be queried."""
@@ -140,7 +151,7 @@ class BridgeManager:
         if an engine is still removing the network after our request has timed out.
         """
         network = self._networks.pop(name, None)
-        if network is not None:
+        if network is not None and not network.parent:
             with suppress(OSError):  # already removed
                 await self._host.remove_bridge(network.bridge)
         # Wake tasks that wait for this subnet.
@@ -149,7 +160,7 @@ class BridgeManager:
     @property
     def addressed_networks(self) -> list[BridgeNetwork]:
         """The networks that have a gateway address, which identifies their interface."""
-        return [network for network in self._networks.values() if network.gateway and network.subnet]
+        return [network for network in self.networks if network.gateway and network.subnet]
 
     async def restore(self, missing: BridgeNetwork) -> bool:
         """Recreate a deleted bridge interface. Return False if its network was removed as well."""
@@ -193,6 +204,29 @@ class BridgeManager:
                     f"{created.name}`"
                 )
 
+    async def ensure_lan(self, network: OverlayNetwork, is_used: Callable[[str], bool]) -> str:
+        """Create the macvlan network if it is missing, and return its parent. Raises as `ensure` does."""
+        name = engine_network_name_for(network.network_id)
+        async with self._get_lock(name):
+            if name not in self._networks:
+                await self._release_subnet(network.subnet, is_used)
+                links = await read_lan_links(self._engine)
+                parent = links and network.spec and find_parent(links, network.spec, network.subnet)
+                if not parent:
+                    raise SandboxError(
+                        f"cannot set up network {network.name}: this node has no interface on it"
+                    )
+                desired = BridgeNetwork(
+                    name=name,
+                    bridge="",
+                    parent=parent,
+                    subnet=network.subnet,
+                    gateway=network.gateway,
+                    labels={NETWORK_LABEL: network.network_id},
+                )
+                await self._create(desired, display_name=network.name)
+            return self._networks[name].parent
+
     async def ensure_gateway(self, mtu: int) -> None:
         """Create the local gateway bridge if it is missing.
 
@@ -221,17 +255,18 @@ class BridgeManager:
         except EngineUnavailable:
             raise
         except EngineError as error:
-            message = " ".join(str(error).split())
+            message, kind = " ".join(str(error).split()), "macvlan interface" if desired.parent else "bridge"
             hint = (
                 " (the engine's firewall rules were flushed; restart the engine)"
                 if _MISSING_CHAIN_MESSAGE in message
                 else ""
             )
             raise SandboxError(
-                f"cannot create the bridge for network {display_name}{hint}: {message}"
+                f"cannot create the {kind} for network {display_name}{hint}: {message}"
             ) from error
-        with suppress(OSError):  # the next reconcile pass reports it as missing
-            await self._host.ensure_bridge(created)
+        if not created.parent:
+            with suppress(OSError):  # the next reconcile pass reports it as missing
+                await self._host.ensure_bridge(created)
         self._networks[created.name] = created
         return created
 
@@ -300,7 +335,8 @@ class BridgeManager:
 
         Returns the keys of the bridges that other containers still use.
         """
-        unused = [key for key in self.gateways if not is_used(key)]
+        keys = (network.labels[NETWORK_LABEL] for network in self._networks.values() if network.gateway)
+        unused = [key for key in keys if not is_used(key)]
         remaining = []
         for key in unused:
             if not await self.remove_unused(key, is_still_used=partial(is_used, key)):
@@ -356,7 +392,7 @@ class BridgeManager:
         for network in missing:
             addresses[network.name] = await self._engine.connect(container.id, network)
         await self._host.set_derived_macs(
-            container.pid, {network.address for network in missing if network.address}
+            container.pid, {network.address for network in missing if network.address and not network.is_lan}
         )
         for name in stale_networks:
             await self._engine.force_disconnect(container.id, name)

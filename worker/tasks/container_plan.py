@@ -141,15 +141,15 @@ def _with_assigned_gpus(request: DeviceRequest, task: AssignedTask) -> DeviceReq
 
 
 def _with_mac_address(sandbox: SandboxPlan, task: AssignedTask) -> SandboxPlan:
-    """Apply the requested MAC address to the engine's default bridge network.
+    """Apply the requested MAC address to the engine's default bridge network, or to a LAN.
 
-    On other networks it is not configurable, because every node derives it from the task's IP address.
+    On overlays it is not configurable, because every node derives it from the task's IP address.
     """
     if task.run is None or not task.run.mac_address:
         return sandbox
     networks = list(sandbox.networks)
     for index, network in enumerate(networks):
-        if network.name == "bridge":
+        if network.name == "bridge" or network.is_lan:
             networks[index] = replace(network, mac=task.run.mac_address)
     return replace(sandbox, networks=tuple(networks))
 

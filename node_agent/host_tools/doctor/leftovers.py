@@ -69,7 +69,9 @@ def _stale_engine_objects(facts: HostFacts) -> Iterator[str]:
     """Yield engine networks and containers that this node no longer needs."""
     engine = facts.engine
     needed = {
-        engine_network_name_for(network_id) for network_id in facts.network_state.used_networks
+        engine_network_name_for(key)
+        for task in facts.network_state.tasks.values()
+        for key in task.network_ids
     } | engine.standalone_containers.keys()
     if facts.member is not None:
         needed.add(GATEWAY_BRIDGE)

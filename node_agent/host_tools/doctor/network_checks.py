@@ -12,6 +12,7 @@ from shoal_common.api.network.address_pools import (
     guess_private_networks,
 )
 from shoal_common.api.network.endpoint import MTU_OPTION, Peer
+from shoal_common.api.network.lan import is_lan
 from shoal_common.api.reports import SSH_PORT_ADVICE, is_ssh_conflict
 from shoal_common.kernel.routes import find_overlapping_route
 from worker.data_plane.plan.desired import VXLAN_OVERHEAD, max_overlay_mtu
@@ -174,7 +175,9 @@ def check_subnet_overlap(facts: HostFacts) -> Iterator[Finding]:
     ]
     interfaces = {link.index: link.name for link in facts.links.values()}
     ranges = {
-        network.name: network.subnet for network in facts.network_state.networks.values() if network.subnet
+        network.name: network.subnet
+        for network in facts.network_state.networks.values()
+        if network.subnet and not is_lan(network.spec)
     }
     if facts.network_state.view.ingress_subnet:
         # Every node has the ingress network, even with no task attached.

@@ -50,6 +50,16 @@ def build_engine_networks(
     return gateway + overlay_networks
 
 
+def build_lan_networks(addresses: Mapping[Id, str]) -> tuple[EngineNetwork, ...]:
+    """They come first. A MAC address that moves with the IP address keeps ARP caches valid."""
+    return tuple(
+        EngineNetwork(
+            name=engine_network_name_for(key), address=address, mac=derive_mac(address), is_lan=True
+        )
+        for key, address in addresses.items()
+    )
+
+
 def render_resolv_conf(task: AssignedTask, nameserver: str, inherited: DNSConfig) -> str:
     """Render a task's resolv.conf, pointing at `nameserver`.
 

@@ -164,6 +164,9 @@ class ContainerdNetworks:
         """Return the DNS settings for containers that specify none."""
         return merge_inherited_dns(self.default_dns, await asyncio.to_thread(read_host_resolv_conf))
 
+    async def list_lan_configs(self) -> None:
+        return None
+
     async def has_network(self, name: str) -> bool:
         return name in (DEFAULT_NETWORK, *_BRIDGELESS_NETWORKS) or self._load_network(name) is not None
 

@@ -14,6 +14,7 @@ CHECKED = (ServiceSpec, TaskSpec, ContainerSpec, Extensions, RunOptions)
 JUDGED = {
     "Autoscale": "min max cpu memory connections test target per_task up_after down_after host",
     "BindOptions": "propagation non_recursive create_mountpoint read_only_non_recursive read_only_force_recursive",
+    "ConfigFrom": "network",
     "ConfigReference": "file runtime config_id config_name data_version",
     "ConfigSpec": "name labels data templating",
     "CredentialSpec": "config file registry",
@@ -40,7 +41,7 @@ JUDGED = {
     "Mount": "type source target read_only consistency bind_options volume_options image_options tmpfs_options",
     "NamedResource": "kind value",
     "NetworkAttachmentConfig": "target aliases driver_opts",
-    "NetworkSpec": "name labels driver scope internal attachable ingress enable_ipv4 enable_ipv6 ipam options",
+    "NetworkSpec": "name labels driver scope internal attachable ingress enable_ipv4 enable_ipv6 ipam options config_from",
     "Placement": "constraints preferences max_replicas platforms",
     "PlacementPreference": "spread",
     "Platform": "architecture os",
