@@ -174,7 +174,7 @@ def test_what_a_service_refers_to_must_be_there(manager: Daemon, cli: str) -> No
     assert "cannot use local networks" in refused(manager, cli, *new, "--network", "here", IMAGE)
     manager.docker("network", "rm", "here")
     macvlan = ("network", "create", "-d", "macvlan", "--scope", "swarm", "--config-from", "here", "lan")
-    assert "driver 'macvlan' is not supported" in refused(manager, cli, *macvlan)
+    assert "config-only network here not found" in refused(manager, cli, *macvlan)
     said = refused(manager, cli, *new, "--constraint", "node.colour==red", IMAGE)
     assert mentions(said, "node.colour", "node.id", "node.hostname")
     assert "KEY==VALUE" in refused(manager, cli, *new, "--constraint", "node.role=manager", IMAGE)

@@ -10,6 +10,7 @@ from itertools import chain
 
 from manager.allocator.subnets import parse_ipv4_network
 from shoal_common.api.objects import Network
+from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import IPAMConfig
 
 
@@ -110,6 +111,11 @@ def get_ipam_config(network: Network) -> IPAMConfig:
     if network.spec.ipam is None:
         return IPAMConfig()
     return network.spec.ipam.ipv4
+
+
+def get_static_address(extensions: Extensions, network: Network) -> str:
+    """Return the address that a service requests on the network, by its ID or name, or ""."""
+    return extensions.network_ip.get(network.id) or extensions.network_ip.get(network.spec.name, "")
 
 
 def get_gateway(network: Network, subnet: IPv4Network) -> str:

@@ -6,6 +6,7 @@ from manager.allocator.addresses import AddressPool, create_address_pool
 from manager.allocator.context import list_swarm_attachments
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
+from shoal_common.api.network.lan import is_lan
 from shoal_common.api.objects import Network, Service
 from shoal_common.api.specs import Mode, ServiceSpec, replica_count, service_mode
 from shoal_common.api.states import Kind
@@ -21,7 +22,8 @@ def get_address_usage(snapshot: Snapshot, network: Network) -> tuple[int, int] |
 
 
 def is_nearly_full(pool: AddressPool) -> bool:
-    return pool.used >= NEARLY_FULL_THRESHOLD * pool.usable
+    """A LAN's range is often exactly as large as needed, because replacements reuse their addresses."""
+    return not is_lan(pool.network.spec) and pool.used >= NEARLY_FULL_THRESHOLD * pool.usable
 
 
 def iter_utilization_warnings(snapshot: Snapshot) -> Iterator[str]:
@@ -45,7 +47,8 @@ def iter_shortage_warnings(snapshot: Snapshot, spec: ServiceSpec) -> Iterator[st
         if not isinstance(network, Network):
             continue
         pool = create_address_pool(network, snapshot.addresses(network.id))
-        if pool is None:
+        # A service on a LAN may have a static address, and has no VIP. Its waiting tasks report a shortage.
+        if pool is None or is_lan(network.spec):
             continue
         available = max(0, pool.usable - pool.used)
         needed = _count_additional_addresses(snapshot, spec, network.id)

@@ -11,7 +11,7 @@ from manager.queries.services.replicas import get_project_id
 from manager.queries.storage.volumes import get_slot_pinned_volumes
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import check_node_filters
-from manager.scheduler.requirements import build_requirements
+from manager.scheduler.requirements import build_requirements, require_lans
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
@@ -94,7 +94,7 @@ class HostAffinityResolver:
         """Return the nodes that the service's constraints and data allow."""
         snapshot = self._snapshot
         template = snapshot.templates[service.id, service.template_version]
-        requirements = build_requirements(template).node_requirements
+        requirements = require_lans(snapshot, build_requirements(template), template).node_requirements
         volumes = map(snapshot.volumes.get, get_slot_pinned_volumes(snapshot, template, service.id, 1))
         primaries = {volume.primary_node for volume in volumes if volume is not None and volume.primary_node}
         return [

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import Filter, NodeCapacity, check_node_filters, format_scheduling_error
-from manager.scheduler.requirements import Requirements, build_requirements
+from manager.scheduler.requirements import Requirements, build_requirements, require_lans
 from manager.store.snapshot import Snapshot
 from manager.store.tables import Map
 from manager.store.templates import build_task_template
@@ -43,9 +43,10 @@ def place_task_groups(snapshot: Snapshot, groups: Sequence[TaskGroup]) -> list[G
     placed: dict[Id, list[Requirements]] = {}
     results = []
     for group in groups:
+        templates = [(build_task_template(spec, extensions), spec) for spec, extensions in group.services]
         demands = [
-            (build_requirements(build_task_template(spec, extensions)), replica_count(spec))
-            for spec, extensions in group.services
+            (require_lans(snapshot, build_requirements(template), template), replica_count(spec))
+            for template, spec in templates
         ]
         rejections: Counter[Filter] = Counter()
         options = []

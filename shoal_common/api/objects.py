@@ -188,7 +188,9 @@ class Endpoint(Value, frozen=True, kw_only=True):
     web_secrets: tuple[str, str] = ("", "")
     """The `Web.auth` and `Web.cert` that are in force. They outlast the spec's while old tasks run."""
     replica_addresses: Mapping[Id, Mapping[int, str]] = {}
-    """For a stateful service: network ID -> slot -> the address of the slot's tasks, with prefix length."""
+    """Network ID -> slot -> the address of the slot's tasks, with prefix length. Only for a stateful service,
+    or on a LAN network.
+    """
 
     @property
     def all_ports(self) -> tuple[PortConfig, ...]:

@@ -36,6 +36,7 @@ from manager.access.teams.scope import (
     resolve_stack,
 )
 from manager.jobs import cronjob
+from manager.queries.services.lan import list_lan_networks
 from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.indexes import Reference, get_spec_references
 from manager.store.snapshot import Snapshot
@@ -432,6 +433,8 @@ def _find_privilege_violations(
         has_alternative = reveal_names and access.path in bind_sources
         hint = _HOST_PATH_HINT if has_alternative else ""
         yield Violation("host_access", f"{access.description} grants host access{hint}")
+    if list_lan_networks(snapshot, task):
+        yield Violation("host_access", "a macvlan network lets a task act as any device on the LAN")
     yield from _find_disallowed_fields(task, _ALLOWED_TASK_FIELDS)
     yield from _find_disallowed_fields(
         container, _ALLOWED_CONTAINER_FIELDS | {"oom_score_adj"}

@@ -10,6 +10,7 @@ from shoal_common.api.network.address_pools import (
     format_renumbering_advice,
     guess_private_networks,
 )
+from shoal_common.api.network.lan import is_lan
 from shoal_common.api.states import Kind
 
 
@@ -24,7 +25,7 @@ def check_subnets(snapshot: Snapshot) -> Iterator[Problem]:
     networks = [
         network
         for network in snapshot.networks.values()
-        if network.subnet and find_hidden_network(network.subnet, private)
+        if network.subnet and not is_lan(network.spec) and find_hidden_network(network.subnet, private)
     ]
     ranges = sorted(f"{network.spec.name} ({network.subnet})" for network in networks)
     if has_mesh := bool(mesh and find_hidden_network(mesh, private)):

@@ -10,6 +10,7 @@ from node_agent.docker_api.http.messages import Json
 from node_agent.docker_api.manager_types import Network
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import OverlayNetwork
+from shoal_common.api.network.lan import is_lan
 from shoal_common.api.specs import IPAM, NetworkSpec
 from shoal_common.text.timestamps import format_rfc3339
 from worker.data_plane.plan.node_state import EndpointView, NodeNetworkState
@@ -81,7 +82,7 @@ def overlay_to_json(
         "Internal": network.spec.internal,
         "Attachable": network.spec.attachable,
         "Ingress": network.spec.ingress,
-        "ConfigFrom": {"Network": ""},
+        "ConfigFrom": {"Network": network.spec.config_from.network},
         "ConfigOnly": False,
         "Containers": containers,
         "Options": options_to_json(network),
@@ -104,7 +105,7 @@ def pools_to_json(network: Network | WorkerNetwork, *, range_field: str) -> list
 
 def options_to_json(network: Network | WorkerNetwork) -> dict[str, str]:
     options = dict(network.spec.options)
-    if network.vni:
+    if network.vni and not is_lan(network.spec):
         # Docker reports the VXLAN ID as a driver option.
         options["com.docker.network.driver.overlay.vxlanid_list"] = str(network.vni)
     return options

@@ -15,9 +15,9 @@ from manager.dispatcher.assign import build_assigned_task
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ALLOW_HOST_PATHS_LABEL, TRAEFIK_FILES_LABEL, ClusterSpec
-from shoal_common.api.commands import CreateService, Renewal, UpdateConfigObject, UpdateService
+from shoal_common.api.commands import CreateNetwork, CreateService, Renewal, UpdateConfigObject, UpdateService
 from shoal_common.api.errors import Forbidden, ShoalError
-from shoal_common.api.objects import Config, Node, Secret, Service, Task
+from shoal_common.api.objects import Config, Network, Node, Secret, Service, Task
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.secret_references import FileTarget
 from shoal_common.api.services.extensions import Extensions
@@ -40,7 +40,7 @@ from shoal_common.api.specs import (
 from shoal_common.api.stacks.local_files import LocalFiles
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
-from tests.unit.manager.access.teams.test_scope import ask, mounting, scope, service, swarm
+from tests.unit.manager.access.teams.test_scope import ask, mounting, scope, service, subnet, swarm
 
 FOLDER = DriverConfig(name="local", options={"type": "none", "o": "bind", "device": "/srv/host"})
 SCRIPT = ConfigReference(config_id="c-shop", config_name="shop_tidy", file=FileTarget(name="/tidy.sh"))
@@ -352,3 +352,13 @@ def test_member_cannot_mount_the_stored_files_and_logins_of_a_sync(is_of_sync):
     reader = service("shop_reader", container=ContainerSpec(image="x", secrets=(reference,)))
     with pytest.raises(Forbidden, match="belongs to a Git sync") if is_of_sync else nullcontext():
         ask(snapshot, "ann", CreateService(id="reader", spec=reader))
+
+
+def test_only_an_administrator_uses_a_macvlan_network() -> None:
+    lan = replace(subnet("shop_lan", "10.0.200.0/24"), driver="macvlan")
+    with raises_code(Forbidden, "admin_required"):
+        ask(swarm(), "ann", CreateNetwork(id="w-lan", spec=lan))
+    snapshot = apply_changes(swarm(), Put(object=Network(id="w-lan", spec=lan)))
+    spec = service("shop_dns", networks=(NetworkAttachmentConfig(target="shop_lan"),))
+    with raises_code(Forbidden, "restricted_option", reason="host_access"):
+        ask(snapshot, "ann", CreateService(id="dns", spec=spec))
