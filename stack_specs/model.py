@@ -241,7 +241,7 @@ class ServiceNetwork(StackStruct, frozen=True, kw_only=True):
     """Additional DNS names for the service on this network."""
     driver_opts: Annotated[Mapping[str, str] | None, Since(13)] = None
     ipv4_address: str = ""
-    """Ignored with a warning, because a service can have multiple tasks."""
+    """Applies only on a macvlan network."""
     ipv6_address: str = ""
 
 
@@ -411,9 +411,12 @@ _LOOSE_EXTERNAL = Either(options=(BOOLEAN, msgspec.structs.replace(derive_keys(E
 
 
 class Subnet(StackStruct, frozen=True, kw_only=True):
-    """An IPAM address pool."""
+    """An IPAM address pool. Docker allows only `subnet`, which doesn't describe a LAN."""
 
     subnet: str = ""
+    gateway: str = ""
+    ip_range: str = ""
+    aux_addresses: Mapping[str, str] | None = None
 
 
 class Ipam(StackStruct, frozen=True, kw_only=True):

@@ -165,7 +165,7 @@ def test_external_network_is_converted_only_whole_and_for_a_valid_plan(project):
     manager, networks = project.manager, {"lan": {"external": True}}
     subnet = ("--subnet", "10.231.7.0/24", "--gateway", "10.231.7.2")
     for flags, address, error in (
-        (("--driver", "macvlan", "--opt", "parent=eth0"), "10.231.7.53", "macvlan"),
+        (("--driver", "macvlan", "--opt", "parent=eth0"), "10.231.7.2", "gateway"),
         (("--internal", "--label", "owner=me"), "10.231.8.53", "outside"),
     ):
         before = manager.docker("network", "create", *flags, *subnet, "lan").strip()
@@ -173,7 +173,7 @@ def test_external_network_is_converted_only_whole_and_for_a_valid_plan(project):
         with pytest.raises(AssertionError, match=error):
             project("up -d -y")
         assert manager.get("/networks/lan")["Id"] == before
-        if error == "macvlan":
+        if error == "gateway":
             manager.docker("network", "rm", "lan")
 
     project.write({"dns": {"networks": {"lan": {"ipv4_address": "10.231.7.53"}}}}, networks=networks)

@@ -736,12 +736,14 @@ class Model(ModelStruct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def static_addresses(self) -> list[tuple[str, str]]:
-        """Each `ipv4_address`, with the key of its service."""
+        """Each `ipv4_address` that may be a virtual IP, with the key of its service."""
         return [
             (attachment.ipv4_address, key)
             for key, service in self.services.items()
-            for attachment in service.networks.values()
-            if attachment is not None and attachment.ipv4_address
+            for network, attachment in service.networks.items()
+            if attachment is not None
+            and attachment.ipv4_address
+            and self.networks[network].driver != "macvlan"
         ]
 
     @cached_property

@@ -15,6 +15,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from shoal_common.api.network.lan import LAN_DRIVER
 from shoal_common.text import images
 from stack_specs import x_shoal
 from stack_specs.conversion.file_data import iter_encryption_warnings, read_data
@@ -203,17 +204,18 @@ def _network_requests(stack: Stack, used: list[str], stack_name: str) -> tuple[N
 def _network_request(network: Network, key: str, stack_name: str) -> NetworkRequest:
     name = network.name or scope_name(stack_name, key)
     # Docker would create the network on a single node, then reject every service that uses it.
-    if network.driver in ("bridge", "macvlan", "ipvlan"):
+    if network.driver in ("bridge", "ipvlan"):
+        alternative = LAN_DRIVER if network.driver == "ipvlan" else "overlay"
         raise FieldError(
             ("networks", key, "driver"),
             f"The network {name} cannot be used with services. Only networks scoped to the swarm can be "
             "used, such as those created with the overlay driver",
-            f"remove `driver: {network.driver}`, or use `driver: overlay`",
+            f"remove `driver: {network.driver}`, or use `driver: {alternative}`",
         )
     body: dict[str, Json] = {
         "Name": name,
         "Driver": network.driver or "overlay",
-        "Scope": "",
+        "Scope": "swarm" if network.driver == LAN_DRIVER else "",
         "Internal": network.internal,
         "Attachable": network.attachable,
         "Ingress": False,
@@ -227,7 +229,13 @@ def _network_request(network: Network, key: str, stack_name: str) -> NetworkRequ
     if network.ipam.driver or network.ipam.config:
         pools: list[Json] = []
         for pool in network.ipam.config:
-            pools.append({"Subnet": pool.subnet} if pool.subnet else {})
+            fields: dict[str, Json] = {
+                "Subnet": pool.subnet,
+                "Gateway": pool.gateway,
+                "IPRange": pool.ip_range,
+                "AuxiliaryAddresses": dict(pool.aux_addresses or {}),
+            }
+            pools.append({field: value for field, value in fields.items() if value})
         body["IPAM"] = {"Driver": network.ipam.driver, "Config": pools}
     return NetworkRequest(name=name, body=body)
 
@@ -300,6 +308,10 @@ def _service_requests(stack: Stack, stack_name: str) -> tuple[ServiceRequest, ..
         parse_x_shoal(extensions, ("services", service.name, x_shoal.KEY))  # only here is the line known
         # A service merged in from a YAML anchor has no line number.
         file_name, service_line = locations.get(service.name, (last_file, None))
+        names = {
+            key: stack.networks.get(key, Network()).name or scope_name(stack_name, key)
+            for key in service.networks or ()
+        }
         requests[service.name] = ServiceRequest(
             name=scope_name(stack_name, service.name),
             body=build_service_body(stack, service, stack_name),
@@ -308,9 +320,25 @@ def _service_requests(stack: Stack, stack_name: str) -> tuple[ServiceRequest, ..
             extensions=qualify_references(extensions, service_names, secret_names),
             file=file_name,
             line=service_line,
+            lan_ips={
+                names[key]: attachment.ipv4_address
+                for key, attachment in (service.networks or {}).items()
+                if attachment is not None and attachment.ipv4_address
+            },
+            lan_macs={names[key]: service.mac_address for key in _list_mac_networks(stack, service)},
             awaited_by=tuple(awaiting.get(service.name, ())) if is_job else (),
         )
     return tuple(requests[name] for name in sort_by_dependencies(conditions))
+
+
+def _list_mac_networks(stack: Stack, service: Service) -> list[str]:
+    """Return the keys of the networks on which the service's `mac_address` may apply."""
+    networks = ((key, stack.networks.get(key, Network())) for key in service.networks or ())
+    return [
+        key
+        for key, network in networks
+        if service.mac_address and (network.driver == LAN_DRIVER or network.external.external)
+    ]
 
 
 def _build_extensions(
@@ -377,6 +405,8 @@ def ignored_key_warnings(stack: Stack) -> tuple[str, ...]:
     Each ends with a blank line, matching Docker's output.
     """
     used = set(_service_keys(stack))
+    if all(_list_mac_networks(stack, service) for service in stack.services if service.mac_address):
+        used.discard("mac_address")  # the planner applies it, or warns
     warnings = []
     unsupported = [key for key in _UNSUPPORTED if key in used]
     if unsupported:

@@ -67,6 +67,11 @@ class ServiceRequest(Request, frozen=True, kw_only=True):
     """True if a Compose file sets no restart policy, so that the one in the body is only a default."""
     omits_files_in_place: bool = False
     """True if the option `files_in_place` is only a default, which the planner may remove."""
+    lan_ips: Mapping[str, str] = {}
+    lan_macs: Mapping[str, str] = {}
+    """By network name, the addresses that apply only if that is a macvlan network."""
+    lans: tuple[str, ...] = ()
+    """The names of the service's macvlan networks. Set by the planner."""
 
     @property
     def registry_images(self) -> tuple[str, ...]:

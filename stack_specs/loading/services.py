@@ -181,12 +181,11 @@ def _read_networks(fields: Fields, context: LoadContext) -> dict[str, ServiceNet
 def _read_network(fields: Fields | None, context: LoadContext) -> ServiceNetwork | None:
     if fields is None:
         return None
-    for key in ("ipv4_address", "ipv6_address"):
-        if fields.get_str(key):
-            context.warnings.append(
-                f"{format_key_path(fields.key_path(key))} is ignored: each task of a service is assigned a "
-                "separate address"
-            )
+    if fields.get_str("ipv6_address"):
+        context.warnings.append(
+            f"{format_key_path(fields.key_path('ipv6_address'))} is ignored: each task of a service is "
+            "assigned a separate address"
+        )
     return decode_struct(ServiceNetwork, fields)
 
 

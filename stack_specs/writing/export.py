@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from shoal_common.api import specs
+from shoal_common.api.network.lan import is_lan
 from shoal_common.api.objects import DeployedService, Network
 from shoal_common.api.secret_references import FileReference as Reference
 from shoal_common.api.services.extensions import Extensions
@@ -255,7 +256,7 @@ class _StackExporter:
             attachable=spec.attachable,
             enable_ipv6=spec.enable_ipv6,
             labels=_drop_labels(spec.labels, NAMESPACE_LABEL),
-            ipam=_export_ipam(spec.ipam),
+            ipam=_export_ipam(spec),
         )
 
     def _export_mount(self, mount: specs.Mount) -> model.Mount:
@@ -307,10 +308,21 @@ def _to_optional_duration(nanoseconds: int | None) -> Duration | None:
 
 
 # -- networks and mounts -------------------------------------------------------------------------------------
-def _export_ipam(ipam: specs.IPAM | None) -> model.Ipam:
+def _export_ipam(spec: specs.NetworkSpec) -> model.Ipam:
+    ipam = spec.ipam
     if ipam is None or ipam == specs.IPAM():
         return model.Ipam()
-    subnets = tuple(model.Subnet(subnet=pool.subnet) for pool in ipam.config)
+    subnets = tuple(
+        model.Subnet(
+            subnet=pool.subnet,
+            gateway=pool.gateway,
+            ip_range=pool.ip_range,
+            aux_addresses=pool.auxiliary_addresses or None,
+        )
+        if is_lan(spec)
+        else model.Subnet(subnet=pool.subnet)
+        for pool in ipam.config
+    )
     return model.Ipam(driver=ipam.driver, config=subnets)
 
 

@@ -25,6 +25,7 @@ from shoal.deploy.changed_keys import IGNORED_LABELS, RERUN_PATH
 from shoal.deploy.field_names import describe_change
 from shoal.deploy.plan import CREATE, KEEP, REJECTED, REMOVE, UPDATE, PlanStep
 from shoal.deploy.planner.existing import ExistingStack
+from shoal_common.api.network.lan import LAN_DRIVER, PARENT_OPTION
 from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.api.services.service_options import Effect
 from shoal_common.text.humanize import format_count
@@ -123,7 +124,10 @@ def describe_network_conflict(
     """
     desired: Mapping[str, Any] = request.body
     options, current_options = desired.get("Options") or {}, network.get("Options") or {}
-    differing = []
+    is_lan, was_lan = (each.get("Driver") == LAN_DRIVER for each in (desired, network))
+    differing = ["driver"] if is_lan is not was_lan else []
+    if is_lan and was_lan and options.get(PARENT_OPTION) != current_options.get(PARENT_OPTION):
+        differing.append(PARENT_OPTION)
     if bool(desired.get("Internal")) is not bool(network.get("Internal")):
         differing.append("internal")
     if (ENCRYPTED_OPTION in options) is not (ENCRYPTED_OPTION in current_options):
@@ -139,10 +143,10 @@ def describe_network_conflict(
         differing.append("labels")
     if not differing:
         return ""
-    return (
-        f"cannot change {' and '.join(differing)} on an existing network. Rename the network in the file, "
-        f"for example `name: {request.name}-2`"
-    )
+    fix = f"Rename the network in the file, for example `name: {request.name}-2`"
+    if is_lan and was_lan:  # a second network can't have the same subnet
+        fix = "Remove the services and the network, then deploy again"
+    return f"cannot change {' and '.join(differing)} on an existing network. {fix}"
 
 
 def _get_own_labels(item: Mapping[str, Any]) -> dict[str, str]:
@@ -174,8 +178,8 @@ def _is_ipam_changed(desired: Mapping[str, Any], network: Mapping[str, Any], *, 
     wanted = _list_pool_settings((desired.get("IPAM") or {}).get("Config"))
     allocated = _list_pool_settings((network.get("IPAM") or {}).get("Config"))
     requested = _list_pool_settings((network.get("Shoal") or {}).get("RequestedIPAM"))
-    # A stack file can't set a gateway. Such a network was migrated from Swarm, with its allocated addresses.
-    is_migrated = not is_project and any(name == "Gateway" for name, _ in requested)
+    # Swarm's stack files can't set a gateway. Such a network was migrated, with its allocated addresses.
+    is_migrated = not is_project and "Gateway" in dict(requested) and "Gateway" not in dict(wanted)
     if is_migrated or not requested:
         return not {setting for setting in wanted if setting[0] == "Subnet"} <= allocated
     return not requested <= wanted <= requested | allocated
@@ -311,10 +315,12 @@ def _plan_service_step(
     # Diff the options along with the spec, because some of them also restart tasks.
     differences = diff_specs({**before, "Shoal": options}, {**after, "Shoal": next_options})
     is_scheduled = "Runs" in current_extensions  # the new spec applies from the next run
+    addresses, requested = options.get("NetworkIP") or {}, next_options.get("NetworkIP") or {}
     is_restarted = not is_scheduled and (
         should_restart_tasks(differences, runs_hooks=bool(next_options.get("PreStart")))
         or _moves_host_port(after, differences)
         or _reruns_job(after, differences)
+        or any(requested.get(name) not in (None, addresses.get(name)) for name in request.lans)
     )
     note = ""
     if newer := auto_updates.get_auto_updated_image(request, service):

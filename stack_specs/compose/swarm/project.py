@@ -18,6 +18,7 @@ from stack_specs.compose.swarm.resources import (
     config_requests,
     embedded_file_request,
     external_networks,
+    list_lan_macs,
     network_requests,
     secret_requests,
 )
@@ -73,7 +74,7 @@ def _convert_project(project: Project, context: ConversionContext) -> ConvertedP
     embedded: EmbeddedFiles = {}
     requests = {}
     for name, service in model.services.items():
-        notes += service_notes(name, service)
+        notes += service_notes(model, name, service)
         notes += host_network_notes(model, name, service)
         notes += _port_notes(name, service)
         requests[name] = _convert_service(project, name, service, context, embedded)
@@ -149,6 +150,7 @@ def _convert_service(
         extensions=extensions,
         file=location.file or "",
         line=location.line,
+        lan_macs=list_lan_macs(model, service),
         always_pull=service.build is None and is_always_pulled(service),
         omits_restart=not service.restart and (service.deploy or Deploy()).restart_policy is None,
     )

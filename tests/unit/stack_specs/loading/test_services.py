@@ -201,7 +201,7 @@ def test_a_member_that_docker_drops_is_named() -> None:
 
 
 def test_an_address_for_all_tasks_of_a_service_is_told_to_have_no_effect() -> None:
-    stack = loaded(stack_of("networks: {front: {ipv4_address: 10.0.0.5}}", "networks: {front: {}}"))
+    stack = loaded(stack_of("networks: {front: {ipv6_address: 'fd00::5'}}", "networks: {front: {}}"))
     GOLDEN.check("static address", stack.warnings)
 
 

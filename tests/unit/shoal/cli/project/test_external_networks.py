@@ -44,10 +44,9 @@ class Node:
 
     def post(self, _, body):
         assert self.network is None
-        scope = "swarm" if body["Driver"] == "overlay" else "local"
         self.network = {
             "Id": "proxy",
-            "Scope": scope,
+            "Scope": "local",
             "IPAM": {"Config": [{"Subnet": "10.0.1.0/24"}]},
             **body,
         }
@@ -96,7 +95,7 @@ def test_bridge_that_containers_use_stays():
 @pytest.mark.parametrize(
     ("fields", "setting"),
     [
-        ({"Driver": "macvlan", "Options": {"parent": "eth0"}}, "macvlan"),
+        ({"Driver": "macvlan", "IPAM": {"Config": [{"Subnet": "fd00:5::/64"}]}}, "IPv6"),
         ({"Driver": "ipvlan"}, "ipvlan"),
         ({"Options": {"com.docker.network.bridge.enable_icc": "false"}}, "enable_icc"),
         ({"IPAM": {"Driver": "dhcp"}}, "dhcp"),
@@ -109,6 +108,13 @@ def test_network_with_a_setting_that_an_overlay_lacks_stays(fields, setting):
     with pytest.raises(CliError, match=setting):
         provide(node)
     assert node.network == bridge(**fields)
+
+
+def test_local_macvlan_network_becomes_one_of_the_swarm():
+    pools = [{"Subnet": "192.168.0.0/20", "Gateway": "192.168.0.1"}]
+    settings = {"Driver": "macvlan", "Options": {"parent": "eth0"}, "IPAM": {"Config": pools}}
+    created = provide(Node(bridge(**settings)))
+    assert {key: created[key] for key in (*settings, "Scope")} == settings | {"Scope": "swarm"}
 
 
 def test_overlay_has_the_settings_of_the_bridge():
