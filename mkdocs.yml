@@ -65,6 +65,7 @@ nav:
           - guides/rollback.md
           - guides/https.md
           - guides/dns.md
+          - guides/lan.md
           - guides/image-updates.md
       - Store data:
           - guides/run-a-database.md

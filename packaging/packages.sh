@@ -196,6 +196,7 @@ for group in ${groups:-node}; do
             install $NETWORK $FEATURES $SLOW_LINKS $EXFAT $busybox mmdebstrap pebble sudo age pass
             install_docker
             install_test_servers
+            SHOAL_NO_SERVICE_START=1 install keepalived
             ;;
         bench)
             install wrk
