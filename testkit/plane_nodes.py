@@ -87,6 +87,7 @@ class Node:
             namespace=self.host.namespace,
             resolv_conf=self.folder / "resolv.conf",
             is_behind_nat=bool(self.public),
+            address_grace=0,
         )
 
     def _create_userspace_datapath(self) -> UserspaceDatapath:

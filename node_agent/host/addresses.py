@@ -6,14 +6,14 @@ import ipaddress
 import socket
 import struct
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 from shoal_common.api.errors import Conflict, InvalidArgument
 from shoal_common.api.network.addresses import is_ip_address, join_host_port
 from shoal_common.formats.resolv_conf import parse_resolv_conf
 from shoal_common.kernel.netlink import Netlink
-from shoal_common.kernel.rtnetlink import list_all_routes, list_links
+from shoal_common.kernel.rtnetlink import list_all_routes, list_ipv4_addresses, list_links
 from shoal_common.text.ports import is_port
 from worker.engines.host_dns import read_host_resolv_conf
 
@@ -38,6 +38,30 @@ def read_interface_addresses() -> Mapping[str, str]:
                 continue
             addresses[name] = socket.inet_ntoa(ifreq[20:24])
     return addresses
+
+
+def read_address_interfaces() -> Mapping[str, str]:
+    """Return the interface name of each primary and secondary IPv4 address."""
+    with closing(Netlink()) as netlink:
+        assigned = list_ipv4_addresses(netlink)
+    interfaces = {}
+    for index, address, _ in assigned:
+        with suppress(OSError):  # the interface was just removed
+            interfaces[address] = socket.if_indextoname(index)
+    return interfaces
+
+
+def find_source_address(host: str) -> str:
+    """Return the IPv4 address from which this host would reach another, or "" if it has no route.
+
+    Sends no packet to that host, but may block to resolve its name.
+    """
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.connect((host, DEFAULT_PORT))
+        except OSError:
+            return ""
+        return str(probe.getsockname()[0])
 
 
 def is_local_address(address: str) -> bool:

@@ -7,7 +7,7 @@ running containers, as after any restart, so they are unaffected.
 import asyncio
 import enum
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -19,6 +19,7 @@ from node_agent.dependencies import NodeDependencies
 from node_agent.host.addresses import is_local_address, split_port
 from node_agent.manager_client import call_leader
 from node_agent.manager_types import Manager
+from node_agent.membership.address_follower import wait_for_new_address
 from node_agent.membership.container_cleanup import remove_task_containers
 from node_agent.membership.rejoin_hints import UNKNOWN_AFTER_RECOVERY
 from node_agent.membership.renew import CertificateRenewer, renew_expired_certificate, renew_via_leader
@@ -45,6 +46,8 @@ from shoal_common.api.assignment import (
 )
 from shoal_common.api.contracts import Ack, Membership, WireGuardAssignment
 from shoal_common.api.errors import DuplicateNode, Fenced, NodeRemoved, ShoalError, Unavailable
+from shoal_common.api.ids import Id
+from shoal_common.api.network.endpoint import Peer
 from shoal_common.api.network.wireguard import WireGuardPlan, WireGuardStatus
 from shoal_common.api.operations.recoveries import QuarantinedLog
 from shoal_common.api.reports import MANAGER_FAILURE_PREFIX
@@ -198,6 +201,9 @@ class SwarmNode:
             return None
         return self.worker_side.plane.state
 
+    def _get_peers(self) -> Mapping[Id, Peer]:
+        return {} if self.worker_side is None else self.worker_side.plane.state.view.peers
+
     def _has_session(self) -> bool:
         return self.worker_side is not None and self.worker_side.session.manager.value is not None
 
@@ -339,13 +345,25 @@ class SwarmNode:
 
     @property
     def _loops(self) -> tuple[NodeLoop, ...]:
+        follower = Auxiliary(
+            self._follow_address, "address follower", "the node does not follow its host's address"
+        )
         return (
             Critical(self._renewer.run),
             Critical(self._watch_role),
             Critical(self._apply_endpoints),
             Critical(self._rejoiner.run),
             Auxiliary(self._diagnostics.run, "session check", "connection failures are not explained"),
+            *([follower] if self.role is Role.WORKER else []),
         )
+
+    async def _follow_address(self) -> None:
+        """Restart the node once it has a new address."""
+        await wait_for_new_address(
+            lambda: self._metadata, self._save_metadata, self._get_peers, self._deps.clock
+        )
+        self._request_exit(ExitReason.ROLE_CHANGED)
+        await asyncio.get_running_loop().create_future()
 
     def _on_wireguard_assignment(self, assignment: WireGuardAssignment) -> None:
         """Apply a manager's response to a request made outside the WireGuard mesh."""
@@ -618,7 +636,7 @@ class SwarmNode:
         try:
             self._deps.state.save_metadata(self._metadata)
         except OSError as error:
-            log.error("failed to save this node's WireGuard mesh settings: %s", error)
+            log.error("failed to save this node's network settings: %s", error)
             self._metadata = previous
             return
         if self._metadata.advertise_addr != previous.advertise_addr:

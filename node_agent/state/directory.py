@@ -22,6 +22,7 @@ DATA_ROOT/worker/       the worker journal
 import fcntl
 import os
 import shutil
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -83,6 +84,8 @@ class NodeMetadata(Struct, frozen=True, kw_only=True):
     """
     tunnel: WireGuardSettings | None = None
     """WireGuard settings, if the mesh is enabled. The node's other addresses are then mesh addresses."""
+    interfaces: Mapping[str, str] = {}
+    """On a worker, the interface that last had each advertised address. See `address_follower`."""
 
 
 class _WireGuardFile(Value, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import filterfalse
+from math import inf
 from pathlib import Path
 from random import sample
 from typing import TypeVar
@@ -54,6 +55,8 @@ from worker.interfaces import BridgeNetwork
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+ADDRESS_GRACE = 8.0
+"""Seconds before a missing address is reported, which moves tasks. It may return, or be replaced."""
 EXTERNAL_CHANGE_INTERVAL = 1.0
 """Minimum seconds between checks for external nftables changes, which Docker makes for every container."""
 
@@ -97,6 +100,7 @@ class KernelDatapath:
         resolv_conf: Path = Path("/etc/resolv.conf"),
         is_behind_nat: bool = False,
         rpc_ports: Sequence[int] = (),
+        address_grace: float = ADDRESS_GRACE,
     ) -> None:
         """`namespace` is the node's network namespace, if it differs from the daemon's.
 
@@ -125,6 +129,8 @@ class KernelDatapath:
         """This node's advertised address, as of the last host refresh."""
         self._address_problem = ""
         """Set if that address is no longer assigned to the host."""
+        self._address_grace = address_grace
+        self._address_missing_since = inf
         self._proxy_user = 0
         self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="data-plane")
         """All kernel calls run on this thread, because they block and switch network namespaces."""
@@ -451,7 +457,11 @@ class KernelDatapath:
         self.underlay_mtu = kernel.find_underlay(self._own_address, peer_addresses)
         self._address_problem = ""
         if local_peer is not None and not self._is_behind_nat and not kernel.has_address(local_peer.addr):
-            self._address_problem = describe_lost_address(local_peer.addr)
+            self._address_missing_since = min(self._address_missing_since, now := self._clock.monotonic())
+            if now - self._address_missing_since >= self._address_grace:
+                self._address_problem = describe_lost_address(local_peer.addr)
+        else:
+            self._address_missing_since = inf
         self._proxy_user, _ = lookup_proxy_user()
 
     def _uses_ipv6(self, state: NodeNetworkState) -> bool:
