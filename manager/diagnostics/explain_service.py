@@ -44,6 +44,7 @@ from manager.orchestrator.versions.downgrades import explain_conversion
 from manager.queries.availability.disruption import describe_decision, find_budget
 from manager.queries.availability.update_order import should_start_first
 from manager.queries.availability.volume_stops import find_stop_requests
+from manager.queries.nodes.isolation import is_isolated
 from manager.queries.nodes.messages import Message
 from manager.scheduler.explain import (
     NodeRejection,
@@ -221,7 +222,8 @@ def _select_problem_tasks(
             mismatch.closed or mismatch.one_network or explain_ipv6_mismatch(snapshot, task)
         )
         fails_trial = task.status.trial is not None and bool(task.status.trial.error)
-        if task.is_desired and (refuses_connections or fails_trial or not is_healthy):
+        is_cut_off = not task.state.is_terminal and is_isolated(snapshot.nodes.get(task.node_id))
+        if task.is_desired and (refuses_connections or fails_trial or is_cut_off or not is_healthy):
             problem_tasks[task.id] = task
     last_failures = {slot_of(task): task for task in tasks if task.state in _FAILED_STATES}
     problem_tasks |= {task.id: task for task in last_failures.values()}

@@ -22,6 +22,7 @@ from manager.orchestrator.starts.dependencies import creation_order, get_wait_re
 from manager.orchestrator.stops.handover import explain_engine_wait
 from manager.orchestrator.versions.working_version import has_left_port_unserved, has_quit
 from manager.queries.availability.reserves import NEVER_RESTARTED, has_exited
+from manager.queries.nodes.isolation import is_isolated
 from manager.queries.nodes.messages import Message
 from manager.queries.services.first_health_check import describe_health_wait
 from manager.queries.storage.default_pins import find_own_copy
@@ -156,6 +157,8 @@ def _describe_node_failure(snapshot: Snapshot, task: Task) -> str:
     if _is_engine_unavailable(node):
         effect = "tasks cannot be started or stopped"
         return f"engine: the container engine on {name} is not responding; {effect}"
+    if is_isolated(node):
+        return f"node: {name} has lost its address, so other nodes cannot reach the task; run `shoal status`"
     return ""
 
 

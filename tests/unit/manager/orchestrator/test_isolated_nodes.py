@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from manager.diagnostics.explain_service import explain_service_state
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import Rebalance
 from shoal_common.api.reports import LOST_ADDRESS_PREFIX
@@ -121,3 +122,10 @@ def test_a_rebalance_uses_the_node_only_once_it_is_reachable_again() -> None:
         world.wait(10)
         assert places(world) == expected
         assert len(before - {task.id for task in world.running()}) == (0 if is_isolated else 2)
+
+
+def test_the_explanation_of_a_task_that_stays_names_the_cause() -> None:
+    world = start(1, web())
+    set_isolated(world, "n1")
+    (explanation,) = explain_service_state(world.now, world.now.services["s1"]).tasks
+    assert "n1 has lost its address" in explanation.reasons[0]
