@@ -13,7 +13,12 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from manager.store.snapshot import Snapshot
-from manager.streams.logs.selection import LogRequest, find_log_retention_nodes, find_request_log_nodes
+from manager.streams.logs.selection import (
+    LogRequest,
+    find_log_retention_nodes,
+    find_request_log_nodes,
+    may_have_lines,
+)
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import LogChunk, LogStreamRequest, TaskLogOptions
 from shoal_common.api.errors import Forbidden, TooLarge
@@ -78,6 +83,7 @@ class _LogCursor:
         "has_received",
         "is_acknowledged",
         "is_lost",
+        "is_relevant",
         "last_requested_at",
         "last_timestamp",
         "lines_at_timestamp",
@@ -86,8 +92,10 @@ class _LogCursor:
         "retained_id",
     )
 
-    def __init__(self, node_id: Id, prefix: str, retained_id: str = "") -> None:
+    def __init__(self, node_id: Id, prefix: str, retained_id: str = "", *, is_relevant: bool = True) -> None:
         self.node_id = node_id
+        self.is_relevant = is_relevant
+        """False if the log lies outside the requested period. It is still read, because clocks can differ."""
         self.prefix = prefix
         self.retained_id = retained_id
         """For retained logs, the service name or task ID to read."""
@@ -244,7 +252,11 @@ class Subscription:
             for task_id in self._request.selector.tasks(snapshot):
                 if task_id not in self._cursors:
                     task = snapshot.tasks[task_id]
-                    self._cursors[task_id] = _LogCursor(task.node_id, self._format_prefix(task.node_id, task))
+                    self._cursors[task_id] = _LogCursor(
+                        task.node_id,
+                        self._format_prefix(task.node_id, task),
+                        is_relevant=may_have_lines(task, self._request),
+                    )
         self._fail_unresponsive_nodes(snapshot, at)
 
         new: dict[Id, TaskLogOptions] = {}
@@ -297,13 +309,14 @@ class Subscription:
                 )
 
     def _fail_node_logs(self, node_id: Id, reason: str, outcome: str = "are missing") -> None:
-        """Mark the node's open logs as lost, and enqueue one error line for all of them."""
+        """Mark the node's open logs as lost, and enqueue one error line for the relevant ones."""
         task_ids = []
         for task_id, cursor in self._cursors.items():
             if cursor.node_id == node_id and cursor.is_open:
                 cursor.is_lost = True
                 cursor.has_ended = not self._request.follow
-                task_ids.append(task_id)
+                if cursor.is_relevant:
+                    task_ids.append(task_id)
         if task_ids:
             self._enqueue_error(task_ids, f"{reason}; logs of {self._format_tasks(task_ids)} {outcome}")
 

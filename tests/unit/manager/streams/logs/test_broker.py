@@ -24,7 +24,7 @@ from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.contracts import Ack, Caller
 from shoal_common.api.errors import Forbidden, NoLeader, TooLarge
 from shoal_common.api.objects import NodeStatus, Service
-from shoal_common.api.reports import TaskStatus
+from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.services.log_retention import KEEP_LOGS
 from shoal_common.api.specs import ServiceSpec
 from shoal_common.api.states import Kind, NodeState, Role, TaskState
@@ -135,6 +135,32 @@ async def test_nodes_are_asked_for_what_removed_tasks_have_said(scene: Scene) ->
         GOLDEN.check("retained logs on a node that is down", away)
         GOLDEN.check("retained logs on a node that disconnected", error)
         assert client.over
+
+
+@pytest.mark.parametrize(
+    ("state", "period", "is_gap"),
+    [
+        (TaskState.FAILED, {}, True),
+        (TaskState.FAILED, {"since": 50}, True),
+        (TaskState.FAILED, {"since": 70}, False),
+        (TaskState.FAILED, {"since": 70, "follow": True}, False),
+        (TaskState.FAILED, {"tail": 0, "follow": True}, False),
+        (TaskState.RUNNING, {"since": 70}, True),
+        (TaskState.RUNNING, {"until": 50}, True),
+        (TaskState.RUNNING, {"until": -10}, False),
+    ],
+)
+async def test_a_lost_log_is_reported_only_if_it_overlaps_the_request(
+    scene: Scene, state: TaskState, period: dict[str, int], *, is_gap: bool
+) -> None:
+    """Times are in nanoseconds after the task's creation. Its last status is from 60."""
+    await scene.put(task("t3", "n3"))
+    created = scene.store.snapshot.tasks["t3"].created_at
+    status = TaskStatus(state=state, timestamp=created + 60, container=ContainerStatus(container_id="c"))
+    await scene.put(TaskChange(id="t3", status=status))
+    fields = {key: value + created if key in ("since", "until") else value for key, value in period.items()}
+    async with scene.reading(LogRequest(selector=TaskSelector("t3"), **fields)) as (client, _):
+        assert (bool(client.errors), client.over) == (is_gap, True)
 
 
 # -- following -----------------------------------------------------------------------------------------------
