@@ -174,6 +174,12 @@ class Worker:
         return [runner.task for runner in self._runners.values() if not runner.record.state.is_terminal]
 
     @property
+    def start_times(self) -> list[tuple[AssignedTask, int]]:
+        """Each live task, and the wall-clock time since which it has been running, or 0."""
+        runners = (runner for runner in self._runners.values() if not runner.record.state.is_terminal)
+        return [(runner.task, runner.record.running_since) for runner in runners]
+
+    @property
     def load_targets(self) -> list[tuple[AssignedTask, str]]:
         """Ready tasks that require load metrics, with their container IDs."""
         targets = []

@@ -151,7 +151,7 @@ def write_prometheus_files(directory, socket):
 
 
 def test_promtool_accepts_the_manual(tmp_path):
-    assert "8 rules" in run(
+    assert "11 rules" in run(
         ("promtool", "check", "config", str(write_prometheus_files(tmp_path, tmp_path / "socket")))
     )
 

@@ -58,6 +58,37 @@ def test_a_manager_shows_the_clusters_figures(cluster: Cluster) -> None:
     wait_until(lambda: manager.get("/tasks") == [], what="the task is gone")
 
 
+@pytest.mark.usefixtures("tidy")
+def test_a_replica_keeps_its_series_across_a_kill_and_a_restart(cluster: Cluster) -> None:
+    manager, worker = cluster.daemons["m1"], cluster.daemons["w1"]
+    manager.docker(
+        *("service", "create", "--detach", "--no-resolve-image", "--name", "hog", "--limit-memory", "16M"),
+        *("--stop-grace-period", "0s", "--restart-delay", "0s", "--constraint", "node.hostname==w1"),
+        *("shoal-lab", "sleep", "1000"),
+    )
+    (task,) = manager.wait_running("hog", 1)
+    container = task["Status"]["ContainerStatus"]["ContainerID"]
+
+    def read(daemon: Daemon, name: str) -> float | None:
+        return scraped(daemon).get(f"shoal_replica_{name} service=hog slot=1")
+
+    assert read(manager, "restarts_total") == read(manager, "oom_kills_total") == 0
+    assert read(worker, "memory_limit_bytes") == 16 << 20
+    assert 0 < (read(worker, "memory_bytes") or 0) < 16 << 20
+    idle = read(worker, "cpu_seconds_total") or 0
+    worker.engine("exec", container, "sh", "-c", "dd if=/dev/zero of=/dev/null bs=200M count=1; true")
+    busy = read(worker, "cpu_seconds_total") or 0
+    assert busy > idle
+    wait_until(lambda: read(manager, "oom_kills_total") == 1, what="the child's kill is counted")
+
+    worker.kill_container(container)
+    for name in ("m1", "m2", "m3"):
+        wait_until(partial(read, cluster.daemons[name], "restarts_total"), what="the restart is counted")
+    manager.wait_running("hog", 1)
+    assert read(manager, "restarts_total") == 1
+    assert (read(worker, "cpu_seconds_total") or 0) > busy
+
+
 def test_a_worker_shows_its_own_figures(cluster: Cluster) -> None:
     shown = scraped(cluster.daemons["w1"])
     assert shown["shoal_manager"] == 0

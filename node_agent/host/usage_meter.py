@@ -58,11 +58,14 @@ class UsageMeter:
         *,
         fetch_relayed_bytes: Callable[[], Awaitable[Mapping[tuple[Id, Id], int]]] = _no_relayed_traffic,
         on_oom_kills: Callable[[Id, int], None] = lambda _task_id, _count: None,
+        on_readings: Callable[[Mapping[Id, tuple[int, int]]], None] = lambda _readings: None,
         proc: Path = Path("/proc"),
     ) -> None:
         """`fetch_relayed_bytes` returns the cumulative bytes relayed for each pair of nodes. `on_oom_kills`
-        gets each sample of a task that has lost processes for lack of memory.
+        gets each sample of a task that has lost processes for lack of memory. `on_readings` gets the total
+        CPU time and the memory of all running tasks.
         """
+        self._on_readings = on_readings
         self._on_oom_kills = on_oom_kills
         self._get_running = get_running
         self._clock = clock
@@ -71,6 +74,7 @@ class UsageMeter:
         self._relayed_at: float | None = None
         self._last_traffic: dict[tuple[Id, Id], float] = {}
         self._proc = proc
+        self._reading = asyncio.Lock()
         self._cgroup_mounts: Mapping[str, CgroupMount] | None = None
         self._cgroups: dict[tuple[Id, RunningContainer], CgroupUsageReader | None] = {}
         self._task_samples: dict[Id, CounterSample] = {}
@@ -98,15 +102,12 @@ class UsageMeter:
 
     async def measure(self) -> NodeUsage | None:
         """Take one sample. Returns None on the first call, because a rate needs two samples."""
-        running = self._get_running()
-        self._sync_cgroups(running)
         previous, self._task_samples = self._task_samples, {}
         tasks = []
-        for count, ((task_id, _), cgroup) in enumerate(list(self._cgroups.items()), 1):
-            if cgroup is not None and (usage := self._measure_task(task_id, cgroup, previous)) is not None:
-                tasks.append(usage)
-            if count % BATCH_SIZE == 0:
-                await asyncio.sleep(0)
+        for task_id, (cpu, memory, oom_kills) in (await self.read_tasks()).items():
+            self._task_samples[task_id] = cpu
+            if (rate := cpu.rate(previous.get(task_id))) is not None:
+                tasks.append(TaskUsage(task_id, rate, memory, oom_kills))
         previous_node = self._node_sample
         self._node_sample = CounterSample(
             parse_cpu_time((self._proc / "stat").read_text()), self._clock.monotonic()
@@ -120,6 +121,20 @@ class UsageMeter:
             tasks=tuple(tasks),
             relayed=await self._measure_relayed(),
         )
+
+    async def read_tasks(self) -> dict[Id, tuple[CounterSample, int, int]]:
+        """Read each running task's CPU time, memory and OOM kills, and call the callbacks."""
+        readings = {}
+        # A scrape can overlap with a sample, and the callbacks must get their readings in order.
+        async with self._reading:
+            self._sync_cgroups(self._get_running())
+            for count, ((task_id, _), cgroup) in enumerate(list(self._cgroups.items()), 1):
+                if cgroup is not None and (reading := self._read_task(task_id, cgroup)) is not None:
+                    readings[task_id] = reading
+                if count % BATCH_SIZE == 0:
+                    await asyncio.sleep(0)
+            self._on_readings({key: (cpu.used, memory) for key, (cpu, memory, _) in readings.items()})
+        return readings
 
     async def _measure_relayed(self) -> tuple[RelayedTraffic, ...]:
         previous, sampled_at = self._relay_samples, self._clock.monotonic()
@@ -154,20 +169,14 @@ class UsageMeter:
                     pid, container_id, self._cgroup_mounts, proc=self._proc
                 )
 
-    def _measure_task(
-        self, task_id: Id, cgroup: CgroupUsageReader, previous: Mapping[Id, CounterSample]
-    ) -> TaskUsage | None:
+    def _read_task(self, task_id: Id, cgroup: CgroupUsageReader) -> tuple[CounterSample, int, int] | None:
         try:
             cpu_time, memory = cgroup.read()
         except (OSError, ValueError):
             return None  # the container has exited
         if cgroup.oom_kills:
             self._on_oom_kills(task_id, cgroup.oom_kills)
-        self._task_samples[task_id] = CounterSample(cpu_time, self._clock.monotonic())
-        nano_cpus = self._task_samples[task_id].rate(previous.get(task_id))
-        if nano_cpus is None:
-            return None
-        return TaskUsage(task_id, nano_cpus, memory, cgroup.oom_kills)
+        return CounterSample(cpu_time, self._clock.monotonic()), memory, cgroup.oom_kills
 
 
 def _close(cgroup: CgroupUsageReader | None) -> None:

@@ -58,6 +58,7 @@ from node_agent.docker_api.uploads.store import UploadStore
 from node_agent.gitops.on_demand import OnDemandGitOps
 from node_agent.listeners.manager_requests import LocalManagerRequests
 from node_agent.listeners.node_api import NodeApi
+from node_agent.listeners.replica_counters import ReplicaCounters
 from node_agent.process import system as machine
 from node_agent.upgrade.snapshots import ManagerUpgradeStorage
 from shoal_common.aio.loop_supervisor import Auxiliary, NodeLoop
@@ -73,6 +74,7 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
     status = StatusHandlers(swarm, clock)
     problems = ProblemMonitor(status.fetch_status, swarm.local_snapshot, events, clock)
     api.metrics.get_problem_counts = lambda: problems.counts
+    api.metrics.replica_counters = counters = ReplicaCounters(since=clock.wall())
     images = SharedImages(swarm, client)
     lists = NodeResourceHandlers(swarm, client, clock)
     passwords = PasswordVerifier(swarm, clock, machine.generate_token_secret)
@@ -179,6 +181,11 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
     )
     return (
         Auxiliary(problems.run, "problem watcher", "problems cause no events"),
+        Auxiliary(
+            partial(swarm.watch_store, counters.observe),
+            "restart counter",
+            "metrics miss restarts and kills for memory",
+        ),
         Auxiliary(sessions.run, "session recorder", "active console sessions can expire"),
         Auxiliary(passwords.failed_sign_ins.run, "sign-in audit", "failed sign-ins are not recorded"),
         Auxiliary(

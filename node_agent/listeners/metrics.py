@@ -3,19 +3,23 @@
 `metrics_endpoint` imports this module on the first scrape.
 """
 
+import asyncio
 from collections.abc import Callable, Iterator, Mapping
 
-from prometheus_client.core import GaugeMetricFamily
+from prometheus_client import generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from manager.deployments.assessment import assess_replicas
 from manager.diagnostics.codes import PROBLEM_CODES
 from manager.queries.backups.damaged_backups import is_last_backup_damaged
 from manager.raft.status import RaftStatus
+from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from manager.volumes.cluster_backups.coverage import get_enabled_backups
 from manager.web.certificates.selection import iter_host_certificates
 from node_agent.listeners.node_metrics import RoleCollector
+from node_agent.listeners.replica_counters import ReplicaCounters
 from shoal_common.api.services.schedules import RunState
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import NodeState, TaskState
@@ -96,6 +100,38 @@ class SwarmCollector(Collector):
                 "Number of event loop stalls longer than 100 ms.",
                 value=raft.stalls,
             )
+
+
+class SlotCollector(Collector):
+    """The counters of each slot. They start at 0, because `increase` can't see a series' first value."""
+
+    def __init__(self, snapshot: Snapshot, counters: ReplicaCounters) -> None:
+        self._snapshot = snapshot
+        self._restarts: Mapping[Slot, int] = dict(counters.restarts)
+        self._oom_kills: Mapping[Slot, int] = dict(counters.oom_kills)
+
+    async def render(self) -> bytes:
+        """Render in a thread, because a large cluster's slots would stall the manager."""
+        return await asyncio.to_thread(generate_latest, self)
+
+    def collect(self) -> Iterator[CounterMetricFamily]:
+        restarts = CounterMetricFamily(
+            "shoal_replica_restarts_total",
+            "Total restarts of the replica by its restart policy.",
+            labels=["service", "slot"],
+        )
+        kills = CounterMetricFamily(
+            "shoal_replica_oom_kills_total",
+            "Total processes of the replica that were killed for lack of memory, including child processes.",
+            labels=["service", "slot"],
+        )
+        for service in self._snapshot.services.values():
+            tasks = self._snapshot.tasks_of(service.id).values() if service.job_status is None else ()
+            for slot in sorted(set(map(slot_of, tasks))):
+                labels = service.spec.name, str(slot[1] or slot[2])
+                restarts.add_metric(labels, self._restarts.get(slot, 0))
+                kills.add_metric(labels, self._oom_kills.get(slot, 0))
+        yield from (restarts, kills)
 
 
 def _replica_metrics(snapshot: Snapshot) -> Iterator[GaugeMetricFamily]:

@@ -44,6 +44,8 @@ class MetricsEndpoint:
         self._clock = clock
         self.get_problem_counts: Callable[[], Mapping[str, int] | None] | None = None
         """Set once the manager's code is loaded."""
+        self.replica_counters: Any = None
+        """Set with it. The type is `ReplicaCounters`, which a worker must not import."""
 
     def routes(self) -> Sequence[Route]:
         return (Route("GET", "/metrics", self.get_metrics),)
@@ -58,18 +60,22 @@ class MetricsEndpoint:
             node_metrics.NodeCollector(
                 self._version, lambda: swarm.state, swarm.live_tasks, swarm.session_addr
             ),
+            node_metrics.ReplicaUsageCollector(await swarm.measure_replicas()),
             node_metrics.HttpIngressCollector(await swarm.fetch_ingress_metrics()),
             node_metrics.RelayCollector(await swarm.fetch_relayed_bytes()),
             node_metrics.RpcCollector(CALL_STATS),
         ]
+        slots = b""
         if self.get_problem_counts is None:
             collectors.append(node_metrics.RoleCollector(is_manager=False))
         else:
             await load_modules("node_agent.listeners.metrics")
-            from node_agent.listeners.metrics import SwarmCollector  # noqa: PLC0415
+            from node_agent.listeners.metrics import SlotCollector, SwarmCollector  # noqa: PLC0415
 
+            if (snapshot := swarm.local_snapshot()) is not None:
+                slots = await SlotCollector(snapshot, self.replica_counters).render()
             age = self._snapshot_status.age(at=self._clock.wall() / 1e9)
             collectors.append(
                 SwarmCollector(swarm.local_snapshot, swarm.raft_status, age, self.get_problem_counts())
             )
-        return ApiResponse(body=node_metrics.render_metrics(collectors), content_type=CONTENT_TYPE)
+        return ApiResponse(body=node_metrics.render_metrics(collectors) + slots, content_type=CONTENT_TYPE)

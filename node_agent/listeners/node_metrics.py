@@ -11,7 +11,9 @@ from prometheus_client.platform_collector import PlatformCollector
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
+from node_agent.host.replica_meter import Replica, ReplicaUsage
 from shoal_common.api.operations.membership import LocalState
+from shoal_common.api.specs import SECOND
 from shoal_common.rpc.call_stats import CallStats
 from worker.data_plane.web.metrics import SiteMetrics
 
@@ -61,6 +63,36 @@ class NodeCollector(Collector):
         if self._session_addr:
             session.add_metric([self._session_addr], 1)
         yield session
+
+
+class ReplicaUsageCollector(Collector):
+    """CPU and memory usage of the replicas on this node."""
+
+    def __init__(self, usage: Mapping[Replica, ReplicaUsage]) -> None:
+        self._usage = usage
+
+    def collect(self) -> Iterator[Metric]:
+        cpu = CounterMetricFamily(
+            "shoal_replica_cpu_seconds_total",
+            "Total CPU time of the replica's tasks on this node.",
+            labels=["service", "slot"],
+        )
+        memory = GaugeMetricFamily(
+            "shoal_replica_memory_bytes",
+            "Memory that the replica's tasks use on this node, without the inactive page cache.",
+            labels=["service", "slot"],
+        )
+        limit = GaugeMetricFamily(
+            "shoal_replica_memory_limit_bytes",
+            "Memory limit of the replica's tasks on this node. Absent if they have none.",
+            labels=["service", "slot"],
+        )
+        for replica, usage in self._usage.items():
+            cpu.add_metric(replica, usage.cpu_time / SECOND)
+            memory.add_metric(replica, usage.memory)
+            if usage.memory_limit:
+                limit.add_metric(replica, usage.memory_limit)
+        yield from (cpu, memory, limit)
 
 
 class HttpIngressCollector(Collector):

@@ -7,6 +7,8 @@ top of the node lifecycle. It leaves the work that needs the manager's code to `
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
+from operator import is_not
 from typing import Any, Protocol
 
 from node_agent.docker_api.manager_types import (
@@ -20,6 +22,7 @@ from node_agent.docker_api.manager_types import (
 from node_agent.docker_api.resources.errors import with_grpc_prefix
 from node_agent.docker_api.resources.events.event_log import EventLog
 from node_agent.host.addresses import split_port
+from node_agent.host.replica_meter import Replica, ReplicaUsage
 from node_agent.manager_types import Manager, RaftStatus
 from node_agent.membership.join import check_managers_respond, join_cluster
 from node_agent.membership.leave import leave_cluster
@@ -32,6 +35,7 @@ from node_agent.state.keylock import format_unlock_key
 from node_agent.state.quarantine import list_quarantined_logs
 from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import wait_first
 from shoal_common.aio.watched_value import WatchedValue, wait_any_change
 from shoal_common.api.assignment import AssignedTask, LogChunk
 from shoal_common.api.contracts import ImageRetention, VolumeNames, Volumes
@@ -227,6 +231,10 @@ class SwarmBackend:
         worker_side = self._worker_side
         return 0 if worker_side is None else len(worker_side.worker.live_tasks)
 
+    async def measure_replicas(self) -> Mapping[Replica, ReplicaUsage]:
+        worker_side = self._worker_side
+        return {} if worker_side is None else await worker_side.measure_replicas()
+
     async def fetch_ingress_metrics(self) -> dict[str, SiteMetrics]:
         """Return this node's HTTP ingress metrics, keyed by service."""
         worker_side = self._worker_side
@@ -326,6 +334,21 @@ class SwarmBackend:
                     watched.append(node.manager.store.latest)
             await wait_any_change(*((value, value.revision) for value in watched))
             await self._clock.sleep(_SNAPSHOT_DEBOUNCE_DELAY)
+
+    async def watch_store(self, observe: Callable[[Snapshot], None]) -> None:
+        """Call `observe` with every snapshot while this node is a manager. Never returns."""
+
+        async def follow(manager: Manager) -> None:
+            async for snapshot in manager.store.watch_all():
+                observe(snapshot)
+
+        while True:
+            await self.wait_for_local_snapshot(lambda _: True)
+            if (node := self._lifecycle.node) is not None and (manager := node.manager) is not None:
+                await wait_first(
+                    partial(follow, manager),
+                    partial(node.current_manager.wait_until, partial(is_not, manager)),
+                )
 
     def raft_status(self) -> RaftStatus | None:
         return self._lifecycle.require_manager().raft_status() if self.is_manager else None

@@ -4,8 +4,8 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from node_agent.dependencies import NodeDependencies
 from node_agent.fencing.client import WatchdogClient
 from node_agent.host.addresses import split_port
 from node_agent.host.node_description import NodeDescriptionMerger
+from node_agent.host.replica_meter import Replica, ReplicaMeter, ReplicaUsage
 from node_agent.host.traffic_meter import TrafficMeter
 from node_agent.host.usage_meter import UsageMeter
 from node_agent.image_gc.collector import ImageCollector
@@ -94,6 +95,14 @@ class WorkerSide(Struct, frozen=True, kw_only=True):
     reboots: RebootHandler
     upgrades: UpgradeHandler
     call_leader: CallLeader
+    meter: UsageMeter
+    replicas: ReplicaMeter
+
+    async def measure_replicas(self) -> Mapping[Replica, ReplicaUsage]:
+        """Return the current usage of each replica. The last sample would make rates uneven."""
+        with suppress(OSError):
+            await self.meter.read_tasks()
+        return self.replicas.usage
 
     async def serve_streams(self) -> None:
         """Serve stream requests from managers, once the worker has adopted its containers."""
@@ -177,11 +186,13 @@ async def run_worker(
                 retained_logs=retained_logs,
                 runtime_was_empty=runtime_was_empty,
             )
+            replicas = ReplicaMeter(lambda: worker.start_times, deps.clock)
             meter = UsageMeter(
                 lambda: worker.processes,
                 deps.clock,
                 fetch_relayed_bytes=plane.get_relayed_bytes,
                 on_oom_kills=worker.report_oom_kills,
+                on_readings=replicas.record,
             )
             traffic = TrafficMeter(plane.get_request_totals, deps.clock)
             load = LoadMeter(lambda: worker.load_targets, deps.engine, plane, deps.clock)
@@ -216,6 +227,8 @@ async def run_worker(
                 pool=pool,
                 retained_logs=retained_logs,
                 request_logs=request_logs,
+                meter=meter,
+                replicas=replicas,
             )
             # Two nodes can both reach the managers but not each other.
             peer_monitor = PeerMonitor(
@@ -399,6 +412,8 @@ def _build_worker_side(
     pool: ConnectionPool,
     retained_logs: RetainedLogs,
     request_logs: RequestLogs,
+    meter: UsageMeter,
+    replicas: ReplicaMeter,
 ) -> WorkerSide:
     """Bundle the worker and session with the handlers for log, stream, image and volume requests."""
 
@@ -437,6 +452,8 @@ def _build_worker_side(
     )
     return WorkerSide(
         worker=worker,
+        meter=meter,
+        replicas=replicas,
         session=session,
         plane=plane,
         logs=LogPublisher(
