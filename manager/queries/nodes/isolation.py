@@ -10,4 +10,4 @@ from shoal_common.api.objects import Node
 
 def is_isolated(node: Node | None) -> bool:
     """Return True if the node has lost the address at which other nodes look for its tasks."""
-    return node is not None and bool(node.description.problems and Message.LOST_ADDRESS.find_all(node))
+    return node is not None and bool(Message.LOST_ADDRESS.find_all(node))
