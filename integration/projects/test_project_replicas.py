@@ -237,12 +237,13 @@ def test_a_check_that_kills_a_slow_starter_does_so_only_once(nodes, project):
         assert all("early health check" in error for error in errors if error)
         # Each node learns this once.
         assert 1 <= len(tasks) - 1 <= len(nodes)
+        assert "ago (desired" in nodes[0].shoal("service", "why", service)
 
 
 @pytest.mark.soak
 def test_a_stack_waits_for_the_interval_and_names_start_interval(nodes, tmp_path):
     file = tmp_path / "stack.yml"
-    check = "{test: 'true', interval: 20m, start_period: 1s}"
+    check = "{test: 'true', interval: 20m}"
     file.write_text(
         f"services:\n  web: {{image: shoal-lab, init: true, command: sleep 600, healthcheck: {check}}}"
     )

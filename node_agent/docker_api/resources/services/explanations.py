@@ -31,6 +31,7 @@ from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.services.autoscale import AUTOSCALER_LABEL
 from shoal_common.api.specs import START_FIRST, STOP_FIRST
 from shoal_common.api.states import Kind
+from shoal_common.text.timestamps import format_rfc3339
 
 
 class ExplanationsResource:
@@ -169,6 +170,8 @@ def _service_explanation_to_json(explanation: ServiceExplanation, snapshot: Snap
 
 def task_explanation_to_json(explanation: TaskExplanation, snapshot: Snapshot) -> Json:
     """Encode a task's explanation, including why each node was rejected."""
+    status = explanation.task.status
+    has_ended = status.state.is_terminal and status.timestamp
     return {
         "ID": explanation.task.id,
         "Name": explanation.name,
@@ -178,6 +181,7 @@ def task_explanation_to_json(explanation: TaskExplanation, snapshot: Snapshot) -
         "Node": snapshot.hostname_of(explanation.task.node_id),
         "Reasons": list(explanation.reasons),
         "Nodes": _node_rejections_to_json(explanation.nodes),
+        **({"EndedAt": format_rfc3339(status.timestamp)} if has_ended else {}),
     }
 
 

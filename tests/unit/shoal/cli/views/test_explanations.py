@@ -1,5 +1,6 @@
 """`service why` says once what is the same for many tasks and nodes, and all that differs."""
 
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from shoal.cli.views.explanations import format_service_explanation
@@ -86,3 +87,8 @@ def test_a_service_that_fits_no_node_names_what_they_lack_and_tasks_left_out_are
     ]
     GOLDEN.check("why: no eligible node", lines(Reasons=["no node can run it"], Nodes=refusing))
     GOLDEN.check("why: omitted tasks", lines(task("web.1", "x"), MoreTasks=50)[-1])
+
+
+def test_an_old_failure_shows_its_age() -> None:
+    ended_at = (datetime.now(UTC) - timedelta(minutes=13, seconds=5)).strftime("%Y-%m-%dT%H:%M:%SZ")
+    assert "13 minutes ago" in lines(task("web.1", "no such image", EndedAt=ended_at))[0]
