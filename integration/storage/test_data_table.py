@@ -29,14 +29,15 @@ def expect_on_manager(site, kinds):
 
 def boot_with_late_mounts(site):
     """Databases wait for the disk and the share, and never touch the directories beneath them."""
-    moved = site.list_running(site.manager)
-    waiting = [kind for kind in site.ledgers if KINDS[kind].place and kind not in moved]
+    # Once the worker reports that its tasks have ended, the others may start on either node.
+    waiting = [kind for kind in site.ledgers if KINDS[kind].place and kind not in site.list_movable()]
     site.power_on()
-    wait_until(
-        lambda: len(site.manager.problems("mount_missing")) == len(waiting),
-        what="status has the waits",
-        every=0.5,
-    )
+
+    def has_waits():
+        problems = str(site.manager.problems("mount_missing"))
+        return all(f"{kind}_db.1" in problems for kind in waiting)
+
+    wait_until(has_waits, what="status has the waits", every=0.5)
     for kind in waiting:
         assert "shoal node forget-mount w1 " in site.manager.shoal("service", "why", f"{kind}_db")
     site.mount_storage(site.worker)
