@@ -3,6 +3,7 @@
 Both are streamed to and from restic, without being stored on the node. The state arrives encrypted.
 """
 
+import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing
@@ -35,7 +36,13 @@ from shoal_common.text.images import image_digest
 from worker.images import ImageFetcher, track_archive
 from worker.interfaces import EngineError, ImageStore
 from worker.volumes.backup.handler import require_store, stream_progress
-from worker.volumes.backup.restic import SHORT_ID_LENGTH, BackupEntry, BackupProgressCallback, Restic
+from worker.volumes.backup.restic import (
+    SHORT_ID_LENGTH,
+    BackupEntry,
+    BackupProgressCallback,
+    Restic,
+    check_can_create,
+)
 from worker.volumes.backup.restic_errors import RepositoryDamaged, RepositoryLocked, RepositoryNotFound
 from worker.volumes.handler import OperationHandler
 
@@ -98,6 +105,7 @@ class ClusterBackupHandler:
         try:
             await self._restic.list_backups(call.store, call.request.swarm, IMAGE_PREFIX)
         except RepositoryNotFound:
+            await asyncio.to_thread(check_can_create, call.store)
             return EMPTY_BACKUP  # the first backup creates it
         return None
 

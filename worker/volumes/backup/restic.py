@@ -16,6 +16,7 @@ import logging
 import os
 import re
 import shutil
+import tempfile
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -985,3 +986,17 @@ def _describe_files(names: Sequence[str], noun: str = "file") -> str:
     if len(names) > _MAX_NAMED_FILES:
         text += f" and {len(names) - _MAX_NAMED_FILES} more, which the node's daemon log lists"
     return f"{format_count(len(names), noun)} ({text})"
+
+
+def check_can_create(store: BackupStore) -> None:
+    """Raise EngineError if the repository is a directory that this node could not create. Blocks."""
+    if not store.url.startswith("/"):
+        return
+    existing = next(path for path in (Path(store.url), *Path(store.url).parents) if os.path.lexists(path))
+    try:
+        os.rmdir(tempfile.mkdtemp(prefix=".shoal-", dir=existing))
+    except OSError as error:
+        raise EngineError(
+            f"cannot create a repository in {existing}: {error.strerror}. Choose a writable directory",
+            code="repository_write_failed",
+        ) from None
