@@ -144,6 +144,24 @@ def preview_drain(
     )
 
 
+def preview_departures(snapshot: Snapshot, after: Snapshot, node_id: Id) -> Iterator[DrainedTask]:
+    """Predict which tasks leave a node that `after` has changed or removed, and which pending ones arrive."""
+    tasks = [task for task in snapshot.tasks.values() if task.node_id in ("", node_id) and _is_active(task)]
+    tasks.sort(key=lambda task: (_format_task_name(snapshot, task), task.id))
+    slots, ids = sorted(set(map(slot_of, tasks))), (f"successor-{number:08}" for number in count(1))
+    for _ in range(2):
+        after = _schedule_replacements(_create_replacements(after, slots, ids), slots)
+    rejections = RejectionCache(after)
+    for task in (task for task in tasks if task.id in after.tasks):
+        name, later = _format_task_name(snapshot, task), after.tasks[task.id]
+        is_replaced = any(other.id not in snapshot.tasks for other in after.tasks_of_slot(*slot_of(task)))
+        if not task.node_id:
+            if later.node_id == node_id:
+                yield DrainedTask(task=task, name=name, outcome=TaskOutcome.MOVES, node_id=node_id)
+        elif is_replaced or not _is_active(later) or explain_held_task(after, later):
+            yield _predict_task_outcome(snapshot, after, task, rejections, "")
+
+
 # -- simulation ----------------------------------------------------------------------------------------------
 def _mark_node_drained(snapshot: Snapshot, node: Node, order: str, *, force: bool) -> Snapshot:
     """Return a snapshot in which the node's availability is drain."""

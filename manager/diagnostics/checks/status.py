@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from manager.diagnostics.checks.causes import merge_findings
 from manager.diagnostics.checks.cluster.console import check_console
@@ -130,7 +131,7 @@ def build_cluster_status(
         *check_external_volumes(snapshot),
         *check_image_volumes(snapshot),
         *check_volume_replicas(snapshot, at),
-        *check_backups(snapshot, at),
+        *check_backups(replace(snapshot, cluster=(full_snapshot or snapshot).cluster), at),
         *check_cluster_backups(snapshot, at),
         *check_port_conflicts(snapshot),
         *check_task_ports(snapshot, scan, at),

@@ -7,14 +7,17 @@ from manager.queries.services.replicas import get_replica_mounts, keeps_anonymou
 from manager.queries.storage.volumes import (
     VolumeUsers,
     get_slot_movable_volumes,
+    get_sticky_label,
     resolve_volume_name,
     service_mounts_volume,
 )
+from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import directory_image_tag
-from shoal_common.api.objects import Template, Volume
+from shoal_common.api.objects import Task, Template, Volume
 from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath
+from shoal_common.api.storage.volume_options import is_local_volume
 
 
 def get_data_volumes(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> set[str]:
@@ -29,6 +32,19 @@ def get_data_volumes(snapshot: Snapshot, template: Template, service_id: Id, slo
         for name in get_slot_movable_volumes(snapshot, template, service_id, slot)
         if name in sources or (is_host_path(name) and any(is_subpath(source, name) for source in sources))
     }
+
+
+def list_local_data(snapshot: Snapshot, task: Task) -> list[str]:
+    """Return the local volumes and host paths that a task writes to, whether or not they pin it."""
+    template, names = snapshot.template_of(task), set[str]()
+    for mount in get_replica_mounts(snapshot, template, slot_of(task)) if task.slot else ():
+        if mount.read_only or directory_image_tag(mount.source):
+            continue
+        if mount.type == "bind" and not mount.source.endswith(".sock"):
+            names.add(mount.source)
+        elif is_local_volume(mount) and get_sticky_label(mount) != "false":
+            names.add(resolve_volume_name(mount, template, task.service_id, task.slot))
+    return sorted(names - {""})
 
 
 def find_data_in_use(snapshot: Snapshot) -> set[str]:

@@ -37,7 +37,8 @@ def _describe_outcome(task: Json) -> str:
     reason = f": {task['Reason']}" if task["Reason"] else ""
     match task["Outcome"]:
         case "moves":
-            return f"rescheduled to {task['Node']}{reason}"
+            left = f" without the data in {', '.join(task['LeftData'])}" if task.get("LeftData") else ""
+            return f"rescheduled to {task['Node']}{left}{reason}"
         case "stays":
             return f"keeps running (no eligible node for a replacement){reason}"
         case "held":

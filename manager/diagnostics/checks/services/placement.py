@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from itertools import chain
+from operator import attrgetter
 
 from manager.diagnostics.problem import Remediation, RemediationAction
 from manager.orchestrator.drift import get_placement_constraints, is_node_down
@@ -14,7 +15,7 @@ from shoal_common.api.constraints import matches_constraint, matches_constraints
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.specs import Mount, Reservations, ServiceSpec
-from shoal_common.api.states import Availability
+from shoal_common.api.states import Availability, NodeState
 from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion, repeat_flag
 
@@ -39,7 +40,16 @@ def suggest_placement_fix(
         return remediation
     if placement is None or not any(rejection.only_constraints for rejection in rejections):
         return None
+    constraints = get_placement_constraints(placement)
+    matching = [node for node in snapshot.nodes.values() if matches_constraints(constraints, node)]
+    data_node = find_data_node(snapshot, service)
+    if not any(map(is_schedulable, matching)):
+        for node in sorted(matching, key=attrgetter("called")):
+            is_usable = node.status.state is NodeState.READY and data_node in ("", node.called)
+            if is_usable and (remediation := _suggest_node_recovery(snapshot, node, name)):
+                return remediation
     if not has_node_local_data(service.spec):
+        labeling = suggest_node_labels(snapshot, service, "a node")
         flags = repeat_flag("--constraint-rm", placement.constraints)
         # A stateless service can run on any node.
         return Remediation(
@@ -48,13 +58,10 @@ def suggest_placement_fix(
             command=Suggestion("service update", *flags, name),
             action=RemediationAction.REMOVE_CONSTRAINTS,
             target=service.id,
-            details={"service": name},
+            details={"service": name, **({"labels": labeling.details["labels"]} if labeling else {})},
         )
-    constraints = get_placement_constraints(placement)
-    matching = [node for node in snapshot.nodes.values() if matches_constraints(constraints, node)]
     if matching and all(is_schedulable(node) for node in matching):
         return None  # the node with the data is healthy, but full
-    data_node = find_data_node(snapshot, service)
     if data_node:
         remediation = suggest_node_labels(
             snapshot, service, f"{data_node}, which stores the service's data,", data_node

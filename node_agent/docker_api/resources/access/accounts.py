@@ -121,6 +121,8 @@ class AccountsResource:
                     user=user,
                 )
             return
+        if not role and team_name in teams.get_roles(user):
+            return  # the default role must not demote a member
         if not team_name and team_role is not TeamRole.ADMIN:
             raise MissingField("--role requires --team to specify which team the role applies to", "team")
         if not team_name and teams.get_team(ADMINISTRATORS_TEAM) is None:

@@ -12,6 +12,7 @@ from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.http.timestamps import parse_timestamp
 from node_agent.docker_api.resources.interfaces import Swarm
 from shoal_common.aio.clock import Clock
+from shoal_common.api.stacks.deployments import ChangeSummary, Revision
 from shoal_common.text.timestamps import format_rfc3339
 
 
@@ -29,6 +30,7 @@ class AuditResource:
         filters = request.query.get_filters("user", "stack")
         since_param, snapshot = request.query.get("since"), await self._swarm.read()
         since = parse_timestamp(since_param, now=self._clock.wall(), name="since") if since_param else 0
+        revisions = {revision.version: revision for revision in snapshot.revisions.values()}
         rows = []
         for _, entry in sorted(snapshot.audit_log.items()):
             if entry.at < since:
@@ -36,15 +38,18 @@ class AuditResource:
             if filters.matches_exact("user", parse_actor_name(entry.actor)) and filters.matches_exact(
                 "stack", entry.stack
             ):
-                rows.append(_audit_entry_to_json(entry))
+                rows.append(_audit_entry_to_json(entry, revisions.get(entry.version)))
         return json_response(rows)
 
 
-def _audit_entry_to_json(entry: AuditRecord) -> Json:
+def _audit_entry_to_json(entry: AuditRecord, revision: Revision | None) -> Json:
+    summary = revision.summary if revision else ChangeSummary()
+    services = sorted((*summary.created, *summary.updated, *summary.removed))
     return {
         "At": format_rfc3339(entry.at),
         "By": entry.actor,
         "What": entry.action,
         "Stack": entry.stack,
         "Index": entry.version,
+        **({"Services": services} if services else {}),
     }

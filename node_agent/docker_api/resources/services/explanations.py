@@ -6,7 +6,9 @@ name other teams' services, so team members get the first two from `teams.why` i
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from manager.diagnostics.drain import DrainPreview, preview_drain
+from msgspec.structs import replace
+
+from manager.diagnostics.drain import DrainedTask, DrainPreview, preview_drain
 from manager.diagnostics.explain_budget import list_pending_evictions, list_stopping_tasks
 from manager.diagnostics.explain_service import (
     ServiceExplanation,
@@ -14,7 +16,9 @@ from manager.diagnostics.explain_service import (
     explain_service_state,
     explain_task_state,
 )
+from manager.diagnostics.node_change import list_left_data, preview_removal, preview_update
 from manager.orchestrator.evictions import JOB_WAIT
+from manager.queries.storage.volume_data import list_local_data
 from manager.scheduler.explain import NodeRejection
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name
@@ -26,11 +30,11 @@ from node_agent.docker_api.resources.requests import resolve_object
 from node_agent.docker_api.resources.views.views import Json, code_fields
 from shoal_common.aio.clock import Clock
 from shoal_common.api.contracts import AutoscaleReport, UsagePage
-from shoal_common.api.errors import InvalidValue
+from shoal_common.api.errors import InvalidValue, ShoalError
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.services.autoscale import AUTOSCALER_LABEL
 from shoal_common.api.specs import START_FIRST, STOP_FIRST
-from shoal_common.api.states import Kind
+from shoal_common.api.states import Kind, NodeState, Role
 from shoal_common.text.timestamps import format_rfc3339
 
 
@@ -45,6 +49,7 @@ class ExplanationsResource:
             Route("GET", "/shoal/services/{id}/why", self.explain_service),
             Route("GET", "/shoal/tasks/{id}/why", self.explain_task),
             Route("GET", "/shoal/nodes/{id}/drain", self.preview_drain),
+            Route("GET", "/shoal/nodes/{id}/preview", self.preview_change),
             Route("GET", "/shoal/nodes/{id}/evictions", self.list_evictions),
         )
 
@@ -85,7 +90,31 @@ class ExplanationsResource:
             force=request.query.get_bool("force"),
             moves_volumes=request.query.get_bool("volumes"),
         )
-        return json_response(_drain_preview_to_json(preview, node, snapshot))
+        moves_volumes = request.query.get_bool("volumes") and node.status.state is NodeState.READY
+        return json_response(_drain_preview_to_json(preview, node, snapshot, moves_volumes=moves_volumes))
+
+    async def preview_change(self, request: ApiRequest) -> ApiResponse:
+        """Dry-run the removal of a node, or a change of its role or labels."""
+        snapshot, query = await self._swarm.read(), request.query
+        node: Node = resolve_object(snapshot, Kind.NODE, request.params["id"])
+        role = query.get("role") or node.spec.role.value
+        if role not in (Role.MANAGER.value, Role.WORKER.value):
+            raise InvalidValue(f"invalid value {role!r} for role: expected manager or worker", "role", role)
+        labels = {
+            key: value for key, value in node.spec.labels.items() if key not in query.get_all("unlabel")
+        }
+        labels.update(label.partition("=")[::2] for label in query.get_all("label"))
+        is_removal = query.get_bool("remove")
+        try:
+            preview = (
+                preview_removal(snapshot, node)
+                if is_removal
+                else preview_update(snapshot, node, replace(node.spec, role=Role(role), labels=labels))
+            )
+        except ShoalError as error:
+            return json_response({"Refusal": str(error), "Tasks": [], "Volumes": []})
+        tasks = [_drained_task_to_json(effect, snapshot) for effect in preview.tasks]
+        return json_response({"Refusal": "", "Tasks": tasks, "Volumes": list(preview.volumes)})
 
     async def list_evictions(self, request: ApiRequest) -> ApiResponse:
         """List the tasks that hold up the node's drain."""
@@ -189,23 +218,28 @@ def _node_rejections_to_json(nodes: Sequence[NodeRejection]) -> list[Json]:
     return [{"ID": node.node_id, "Hostname": node.hostname, "Refused": list(node.reasons)} for node in nodes]
 
 
-def _drain_preview_to_json(preview: DrainPreview, node: Node, snapshot: Snapshot) -> Json:
+def _drained_task_to_json(effect: DrainedTask, snapshot: Snapshot, *, moves_volumes: bool = False) -> Json:
+    return {
+        "ID": effect.task.id,
+        "Name": effect.name,
+        "ServiceID": effect.task.service_id,
+        "State": effect.task.state.api_name,
+        "Outcome": effect.outcome.value,
+        "NodeID": effect.node_id,
+        "Node": get_node_name(snapshot, effect.node_id) if effect.node_id else "",
+        "Reason": effect.reason,
+        "InterruptsJob": effect.interrupts_job,
+        "Nodes": _node_rejections_to_json(effect.nodes),
+        "Data": list_local_data(snapshot, effect.task),
+        "LeftData": list_left_data(snapshot, effect, moves_volumes=moves_volumes),
+    }
+
+
+def _drain_preview_to_json(
+    preview: DrainPreview, node: Node, snapshot: Snapshot, *, moves_volumes: bool
+) -> Json:
     """Encode a drain preview: each task's destination, and each service's minimum task count."""
-    tasks = [
-        {
-            "ID": move.task.id,
-            "Name": move.name,
-            "ServiceID": move.task.service_id,
-            "State": move.task.state.api_name,
-            "Outcome": move.outcome.value,
-            "NodeID": move.node_id,
-            "Node": get_node_name(snapshot, move.node_id) if move.node_id else "",
-            "Reason": move.reason,
-            "InterruptsJob": move.interrupts_job,
-            "Nodes": _node_rejections_to_json(move.nodes),
-        }
-        for move in preview.tasks
-    ]
+    tasks = [_drained_task_to_json(effect, snapshot, moves_volumes=moves_volumes) for effect in preview.tasks]
     services = [
         {
             "ID": effect.service.id,

@@ -150,6 +150,7 @@ async def test_cluster_responses_match_schemas(tmp_path):
         assert (await send("GET", "status"))["Troubles"]
         assert (await send("GET", "services/stuck/why"))["Tasks"]
         assert (await send("GET", "nodes/n1/drain"))["Tasks"]
+        await send("GET", "nodes/n1/preview?remove=true")
         assert len(await send("GET", "volumes")) == 2
         for path in ("usage", "load", "services/web/history", "services/web/runs"):
             await send("GET", path)

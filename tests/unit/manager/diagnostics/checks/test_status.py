@@ -470,6 +470,12 @@ def test_a_task_that_only_its_constraint_keeps_off_may_run_anywhere() -> None:
         RemediationAction.REMOVE_CONSTRAINTS,
     )
     assert trouble.remediation.command == "shoal service update --constraint-rm node.labels.disk==ssd web"
+    assert trouble.remediation.details["labels"] == ["disk=ssd"]
+    world.change_node("n2", availability=Availability.DRAIN, disk="ssd")
+    world.settle()
+    (trouble,) = troubles(world)
+    assert trouble.remediation is not None
+    assert trouble.remediation.command == "shoal node update --availability active n2"
 
 
 VOLUME = Mount(type="volume", source="data", target="/data")

@@ -526,7 +526,7 @@ CLOSED_ROUTES = """
     GET /shoal/cluster/restore /shoal/invitations/{secret} /shoal/load
     GET /shoal/nodes/{id}/containers/json /shoal/nodes/{id}/drain /shoal/nodes/{id}/evictions
     GET /shoal/nodes/{id}/images/json /shoal/nodes/{id}/load /shoal/nodes/{id}/volume-moves /shoal/reboot
-    GET /shoal/sessions /shoal/sign-in /shoal/snapshot /shoal/upgrade /shoal/users
+    GET /shoal/nodes/{id}/preview /shoal/sessions /shoal/sign-in /shoal/snapshot /shoal/upgrade /shoal/users
     GET /shoal/volumes/{name}/copy /shoal/volumes/{name}/move /swarm /swarm/unlockkey
     POST /containers/create /containers/prune /images/prune /libpod/system/prune /libpod/volumes/prune
     POST /containers/{id}/restart /containers/{id}/start /containers/{id}/update

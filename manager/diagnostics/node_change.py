@@ -1,0 +1,80 @@
+"""Dry run of a change to a node's role or labels, or of its removal, and the data that it leaves. Pure."""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from manager.controlapi.control import admit, dry_run_command
+from manager.diagnostics.drain import DrainedTask, TaskOutcome, preview_departures
+from manager.queries.storage.volume_data import list_local_data
+from manager.queries.storage.volumes import (
+    VolumeUsers,
+    get_movable_volumes,
+    get_pinned_volumes,
+    has_fixed_primary,
+    has_replica_on,
+    may_be_last_copy,
+)
+from manager.store.snapshot import Snapshot
+from shoal_common.api.commands import RemoveNode, UpdateNode
+from shoal_common.api.objects import Node
+from shoal_common.api.specs import NodeSpec
+from shoal_common.api.states import NodeState, Role
+from shoal_common.api.storage.sticky_paths import is_subpath
+
+
+class NodeChangePreview(NamedTuple):
+    tasks: tuple[DrainedTask, ...]
+    volumes: tuple[str, ...] = ()
+    """The volumes and host paths whose data leaves the cluster with the node."""
+
+
+def preview_update(snapshot: Snapshot, node: Node, spec: NodeSpec) -> NodeChangePreview:
+    """Raises ShoalError if the managers would reject the update."""
+    after, _ = dry_run_command(
+        snapshot, UpdateNode(request_id="", id=node.id, version=node.version, spec=spec)
+    )
+    return NodeChangePreview(tuple(preview_departures(snapshot, after, node.id)))
+
+
+def preview_removal(snapshot: Snapshot, node: Node) -> NodeChangePreview:
+    """Predict a forced removal, after demoting a manager that is down. Raises ShoalError."""
+    if node.status.state is NodeState.DOWN:
+        spec = replace(node.spec, role=Role.WORKER)
+        admit(snapshot, UpdateNode(request_id="", id=node.id, version=node.version, spec=spec))
+        snapshot = replace(snapshot, nodes=snapshot.nodes.set(node.id, replace(node, spec=spec, member=None)))
+    after, _ = dry_run_command(snapshot, RemoveNode(id=node.id, force=True))
+    volumes = sorted(set(_iter_stored_data(snapshot, node)))
+    return NodeChangePreview(tuple(preview_departures(snapshot, after, node.id)), tuple(volumes))
+
+
+def _iter_stored_data(snapshot: Snapshot, node: Node) -> Iterator[str]:
+    for volume in snapshot.volumes.values():
+        is_primary = volume.primary_node == node.id and has_fixed_primary(snapshot, volume)
+        if is_primary or (
+            has_replica_on(snapshot, volume.id, node.id) and may_be_last_copy(snapshot, volume)
+        ):
+            yield volume.id
+    for task in snapshot.tasks_on(node.id).values():
+        if task.status.container is not None and task.service_id in snapshot.services:
+            # A record knows better than an old task whether the data has moved since.
+            recorded = (name for name in get_movable_volumes(snapshot, task) if name in snapshot.volumes)
+            yield from _omit(list_local_data(snapshot, task), *recorded)
+
+
+def list_left_data(snapshot: Snapshot, effect: DrainedTask, *, moves_volumes: bool = False) -> list[str]:
+    """Return the volumes and host paths whose data the task will not find on its next node."""
+    task = effect.task
+    if effect.outcome is not TaskOutcome.MOVES:
+        return []
+    get_kept = get_movable_volumes if moves_volumes else get_pinned_volumes
+    names = _omit(list_local_data(snapshot, task), *get_kept(snapshot, task))
+    if task.node_id or not names:
+        return names
+    users = VolumeUsers(snapshot)
+    return [name for name in names if (nodes := users.find_data_nodes(name)) and effect.node_id not in nodes]
+
+
+def _omit(names: list[str], *kept: str) -> list[str]:
+    return [name for name in names if not any(name == other or is_subpath(name, other) for other in kept)]
