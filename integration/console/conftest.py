@@ -238,4 +238,5 @@ def show(profile: Profile, said: list[str]) -> Iterator[Show]:
             return page, served
 
         yield shown
-    assert said == []
+    # These consoles have no client that could list a stack's data, and the removal form says so.
+    assert [line for line in said if not line.endswith("/api/stacks/data")] == []

@@ -166,6 +166,7 @@ def test_first_stored_variable_is_applied_and_unset(
     said.clear()
 
 
+@pytest.mark.soak
 def test_removal_is_undone_as_a_project_and_names_all_data(
     page: Page, first: Daemon, tmp_path: Path, said: list[str]
 ) -> None:

@@ -35,7 +35,10 @@ def test_it_says_what_needs_somebody_and_cures_it(show: Show, said: list[str]) -
     expect(page.locator("#page").get_by_role("heading", level=1)).to_have_text(
         ["3 problems", "2 changes in progress"]
     )
-    cure = page.get_by_role("button", name="Roll back to pay:2.3")
+    page.get_by_role("button", name="Roll back to pay:2.3").click()
+    cure = page.locator(".troubles .asked").get_by_role(
+        "button", name=re.compile("roll ?back", re.IGNORECASE)
+    )
     served.script(lambda daemon: setattr(daemon, "refusal", "update out of sequence"))
     with page.expect_console_message(lambda line: "409" in line.text):
         cure.click()
@@ -43,7 +46,7 @@ def test_it_says_what_needs_somebody_and_cures_it(show: Show, said: list[str]) -
     expect(entry).to_contain_text("update out of sequence")
     said.clear()
     served.script(lambda daemon: setattr(daemon, "refusal", ""))
-    with page.expect_response(lambda answer: answer.request.method == "POST") as answered:
+    with page.expect_response(lambda answer: "/update?" in answer.url) as answered:
         cure.click()
     assert answered.value.ok
     expect(entry).not_to_contain_text("update out of sequence")

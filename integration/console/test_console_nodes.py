@@ -57,16 +57,18 @@ def test_a_label_lets_a_task_come_and_a_drain_says_first_what_it_moves(
 ) -> None:
     page.get_by_role("link", name="w1").click()
     page.get_by_role("button", name="Add label").click()
+    page.get_by_label("Key").fill("disk=ssd")
+    expect(page.locator(".labels .asked").get_by_role("button", name="Add label")).to_be_disabled()
     page.get_by_label("Key").fill("disk")
     page.get_by_label("Value").fill("ssd")
-    expect(page.locator(".labels")).to_contain_text("Required by db.")
+    expect(page.locator(".labels")).to_contain_text("Required by db. db.1 will start on w1.")
     page.get_by_role("button", name="Set disk=ssd").click()
     expect(page.locator(".tasks")).to_contain_text("db.1Running")
     page.get_by_role("button", name="Drain", exact=True).click()
     expect(page.locator(".page-header .asked")).to_contain_text(
         "db.1 will stop, and its replacement will stay pending."
     )
-    expect(page.locator(".page-header .asked")).to_contain_text("db will be temporarily unavailable.")
+    expect(page.locator(".page-header .asked")).to_contain_text("db will be unavailable until a node can run")
     assert '"active"' in made_up.shoal("node", "inspect", "w1")
     page.get_by_label("Start replacement tasks first").check()
     expect(page.locator(".page-header .asked")).to_contain_text(
@@ -81,26 +83,6 @@ def test_a_label_lets_a_task_come_and_a_drain_says_first_what_it_moves(
     page.get_by_role("button", name="Cancel drain").press("Enter")
     expect(page.locator(".stands")).to_have_text("Ready, 1 task.")
     assert "start-first" not in made_up.shoal("node", "inspect", "w1")
-
-
-def test_a_drain_takes_data_along_unless_it_is_told_not_to(page: Page, made_up: FakeSwarmConsole) -> None:
-    mount = ("--mount", "type=volume,source=notes,target=/data", "--constraint", "node.hostname==w2")
-    made_up.shoal("service", "create", "--no-resolve-image", "--name", "notes", *mount, "postgres")
-    page.get_by_role("link", name="w2").click()
-    page.get_by_role("button", name="Drain", exact=True).click()
-    asked, drain = page.locator(".page-header .asked"), page.get_by_role("button", name="Drain w2")
-    expect(asked).to_contain_text("notes will move with its data")
-    expect(drain).to_have_class("main")
-    page.get_by_label("Move volumes with their tasks").uncheck()
-    expect(asked).to_contain_text("notes stores data here. Pinned tasks will wait for it")
-    expect(drain).not_to_have_class("main")
-    page.get_by_label("Move volumes with their tasks").check()
-    drain.click()
-    page.get_by_role("button", name="Cancel drain").wait_for()
-    assert '"io.shoal.drain-volumes": "move"' in made_up.shoal("node", "inspect", "w2")
-    page.get_by_role("button", name="Cancel drain").click()
-    expect(page.locator(".stands")).to_have_text("Ready, 1 task.")
-    assert "drain-volumes" not in made_up.shoal("node", "inspect", "w2")
 
 
 def test_the_command_to_join_with_is_there_to_copy(page: Page) -> None:

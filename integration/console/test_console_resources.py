@@ -336,18 +336,7 @@ def test_a_replaced_task_stays_with_its_data(page: Page, made_up: FakeSwarmConso
     there = made_up.shoal("service", "ps", "--format", "{{.Node}}", "ledger")
     follow(page, "/services/ledger")
     page.get_by_role("button", name="Restart", exact=True).click()
-    restart, keep = (
-        page.get_by_role("button", name="Restart ledger"),
-        page.get_by_label("Pin ledger to the node with its data"),
-    )
-    keep.uncheck()
-    expect(page.locator(".page-header .asked")).to_contain_text(
-        "ledger may start on another node without its data."
-    )
-    expect(restart).not_to_have_class("main")
-    keep.check()
-    expect(restart).to_have_class("main")
-    restart.click()
+    page.get_by_role("button", name="Restart ledger").click()
     expect(page.locator(".tasks")).to_contain_text("1 previous task")
     assert set(made_up.shoal("service", "ps", "--format", "{{.Node}}", "ledger").split()) == {there.strip()}
 

@@ -15,6 +15,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from integration.console.conftest import follow, sign_in
 from integration.console.tables import table_rows
+from testkit.api_client import send_request
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.console_rig import FakeSwarmConsole, console, fake_swarm_console
 from testkit.images import busybox_archive
@@ -201,6 +202,28 @@ def test_a_team_member_deploys_within_the_quota(browser: Browser, team_cluster: 
         page.goto(f"{served.origin}/settings")
         expect(page.get_by_role("heading")).to_have_text("Administrator access required")
         expect(page.get_by_role("link", name="Settings")).to_have_count(0)
+
+
+@pytest.mark.soak
+def test_an_open_page_drops_the_team_that_its_user_has_left(browser: Browser, team_cluster: Daemon) -> None:
+    team_cluster.shoal("team", "create", "blog", "--stack", "blog")
+    token = team_cluster.shoal("user", "token", "ann", "--team", "shop", "--role", "view").strip()
+    team_cluster.shoal("team", "add", "blog", "ann")
+    for stack in ("blog", "shop-eu"):
+        text = f"services: {{web: {{image: {IMAGE}}}}}"
+        team_cluster.shoal(
+            "stack", "deploy", "-d", "--resolve-image=never", "-c", "-", stack, stdin=text.encode()
+        )
+    listener = f"unix://{team_cluster.folder.parent}/teams.sock"
+    with console(team_cluster, team=(listener, token)) as served, browser.new_context() as context:
+        page = context.new_page()
+        sign_in(page, served.address)
+        page.goto(f"{served.origin}/services")
+        expect(table_rows(page, "Services")).to_contain_text(["blog_web", "shop-eu_web"])
+        assert send_request(team_cluster, "DELETE", "/shoal/teams/blog/members/ann").status == 204
+        expect(page.get_by_text("Your teams or roles have changed.")).to_be_visible()
+        expect(page.get_by_role("link", name="blog_web")).to_have_count(0)
+        expect(page.get_by_role("link", name="shop-eu_web")).to_be_visible()
 
 
 # -- fake swarm ----------------------------------------------------------------------------------------------

@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
+from integration.console.conftest import follow
 from testkit.api_client import send_request
 from testkit.cluster_rig import Daemon
+from testkit.restic_repository import make_repository
 
 
 @pytest.fixture
@@ -68,7 +70,7 @@ def test_acme_errors_appear_beside_their_field(page: Page, manager: Daemon) -> N
 
 @pytest.mark.soak
 def test_backups_are_enabled_with_a_generated_password_and_disabled(
-    page: Page, manager: Daemon, tmp_path: Path
+    page: Page, manager: Daemon, tmp_path: Path, said: list[str]
 ) -> None:
     page.goto("/settings")
     page.get_by_role("button", name="Search").click()
@@ -86,10 +88,22 @@ def test_backups_are_enabled_with_a_generated_password_and_disabled(
     save(form)
     expect(form.get_by_role("alert")).to_contain_text("unsupported variable")
     form.get_by_label("Storage credentials").fill("")
+    (tmp_path / "file").touch()
+    make_repository(tmp_path / "existing", "another password")
+    for path, cause in ((tmp_path / "file" / "backups", "directory"), (tmp_path / "existing", "password")):
+        form.get_by_label("Repository").fill(str(path))
+        save(form)
+        expect(form.locator(".deeds > .failed")).to_contain_text(cause)
+        assert (read_setting(manager, "backup-repository"), list_secrets(manager)) == ("", set())
+    said.clear()
+    form.get_by_label("Repository").fill(str(tmp_path))
     save(form)
     expect(heading).to_contain_text("Enabled")
     assert read_setting(manager, "backup-repository") == str(tmp_path)
     assert read_setting(manager, "backup-keys") in list_secrets(manager)
+    follow(page, "/secrets")
+    expect(page.get_by_role("row", name="backup-keys")).to_contain_text("Required by volume backups")
+    follow(page, "/settings?tab=backups")
     form.get_by_label("Repository").fill("")
     save(form)
     expect(heading).to_contain_text("Disabled")
@@ -153,10 +167,10 @@ def test_receivers_are_added_tested_and_removed(
     expect(page.locator(".settings .deeds > .failed")).to_contain_text("nsupported URL scheme")
     page.get_by_label("Receiver URL", exact=True).fill(f"{url}/hunter2")
     page.get_by_role("button", name="Add", exact=True).click()
-    expect(rows.filter(has_text="Secret notify-url")).to_contain_text("Service updates")
+    expect(rows.filter(has_text="Secret notify-127.0.0.1")).to_contain_text("Service updates")
     masked, added = read_setting(manager, "notify").split()
     assert masked.startswith(f"nodes={url}/redacted-")
-    assert added == "problems,soon,deploys=secret:notify-url"
+    assert added == "problems,soon,deploys=secret:notify-127.0.0.1"
 
     page.get_by_role("button", name="Send test notification").click()
     expect(page.get_by_text("Delivered to")).to_have_count(2)
@@ -164,11 +178,11 @@ def test_receivers_are_added_tested_and_removed(
     assert "swordfish" not in page.content()
     assert "hunter2" not in page.content()
 
-    page.get_by_role("button", name="Edit, Secret notify-url").click()
+    page.get_by_role("button", name="Edit, Secret notify-127.0.0.1").click()
     page.get_by_label("Service updates").uncheck()
     page.get_by_role("button", name="Save").click()
-    expect(rows.filter(has_text="Secret notify-url")).not_to_contain_text("Service updates")
+    expect(rows.filter(has_text="Secret notify-127.0.0.1")).not_to_contain_text("Service updates")
     page.get_by_role("button", name=f"Remove, {url}").click()
     page.get_by_role("button", name="Remove receiver").click()
     expect(rows.filter(has_text=url)).to_have_count(0)
-    assert read_setting(manager, "notify") == "secret:notify-url"
+    assert read_setting(manager, "notify") == "secret:notify-127.0.0.1"

@@ -107,7 +107,9 @@ def test_an_administrator_invites_somebody_and_signs_them_out(open_page: Callabl
     ann.goto(f"/invitation{link[link.index('#') :]}")
     expect(ann.get_by_label("Username")).to_have_value("ann")
     ann.get_by_label("New password").fill("nine boats behind the lighthouse")
-    ann.get_by_role("button", name="Sign in").click()
+    ann.get_by_role("button", name="Sign in").evaluate(
+        "button => (button.click(), setTimeout(() => button.click(), 5))"
+    )
     ann.get_by_role("link", name="ann, view in shop").click()
     expect(ann.get_by_text("1 active session")).to_be_visible()
     expect(ann.get_by_role("link", name="Users")).to_have_count(0)
@@ -133,3 +135,64 @@ def test_an_administrator_invites_somebody_and_signs_them_out(open_page: Callabl
     expect(opened.value.get_by_role("alert")).to_contain_text(re.compile("invitation.* used", re.IGNORECASE))
     opened.value.get_by_role("link", name="sign in").click()
     expect(opened.value.get_by_role("link", name="ann, view in shop")).to_be_visible()
+
+
+def sign_in_as(page: Page, name: str) -> None:
+    page.goto("/people")
+    page.get_by_label("Username").fill(name)
+    page.get_by_label("Password").fill(PASSWORD)
+    page.keyboard.press("Enter")
+
+
+def set_role(page: Page, name: str, role: str, button: str) -> None:
+    page.get_by_role("button", name=f"Change role, {name}").click()
+    page.get_by_role("combobox", name="Role").select_option(role)
+    page.get_by_role("button", name=button).click()
+
+
+def test_roles_change_only_as_confirmed_and_open_pages_follow(open_page: Callable[[], Page]) -> None:
+    eve, lea = open_page(), open_page()
+    sign_in_as(eve, "eve")
+
+    def read_roles() -> object:
+        return eve.evaluate("fetch('/api/shoal/teams').then(response => response.json())")[0]["Members"]
+
+    def invite(name: str) -> str:
+        url = f"/api/shoal/users/{name}/invitation?team=shop"
+        link = eve.evaluate("url => fetch(url, { method: 'POST' }).then(response => response.json())", url)[
+            "Link"
+        ]
+        return str(link[link.index("/invitation") :])
+
+    eve.get_by_role("button", name="Invite user").wait_for()
+    lea.goto("/invitation#expired")
+    expect(lea.get_by_role("link", name="Sign in")).to_be_visible()
+    lea.goto(invite("lea"))
+    lea.get_by_label("New password").fill(PASSWORD)
+    lea.keyboard.press("Enter")
+    expect(lea.get_by_role("link", name="lea, view in shop")).to_be_visible()
+    set_role(eve, "lea", "lead", "Change role to lead")
+    expect(table_entries(eve, "Users").last).to_contain_text("lead in shop")
+
+    invite("lea")
+    eve.get_by_role("button", name="Invite user").click()
+    eve.get_by_label("Username").fill("lea")
+    expect(eve.get_by_role("combobox", name="Role")).to_have_value("lead")
+    eve.get_by_role("combobox", name="Role").select_option("view")
+    expect(eve.locator(".page-header .asked")).to_contain_text("lea has the lead role in shop, and gets view")
+    eve.get_by_role("button", name="Cancel").click()
+
+    lea.get_by_role("button", name="Reload").click()
+    lea.get_by_role("link", name="Users").click()
+    lea.get_by_role("button", name="Add member").click()
+    lea.get_by_label("Username").fill("bob")
+    lea.get_by_role("button", name="Add bob to shop").click()
+    set_role(lea, "bob", "deploy", "Change role to deploy")
+    expect(table_entries(lea, "Users").first).to_contain_text("deploy in shop")
+    assert read_roles() == {"eve": "admin", "lea": "lead", "bob": "deploy"}
+
+    set_role(eve, "lea", "", "Remove lea from shop")
+    lea.get_by_role("button", name="Reload").click()
+    expect(lea.get_by_role("heading", name="No access")).to_be_visible()
+    lea.get_by_role("button", name="Sign out").click()
+    expect(lea.get_by_label("Username")).to_be_visible()

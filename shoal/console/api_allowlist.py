@@ -19,7 +19,7 @@ _READ_PATHS = (
     rf"/shoal/nodes/{_ID}/([a-z]+|system/df|volume-moves)",
     rf"/shoal/stacks/{_ID}/(file|variables)",  # the listing has no values
     rf"/shoal/stacks/{_ID}/deployments/[0-9]+/diff",
-    r"/shoal/account/passkeys",
+    r"/shoal/(account/passkeys|progress)",
 )
 _DISTRIBUTION_PATH = re.compile(
     r"/distribution/([A-Za-z0-9][\w.:@-]*(?:/[A-Za-z0-9][\w.:@-]*)*)/json", re.ASCII
@@ -46,7 +46,9 @@ _WRITE_PATHS = {
         r"/shoal/teams/create",
         r"/shoal/account/passkeys(/begin)?",
     ),
+    "PUT": (rf"/shoal/teams/{_ID}/members/{_ID}",),
     "DELETE": (
+        rf"/shoal/teams/{_ID}/members/{_ID}",
         rf"/(services|nodes|networks|secrets|configs)/{_ID}",
         rf"/shoal/(sessions|users|credentials|account/passkeys)/{_ID}",
         rf"/shoal/stacks/{_ID}/repository",

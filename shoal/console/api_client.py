@@ -6,6 +6,7 @@ is reused. Up to four idle connections are pooled, because each new SSH connecti
 
 import asyncio
 import json
+import re
 import socket
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import suppress
@@ -25,14 +26,16 @@ MAX_RESPONSE_BYTES = 256 * 1024 * 1024
 """Size limit for a fully buffered response."""
 POOL_SIZE = 4
 """Maximum number of idle connections."""
+_RPC_PREFIX = re.compile(r"rpc error: code = \w+ desc = ")
+"""Only Docker's clients need it."""
 
 
 class DaemonError(Exception):
     """An error response from the daemon."""
 
     def __init__(self, status: int, message: str) -> None:
-        super().__init__(message)
-        self.status, self.message = status, message
+        self.status, self.message = status, _RPC_PREFIX.sub("", message)
+        super().__init__(self.message)
 
 
 class StreamingResponse:

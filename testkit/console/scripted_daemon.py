@@ -87,15 +87,29 @@ class ScriptedDaemon:
                 return [self.swarm.objects["services"][name]]
             case ["stacks", _, "variables"]:
                 return {"Variables": [], "Environments": {}}
-            case ["nodes", _, "drain"]:
+            case ["progress"]:
+                return {"Services": [*map(self._count_tasks, self.swarm.objects["services"].values())]}
+            case ["nodes", _, "drain" | "preview"]:
                 return {"Tasks": [], "Services": []}
             case _:
                 return None
+
+    def _count_tasks(self, service: Json) -> Json:
+        versions = service.get("Shoal", {}).get("SpecVersions", ())
+        tasks = self.swarm.objects["tasks"].values()
+        own = [
+            task for task in tasks if (task["ServiceID"], task["DesiredState"]) == (service["ID"], "running")
+        ]
+        updated = [task for task in own if task["Shoal"].get("SpecVersion") in versions]
+        healthy = sum(bool(task["Shoal"].get("Ready")) for task in updated)
+        return {"ID": service["ID"], "Desired": len(own), "Updated": len(updated), "Healthy": healthy}
 
     async def _handle_write(self, request: web.Request) -> web.Response:
         body = await request.text()
         if request.path == "/shoal/stacks/check":  # read-only despite the method
             return web.json_response([])
+        if request.path.endswith("/file") and request.path.startswith("/shoal/services/"):
+            return web.json_response({})
         self.asked.append((request.method, request.path_qs, json.loads(body) if body else None))
         if self.refusal:
             return web.json_response({"message": self.refusal}, status=409)

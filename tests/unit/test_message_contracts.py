@@ -85,7 +85,7 @@ def console_matcher(path, pattern):
     return matcher
 
 
-@pytest.mark.parametrize("path", ["pages/volumes.js", "service/staying.js", "volumes/acts.js"])
+@pytest.mark.parametrize("path", ["pages/volumes.js", "volumes/acts.js"])
 def test_console_recognizes_unpinned_volumes(path):
     note = _explain_not_sticky(Mount(type="volume", source="data"), Task(id="t1", service_id="s1", slot=1))
     assert console_matcher(path, r'[Nn]ote === "([^"]+)"') == note

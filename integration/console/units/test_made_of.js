@@ -7,7 +7,6 @@ import { looksSecret } from "/js/service/secrecy.js";
 const service = (replicas, template = {}, more = {}) => ({
   Spec: { Name: "db", Mode: { Replicated: { Replicas: replicas } }, TaskTemplate: template, ...more },
 });
-const DATA = { ContainerSpec: { Mounts: [{ Type: "volume", Source: "data", Target: "/data" }] } };
 
 export function test_a_change_says_which_tasks_restart_stop_and_start() {
   const said = (before, after, restarts) =>
@@ -20,13 +19,6 @@ export function test_a_change_says_which_tasks_restart_stop_and_start() {
       "rolls back. 2 additional tasks will start.",
   );
   equal(said(service(0), service(0), true), "No tasks will restart.");
-}
-
-export function test_a_database_is_not_parted_from_its_data_without_a_word() {
-  const bound = { ...DATA, Placement: { Constraints: ["node.labels.disk==ssd"] } };
-  equal(effectOf(service(1, bound), service(1, DATA), true, 1).leavesData, true);
-  equal(effectOf(service(1, DATA), service(1), true, 1).leavesData, true);
-  equal(effectOf(service(1, bound), service(1, { ...bound, Resources: {} }), true, 1).leavesData, false);
 }
 
 export function test_a_name_and_its_value_may_be_typed_as_on_the_command_line() {

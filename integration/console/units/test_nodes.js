@@ -1,11 +1,9 @@
 import { NOW, equal, model, node, service, task } from "./check.js";
 import { tilesOf } from "/js/map/tiles.js";
-import { tasksAfter } from "/js/nodes/acts.js";
 import { unusedOf } from "/js/nodes/cleaning.js";
-import { drainOf, isApart } from "/js/nodes/drain.js";
+import { drainOf } from "/js/nodes/drain.js";
 import { askedFor, labelTexts } from "/js/nodes/labels.js";
 import { disksOf, loadOf } from "/js/nodes/load.js";
-import { lossOf } from "/js/nodes/lost.js";
 import { spare } from "/js/nodes/managers.js";
 import { placeOf, relayedFor, relaysOf } from "/js/nodes/place.js";
 import { inOrder, nameOf, standingOf } from "/js/nodes/standing.js";
@@ -93,16 +91,18 @@ const moved = (Name, Outcome, more) => ({
 });
 
 export function test_a_drain_is_told_worst_first_and_by_where_tasks_go() {
-  const { lines, away, fewer } = drainOf({
+  const { lines, down, away, fewer } = drainOf({
     Tasks: [
       moved("web.1", "moves", { Node: "w2" }),
       moved("web.2", "moves", { Node: "w2" }),
+      moved("notes.1", "moves", { Node: "w2", LeftData: ["notes"] }),
       moved("metrics.w1", "ends"),
       moved("db.1", "waits", { Reason: "no suitable node" }),
       moved("etcd.1", "held", { Reason: "waiting for etcd.2" }),
     ],
     Services: [
       { ID: "db", Name: "db", Away: true },
+      { ID: "notes", Name: "notes", Away: true },
       { ID: "web", Name: "web", RunningTasks: 5, LeastTasks: 3 },
       { ID: "metrics", Name: "metrics", RunningTasks: 3, LeastTasks: 2 },
     ],
@@ -112,34 +112,12 @@ export function test_a_drain_is_told_worst_first_and_by_where_tasks_go() {
     [
       "etcd.1 will keep running until its disruption budget allows it to stop",
       "db.1 will stop, and its replacement will stay pending",
+      "notes.1 will move to w2 without the data in notes",
       "web.1 and web.2 will move to w2",
       "metrics.w1 will stop without a replacement (global service)",
     ],
   );
-  equal([away, fewer], [["db"], ["3 of 5 web tasks"]]);
-}
-
-export function test_one_volume_on_several_nodes_cannot_move() {
-  const with_ = (Source, ...nodes) => {
-    const web = service("web", {
-      Spec: {
-        Name: "web",
-        Mode: { Replicated: {} },
-        TaskTemplate: { ContainerSpec: { Mounts: [{ Type: "volume", Source }] } },
-      },
-    });
-    return isApart(
-      model(
-        nodes.map((one, at) => task("web", one, at + 1)),
-        { services: [web] },
-      ),
-      web,
-    );
-  };
-  equal(
-    [with_("data", "m1", "w1"), with_("data", "m1", "m1"), with_("data-{{.Task.Slot}}", "m1", "w1")],
-    [true, false, false],
-  );
+  equal([down, away, fewer], [["db"], ["notes"], ["3 of 5 web tasks"]]);
 }
 
 export function test_many_names_are_counted() {
@@ -168,34 +146,6 @@ export function test_who_asks_for_a_label_is_known_by_the_constraint() {
   equal(labelTexts({ zone: "a", edge: "", "io.shoal.drain-order": "start-first" }), ["edge", "zone=a"]);
 }
 
-export function test_a_change_of_role_says_which_tasks_it_moves() {
-  const bound = (name, constraint, Mounts) =>
-    service(name, {
-      Spec: {
-        Name: name,
-        TaskTemplate: { ContainerSpec: { Mounts }, Placement: { Constraints: [constraint] } },
-      },
-    });
-  const services = [
-    bound("db", "node.role==manager", [{ Type: "volume", Source: "data" }]),
-    bound("web", "node.role != manager"),
-  ];
-  const now = model([task("db", "m1", 1), task("web", "w1", 1)], { services });
-  equal(
-    [tasksAfter(now, "m1", "manager"), tasksAfter(now, "w1", "worker")],
-    ["Running tasks are not affected.", "Running tasks are not affected."],
-  );
-  equal(
-    tasksAfter(now, "m1", "worker"),
-    "db cannot run on a worker and will be rescheduled on other nodes. " +
-      "db stores data here. Pinned tasks will wait for it, and others start without it.",
-  );
-  equal(
-    tasksAfter(now, "w1", "manager"),
-    "web cannot run on a manager and will be rescheduled on other nodes.",
-  );
-}
-
 export function test_how_many_managers_may_fail() {
   equal([1, 2, 3, 5].map(spare), [
     "1 manager, a single point of failure",
@@ -203,35 +153,6 @@ export function test_how_many_managers_may_fail() {
     "3 managers and tolerate 1 failure",
     "5 managers and tolerate 2 failures",
   ]);
-}
-
-export function test_what_goes_with_a_lost_node_is_said_before_it_is_taken_out() {
-  const db = service("db", {
-    Spec: {
-      Name: "db",
-      TaskTemplate: {
-        ContainerSpec: { Mounts: [{ Type: "volume", Source: "data" }] },
-        Placement: { Constraints: ["node.labels.disk == SSD"] },
-      },
-    },
-  });
-  const nodes = ["m1", "m2", "m3"].map((name) => node(name, { manager: true }));
-  nodes[2].Spec.Labels = { disk: "ssd" };
-  const said = () =>
-    lossOf(
-      model([task("db", "m3", 1), task("web", "m3", 1)], { nodes, services: [db, service("web")] }),
-      "m3",
-    ).split("start it instead. ")[1];
-  equal(
-    said(),
-    "db stores data there. Pinned tasks will wait for it, and others start without it. " +
-      "db cannot run on any other node and will stay pending until a matching node is available. " +
-      "The cluster will have 2 managers and no fault tolerance.",
-  );
-  nodes[0].Spec.Labels = { disk: "ssd" };
-  equal(said().includes("any other node"), false);
-  const never = model([task("db", "m3", 1, { state: "rejected" })], { nodes, services: [db] });
-  equal(lossOf(never, "m3").includes("stores data"), false);
 }
 
 export function test_a_node_says_where_it_is_and_through_whom_it_speaks() {

@@ -7,8 +7,6 @@ import { latelyOf } from "/js/map/lately.js";
 import { tilesOf } from "/js/map/tiles.js";
 import { sentenceOf } from "/js/map/told.js";
 import { moreOf, soonOf, troublesOf } from "/js/map/troubles.js";
-import { homesOf, keepsData } from "/js/service/data.js";
-import { couldMove, createStaying } from "/js/service/staying.js";
 import { count, lasting, moment, natural, nth, reasonText, since } from "/js/words.js";
 
 const widthOf = (text) => [...text].length * 10;
@@ -17,7 +15,8 @@ const image = (name) => ({
   TaskTemplate: { ContainerSpec: { Image: name } },
   Mode: { Replicated: { Replicas: 3 } },
 });
-const changes = (now) => changesOf(now, tilesOf(now));
+const changes = (now) =>
+  changesOf(now, tilesOf(now), new Set(), [], { web: { Desired: 3, Updated: 2, Healthy: 1 } });
 
 export function test_a_trouble_is_said_in_the_clusters_words_with_its_cure() {
   const now = model([task("web", "m1", 1, { state: "failed", exit: 1 })]);
@@ -42,6 +41,7 @@ export function test_a_trouble_is_said_in_the_clusters_words_with_its_cure() {
   equal(trouble.actions[0], {
     label: "Roll back to web:1",
     main: true,
+    fix: "request",
     request: { method: "POST", path: request.Path, body: {} },
   });
   equal(troublesOf(undefined, now, []), []);
@@ -189,7 +189,7 @@ export function test_what_is_not_shown_is_counted_and_named() {
   });
 }
 
-export function test_an_update_is_told_by_its_tasks() {
+export function test_an_update_is_told_with_the_managers_counts() {
   const web = service("web", {
     Spec: image("example.org/nginx:1.27@sha256:ab"),
     PreviousSpec: image("nginx:1.26"),
@@ -233,8 +233,8 @@ export function test_a_drain_is_told_until_the_last_task_is_gone() {
   const nodes = [node("m1"), node("w1", { availability: "drain" })];
   const [entry] = changes(model([task("web", "w1", 1, { desired: "shutdown" })], { nodes }));
   equal(
-    [entry.title, entry.why, entry.actions[0].request.body.Availability],
-    ["Draining w1", ["1 task still running."], "active"],
+    [entry.title, entry.why, entry.actions[0].fix],
+    ["Draining w1", ["1 task still running."], "activate"],
   );
   equal(changes(model([task("web", "m1", 1)], { nodes })), []);
 }
@@ -471,11 +471,13 @@ export function test_a_constraint_is_dropped_only_by_who_was_asked_and_a_label_c
     Path: "/services/db/update?version=5",
     Body: { ...spec, TaskTemplate: { ...spec.TaskTemplate, Placement: {} } },
   };
-  const [label, anywhere] = told({ Text: "Allow db.1 to run on any node", Request: request });
-  equal(
-    [label.label, label.choices().map(({ name }) => name), label.choices()[1].request.body.Labels],
-    ["Add node label disk=ssd", ["m1", "w1"], { disk: "ssd" }],
-  );
+  const [label, anywhere] = told({
+    Text: "Allow db.1 to run on any node",
+    Code: "remove_constraints",
+    Details: { Labels: ["disk=ssd"] },
+    Request: request,
+  });
+  equal([label.label, label.nodes, label.labels], ["Add node label disk=ssd", ["m1", "w1"], ["disk=ssd"]]);
   equal(
     [anywhere.label, anywhere.main, anywhere.will],
     [
@@ -483,90 +485,6 @@ export function test_a_constraint_is_dropped_only_by_who_was_asked_and_a_label_c
       undefined,
       "db will no longer require node.labels.disk==ssd and can run on any node.",
     ],
-  );
-}
-
-const DATA = [{ Type: "volume", Source: "data", Target: "/data" }];
-const LABEL = {
-  Text: "Give the node with its data the label disk=ssd",
-  Code: "label_node",
-};
-const offered = (actions) =>
-  actions[0]
-    .choices()
-    .map(({ name, safe, danger }) => `${name}${safe ? " beforehand" : ""}${danger ? "" : " filled"}`);
-
-export function test_a_service_is_only_offered_the_node_that_has_its_data() {
-  const ran = [
-    task("db", "w1", 1, { state: "shutdown", desired: "shutdown", since: 90 }),
-    task("db", "m1", 1, { state: "rejected", since: 9 }),
-  ];
-  const known = waiting(DATA, ran).told(LABEL);
-  equal(
-    [offered(known), known.slice(1).map(({ go }) => go)],
-    [["m1", "w1 beforehand filled"], ["/services/db"]],
-  );
-  equal(
-    known[0].choices().map(({ will }) => will.split(". ")[1]),
-    [
-      "db will start with empty volumes: its data is on w1.",
-      "db will start on this node with its existing data.",
-    ],
-  );
-  equal(offered(waiting(DATA).told(LABEL)), ["m1", "w1"]);
-  equal(offered(waiting(DATA).told({ ...LABEL, Details: { Node: "w1" } })), ["m1", "w1 beforehand filled"]);
-  const lost = waiting(DATA, ran, [node("m1"), node("w1", { state: "down" })]).told(LABEL);
-  equal([offered(lost), lost[0].hint()], [["m1"], "db has data on w1."]);
-}
-
-export function test_a_replaced_task_could_leave_its_data_where_several_nodes_take_it() {
-  const with_ = (constraints, mounts = DATA) => {
-    const { now, spec } = waiting(mounts, [task("db", "w1", 1)]);
-    spec.TaskTemplate.Placement.Constraints = constraints;
-    return couldMove(now, "db");
-  };
-  equal(
-    [
-      with_([]),
-      with_(["node.role != manager"]),
-      with_(["node.hostname == w1"]),
-      with_(["node.labels.disk==ssd"]),
-      with_([], []),
-    ],
-    [true, true, false, false, false],
-  );
-  const sticky = (value) => [{ ...DATA[0], VolumeOptions: { Labels: { "io.shoal.sticky": value } } }];
-  equal([with_([], sticky("true")), with_([], sticky("false"))], [false, false]);
-}
-
-export async function test_a_quick_click_waits_until_it_is_known_where_the_data_is() {
-  const asked = [];
-  const volumes = [{ Name: "data", Note: "not sticky", Tasks: [{ ServiceID: "db" }] }];
-  const api = { get: async () => volumes, post: async (path) => asked.push(path) };
-  const keep = (...tasks) => {
-    const { now } = waiting(DATA, tasks);
-    now.services.get("db").Spec.TaskTemplate.Placement.Constraints = [];
-    return createStaying({ api, now: () => now, ids: ["db"], renew: () => {} }).keep();
-  };
-  await keep(task("db", "w1", 1));
-  equal(asked, ["/shoal/volumes/data/home?node=w1"]);
-  equal(
-    await keep(task("db", "w1", 1), task("db", "m1", 2)).catch(({ message }) => message),
-    "No changes were made. db may start on another node without its data.",
-  );
-  equal(asked.length, 1);
-}
-
-export function test_data_is_where_a_task_of_each_slot_ran_last() {
-  const { now } = waiting(DATA, [
-    task("db", "m1", 2, { since: 9 }),
-    task("db", "w1", 2, { state: "failed", since: 5 }),
-    task("db", "m1", 3, { state: "failed", since: 9 }),
-    task("db", "w1", 3, { state: "complete", since: 5 }),
-  ]);
-  equal(
-    [[...homesOf(now, "db")].sort(), homesOf(waiting([], [task("db", "m1", 1)]).now, "db").size],
-    [["m1", "w1"], 0],
   );
 }
 
@@ -587,18 +505,10 @@ export function test_of_two_volumes_a_person_says_which_is_right() {
   );
 }
 
-export function test_what_stays_on_a_node_is_known_by_the_mounts() {
-  const keeps = (mount) => keepsData({ TaskTemplate: { ContainerSpec: { Mounts: [mount] } } });
-  const volume = { Type: "volume", Source: "data" };
-  equal(
-    [
-      volume,
-      { Type: "volume" },
-      { ...volume, VolumeOptions: { DriverConfig: { Options: { type: "nfs" } } } },
-      { Type: "bind", Source: "/srv" },
-      { Type: "bind", Source: "/srv", ReadOnly: true },
-      { Type: "bind", Source: "/run/docker.sock" },
-    ].map(keeps),
-    [true, false, false, true, false, false],
-  );
+export function test_a_held_release_has_a_button_in_place_of_its_command() {
+  const web = service("web", { UpdateStatus: { State: "paused", Details: { Held: true } } });
+  const Meanwhile = "give up the previous version with `shoal service update --continue web`";
+  const Troubles = [{ Kind: "service", IDs: ["web"], Code: "rollback_withheld", Meanwhile }];
+  const [{ why, actions }] = troublesOf({ Troubles }, model([], { services: [web] }), []);
+  equal([why, actions[0].fix], [["Give up the previous version with “Resume”."], "endHold"]);
 }

@@ -70,7 +70,7 @@ export function test_held_service_stays_held_between_its_crashes() {
 
 export function test_held_update_has_failed_whatever_its_code() {
   const status = { State: "paused", Code: "progress_deadline_exceeded", Details: { Held: true } };
-  const { held, failed } = updateOf({ Spec: {}, UpdateStatus: status }, [], new Set(), 0);
+  const { held, failed } = updateOf({ Spec: {}, UpdateStatus: status }, {}, 0);
   equal([held, failed], [true, true]);
 }
 

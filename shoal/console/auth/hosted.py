@@ -22,7 +22,7 @@ from shoal.console.auth.cookies import (
     set_session_cookie,
 )
 from shoal.console.auth.forward_auth import ForwardAuthHandler
-from shoal.console.auth.login import LoginHandler, get_client_address, render_login_page
+from shoal.console.auth.login import LoginHandler, get_client_address, render_login_page, render_no_team_page
 from shoal.console.auth.session import BrowserSession, WebSocketRegistry
 from shoal.console.guards import check_origin
 from shoal.console.responses import build_security_headers, error_response, json_response
@@ -53,7 +53,6 @@ class HostedAuthenticator:
         """Keyed by user name, so that a removal can be undone from any of the user's browsers."""
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
-        router.add_post("/api/sign-out", self._sign_out)
         router.add_post("/api/password", self._change_password)
         router.add_get(forward_auth.SIGN_ON_PATH, self._issue_ticket)
 
@@ -89,6 +88,8 @@ class HostedAuthenticator:
             if is_page:
                 return render_login_page(request)
             return error_response(401, "You are not signed in.")
+        if (request.method, request.path) == ("POST", "/api/sign-out"):
+            return await self._sign_out(request, token)
         try:
             # Refresh permissions on page load for the UI. The daemon authorizes other requests anyway.
             return await self._load_session(token, get_client_address(request), refresh=is_page)
@@ -100,6 +101,8 @@ class HostedAuthenticator:
             self._evict_sessions(token)
             if is_page:
                 return render_login_page(request, problem)
+        if is_page and status == web.HTTPForbidden.status_code:
+            return render_no_team_page(request)
         if is_page:
             return web.Response(status=status, text=problem, headers=build_security_headers())
         return error_response(status, problem)
@@ -156,11 +159,9 @@ class HostedAuthenticator:
             self._sessions.pop(key).daemon.close()
 
     # -- session endpoints -----------------------------------------------------------------------------------
-    async def _sign_out(self, request: web.Request) -> web.Response:
-        """Revoke the session and close its streams and terminals."""
-        # `authenticate` guarantees that the cookie is present.
-        token = read_cookies(request)[SESSION_COOKIE]
-        browser_session = await self._load_session(token, get_client_address(request), refresh=False)
+    async def _sign_out(self, request: web.Request, token: str) -> web.Response:
+        """Revoke the session and close its streams and terminals. This needs no team, unlike `whoami`."""
+        browser_session = self._create_session(token, get_client_address(request))
         try:
             # Revoke first: if that fails, the session is still valid and the browser keeps its cookie.
             await browser_session.daemon.request_json("DELETE", "/shoal/session")
@@ -168,6 +169,8 @@ class HostedAuthenticator:
             return error_response(error.status, error.message)
         except (CliError, OSError) as gone:
             return error_response(502, str(gone))
+        finally:
+            browser_session.daemon.close()
         self._evict_sessions(token)
         await self._sockets.close_sockets(token)
         response = json_response({})

@@ -15,6 +15,7 @@ from shoal.client.context import ClientContext
 from shoal.client.errors import CliError
 from shoal.console.api_client import DaemonClient, DaemonError
 from shoal.console.auth.cookies import read_cookies
+from shoal.console.auth.login import serve_asset
 from shoal.console.auth.session import BrowserSession, WebSocketRegistry
 from shoal.console.guards import CODE_TTL, AccessGuard, Rejection, build_content_security_policy
 from shoal.console.responses import (
@@ -93,6 +94,8 @@ class LocalAuthenticator:
         ):
             return _build_rejection_response(request, rejection)
 
+        if (request.method, request.path) == ("GET", "/enter/once.js"):  # for the pairing form
+            return serve_asset("once.js")
         browser = self._guard.find_browser(read_cookies(request), request.host)
         if token is None and not has_code:
             if browser is not None:

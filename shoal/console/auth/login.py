@@ -54,7 +54,7 @@ class LoginHandler:
             case _, path if path in passwordless.PATHS:
                 return await self._handle_passwordless(request)
             case "GET", path if path.startswith("/enter/"):
-                return _serve_asset(path.removeprefix("/enter/"))
+                return serve_asset(path.removeprefix("/enter/"))
             case _:
                 return None
 
@@ -119,6 +119,15 @@ def render_login_page(request: web.Request, error_message: str = "") -> web.Resp
     return _render_page(request, "enter", {}, error_message, status=401)
 
 
+def render_no_team_page(request: web.Request) -> web.Response:
+    """Return the page for a user who is signed in, but may see nothing."""
+    message = (
+        "You are not a member of any team. Ask an administrator or a team lead to add you. If your teams "
+        "come from single sign-on, sign in again."
+    )
+    return _render_page(request, "no_team", {}, message, status=403)
+
+
 def get_client_address(request: web.Request) -> str:
     """Return X-Forwarded-For. It is trusted because only the nodes' proxies can connect."""
     return request.headers.get("X-Forwarded-For", "")
@@ -171,7 +180,7 @@ def _get_return_path(request: web.Request) -> str:
     return return_path if is_local else "/"
 
 
-def _serve_asset(name: str) -> web.Response:
+def serve_asset(name: str) -> web.Response:
     """Serve a script or style sheet for the login pages."""
     content_type, path = _CONTENT_TYPES.get(name.rpartition(".")[2]), PAGE_DIR / "enter" / name
     # Reject slashes to prevent path traversal.

@@ -4,6 +4,7 @@ The handlers do no I/O. The frontend sends the current service, receives the upd
 the daemon. Options are parsed and validated exactly as in the CLI.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -28,6 +29,9 @@ _OPTION_CHOICES = [
     }
     for option, is_named in EDITABLE_OPTIONS.items()
 ]
+_GO_ERROR = re.compile(
+    r'strconv\.Parse(?P<type>\w+): parsing ".*": (?P<cause>invalid syntax|value out of range)'
+)
 
 
 def read_service_fields(payload: Json) -> Json:
@@ -59,7 +63,7 @@ def apply_service_edits(payload: Json) -> Json:
             service, removed, added, networks=networks, resolved_ids=resolved_ids
         )
     except InvalidLineError as error:
-        return {"refusal": {"at": error.index, "text": error.message}}
+        return {"refusal": {"at": error.index, "text": _GO_ERROR.sub(_explain_number, error.message)}}
     except KeyError as missing:
         return {"refusal": {"at": None, "text": f"Network {missing.args[0]} does not exist."}}
     except CliError as error:
@@ -70,6 +74,15 @@ def apply_service_edits(payload: Json) -> Json:
         "headers": extensions.encode_extensions_header(changed.options),
         "restarts": changed.restarts,
     }
+
+
+def _explain_number(match: re.Match[str]) -> str:
+    """Reword an error that the CLI shares with Docker's."""
+    if match["cause"] == "value out of range":
+        return "the number is too large"
+    return {"Uint": "expected a whole number, 0 or greater", "Int": "expected a whole number"}.get(
+        match["type"], "expected true or false" if match["type"] == "Bool" else "expected a number"
+    )
 
 
 def _parse_lines(rows: Sequence[Json]) -> list[OptionLine]:

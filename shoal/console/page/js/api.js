@@ -24,6 +24,7 @@ export async function list(path) {
 
 export const get = (path) => ask("GET", path).then(valueOf);
 export const post = (path, body, headers) => ask("POST", path, body, headers).then(valueOf);
+export const put = (path) => ask("PUT", path).then(valueOf);
 export const remove = (path) => ask("DELETE", path).then(valueOf);
 
 /** Build a path and encode the names in it: path`/services/${name}`. */

@@ -67,7 +67,7 @@ export function deeds(choices, may = mayChange) {
     button.setAttribute("aria-expanded", "true");
     const will = element("p", { "aria-live": "polite" });
     const go = element("button", { class: "main" });
-    const asked = choice.ask(renew);
+    const asked = choice.ask(() => will.isConnected && renew());
     const leave = element(
       "button",
       {

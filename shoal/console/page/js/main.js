@@ -1,5 +1,6 @@
 // The frame of all pages: it chooses the page for an address, and shows the heading and a lost connection.
 
+import { watchAccess } from "./access_watch.js";
 import { again } from "./again.js";
 import * as api from "./api.js";
 import { followRemovals } from "./back.js";
@@ -10,12 +11,12 @@ import { createLive } from "./live.js";
 import { createModel } from "./model.js";
 import { awaitSignIn, signedIn, signOut } from "./sign_out.js";
 import { othersThan } from "./nodes/managers.js";
-import { isOfSwarm, mayChange, seesAll, whoText } from "./rights.js";
+import { isOfSwarm, ledTeams, mayChange, seesAll, whoText } from "./rights.js";
 import { clock, plain } from "./words.js";
 
 const VOLUMES = ["Volumes", "/volumes"];
 /** Pages about parts of the swarm that members of teams do not see. */
-const OF_ADMINISTRATORS = seesAll ? [] : ["/managers", "/people", "/settings"];
+const OF_ADMINISTRATORS = seesAll ? [] : ["/managers", "/settings", ...(ledTeams.length ? [] : ["/people"])];
 const PAGES = [
   ["Map", "/"],
   ["Services", "/services"],
@@ -35,7 +36,7 @@ const ASIDE = isOfSwarm
   ? [
       ["Users", "/people"],
       [whoText(), "/account"],
-    ].slice(seesAll ? 0 : 1)
+    ].filter(([, address]) => !OF_ADMINISTRATORS.includes(address))
   : [["Sessions", "/browsers"]];
 const ROUTES = [
   ["/", "map"],
@@ -355,6 +356,7 @@ keys(
   ),
 );
 if (mayChange) followRemovals(api, live);
+if (isOfSwarm || !seesAll) watchAccess(api, model);
 model.listen(drawTouch);
 model.start();
 show();

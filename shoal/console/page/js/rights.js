@@ -19,6 +19,8 @@ export const seesAll = who.Administrator !== false;
 export const isAdmin = changes !== "no" && seesAll;
 /** The stacks that a member of teams may change, and make. Names can have wildcards. */
 export const ownStacks = teams.filter((team) => roleIn(team) !== "view").flatMap((team) => team.Stacks);
+/** The names of the teams whose members this person may manage as a lead. */
+export const ledTeams = teams.filter((team) => roleIn(team) === "lead").map((team) => team.Name);
 const own = ownStacks.map(matcher);
 /** False if no button changes the swarm. */
 export const mayChange = isAdmin || (changes !== "no" && own.length > 0);

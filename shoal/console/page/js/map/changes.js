@@ -4,11 +4,10 @@
 // The entries are like those in troubles.js, with `steps`.
 
 import { path } from "../api.js";
-import { availabilityLabels } from "../nodes/lost.js";
 import { runningOf } from "../nodes/standing.js";
-import { maySend } from "../rights.js";
-import { leftOf } from "../service/update.js";
+import { updateOf } from "../service/update.js";
 import { bytes, count, isBuild, lasting, plain, sentence, series, serving, shortened } from "../words.js";
+import { isOffered } from "./troubles.js";
 
 /** With more tasks than this, the progress is shown in batches. */
 const EACH = 30;
@@ -20,9 +19,9 @@ const PATIENCE = 3000;
 
 /**
  * `told`: the IDs of objects that are already listed as problems. `jobs`: moves and restores of volumes, from
- * the status.
+ * the status, as is `progress`.
  */
-export function changesOf(model, tiles, told = new Set(), jobs = []) {
+export function changesOf(model, tiles, told = new Set(), jobs = [], progress = {}) {
   const of = new Map();
   for (const tile of tiles) {
     if (of.has(tile.service)) {
@@ -48,7 +47,9 @@ export function changesOf(model, tiles, told = new Set(), jobs = []) {
   );
   const found = [
     ...jobs.map((job) => volumeJob(job, model)),
-    ...updated.map((service) => update(service, of.get(service.ID) ?? [], model)),
+    ...updated
+      .filter(({ ID: id }) => progress[id])
+      .map((service) => update(service, progress[service.ID], model)),
     ...drained.flatMap((node) =>
       drain(
         node,
@@ -59,7 +60,7 @@ export function changesOf(model, tiles, told = new Set(), jobs = []) {
   ];
   return found.map((entry) => ({
     ...entry,
-    actions: entry.actions.filter((action) => maySend(action.request.path, model.services)),
+    actions: entry.actions.filter((action) => isOffered(action, model)),
   }));
 }
 
@@ -91,26 +92,18 @@ export const imageOf = (spec) =>
     .split("/")
     .at(-1);
 
-function update(service, tiles, model) {
+function update(service, progress, model) {
   const { Spec: spec, UpdateStatus: status, PreviousSpec: previous } = service;
   const goesBack = status.State === "rollback_started";
-  const { done, now, total } = progress(tiles, service);
-  const config = (goesBack ? spec.RollbackConfig : spec.UpdateConfig) ?? {};
-  const size = config.Parallelism || 1;
-  const left = leftOf({
-    done,
-    total,
-    size,
-    since: model.heard - Date.parse(status.StartedAt),
-    delay: config.Delay,
-  });
+  const { done, now, total, size, left } = updateOf(service, progress, model.heard);
   const name = spec.Name;
   const image = imageOf(spec);
   const before = previous && imageOf(previous);
   const target = isBuild(before ?? "") ? "the previous build" : shortened(before ?? "", 28);
   const back = {
     label: before === image ? `Roll back ${shortened(name, 28)}` : `Roll back to ${target}`,
-    request: rollback(service),
+    fix: "rollBack",
+    id: service.ID,
   };
   return {
     key: `update ${service.ID}`,
@@ -128,26 +121,14 @@ function update(service, tiles, model) {
     actions: goesBack
       ? []
       : [
-          { label: "Pause", request: { method: "POST", path: path`/shoal/services/${service.ID}/pause` } },
+          {
+            label: "Pause",
+            fix: "request",
+            request: { method: "POST", path: path`/shoal/services/${service.ID}/pause` },
+          },
           ...(previous ? [back] : []),
         ],
   };
-}
-
-/** The button has no confirmation, so the daemon refuses to restore an old secret value. */
-const rollback = ({ ID: id, Version: version }) => ({
-  method: "POST",
-  path: path`/services/${id}/update?version=${version.Index}&rollback=previous&rejectOldSecrets=1`,
-  body: {},
-});
-
-/** Return how many tasks with the new spec are ready, and how many are starting. */
-function progress(tiles, service) {
-  const present = tiles.filter((tile) => tile.state !== "stops" && tile.state !== "unheard");
-  const newest = new Set(service.Shoal?.SpecVersions);
-  const fresh = present.filter((tile) => newest.has(tile.task.spec));
-  const done = fresh.filter((tile) => tile.state === "serves").length;
-  return { done, now: fresh.length - done, total: present.length };
 }
 
 /** Return "done", "now" or "next" for each task, or above 30 tasks for each batch. */
@@ -167,23 +148,13 @@ function drain(node, there) {
   );
   if (!left.length) return [];
   const name = node.Description.Hostname || node.ID;
-  const body = { ...node.Spec, Availability: "active", Labels: availabilityLabels(node.Spec.Labels) };
   return [
     {
       key: `drain ${node.ID}`,
       mark: "stops",
       title: `Draining ${name}`,
       why: [`${count(left.length, "task")} still running.`],
-      actions: [
-        {
-          label: "Cancel drain",
-          request: {
-            method: "POST",
-            path: path`/nodes/${node.ID}/update?version=${node.Version.Index}`,
-            body,
-          },
-        },
-      ],
+      actions: [{ label: "Cancel drain", fix: "activate", id: node.ID }],
     },
   ];
 }

@@ -19,14 +19,11 @@ export function picture(state, size = 16) {
   );
 }
 
-/**
- * `act(action)`: performs a button's action, and returns a promise. `findVolumes(names)`: the IDs of nodes
- * that have them.
- */
-export function createPanel(act, findVolumes) {
-  const troubles = createSection("troubles", act, findVolumes);
-  const soon = createSection("soon", act);
-  const changes = createSection("changes", act);
+/** `fixOf`: from createFixes. */
+export function createPanel(fixOf) {
+  const troubles = createSection("troubles", fixOf);
+  const soon = createSection("soon", fixOf);
+  const changes = createSection("changes", fixOf);
   const lately = element("section", { class: "lately" });
   const news = element("p", { class: "heard", role: "status" });
   const notes = element("div", { class: "soft notes" });
@@ -101,7 +98,7 @@ export function createPanel(act, findVolumes) {
   };
 }
 
-function createSection(name, act, findVolumes) {
+function createSection(name, fixOf) {
   const heading = element("h1");
   const lines = element("div", { class: "soft" });
   const list = element("ul");
@@ -155,7 +152,7 @@ function createSection(name, act, findVolumes) {
       }
     }
     for (const [at, entry] of few.entries()) {
-      if (!shown.has(entry.key)) shown.set(entry.key, createEntry(act, findVolumes));
+      if (!shown.has(entry.key)) shown.set(entry.key, createEntry(fixOf));
       const { element: item, draw: redraw } = shown.get(entry.key);
       redraw(entry);
       if (list.children[at] !== item) list.insertBefore(item, list.children[at]);
@@ -170,95 +167,26 @@ function say(place, text) {
   return text;
 }
 
-/** Return an action as deeds.js expects it. `action()`: the action at the time of the press. */
-function doingOf(action, act, findVolumes) {
-  if (action().choices) return { ask: (renew) => choosing(action, act, renew, findVolumes) };
-  if (action().will) {
-    return {
-      ask: () => ({
-        plan: () => ({ will: action().will, name: action().label, danger: true }),
-        act: () => act(action()),
-      }),
-    };
-  }
-  return { act: () => act(action()) };
-}
-
-/**
- * Nothing is chosen beforehand unless it is safe. `findVolumes(names)`: returns the IDs of the nodes that
- * have them.
- */
-function choosing(action, act, renew, findVolumes) {
-  const choice = element("select", { "aria-label": "Node" });
-  const valueOf = ({ name, out = name }) => out;
-  const { volumes } = action();
-  let there;
-
-  function offer() {
-    const found = action().choices(there);
-    const safe = found.find((one) => one.safe);
-    choice.replaceChildren(
-      ...(safe ? [] : [element("option", { value: "" }, "Select a node")]),
-      ...found.map((one) =>
-        element("option", { value: valueOf(one), selected: one === safe }, plain(one.name)),
-      ),
-    );
-  }
-
-  function plan() {
-    if (!action().choices) return { will: "This action is no longer needed." };
-    const one = chosen();
-    return one
-      ? { will: one.will, name: one.does, danger: one.danger ?? one.out !== undefined }
-      : { will: volumes && !there ? "Locating volumes…" : (action().hint?.(there) ?? "") };
-  }
-
-  const chosen = () =>
-    action()
-      .choices?.(there)
-      .find((one) => valueOf(one) === choice.value);
-  offer();
-  if (volumes) {
-    findVolumes(volumes).then((found) => {
-      there = found;
-      if (!choice.value) offer();
-      renew();
-    });
-  }
-  return { fields: [element("label", {}, "Node", choice)], plan, act: () => act(chosen()) };
-}
-
-/**
- * Draw an entry. Changed parts are drawn again. A button stays as long as its text does, and always performs
- * the latest action.
- */
-function createEntry(act, findVolumes) {
-  const title = element("b");
-  const why = element("p", { class: "soft" });
-  const steps = element("div", { class: "steps" });
+/** Draw actions. A button stays as long as its text does, and always performs the latest action. */
+export function createActions(fixOf) {
   const actions = element("div");
-  const sign = element("div");
-  const item = element("li", {}, sign, element("div", {}, title, why, steps, actions));
-  const before = {};
-  let now;
+  let now = [];
+  let shown;
 
-  function drawActions(labels) {
-    const doing = labels.flatMap(({ label, main, does }, at) =>
-      does
-        ? [
-            {
-              name: label,
-              main,
-              danger: now.actions[at].out !== undefined,
-              ...doingOf(() => now.actions[at], act, findVolumes),
-            },
-          ]
-        : [],
+  function draw(latest) {
+    now = latest;
+    const text = JSON.stringify(
+      now.map(({ label, main, go, command, fix }) => [label, main, go, command, fix]),
     );
-    const going = now.actions
+    if (shown === text) return;
+    shown = text;
+    const doing = now.flatMap(({ label, main, fix }, at) =>
+      fix ? [{ name: label, main, ...fixOf(() => now[at]) }] : [],
+    );
+    const going = now
       .filter((action) => action.go)
       .map(({ label, go }) => element("a", { class: "button", href: go }, plain(label)));
-    const typed = now.actions
+    const typed = now
       .filter((action) => action.command !== undefined)
       .map(({ label, command }) =>
         element(
@@ -275,6 +203,18 @@ function createEntry(act, findVolumes) {
     actions.replaceChildren(...typed, ...(row.children.length ? [buttons] : []));
   }
 
+  return { element: actions, draw };
+}
+
+/** Draw an entry. Only the changed parts are drawn again. */
+function createEntry(fixOf) {
+  const title = element("b");
+  const why = element("p", { class: "soft" });
+  const steps = element("div", { class: "steps" });
+  const actions = createActions(fixOf);
+  const sign = element("div");
+  const item = element("li", {}, sign, element("div", {}, title, why, steps, actions.element));
+  const before = {};
   const parts = {
     mark: (state) => sign.replaceChildren(picture(state)),
     title: (text) => say(title, text),
@@ -291,30 +231,16 @@ function createEntry(act, findVolumes) {
       steps.replaceChildren(
         ...states.map((state) => picture({ done: "serves", now: "half", next: "starts" }[state], 12)),
       ),
-    labels: drawActions,
   };
 
   return {
     element: item,
     draw(entry) {
-      now = {
-        ...entry,
-        labels: entry.actions.map((action) => {
-          const { label, main, go, command, request, out, choices } = action;
-          return {
-            label,
-            main,
-            go,
-            command,
-            asks: "will" in action,
-            does: Boolean(request || out || choices),
-          };
-        }),
-      };
+      actions.draw(entry.actions);
       steps.className = `steps h${entry.hue}`;
       for (const [name, redraw] of Object.entries(parts)) {
-        const text = JSON.stringify(now[name]);
-        if (before[name] !== text) redraw(now[name]);
+        const text = JSON.stringify(entry[name]);
+        if (before[name] !== text) redraw(entry[name]);
         before[name] = text;
       }
     },

@@ -3,6 +3,8 @@
 
 const SOONEST = 1000;
 const LATEST = 20_000;
+/** The most services that one request for their progress may name. */
+const BATCH = 100;
 
 let last;
 
@@ -22,7 +24,8 @@ export function createStatus({ api, model }, told) {
     timer = undefined;
     asked = performance.now();
     try {
-      now = await api.get("/shoal/status");
+      const [status, progress] = await Promise.all([api.get("/shoal/status"), askProgress()]);
+      now = { ...status, Progress: progress };
     } catch (refused) {
       now = {
         Troubles: [
@@ -39,6 +42,17 @@ export function createStatus({ api, model }, told) {
     if (over) return;
     told();
     if (!timer) timer = setTimeout(ask, LATEST);
+  }
+
+  /** Return the managers' counts for each service that is being updated, by its ID. */
+  async function askProgress() {
+    const ids = [...model.now.services.values()]
+      .filter(({ UpdateStatus: status }) => status?.State && !status.State.endsWith("completed"))
+      .map((service) => service.ID);
+    const requests = [];
+    while (ids.length) requests.push(api.get(`/shoal/progress?services=${ids.splice(0, BATCH)}`));
+    const answers = await Promise.all(requests).catch(() => []); // the status says what is wrong
+    return Object.fromEntries(answers.flatMap((answer) => answer.Services.map((row) => [row.ID, row])));
   }
 
   /** Ignore the signs of life, which are not changes. */

@@ -1,24 +1,21 @@
 // Prepares the problems from `GET /shoal/status` for the page. Pure.
 //
 // An entry is {key, mark, title, why, actions}. `why`: a list of texts, in which {telling} is the most
-// important part. An action is {label, go} with an address, {label, main, request} with a request for the
-// API, {label, out} with a node to remove, or {label, command} for a shell. If it asks first, it has `will`,
-// a sentence, or `choices()`: [{name, does, will, danger, safe, request or out}], of which the user chooses
-// one. The `safe` one is chosen beforehand, or none. `danger`: it is destructive or risky.
-// `volumes`: names of volumes; `choices(there)` gets the IDs of the nodes that have one of them.
+// important part. An action is {label, go} with an address, {label, command} for a shell, or {label, main,
+// fix} for a button (see fixes.js).
 
 import { path } from "../api.js";
-import { lossOf } from "../nodes/lost.js";
-import { isAdmin, maySend } from "../rights.js";
-import { homesOf, keepsData, movable, startsThere, whereIs } from "../service/data.js";
+import { isAdmin, mayDeploy, maySend } from "../rights.js";
 import { nameOf } from "../nodes/standing.js";
-import { lacksImage, moment, natural, plain, reasonText, sentence, series, shortened } from "../words.js";
+import { lacksImage, moment, plain, reasonText, sentence, series, shortened } from "../words.js";
 
 /** Entries that are shown at first, and the others that are named. */
 export const SHOWN = 3;
 export const NAMED = 3;
 /** Length to which names on buttons are cut. */
 const LABEL = 28;
+/** The command for which a held release has a button. */
+const RESUME = /`shoal service update --continue [^`]+`/;
 const MARKS = ["failed", "unheard", "waits", "unready", "starts"];
 
 /** `status`: the daemon's answer, or undefined before the first one. */
@@ -31,16 +28,20 @@ export function troublesOf(status, model, tiles, nodePrefix = "View tasks on") {
     const image = model.services.get(trouble.IDs[0])?.Spec.TaskTemplate?.ContainerSpec?.Image;
     const why = [
       trouble.Reason && { telling: sentence(reasonText(trouble.Reason, image)) },
-      trouble.Meanwhile && sentence(trouble.Meanwhile),
+      trouble.Meanwhile && sentence(trouble.Meanwhile.replace(RESUME, "“Resume”")),
     ].filter(Boolean);
     return {
       key: `${about} ${before}`,
       mark: markOf(trouble, tiles, model.nodes),
       title: trouble.Title,
       why,
-      actions: [...cureOf(trouble.Cure, trouble, model), ...placeOf(trouble, model, nodePrefix)].filter(
-        (action) => isOffered(action, model),
-      ),
+      actions: [
+        ...cureOf(trouble.Cure, trouble, model),
+        ...trouble.IDs.filter(
+          (id) => trouble.Code === "rollback_withheld" && model.services.get(id)?.UpdateStatus?.Details?.Held,
+        ).map((id) => ({ label: "Resume", fix: "endHold", id })),
+        ...placeOf(trouble, model, nodePrefix),
+      ].filter((action) => isOffered(action, model)),
     };
   });
 }
@@ -62,8 +63,10 @@ export function soonOf(status, model) {
 }
 
 /** True if this person may do it. Nodes are changed by administrators only. */
-export const isOffered = ({ request, out, choices }, { services }) =>
-  request ? maySend(request.path, services) : isAdmin || !(out || choices);
+export const isOffered = ({ request, fix, id }, { services }) =>
+  request
+    ? maySend(request.path, services)
+    : !fix || isAdmin || (services.has(id) && mayDeploy(services.get(id).Spec));
 
 /** Return the worst state of the object's tasks. */
 function markOf({ IDs: ids }, tiles, nodes) {
@@ -81,13 +84,27 @@ function cureOf(cure, { IDs: ids, Reason: reason = "" }, model) {
   if (!cure) return [];
   const { Code: code, Details: details = {} } = cure;
   if (code === "remove_node" || code === "demote_node") {
+    const gone = ids.filter((id) => nodes.has(id));
+    const which = gone.length === 1 ? shortened(nameOf(nodes.get(gone[0])), LABEL) : "a node";
     return [
       { label: sentence(cure.Text), command: "" },
-      takingOut(
-        ids.filter((id) => nodes.has(id)),
-        model,
-      ),
+      gone.length > 0 && { label: `Remove ${which}`, fix: "remove", nodes: gone },
     ].filter(Boolean);
+  }
+  const named = [...nodes.values()].find(
+    (node) => node.Status.State !== "down" && nameOf(node) === details.Node,
+  );
+  if (code === "activate_node" && named) {
+    return [
+      { label: `Activate ${shortened(details.Node, LABEL)}`, main: true, fix: "activate", id: named.ID },
+    ];
+  }
+  if (code === "roll_back_stack") return [{ label: cure.Text, go: path`/stacks/${details.Stack}` }];
+  if (code === "view_history") {
+    const go = details.Stack
+      ? path`/stacks/${details.Stack}?tab=revisions`
+      : path`/services/${details.Service}?tab=history`;
+    return [{ label: cure.Text, go }];
   }
   if (lacksImage(reason) && services.has(ids[0])) {
     return [
@@ -119,17 +136,19 @@ function cureOf(cure, { IDs: ids, Reason: reason = "" }, model) {
   }
   const shows = code === "view_logs" || code === "explain_service";
   const service = services.get(ids[0]);
-  const constraints = constraintsOf(service?.Spec);
   if (code === "pin_to_node" && service) return eitherVolume(service, details.Node, nodes);
-  const dropped = cure.Request?.Body?.TaskTemplate
-    ? constraints.filter((one) => !constraintsOf(cure.Request.Body).includes(one))
-    : [];
-  const labels = dropped.length || code === "label_node" ? labelsFor(constraints, nodes) : undefined;
-  const named = details.Node;
-  const given = labels
-    ? [labelling(labels, ids.map((one) => services.get(one)).filter(Boolean), model, named)]
-    : [];
-  if (given.length && !cure.Request) return given;
+  if (code === "roll_back_service" && service?.PreviousSpec) {
+    return [{ label: cure.Text, main: true, fix: "rollBack", id: service.ID }];
+  }
+  const labeling = details.Labels && {
+    label: `Add node label ${series(details.Labels)}`,
+    main: true,
+    fix: "label",
+    labels: details.Labels,
+    nodes: [...nodes.values()].filter((node) => node.Status.State !== "down").map((node) => node.ID),
+    id: named?.ID,
+  };
+  if (code === "label_node" && labeling) return [{ label: sentence(cure.Text), command: "" }, labeling];
   if ((code === "view_logs" || code === "view_requests") && service) {
     const query = code === "view_logs" ? "show=log" : "show=log&task=requests";
     return [{ label: cure.Text, go: `/services/${encodeURIComponent(service.Spec.Name)}?${query}` }];
@@ -143,82 +162,32 @@ function cureOf(cure, { IDs: ids, Reason: reason = "" }, model) {
       {
         label: cure.Text,
         will: `All tasks of ${plain(details.Service)} will be replaced in a rolling update.`,
+        fix: "request",
         request,
       },
     ];
   }
-  if (!dropped.length) return [{ label: cure.Text, main: true, request }];
-  const lost = keepsData(service.Spec)
-    ? " Data is not moved, so the service will start with an empty volume."
-    : "";
-  return [
-    ...given,
-    {
-      label: cure.Text,
-      will:
-        `${plain(service.Spec.Name)} will no longer require ${plain(series(dropped))} and ` +
-        `can run on any node.${lost}`,
-      request,
-    },
-  ];
+  if (code !== "remove_constraints" || !service)
+    return [{ label: cure.Text, main: true, fix: "request", request }];
+  const will =
+    `${plain(service.Spec.Name)} will no longer require ${plain(series(constraintsOf(service.Spec)))} and ` +
+    "can run on any node.";
+  return [labeling, { label: cure.Text, will, fix: "update", id: service.ID, request }].filter(Boolean);
 }
 
 /** A backup harms nothing. A restore replaces data, and stops tasks. */
 function volumeJob(job, name) {
   const request = { method: "POST", path: path`/shoal/volumes/${name}/${job}`, body: {} };
-  if (job === "backup") return { label: "Back up now", main: true, request };
+  if (job === "backup") return { label: "Back up now", main: true, fix: "request", request };
   return {
     label: "Retry restore",
+    fix: "request",
     will: `Tasks that use ${plain(name)} will be stopped while its latest backup is restored.`,
     request,
   };
 }
 
 const constraintsOf = (spec) => spec?.TaskTemplate?.Placement?.Constraints ?? [];
-
-/** Return {disk: "ssd"} if a constraint only lacks labels that no node has; else undefined. */
-export function labelsFor(constraints, nodes) {
-  const there = [...nodes.values()].filter((node) => node.Status.State !== "down");
-  const labels = {};
-  for (const one of constraints) {
-    const [, key, value] = one.match(/^\s*node\.labels\.([^\s=!]+)\s*==\s*(.*?)\s*$/i) ?? [];
-    if (!key && !/!=|^\s*node\.role/.test(one)) return undefined; // a label does not replace a missing node
-    if (key && !there.some((node) => node.Spec.Labels?.[key]?.toLowerCase() === value.toLowerCase())) {
-      labels[key] = value;
-    }
-  }
-  return Object.keys(labels).length ? labels : undefined;
-}
-
-/**
- * Return the action for nodes that do not answer. They are removed one at a time, after the user has seen the
- * cost. That is only calculated on request, as it depends on all tasks.
- */
-function takingOut(ids, model) {
-  const does = (id) => `Remove ${shortened(nameOf(model.nodes.get(id)), LABEL)}`;
-  if (ids.length > 1) {
-    return {
-      label: "Remove a node",
-      choices: () =>
-        ids.map((id) => ({
-          name: nameOf(model.nodes.get(id)),
-          out: id,
-          does: does(id),
-          will: lossOf(model, id),
-        })),
-    };
-  }
-  const [id] = ids;
-  return (
-    id && {
-      label: does(id),
-      out: id,
-      get will() {
-        return lossOf(model, id);
-      },
-    }
-  );
-}
 
 /**
  * Return the choices for a task that started with an empty volume while its data is on `host`. Only a user
@@ -231,6 +200,8 @@ function eitherVolume({ ID: id, Version: { Index: version }, Spec: spec }, host,
   const asked = (label, will, changed) => ({
     label,
     will,
+    fix: "update",
+    id,
     request: {
       method: "POST",
       path: `${path`/services/${id}/update`}?version=${version}&registryAuthFrom=spec`,
@@ -253,60 +224,6 @@ function eitherVolume({ ID: id, Version: { Index: version }, Spec: spec }, host,
       { ForceUpdate: (template.ForceUpdate ?? 0) + 1 },
     ),
   ];
-}
-
-/**
- * Return the choices for the node that gets the missing labels. The one with the services' data is chosen
- * beforehand.
- * `named`: the host that the managers name for its data.
- */
-function labelling(labels, services, model, named) {
-  const text = plain(series(Object.entries(labels).map(([key, value]) => `${key}=${value}`)));
-  const nodes = [...model.nodes.values()];
-  const known = nodes.filter((node) => nameOf(node) === named).map((node) => node.ID);
-  const keeping = services.filter(({ Spec: spec }) => keepsData(spec));
-  const unknown = keeping.filter(({ ID: id }) => !known.length && !homesOf(model, id).size);
-  const volumes = unknown.flatMap(({ Spec: spec }) => movable(spec));
-  const homesWith = (there) =>
-    new Map(
-      keeping.map(({ ID: id }) => [
-        id,
-        unknown.some((one) => one.ID === id)
-          ? new Set(there)
-          : homesOf(model, id).size
-            ? homesOf(model, id)
-            : new Set(known),
-      ]),
-    );
-  return {
-    label: `Add node label ${text}`,
-    main: true,
-    ...(volumes.length && { volumes }),
-    hint: (there = []) =>
-      keeping.map((service) => whereIs(service, homesWith(there).get(service.ID), model.nodes)).join(" "),
-    choices: (there = []) =>
-      nodes
-        .filter((node) => node.Status.State !== "down")
-        .map((node) => {
-          const name = nameOf(node);
-          const body = { ...node.Spec, Labels: { ...node.Spec.Labels, ...labels } };
-          const { says, isSafe } = startsThere(node, services, homesWith(there), model.nodes);
-          const request = {
-            method: "POST",
-            path: `${path`/nodes/${node.ID}/update`}?version=${node.Version.Index}`,
-            body,
-          };
-          return {
-            name,
-            does: `Add label to ${name}`,
-            will: `${plain(name)} will be labeled ${text}. ${says}`,
-            danger: !isSafe,
-            safe: isSafe,
-            request,
-          };
-        })
-        .sort((one, other) => natural(one.name, other.name)),
-  };
 }
 
 const LISTS = { volume: "volumes", secret: "secrets", config: "configs", network: "networks" };

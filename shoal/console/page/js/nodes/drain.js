@@ -1,23 +1,29 @@
-// Describes in sentences what a drain would move, and where to.
+// Formats the managers' preview of a drain, or of another change of a node.
 
 import { element } from "../dom.js";
 import { few, plain, sentence } from "../words.js";
 import { picture } from "../map/panel.js";
 import { taskName } from "../model.js";
-import { comesAlong, homesOf, leftBehind, movable } from "../service/data.js";
 
 /** Number of nodes that are listed by name. */
 const NODES = 6;
 
 /**
- * Return [{names, does, reason, waits}], the worst first, and {away, fewer}: the services that would be
- * unavailable or have fewer tasks meanwhile. `nameOf(task)`: the name that the page uses. Pure.
+ * Return [{names, does, reason, waits}], the worst first, and {down, away, fewer}: the services that would
+ * stay unavailable, be so meanwhile, or have fewer tasks. `nameOf(task)`: the name that the page uses. Pure.
  */
-export function drainOf({ Tasks: tasks, Services: services }, nameOf = (task) => task.Name) {
+export function drainOf({ Tasks: tasks, Services: services = [] }, nameOf = (task) => task.Name) {
   const of = (outcome) => tasks.filter((task) => task.Outcome === outcome);
   const named = (list) => list.map(nameOf);
   const ending = new Set(of("ends").map((task) => task.ServiceID));
-  const moves = [...Map.groupBy(of("moves"), (task) => task.Node)].sort(
+  const moving = new Set(of("moves").map((task) => task.ServiceID));
+  const isSimple = (task) => !task.Reason && !task.LeftData?.length && task.State !== "pending";
+  const others = Map.groupBy(
+    of("moves").filter((task) => !isSimple(task)),
+    (task) => JSON.stringify([task.Node, task.Reason, task.LeftData, task.State === "pending"]),
+  );
+  const unavailable = services.filter((service) => service.Away);
+  const moves = [...Map.groupBy(of("moves").filter(isSimple), (task) => task.Node)].sort(
     ([, one], [, other]) => other.length - one.length,
   );
   const rest = moves.slice(NODES).flatMap(([, list]) => list);
@@ -46,6 +52,17 @@ export function drainOf({ Tasks: tasks, Services: services }, nameOf = (task) =>
         "will stay because no other node can run it",
         "will stay because no other node can run them",
       ]),
+      ...[...others.values()].map((list) => {
+        const [{ Node: node, Reason: reason, LeftData: left = [], State: state }] = list;
+        return {
+          names: named(list),
+          does:
+            `${state === "pending" ? "will start on" : "will move to"} ${node}` +
+            (left.length ? ` without the data in ${few(left)}` : ""),
+          reason,
+          waits: left.length > 0,
+        };
+      }),
       ...moves.slice(0, NODES).map(([node, list]) => ({
         names: named(list),
         does: `will move to ${node}`,
@@ -63,7 +80,8 @@ export function drainOf({ Tasks: tasks, Services: services }, nameOf = (task) =>
           ]
         : []),
     ],
-    away: services.filter((service) => service.Away).map((service) => service.Name),
+    down: unavailable.filter((service) => !moving.has(service.ID)).map((service) => service.Name),
+    away: unavailable.filter((service) => moving.has(service.ID)).map((service) => service.Name),
     fewer: services
       .filter(
         (service) => !service.Away && !ending.has(service.ID) && service.LeastTasks < service.RunningTasks,
@@ -72,59 +90,20 @@ export function drainOf({ Tasks: tasks, Services: services }, nameOf = (task) =>
   };
 }
 
-/**
- * True if one volume of the service has data of several nodes, so that it cannot move to another one. Pure.
- */
-export const isApart = (now, { ID: id, Spec: spec, Shoal: shoal }) =>
-  !shoal?.Stateful && homesOf(now, id).size > 1 && movable(spec).some((source) => !source.includes("{{"));
+/** True if a task would stay down, be interrupted, or start without its data. */
+export const isRisky = ({ Tasks: tasks }) =>
+  tasks.some((task) => task.Outcome === "waits" || task.InterruptsJob || task.LeftData?.length > 0);
 
-/** `along`: the services whose volumes move with them. */
-export function drawDrain(answer, now, along = []) {
-  const leaving = new Set(
-    answer.Tasks.filter((task) => task.Outcome === "moves" || task.Outcome === "waits").map(
-      (task) => task.ServiceID,
-    ),
-  );
-  const isAlong = new Set(along.map(({ ID: id }) => id));
-  const left = leftBehind(
-    [...leaving]
-      .map((id) => now.services.get(id))
-      .filter((service) => service && !(isAlong.has(service.ID) && comesAlong(service.Spec))),
-  );
-  const rest = {
-    Tasks: answer.Tasks.filter((task) => task.Outcome === "held" || !isAlong.has(task.ServiceID)),
-    Services: answer.Services.filter((service) => !isAlong.has(service.ID)),
-  };
-  const { lines, away, fewer } = drainOf(rest, ({ ID: id, Name: name }) =>
+export const warn = (text, state = "waits") =>
+  element("span", { class: "line" }, picture(state), element("b", {}, `${plain(text)} `));
+
+export function drawEffects(answer, now) {
+  const { lines, down, away, fewer } = drainOf(answer, ({ ID: id, Name: name }) =>
     now.tasks.has(id) ? taskName(now, now.tasks.get(id)) : name,
   );
-  if (!lines.length && !along.length)
-    return "No tasks to move. Nothing will be scheduled on this node until you activate it.";
+  const jobs = answer.Tasks.filter((task) => task.InterruptsJob).map((task) => task.Name);
   return [
-    ...along
-      .filter((one) => isApart(now, one))
-      .map(({ Spec: spec }) =>
-        element(
-          "span",
-          { class: "line" },
-          picture("waits"),
-          element("b", {}, plain(spec.Name)),
-          " will stay because its tasks have separate data on several nodes, which cannot be merged. " +
-            "Scale it to one replica first, or drain without moving volumes.",
-        ),
-      ),
-    ...along
-      .filter((one) => !isApart(now, one))
-      .map(({ Spec: spec }) =>
-        element(
-          "span",
-          { class: "line" },
-          element("b", {}, plain(spec.Name)),
-          ` will move with its data: ${plain(few(movable(spec)))} ` +
-            `${movable(spec).length === 1 ? "is" : "are"} copied while the service runs. ` +
-            "The service stops for the final sync. If no other node has capacity, it stays here.",
-        ),
-      ),
+    jobs.length > 0 && warn(`This interrupts unfinished jobs: ${few(jobs)}.`),
     ...lines.map(({ names, does, reason, waits }) =>
       element(
         "span",
@@ -135,14 +114,8 @@ export function drawDrain(answer, now, along = []) {
         reason && element("span", { class: "soft" }, ` ${plain(sentence(reason))}`),
       ),
     ),
-    left && element("span", { class: "line" }, picture("waits"), element("b", {}, left)),
-    away.length > 0 &&
-      element(
-        "span",
-        { class: "line" },
-        picture("stops"),
-        element("b", {}, `${plain(few(away))} will be temporarily unavailable.`),
-      ),
+    down.length > 0 && warn(`${few(down)} will be unavailable until a node can run the tasks.`, "stops"),
+    away.length > 0 && warn(`${few(away)} will be temporarily unavailable.`, "stops"),
     fewer.length > 0 &&
       element("span", { class: "line soft" }, `${plain(few(fewer, 4))} will stay available.`),
   ].filter(Boolean);

@@ -3,10 +3,9 @@
 import { deeds } from "../deeds.js";
 import { element } from "../dom.js";
 import { isAdmin } from "../rights.js";
-import { homesOf, keepsData, leftBehind, movable, startsThere } from "../service/data.js";
 import { few, plain, series } from "../words.js";
 import { OF_DRAIN, changeSpec } from "./lost.js";
-import { nodesWith } from "./volumes.js";
+import { createNodePlan } from "./preview.js";
 import { card } from "../ui/layout.js";
 import { createTable } from "../ui/table.js";
 
@@ -80,92 +79,52 @@ export function createLabelsView({ api, id, model }) {
 
 function removal(api, id, model, current) {
   const { key, value } = current();
-  const text = value ? `${key}=${value}` : key;
-  function plan() {
-    const { users } = current();
-    const left = leftBehind(
-      [...model.now.services.values()].filter(({ Spec: { Name: name } }) => users.includes(name)),
-    );
+  function ask(renew) {
+    const planChange = createNodePlan({ api, now: () => model.now }, renew);
     return {
-      will: plain(
-        users.length
-          ? `Required by ${few(users, 4)}. Affected tasks will be rescheduled on other nodes.${left && ` ${left}`}`
-          : `No service requires ${text}. Running tasks are not affected.`,
-      ),
-      name: `Remove ${key}`,
-      danger: true,
+      plan: () =>
+        planChange(id, [["unlabel", key]], {
+          name: `Remove ${key}`,
+          before: requiredBy(current().users),
+          danger: true,
+        }),
+      act: () =>
+        changeSpec(api, id, (spec) => {
+          delete spec.Labels[key];
+        }),
     };
   }
-  const act = () =>
-    changeSpec(api, id, (spec) => {
-      delete spec.Labels[key];
-    });
-  return { name: "Remove", of: text, danger: true, ask: () => ({ plan, act }) };
+  return { name: "Remove", of: value ? `${key}=${value}` : key, danger: true, ask };
 }
+
+const requiredBy = (users) =>
+  users.length ? `Required by ${series(users)}.` : "No service requires this label.";
+
+/** Set labels on a node as it is now. `labels`: [[key, value]]. */
+export const setLabels = (api, id, labels) =>
+  changeSpec(api, id, (spec) => {
+    spec.Labels = { ...spec.Labels, ...Object.fromEntries(labels) };
+  });
 
 function add(api, id, model, renew) {
   const key = element("input", { required: true, spellcheck: "false", autocomplete: "off" });
   const value = element("input", { spellcheck: "false", autocomplete: "off" });
-  const known = new Map(); // the nodes with each service's volumes, once they were looked for
-
-  /**
-   * Return the services that start here because of the label, as they run nowhere now, and where their data
-   * is.
-   */
-  function waitingFor(users) {
-    const now = model.now;
-    const runs = new Set(
-      [...now.tasks.values()]
-        .filter((task) => task.state === "running" && task.desired === "running")
-        .map((task) => task.service),
-    );
-    const services = [...now.services.values()].filter(
-      (service) => users.includes(service.Spec.Name) && keepsData(service.Spec) && !runs.has(service.ID),
-    );
-    return [
-      services,
-      new Map(
-        services.map((service) => [
-          service.ID,
-          homesOf(now, service.ID).size ? homesOf(now, service.ID) : lookFor(service),
-        ]),
-      ),
-    ];
-  }
-
-  function lookFor({ ID: service, Spec: spec }) {
-    if (!known.has(service)) {
-      known.set(service, new Set());
-      nodesWith(api, model.now.nodes, movable(spec)).then((found) => {
-        known.set(service, new Set(found));
-        renew();
-      });
-    }
-    return known.get(service);
-  }
-
+  const planChange = createNodePlan({ api, now: () => model.now }, renew);
   return {
     fields: [element("label", {}, "Key", key), element("label", {}, "Value", value)],
     plan() {
       const name = key.value.trim();
-      const users = askedFor(model.now.services, name, value.value);
       const before = model.now.nodes.get(id)?.Spec.Labels?.[name];
       if (!name)
         return { will: "Example: key disk with value ssd matches the constraint node.labels.disk==ssd." };
+      if (name.includes("="))
+        return { will: "A key cannot contain “=”. Enter what follows it as the value." };
       const is = before === undefined ? "" : `Current value: ${before || "(empty)"}. `;
-      const { says, isSafe } = startsThere(model.now.nodes.get(id), ...waitingFor(users), model.now.nodes);
-      const asking = users.length
-        ? `Required by ${plain(series(users))}. ${says}`
-        : "No service requires this label yet.";
-      return {
-        will: `${plain(is)}${asking}`,
+      return planChange(id, [["label", `${name}=${value.value}`]], {
         name: `Set ${value.value ? `${name}=${value.value}` : name}`,
-        danger: !isSafe,
-      };
+        before: is + requiredBy(askedFor(model.now.services, name, value.value)),
+      });
     },
-    act: () =>
-      changeSpec(api, id, (spec) => {
-        spec.Labels = { ...spec.Labels, [key.value.trim()]: value.value };
-      }),
+    act: () => setLabels(api, id, [[key.value.trim(), value.value]]),
   };
 }

@@ -1,10 +1,6 @@
-// Removes a node that was lost for good, and shows the cost before.
+// Changes a node's spec, and removes a node that was lost for good.
 
 import { path } from "../api.js";
-import { leftBehind } from "../service/data.js";
-import { few, plain } from "../words.js";
-import { numberOf, spare } from "./managers.js";
-import { nameOf } from "./standing.js";
 
 /**
  * The longest time in milliseconds that the managers need to remove one of them, and the time between two
@@ -12,44 +8,6 @@ import { nameOf } from "./standing.js";
  */
 const PATIENCE = 60_000;
 const PAUSE = 500;
-
-/** True if a constraint names this node, or one of its labels. */
-function isAskedFor({ ID: id, Spec: { Labels: labels }, Description: { Hostname: host } = {} }, constraint) {
-  const [, of, label, wanted] =
-    constraint.match(/^\s*node\.(id|hostname|labels\.(\S+?))\s*==\s*(.*?)\s*$/i) ?? [];
-  const has = label ? labels?.[label] : { id, hostname: host }[of?.toLowerCase()];
-  return has !== undefined && has.toLowerCase() === wanted.toLowerCase();
-}
-
-/** Return the cost of removing a node that does not answer, in sentences. Pure. */
-export function lossOf({ services, tasks, nodes }, id) {
-  const node = nodes.get(id);
-  const name = plain(nameOf(node));
-  const others = [...nodes.values()].filter((one) => one !== node);
-  const managers = numberOf({ nodes }) - 1;
-  const ran = [...tasks.values()].filter((task) => task.node === id && task.state !== "rejected");
-  const there = new Set(ran.map((task) => task.service));
-  const left = leftBehind(
-    [...there].flatMap((one) => services.get(one) ?? []),
-    "there",
-  );
-  const bound = [...services.values()].filter(({ Spec: { TaskTemplate: template } }) =>
-    (template?.Placement?.Constraints ?? []).some(
-      (one) => isAskedFor(node, one) && !others.some((other) => isAskedFor(other, one)),
-    ),
-  );
-  return [
-    `${name} will be permanently removed from the cluster and must rejoin to be used again. ` +
-      "If the node is only powered off, start it instead.",
-    left,
-    bound.length &&
-      `${plain(few(bound.map(({ Spec: { Name: service } }) => service)))} cannot run on any other ` +
-        "node and will stay pending until a matching node is available.",
-    node.Spec.Role === "manager" && `The cluster will have ${spare(managers)}.`,
-  ]
-    .filter(Boolean)
-    .join(" ");
-}
 
 /** Remove a node that does not answer. A manager becomes a worker first, which takes the others a moment. */
 export async function takeOut(api, id) {

@@ -2,11 +2,12 @@
 
 import { element } from "../dom.js";
 import { createAsking } from "../nodes/asking.js";
+import { note } from "../ui/cells.js";
 import { createListPage } from "../ui/list_page.js";
 import { plain } from "../words.js";
 
 /**
- * @typedef {{At: string, By: string, What: string, Stack: string, Index: number}} Entry
+ * @typedef {{At: string, By: string, What: string, Stack: string, Index: number, Services?: string[]}} Entry
  * @typedef {Entry & {position: number, text: string}} Row
  */
 
@@ -16,7 +17,13 @@ const TIME = new Intl.DateTimeFormat("en", { dateStyle: "medium", timeStyle: "me
 /** @type {import("../ui/table.js").Column<Row>[]} */
 const COLUMNS = [
   { key: "user", title: "User", class: "nowrap", sortBy: (row) => row.By, cell: (row) => plain(row.By) },
-  { key: "what", title: "Action", class: "wide", sortBy: (row) => row.What, cell: (row) => plain(row.What) },
+  {
+    key: "what",
+    title: "Action",
+    class: "wide",
+    sortBy: (row) => row.What,
+    cell: (row) => [plain(row.What), note(row.Services && `Changed ${row.Services.join(", ")}`)],
+  },
   { key: "stack", title: "Stack", sortBy: (row) => row.Stack, cell: (row) => plain(row.Stack) },
   {
     key: "time",
@@ -36,7 +43,7 @@ export function show(root, context) {
     title: "Audit log",
     noun: "record",
     description: "Changes and sign-ins. The cluster keeps the last 5,000.",
-    placeholder: "Filter by action, user or stack",
+    placeholder: "Filter by action, user, stack or service",
     table: { columns: COLUMNS, keyOf: (row) => String(row.position), sort: "-time" },
   });
 
@@ -50,7 +57,7 @@ export function show(root, context) {
       entries.map((entry, position) => ({
         ...entry,
         position,
-        text: plain(`${entry.What} ${entry.By} ${entry.Stack}`).toLowerCase(),
+        text: plain(`${entry.What} ${entry.By} ${entry.Stack} ${entry.Services ?? ""}`).toLowerCase(),
       })),
     );
   }

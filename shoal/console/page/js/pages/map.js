@@ -6,6 +6,7 @@ import { changesOf } from "../map/changes.js";
 import { createDrawing } from "../map/drawing.js";
 import { createFinding } from "../map/finding.js";
 import { createMeasure } from "../map/fitting.js";
+import { createFixes } from "../map/fixes.js";
 import { huesOf } from "../map/hues.js";
 import { byNode, byStack, shortHosts } from "../map/lanes.js";
 import { latelyOf } from "../map/lately.js";
@@ -21,8 +22,6 @@ import { tilesOf, withRequestProblems } from "../map/tiles.js";
 import { createTold } from "../map/told.js";
 import { soonOf, troublesOf } from "../map/troubles.js";
 import { createUsage } from "../map/usage.js";
-import { takeOut } from "../nodes/lost.js";
-import { nodesWith } from "../nodes/volumes.js";
 
 const LATELY = 6;
 /** Milliseconds between two updates of the texts. Tiles are updated with each frame. */
@@ -32,13 +31,7 @@ const TOGETHER = 700;
 const VIEWS = { node: "By node", service: "By stack" };
 
 export function show(root, { model, api, go, keys, parameters }) {
-  const panel = createPanel(
-    async ({ request, out }) => {
-      await (out ? takeOut(api, out) : api.post(request.path, request.body));
-      status.ask();
-    },
-    (names) => nodesWith(api, model.now.nodes, names),
-  );
+  const panel = createPanel(createFixes({ api, model }, () => status.ask()));
   const map = element("div", { id: "map", role: "group", tabindex: -1, "aria-label": "Cluster map" });
   const told = createTold();
   const ports = element("p", { class: "ports" });
@@ -144,7 +137,7 @@ export function show(root, { model, api, go, keys, parameters }) {
     const told = new Set(status.now?.Troubles.flatMap((trouble) => trouble.IDs));
     const changes = !status.now
       ? []
-      : changesOf(now, taskTiles, told, status.now.VolumeJobs).map((entry) => ({
+      : changesOf(now, taskTiles, told, status.now.VolumeJobs, status.now.Progress).map((entry) => ({
           ...entry,
           hue: hues.get(entry.service),
         }));

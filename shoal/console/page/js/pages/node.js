@@ -7,8 +7,10 @@ import { element } from "../dom.js";
 import { tilesOf } from "../map/tiles.js";
 import { actsOf } from "../nodes/acts.js";
 import { createAsking } from "../nodes/asking.js";
+import { drawEffects } from "../nodes/drain.js";
 import { createLabelsView } from "../nodes/labels.js";
 import { EVERY, disksOf, drawLoad, loadOf } from "../nodes/load.js";
+import { OF_DRAIN } from "../nodes/lost.js";
 import { placeOf, relaysOf } from "../nodes/place.js";
 import { STANDINGS, TONES, nameOf, roleOf, standingOf } from "../nodes/standing.js";
 import { createNodeTasks } from "../nodes/tasks.js";
@@ -17,6 +19,9 @@ import { renew } from "../service/rows.js";
 import { plain } from "../words.js";
 import { badge } from "../ui/badge.js";
 import { card, pageHeader } from "../ui/layout.js";
+
+/** Milliseconds between two requests for what holds up a drain. */
+const DRAIN_EVERY = 3000;
 
 /** Return such as "leader, 10.0.0.1, linux x86_64, Docker 28.5". Pure. */
 export function factsOf(node) {
@@ -76,6 +81,7 @@ function showNode(place, id, { model, api, go, parameters }) {
   const stands = element("p", { class: "stands" });
   const made = element("p", { class: "soft" });
   const relayed = element("p", { class: "soft" });
+  const waits = element("div", { class: "evictions" });
   const buttons = element("div");
   const tasks = createNodeTasks();
   const labels = createLabelsView({ api, id, model });
@@ -90,7 +96,7 @@ function showNode(place, id, { model, api, go, parameters }) {
   let usage;
   let ways = "";
   place.append(
-    pageHeader([element("div", { class: "title" }, title, status), stands, made, relayed], buttons),
+    pageHeader([element("div", { class: "title" }, title, status), stands, waits, made, relayed], buttons),
     tasks.element,
     element("div", { class: "cards" }, element("div", {}, has, seesAll && labels.element), day.element),
   );
@@ -104,6 +110,7 @@ function showNode(place, id, { model, api, go, parameters }) {
     renew(title, nameOf(node), () => element("bdi", {}, plain(nameOf(node))));
     renew(status, standing.state, () => badge(TONES[standing.state], STANDINGS[standing.state]));
     renew(stands, standing, () => plain(standing.text));
+    waits.hidden = standing.state !== "drains";
     renew(made, factsOf(node), () => element("bdi", {}, plain(factsOf(node))));
     relayed.hidden = !ways || standing.state === "down";
     renew(relayed, ways, () => element("bdi", {}, ways));
@@ -128,6 +135,20 @@ function showNode(place, id, { model, api, go, parameters }) {
   const end = model.listen(draw);
   // The list of nodes does not say this, as each pair would have to be looked at.
   const askings = [asking];
+  askings.push(
+    createAsking(
+      async () => {
+        if (waits.hidden || !seesAll) return undefined;
+        const [, volumes, force] = OF_DRAIN.map((key) => model.now.nodes.get(id)?.Spec.Labels?.[key]);
+        return api.get(
+          path`/shoal/nodes/${id}/drain?volumes=${volumes === "move"}&force=${force === "true"}`,
+        );
+      },
+      DRAIN_EVERY,
+      (answer) =>
+        renew(waits, answer?.Tasks ?? [], () => answer && drawEffects({ Tasks: answer.Tasks }, model.now)),
+    ),
+  );
   if (placeOf(model.now.nodes.get(id))) {
     askings.push(
       createAsking(

@@ -1,10 +1,12 @@
-// The people who may use the swarm, with their teams. Administrators invite them by a link.
+// The people who may use the swarm, with their teams. Administrators invite them by a link. A lead
+// sees only the members of their own teams.
 
 import { path } from "../api.js";
 import { deeds } from "../deeds.js";
 import { element } from "../dom.js";
+import { ROLES, createRoleForm, listMembers, roleOf } from "../members.js";
 import { createAsking } from "../nodes/asking.js";
-import { matcher } from "../rights.js";
+import { ledTeams, matcher, seesAll } from "../rights.js";
 import { LABEL } from "../stacks/stacks.js";
 import { natural, plain, series } from "../words.js";
 import { badge } from "../ui/badge.js";
@@ -14,12 +16,6 @@ import { createTable } from "../ui/table.js";
 
 /** Milliseconds between two requests. */
 const EVERY = 5000;
-const ROLES = [
-  ["view", "View: read team stacks, including logs and passwords in variables"],
-  ["deploy", "Deploy: manage team stacks"],
-  ["lead", "Lead: manage team stacks and members"],
-  ["admin", "Admin: full access to the cluster"],
-];
 const COLUMNS = [
   {
     key: "name",
@@ -61,6 +57,7 @@ function rowOf({
   return {
     name,
     canSignIn,
+    hasSso: others.Identities?.length > 0,
     status: canSignIn ? ["success", "Active"] : inactive,
     teams: series(Object.entries(roles).map(([team, role]) => `${role} in ${team}`)),
     sessions: sessions.length,
@@ -85,18 +82,32 @@ export function teamsFor(teams, stacks) {
 export function show(root, { api, model }) {
   const header = pageHeader([
     element("h1", {}, "Users"),
-    element("p", { class: "soft" }, "People who can sign in to this cluster, and their roles."),
+    element(
+      "p",
+      { class: "soft" },
+      seesAll
+        ? "People who can sign in to this cluster, and their roles."
+        : "The members of the teams that you lead.",
+    ),
   ]);
   const link = element("div", { class: "notice", role: "status" });
   const list = createTable({
     label: "Users",
-    columns: COLUMNS,
+    columns: COLUMNS.filter(({ key }) => seesAll || key === "name" || key === "teams"),
     keyOf: (row) => row.name,
     sort: "name",
     parameter: "sort",
     actions: actionsOf,
   });
-  const inviting = deeds([{ name: "Invite user", main: true, ask: () => invite() }], true);
+  const roles = { api, getTeams: () => teams, onChange: () => asking.again() };
+  const inviting = deeds(
+    [
+      seesAll
+        ? { name: "Invite user", main: true, ask: () => invite() }
+        : { name: "Add member", main: true, ask: () => createRoleForm(roles) },
+    ],
+    true,
+  );
   let people = [];
   let teams = [];
   root.append(header, link, list.element);
@@ -119,9 +130,10 @@ export function show(root, { api, model }) {
       {},
       offered.map((one) => element("option", { value: one.Name }, plain(one.Name))),
     );
+    let isRoleChosen = false;
     const role = element(
       "select",
-      {},
+      { oninput: () => (isRoleChosen = true) },
       ROLES.map(([value, words]) => element("option", { value }, words)),
     );
     const ofTeam = element("label", {}, "Team", team);
@@ -134,13 +146,28 @@ export function show(root, { api, model }) {
         : [element("label", {}, "Username", name), element("label", {}, "Role", role), ofTeam],
       plan() {
         ofTeam.hidden = isAdmin(); // an administrator needs no team
+        const before = known || isAdmin() ? "" : roleOf(chosen(), who());
+        if (!isRoleChosen && !isAdmin())
+          role.value = ROLES.find(([one]) => one === before && one !== "admin")?.[0] ?? "view";
+        const isChanged = Boolean(before) && before !== role.value;
+        const canSignIn = people.some((person) => person.Name === who() && rowOf(person).canSignIn);
         return {
+          danger: isChanged,
           will: [
+            isChanged &&
+              element(
+                "b",
+                {},
+                plain(`${who()} has the ${before} role in ${team.value}, and gets ${role.value} at once. `),
+              ),
             known || isAdmin()
               ? ""
               : `${chosen()?.isNew ? "This team will be created. Team stacks" : "Team stacks"}: ` +
                 `${plain(series(chosen()?.Stacks ?? []) || "none")}. `,
             "This creates a single-use link that expires in 3 days.",
+            canSignIn &&
+              " The current password and sessions keep working until it is used. Passkeys and tokens are not " +
+                "affected. To lock someone out, remove the user.",
           ],
           name: who() && (isAdmin() || known || team.value) && `Invite ${who()}`,
         };
@@ -148,13 +175,14 @@ export function show(root, { api, model }) {
       async act() {
         const person = who();
         const member = known ? {} : isAdmin() ? { role: "admin" } : { team: team.value, role: role.value };
-        if (!known && !isAdmin() && chosen().isNew) {
+        const send = () =>
+          api.post(`${path`/shoal/users/${person}/invitation`}?${new URLSearchParams(member)}`);
+        // The managers check the name before the team, so a new team is created only for a valid name.
+        const { Link: address, Warnings: warnings = [] } = await send().catch(async (error) => {
+          if (error.status !== 404 || !member.team || !chosen().isNew) throw error;
           await api.post("/shoal/teams/create", { Name: chosen().Name, Stacks: chosen().Stacks });
-          chosen().isNew = false; // if the invitation fails, the next attempt finds the team
-        }
-        const { Link: address, Warnings: warnings = [] } = await api.post(
-          `${path`/shoal/users/${person}/invitation`}?${new URLSearchParams(member)}`,
-        );
+          return send();
+        });
         showLink(person, address, warnings);
         asking.again();
       },
@@ -192,7 +220,9 @@ export function show(root, { api, model }) {
     list.update(people.map(rowOf));
   }
 
-  function actionsOf({ name, canSignIn, sessions }) {
+  function actionsOf({ name, canSignIn, hasSso, sessions }) {
+    const change = { name: "Change role", of: name, ask: () => createRoleForm(roles, name) };
+    if (!seesAll) return [change];
     const out = {
       name: "Revoke sessions",
       danger: true,
@@ -214,7 +244,8 @@ export function show(root, { api, model }) {
         plan: () => ({
           will:
             `${plain(name)} will be removed from all teams, and their passwords, tokens and ` +
-            "certificates will be revoked. Their stacks are not affected.",
+            "certificates will be revoked. Their stacks are not affected." +
+            (hasSso ? " They can sign in again with SSO until you also remove them at the provider." : ""),
           name: `Remove ${name}`,
           danger: true,
         }),
@@ -222,6 +253,7 @@ export function show(root, { api, model }) {
       }),
     };
     return [
+      change,
       { name: canSignIn ? "Reset password" : "Invite", of: name, ask: () => invite(name) },
       sessions > 0 && out,
       remove,
@@ -236,7 +268,11 @@ export function show(root, { api, model }) {
   }
 
   const asking = createAsking(
-    () => Promise.all([api.get("/shoal/users"), api.get("/shoal/teams")]),
+    async () => {
+      if (seesAll) return Promise.all([api.get("/shoal/users"), api.get("/shoal/teams")]);
+      const led = (await api.get("/shoal/teams")).filter((team) => ledTeams.includes(team.Name));
+      return [listMembers(led), led];
+    },
     EVERY,
     draw,
   );

@@ -1,5 +1,6 @@
 // One service: its state and the reasons for it, its tasks, log, updates, addresses, settings and history.
 
+import { keepInAddress } from "../address.js";
 import { path as pathOf } from "../api.js";
 import { createDay } from "../day.js";
 import { deeds, pressAsked } from "../deeds.js";
@@ -169,6 +170,7 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
   function watch(task) {
     const known = model.now.tasks.get(task);
     chosen = task;
+    keepInAddress("task", task);
     stood = known && !(known.state in ENDED) ? { slot: known.slot, node: known.node } : undefined;
     heard = new Set(stood && ranAt(stood, tasksOf(model.now)).map(({ id: one }) => one));
     log.watch(chosen);
@@ -180,6 +182,7 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
       : []) {
       heard.add(next.id);
       log.follow((chosen = next.id));
+      keepInAddress("task", chosen);
     }
   }
 
@@ -201,7 +204,12 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
     const all = [...own.values()];
     const ended = all.filter((task) => task.state in ENDED).sort((one, other) => other.since - one.since);
     const standing = standingOf(service, tiles, all, problems.status.now);
-    const goes = updateOf(service, tiles, facts.known.fresh, now.heard);
+    const goes = updateOf(
+      service,
+      problems.status.now?.Progress?.[id],
+      now.heard,
+      tiles.filter((tile) => tile.state === "failed").length,
+    );
     const stack = service.Spec.Labels?.[STACK];
     const { state, serve, wanted, text } = standing;
     const isUpdating = ["updates", "paused", "held"].includes(state);

@@ -8,7 +8,6 @@ import { waysOf } from "../map/told.js";
 import { nodeName } from "../model.js";
 import { addressOf as nodeAddress, nameOf, roleOf } from "../nodes/standing.js";
 import { isAdmin, mayChange, mayDeploy, mayDeployStack, seesAll } from "../rights.js";
-import { volumesOf } from "../service/data.js";
 import { imageOf } from "../service/differences.js";
 import { LABEL } from "../stacks/stacks.js";
 import { count, series } from "../words.js";
@@ -31,7 +30,7 @@ const KINDS = [
 ];
 /**
  * [verbs, kind of the object, text, {query, press, way, only}]. `way`: a key in told.js. `only`: the services
- * that have the action.
+ * or nodes that have the action.
  */
 const ACTIONS = [
   [["log", "logs"], "service", (name) => `View logs for ${name}`, { query: "?show=log" }],
@@ -44,12 +43,39 @@ const ACTIONS = [
   ],
   [["image", "update"], "service", (name) => `Update image for ${name}`, { press: ["Update image"] }],
   [["restart", "run"], "service", (name) => `Restart ${name}`, { press: ["Restart", "Run again"] }],
-  [["drain"], "node", (name) => `Drain ${name}`, { press: ["Drain"] }],
-  [["pause"], "node", (name) => `Pause ${name}`, { press: ["Pause"] }],
-  [["activate", "use"], "node", (name) => `Activate ${name}`, { press: ["Activate", "Cancel drain"] }],
+  [["rollback", "revert"], "service", (name) => `Roll back ${name}`, { query: "?tab=history" }],
+  [["rollback", "revert"], "stack", (name) => `Roll back ${name}`, { query: "?tab=revisions" }],
+  [
+    ["drain"],
+    "node",
+    (name) => `Drain ${name}`,
+    { press: ["Drain"], only: ({ Spec: spec }) => spec.Availability !== "drain" },
+  ],
+  [
+    ["pause"],
+    "node",
+    (name) => `Pause ${name}`,
+    { press: ["Pause"], only: ({ Spec: spec }) => spec.Availability === "active" },
+  ],
+  [
+    ["activate", "use"],
+    "node",
+    (name) => `Activate ${name}`,
+    { press: ["Activate", "Cancel drain"], only: ({ Spec: spec }) => spec.Availability !== "active" },
+  ],
   [["clean", "prune"], "node", (name) => `Prune images on ${name}`, { press: ["Prune images"] }],
-  [["promote"], "node", (name) => `Promote ${name} to manager`, { press: ["Promote"] }],
-  [["demote"], "node", (name) => `Demote ${name} to worker`, { press: ["Demote"] }],
+  [
+    ["promote"],
+    "node",
+    (name) => `Promote ${name} to manager`,
+    { press: ["Promote"], only: ({ Spec: spec }) => spec.Role !== "manager" },
+  ],
+  [
+    ["demote"],
+    "node",
+    (name) => `Demote ${name} to worker`,
+    { press: ["Demote"], only: ({ Spec: spec }) => spec.Role === "manager" },
+  ],
   [["terminal", "shell", "exec"], "task", (name) => `Open terminal in ${name}`, { way: "t" }],
   [["remove", "delete", "rm"], "service", (name) => `Remove ${name}`, { press: ["Remove"] }],
   [["remove", "delete", "rm"], "stack", (name) => `Remove ${name}`, { press: ["Remove"] }],
@@ -63,6 +89,12 @@ const SETTINGS = [
   ["SSO", "sso", "oidc single sign-on"],
 ];
 const LOOKS = new Set(["log", "why"]);
+
+/** Return the named volumes of a service. Each task may have an own one, such as data-{{.Task.Slot}}. */
+const volumesOf = (spec) =>
+  (spec.TaskTemplate?.ContainerSpec?.Mounts ?? [])
+    .filter(({ Type: type, Source: source }) => type === "volume" && source)
+    .map((mount) => mount.Source);
 
 /** Return the entries for everything that has a page. `pages`: [[name, address]]. */
 export function entriesOf(now, pages) {
@@ -88,6 +120,10 @@ export function entriesOf(now, pages) {
     ...pages.map(([name, address]) => entry("page", name, "", address)),
     ...(mayChange ? [entry("action", "Deploy stack", "", "/stacks?deploy=", "new service create file")] : []),
     ...(mayChange ? [entry("action", "Deploy an app", "", "/run", "new application database template")] : []),
+    ...(mayChange ? ["secret", "config"] : []).map((kind) => ({
+      ...entry("action", `Create ${kind}`, "", `/${kind}s`, "new add"),
+      press: [`Create ${kind}`],
+    })),
     ...(seesAll ? SETTINGS : []).map(([name, tab, words]) =>
       entry("page", `${name} settings`, "", `/settings?tab=${tab}`, words),
     ),
@@ -104,8 +140,9 @@ export function entriesOf(now, pages) {
         Object.values(service.Spec.Labels ?? {}).join(" "),
       ),
     })),
-    ...[...now.nodes.values()].map((node) =>
-      entry(
+    ...[...now.nodes.values()].map((node) => ({
+      node,
+      ...entry(
         "node",
         nameOf(node),
         [roleOf(node), node.Status.Addr].filter(Boolean).join(", "),
@@ -114,7 +151,7 @@ export function entriesOf(now, pages) {
           .flat()
           .join(" "),
       ),
-    ),
+    })),
     ...[
       ...Map.groupBy(
         services.filter((service) => service.Spec.Labels?.[LABEL]),
@@ -192,7 +229,11 @@ const isOpen = ({ kind, name, service }) =>
  * such as "drain w1" or "web log".
  */
 export function matching(entries, typed) {
-  const words = typed.toLowerCase().split(/\s+/).filter(Boolean);
+  const words = typed
+    .toLowerCase()
+    .replace(/\broll back\b/, "rollback")
+    .split(/\s+/)
+    .filter(Boolean);
   const has = (entry, wanted) => wanted.every((word) => entry.text.includes(word));
   if (!words.length) return entries.filter(({ kind }) => kind === "page" || kind === "action");
   const found = entries.filter((entry) => has(entry, words)).map((entry) => [rankOf(entry, words), entry]);
@@ -205,7 +246,7 @@ export function matching(entries, typed) {
         target.kind !== kind ||
         !(LOOKS.has(verbs[0]) || isOpen(target)) ||
         !has(target, rest) ||
-        (only && !only(target.service))
+        (only && !only(target.service ?? target.node))
       ) {
         continue;
       }

@@ -6,13 +6,11 @@ import { BACK, offerBack } from "../back.js";
 import { element } from "../dom.js";
 import { count, isBuild, lasting, plain, series, shortened } from "../words.js";
 import { createSharing } from "./check.js";
-import { LEAVES_DATA, leavesData } from "./data.js";
 import { RESTARTED, commitChange, differences, imageOf, summary, whole } from "./differences.js";
 import { createLookup, pinned } from "./images.js";
 import { createInFile } from "./in_file.js";
 import { fetchWarnings } from "./outcome.js";
 import { all } from "./standing.js";
-import { createStaying } from "./staying.js";
 
 /** Return an image's name for a button. */
 export const short = (image) => shortened(image.split("/").at(-1), 28);
@@ -71,7 +69,6 @@ export function actsOf({ api, id, now, tasks, go }) {
   const service = () => now().services.get(id);
   const name = () => service()?.Spec.Name ?? id;
   const mode = service()?.Spec.Mode ?? {};
-  const staying = (renew) => createStaying({ api, now, ids: [id], renew });
   return [
     mode.Replicated && {
       name: "Scale",
@@ -80,11 +77,11 @@ export function actsOf({ api, id, now, tasks, go }) {
     !mode.ReplicatedJob &&
       !mode.GlobalJob && {
         name: "Update image",
-        ask: (renew) => image(api, id, service, name, tasks, staying(renew), renew),
+        ask: (renew) => image(api, id, service, name, tasks, renew),
       },
     {
       name: mode.ReplicatedJob || mode.GlobalJob ? "Run again" : "Restart",
-      ask: (renew) => restart(api, id, service, name, tasks, staying(renew)),
+      ask: () => restart(api, id, service, name, tasks),
     },
     { name: "Remove", danger: true, ask: () => remove(api, id, service, name, tasks, go) },
   ];
@@ -151,7 +148,7 @@ function scale(api, id, service, name, sharingOf) {
   };
 }
 
-function image(api, id, service, name, tasks, stay, renew) {
+function image(api, id, service, name, tasks, renew) {
   const attributes = { required: true, spellcheck: "false", autocomplete: "off", class: "long" };
   const input = element("input", {
     value: imageOf(service()?.Spec),
@@ -164,7 +161,7 @@ function image(api, id, service, name, tasks, stay, renew) {
     spec.TaskTemplate.ContainerSpec.Image = to;
   };
   return {
-    fields: [element("label", {}, "Image", input), stay.field, inFile.field],
+    fields: [element("label", {}, "Image", input), inFile.field],
     plan() {
       const to = input.value.trim();
       inFile.propose(
@@ -173,10 +170,7 @@ function image(api, id, service, name, tasks, stay, renew) {
           : undefined,
       );
       if (!to) return { will: "Enter an image, such as registry.example/shop/pay:2.4." };
-      const will = (
-        `${count(tasks(), "task")} will be replaced, ` +
-        `${paceOf(service()?.Spec ?? {}, tasks())} ${stay.says()}`
-      ).trim();
+      const will = `${count(tasks(), "task")} will be replaced, ${paceOf(service()?.Spec ?? {}, tasks())}`;
       if (lookup.lack()) {
         return {
           will: element("span", { class: "failed" }, plain(lookup.lack())),
@@ -188,16 +182,11 @@ function image(api, id, service, name, tasks, stay, renew) {
         return {
           will: `If the registry has a newer image for this tag, ${will}`,
           name: `Pull ${short(to)}`,
-          danger: !stay.isSafe(),
         };
       }
-      return { will, name: `Update to ${short(to)}`, danger: !stay.isSafe() };
+      return { will, name: `Update to ${short(to)}` };
     },
-    act: () =>
-      lookup
-        .heed()
-        .then(stay.keep)
-        .then(() => renewImage(api, id, input.value.trim(), inFile)),
+    act: () => lookup.heed().then(() => renewImage(api, id, input.value.trim(), inFile)),
   };
 }
 
@@ -217,7 +206,7 @@ async function renewImage(api, id, to, inFile) {
   return [warning, warnings].filter(Boolean).join(" ");
 }
 
-function restart(api, id, service, name, tasks, stay) {
+function restart(api, id, service, name, tasks) {
   const { ReplicatedJob, GlobalJob } = service()?.Spec.Mode ?? {};
   const called = shortened(name(), 28);
   const again = {
@@ -225,22 +214,15 @@ function restart(api, id, service, name, tasks, stay) {
     name: `Run ${called} again`,
   };
   const anew = () => ({
-    will: (
-      `${count(tasks(), "task")} will be recreated, ` +
-      `${paceOf(service()?.Spec ?? {}, tasks())} ${stay.says()}`
-    ).trim(),
+    will: `${count(tasks(), "task")} will be recreated, ${paceOf(service()?.Spec ?? {}, tasks())}`,
     name: `Restart ${called}`,
-    danger: !stay.isSafe(),
   });
   return {
-    fields: [stay.field],
     plan: () => (ReplicatedJob || GlobalJob ? again : anew()),
     act: () =>
-      stay.keep().then(() =>
-        change(api, id, (spec) => {
-          spec.TaskTemplate.ForceUpdate = (spec.TaskTemplate.ForceUpdate ?? 0) + 1;
-        }),
-      ),
+      change(api, id, (spec) => {
+        spec.TaskTemplate.ForceUpdate = (spec.TaskTemplate.ForceUpdate ?? 0) + 1;
+      }),
   };
 }
 
@@ -323,15 +305,10 @@ export function backTo({ api, id, model, spec, shoal, version, release, main, ta
   return {
     name,
     main,
-    ask: (renew) =>
-      stepping(
-        createStaying({ api, now: () => model.now, ids: [id], renew }),
-        createSharing(api, renew),
-        renew,
-      ),
+    ask: (renew) => stepping(createSharing(api, renew), renew),
   };
 
-  function stepping(stay, sharingOf, renew) {
+  function stepping(sharingOf, renew) {
     let warnings;
     fetchWarnings(api, service(), version)
       .catch(() => [])
@@ -342,35 +319,31 @@ export function backTo({ api, id, model, spec, shoal, version, release, main, ta
     const inFile = createInFile({ api, id });
     const headers = version && { "X-Shoal-Extensions": encoded(shoal ?? {}) };
     return {
-      fields: [stay.field, inFile.field],
+      fields: [inFile.field],
       plan() {
         const present = changes();
         inFile.propose(present.length ? { Spec: spec, headers } : undefined);
-        if (!present.length) return { will: "The service already has this configuration." };
-        const isLeft = leavesData(service().Spec, spec);
+        if (!service()) return { will: "The service was removed." };
         const sharing = sharingOf(service(), { Spec: spec, headers });
         const commits = version ? [] : commitChange(service().ImageCommit, service().PreviousImageCommit);
         const lines = [
           ...(warnings ?? []).map((text) => element("div", { class: "failed" }, plain(text))),
           ...summary([...commits, ...present]).map((line) => element("div", {}, plain(line))),
           element("div", {}, goingBack(service().Spec, tasks())),
-          isLeft ? element("div", {}, LEAVES_DATA) : element("div", {}, stay.says()),
           ...(sharing ? [element("div", { class: "failed" }, plain(sharing))] : []),
         ];
         if (sharing === undefined || warnings === undefined) return { will: lines };
         return {
           will: lines,
           name: version || isOther ? name : "Confirm rollback",
-          danger: isLeft || Boolean(sharing || warnings.length) || !stay.isSafe(),
+          danger: Boolean(sharing || warnings.length),
         };
       },
       act: () =>
-        stay.keep().then(() =>
-          change(api, id, () => {}, {
-            query: `&rollback=previous${version ? `&rollbackTo=${version}` : ""}`,
-            inFile,
-          }),
-        ),
+        change(api, id, () => {}, {
+          query: `&rollback=previous${version ? `&rollbackTo=${version}` : ""}`,
+          inFile,
+        }),
     };
   }
 }

@@ -4,7 +4,7 @@ import { sentence } from "../words.js";
 
 /**
  * Return {refusal, sharing}: why the change would be rejected or no node could run it, and the warnings about
- * volumes that get more writers. Each is empty if there is none, or if the managers cannot say.
+ * data that gets more writers or is left unused. Each is empty if there is none, or if the managers cannot say.
  */
 export async function checkChange(api, { ID: id, Version: { Index: version } }, { Spec: spec, headers }) {
   const request = {
@@ -19,18 +19,18 @@ export async function checkChange(api, { ID: id, Version: { Index: version } }, 
     findings.filter(test).map((one) => sentence(one.Message.replace(/^service \S+: /, "")));
   return {
     refusal: texts((one) => !one.Warning || one.Stops)[0] ?? "",
-    sharing: texts((one) => one.SharedVolume).join(" "),
+    sharing: texts((one) => one.SharedVolume || "Confirmation" in one).join(" "),
   };
 }
 
 /**
- * Return a function for a form's `plan()`: it gives the warnings about shared volumes for a new spec, or
+ * Return a function for a form's `plan()`: it gives the warnings about data for a new spec, or
  * undefined until the managers have responded. `renew()` is called then.
  */
 export function createSharing(api, renew) {
   const known = new Map();
   return (service, change) => {
-    if (!change.Spec.TaskTemplate?.ContainerSpec?.Mounts?.length) return "";
+    if (![service, change].some((one) => one.Spec.TaskTemplate?.ContainerSpec?.Mounts?.length)) return "";
     const key = JSON.stringify([service.Spec, change]);
     if (!known.has(key)) {
       known.set(key, undefined);

@@ -1,15 +1,10 @@
-// Loads what a service's page needs beside the model: which tasks have the present spec, and the tasks'
-// addresses.
+// Loads what a service's page needs beside the model: the tasks' addresses.
 
-const UP_TO_DATE = "_up-to-date";
 const query = (filters) => `/tasks?filters=${encodeURIComponent(JSON.stringify(filters))}`;
 
-/**
- * `changed()`: called after changes. `fresh`: the IDs of the tasks with the present spec. `places`: addresses
- * by task ID.
- */
+/** `changed()`: called after changes. `places`: addresses by task ID. */
 export function createFacts({ api, id, changed }) {
-  const known = { fresh: new Set(), places: new Map() };
+  const known = { places: new Map() };
   let asked = "";
   let asking = false;
   let again = false;
@@ -21,11 +16,7 @@ export function createFacts({ api, id, changed }) {
     }
     asking = true;
     try {
-      const [tasks, fresh] = await Promise.all([
-        api.get(query({ service: [id] })),
-        api.get(query({ service: [id], [UP_TO_DATE]: ["true"] })),
-      ]);
-      known.fresh = new Set(fresh.map((task) => task.ID));
+      const tasks = await api.get(query({ service: [id] }));
       known.places = new Map(
         tasks.map((task) => [
           task.ID,

@@ -8,14 +8,12 @@ import { mayDeploy } from "../rights.js";
 import { count, few, plain, sentence, shortened } from "../words.js";
 import { paceOf } from "./acts.js";
 import { checkChange } from "./check.js";
-import { LEAVES_DATA, leavesData } from "./data.js";
 import { differences, facts, summary, whole as comparable, wordOf } from "./differences.js";
 import { hasAll, wordsOf } from "./find.js";
 import { createLookup, pinned } from "./images.js";
 import { createInFile } from "./in_file.js";
 import { renew } from "./rows.js";
 import { looksSecret } from "./secrecy.js";
-import { createStaying } from "./staying.js";
 import { card } from "../ui/layout.js";
 import { createTable } from "../ui/table.js";
 
@@ -56,7 +54,7 @@ export function halves(text) {
 }
 
 /**
- * Return {says, leavesData}: the effect of a change in sentences. `before` and `after`: services. `tasks`:
+ * Return {says}: the effect of a change in sentences. `before` and `after`: services. `tasks`:
  * the number of running tasks. Pure.
  */
 export function effectOf(before, after, restarts, tasks) {
@@ -75,16 +73,13 @@ export function effectOf(before, after, restarts, tasks) {
       ],
     };
   }
-  const isLeft = restarts && leavesData(before.Spec, after.Spec);
   return {
-    leavesData: isLeft,
     says: [
       restarts && stay
         ? `${count(stay, "task")} will be replaced, ${paceOf(after.Spec, stay)}`
         : "No tasks will restart.",
       to < from && `${count(from - to, "task")} will stop.`,
       to > from && `${count(to - from, "additional task")} will start.`,
-      isLeft && LEAVES_DATA,
     ].filter(Boolean),
   };
 }
@@ -583,13 +578,7 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
       return;
     }
     const all = differences(...[service, found].map((one) => comparable(one, model.now.networks)));
-    const { says, leavesData: isLeft } = effectOf(service, found, found.restarts, tasks());
-    const stay = createStaying({
-      api,
-      now: () => model.now,
-      ids: found.restarts && !isLeft ? [id] : [],
-      renew: () => mine === question && offerIt(),
-    });
+    const { says } = effectOf(service, found, found.restarts, tasks());
     const risk = element("p");
     const lookup = createLookup(api, () => mine === question && offerIt());
     const image = edited.find(({ option }) => option === "image")?.text;
@@ -599,19 +588,18 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
     will.replaceChildren(
       ...summary(all).map((line) => element("div", {}, plain(line))),
       element("p", {}, says.join(" ")),
-      stay.field,
       inFile.field,
       risk,
     );
     planned = edited;
     offerIt();
     function offerIt() {
-      risk.textContent = [plain(lookup.lack()), plain(sharing), stay.says()].filter(Boolean).join(" ");
+      risk.textContent = [plain(lookup.lack()), plain(sharing)].filter(Boolean).join(" ");
       renew(buttons, mine, () =>
         deeds([
           {
             name: `Update ${shortened(service.Spec.Name, 28)}`,
-            act: () => lookup.heed().then(stay.keep).then(act),
+            act: () => lookup.heed().then(act),
           },
           {
             name: "Cancel",
@@ -623,7 +611,7 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
           },
         ]),
       );
-      const isSafe = !isLeft && !sharing && !lookup.lack() && stay.isSafe();
+      const isSafe = !sharing && !lookup.lack();
       buttons.querySelector("button").className = isSafe ? "main" : "danger";
     }
   }

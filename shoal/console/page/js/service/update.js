@@ -1,4 +1,4 @@
-// Calculates the progress of an update, from its service and tiles. Pure.
+// Arranges the managers' counts for an update in batches. Pure.
 
 const FAILURES = new Set([
   "task_failed",
@@ -23,23 +23,18 @@ export const slotOf = ({ id, task }) => task.slot || task.node || id;
  * `state`: "runs", "paused" or "over". `back`: true for a rollback.
  * `batches`: lists of "done", "failed", "now" and "next", for each task or, above 30 tasks, for each batch.
  * `left`: the remaining milliseconds, if they can be estimated.
- * `fresh`: the IDs of the tasks with the present spec.
+ * `progress`: the service's row of `GET /shoal/progress`. `failures`: the number of its failed tiles.
  */
-export function updateOf(service, tiles, fresh, now) {
+export function updateOf(service, progress, now, failures = 0) {
   const status = service.UpdateStatus;
   if (!status) return undefined;
   const back = status.State.startsWith("rollback");
   const state = /paused$/.test(status.State) ? "paused" : /completed$/.test(status.State) ? "over" : "runs";
   if (state === "over" && !back) return undefined;
-  const staying = tiles.filter((tile) => tile.state !== "stops");
-  // During a start-first update, a slot has two tasks, and counts as the new one.
-  const renewedSlots = new Set(staying.filter((tile) => fresh.has(tile.id)).map(slotOf));
-  const present = staying.filter((tile) => fresh.has(tile.id) || !renewedSlots.has(slotOf(tile)));
-  const renewed = present.filter((tile) => fresh.has(tile.id));
-  const among = (state) => renewed.filter((tile) => tile.state === state).length;
-  const done = among("serves");
-  const failed = among("failed");
-  const total = present.length;
+  if (state !== "over" && !progress) return undefined;
+  const { Desired: total = 0, Updated: updated = 0, Healthy: done = 0, OldServing: old = 0 } = progress ?? {};
+  const starting = Math.max(0, updated - done);
+  const failed = Math.min(failures, starting);
   const config = (back ? service.Spec.RollbackConfig : service.Spec.UpdateConfig) ?? {};
   const atOnce = config.Parallelism ?? 1;
   const size = Math.min(atOnce || total, total) || 1;
@@ -53,12 +48,16 @@ export function updateOf(service, tiles, fresh, now) {
     message: status.Message ?? "",
     total,
     done,
+    now: starting,
+    old,
+    hasReserve: Boolean(progress?.HasReserve),
+    size,
     batches: batchesOf(
       [
         ...Array(done).fill("done"),
         ...Array(failed).fill("failed"),
-        ...Array(renewed.length - done - failed).fill("now"),
-        ...Array(total - renewed.length).fill("next"),
+        ...Array(starting - failed).fill("now"),
+        ...Array(Math.max(0, total - done - starting)).fill("next"),
       ],
       size,
     ),

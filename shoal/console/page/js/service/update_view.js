@@ -24,6 +24,16 @@ export function aimOf({ Spec: spec, PreviousSpec: before }, back) {
 const updateOf = ({ Spec: spec, PreviousSpec: before }) =>
   before && imageOf(before) === imageOf(spec) ? "Update" : `Update to ${imageOf(spec).split("/").at(-1)}`;
 
+/** Say which version gets the requests. Pure. */
+export function servingOf({ state, back, done, old, hasReserve }) {
+  if (state === "over" || back) return "";
+  if (old) return `Requests go to ${done ? "both versions" : "the previous version"}.`;
+  if (done) return "Requests go to the new version.";
+  return hasReserve
+    ? "Requests go to the previous version, from the reserve."
+    : "No task is ready for requests.";
+}
+
 /** Return the sentences below the title. Pure. */
 export function wordsOf(update) {
   const { state, done, total, batch, of, left, message } = update;
@@ -88,10 +98,9 @@ export function createUpdateView({ api, id, model }) {
               ({ what }) => !omitted.includes(what),
             )
           : [];
-      renew(words, [wordsOf(update), found], () => [
-        ...wordsOf(update)
-          .filter(Boolean)
-          .map((text) => element("p", { class: "soft" }, plain(text))),
+      const texts = [...wordsOf(update), servingOf(update)];
+      renew(words, [texts, found], () => [
+        ...texts.filter(Boolean).map((text) => element("p", { class: "soft" }, plain(text))),
         ...summary(found).map((line) => element("div", {}, plain(line))),
       ]);
       renew(buttons, [update.state, update.back, update.held, failed, canaries, service.PreviousSpec], () =>

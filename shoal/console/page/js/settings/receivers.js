@@ -29,6 +29,11 @@ const DEFAULT_EVENTS = ["problems", "soon"];
 const ADDRESS = { key: "notify", label: "Secret with the receiver URL" };
 const NEW_ADDRESS = {
   name: "notify-url",
+  /** The table shows only the secret's name, so that has the end of the host's, which is no credential. */
+  getName(/** @type {string} */ url) {
+    const host = describeReceiver(url).match(/:\/\/([a-z0-9.-]{0,200}[a-z0-9])(:\d+)?$/i)?.[1];
+    return host && `notify-${/^[\d.]+$/.test(host) ? host : host.split(".").slice(-2).join(".").slice(-48)}`;
+  },
   label: "Receiver URL",
   placeholder: "https://HOST/PATH",
 };

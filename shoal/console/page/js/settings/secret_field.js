@@ -53,8 +53,8 @@ export function createSecretField({ key, label, hint }, spec, model, isOptional 
      */
     getNewSecret() {
       if (select.value !== NEW_SECRET) return undefined;
-      const name = uniqueName(spec.name, secretNames(model.now));
       const text = content.control.value.trim();
+      const name = uniqueName(spec.getName?.(text) ?? spec.name, secretNames(model.now));
       if (passwordVariable) return { name, data: `${passwordVariable}=${password.control.value}\n${text}\n` };
       if (!text) throw new FieldError(key, "Enter the content of the new secret.");
       return { name, data: `${text}\n` };

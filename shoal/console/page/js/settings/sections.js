@@ -8,6 +8,7 @@ import { sentence } from "../words.js";
  *
  * @typedef {object} SecretSpec Describes the secret that the form creates on request.
  * @property {string} name
+ * @property {(content: string) => string | undefined} [getName] Gives a more telling name, if it can.
  * @property {string} label
  * @property {string} placeholder
  * @property {string} [passwordVariable] A variable for which the form generates a password.

@@ -20,6 +20,7 @@ export function createContent(kind) {
     type: "checkbox",
     onchange: () => text.classList.toggle("hidden-text", !shown.checked),
   });
+  text.addEventListener("input", () => (file.value = "")); // what was entered last applies
   const chosen = () => file.files[0] ?? (text.value ? new Blob([text.value]) : undefined);
   return {
     fields: [

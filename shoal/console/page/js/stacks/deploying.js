@@ -6,7 +6,6 @@ import { deeds } from "../deeds.js";
 import { element } from "../dom.js";
 import { isOfSwarm } from "../rights.js";
 import { renew } from "../service/rows.js";
-import { createStaying } from "../service/staying.js";
 import { bytes, count, plain, sentence, series } from "../words.js";
 import { pageHeader } from "../ui/layout.js";
 import { marksOf, moved } from "./by_hand.js";
@@ -16,7 +15,7 @@ import { createEditor } from "./editor.js";
 import { createFormatChoice, isDeployed } from "./format.js";
 import { makeKeptFile } from "./kept_files.js";
 import { merged, placesIn } from "./merge.js";
-import { drawRefusal, drawSteps, leaves, scaledSince, summaryOf } from "./plan_view.js";
+import { drawRefusal, drawSteps, scaledSince, summaryOf } from "./plan_view.js";
 import { createLogin } from "./login.js";
 import { repositoryOf } from "./repository.js";
 import { createSince } from "./since.js";
@@ -464,15 +463,6 @@ function createPlanning(page) {
     const numbers = series(
       fewer.map((step) => `${step.specs[0].Mode.Replicated.Replicas} for ${plain(step.name)}`),
     );
-    const replaced = steps.filter((step) => step.tasks && step.kind === "service").map((step) => step.name);
-    const stay = createStaying({
-      api,
-      now: () => model.now,
-      ids: [...model.now.services.values()]
-        .filter((one) => replaced.includes(one.Spec.Name))
-        .map((one) => one.ID),
-      renew: () => mine === page.question && drawDeploy(),
-    });
     const risk = element("p", { class: "callout" });
     const confirmations = createConfirmations(answer.confirmations, draft.repository);
     const refused = refusal || steps.some((step) => step.action === "refused");
@@ -492,7 +482,6 @@ function createPlanning(page) {
               "This stack has changed since you opened it. Merge or discard those changes first.",
             );
           confirmations.check();
-          await stay.keep();
           await deploy({
             ...sent,
             precondition: answer.precondition,
@@ -528,7 +517,7 @@ function createPlanning(page) {
           answer.canRollBack &&
           element("label", {}, rollback, " Roll back automatically if the deployment fails"),
         !refused && confirmations.elements,
-        !refused && [stay.field, risk, button],
+        !refused && [risk, button],
         ...drawSteps(refused ? steps.filter((step) => step.action === "refused") : steps),
         ...warningsOf(answer),
       ],
@@ -541,18 +530,13 @@ function createPlanning(page) {
       const isSafe =
         !draft.newer &&
         !draft.marks.length &&
-        stay.isSafe() &&
         !answer.sharedVolumes &&
         !confirmations.elements.length &&
-        !steps.some((step) => step.stops || leaves(step));
-      risk.textContent = [
-        ...(answer.sharedVolumes ?? [])
-          .filter((one) => !isConfirmed(answer, one))
-          .map((one) => plain(sentence(one))),
-        stay.says(),
-      ]
-        .join(" ")
-        .trim();
+        !steps.some((step) => step.stops);
+      risk.textContent = (answer.sharedVolumes ?? [])
+        .filter((one) => !isConfirmed(answer, one))
+        .map((one) => plain(sentence(one)))
+        .join(" ");
       risk.hidden = !risk.textContent;
       button.querySelector("button")?.classList.toggle("main", changes && isSafe);
     }

@@ -3,6 +3,7 @@
 import { path } from "../api.js";
 import { element } from "../dom.js";
 import { tilesOf } from "../map/tiles.js";
+import { createAsking } from "../nodes/asking.js";
 import { mayChange } from "../rights.js";
 import { paceOf } from "../service/acts.js";
 import { bytes, count, plain, series, when } from "../words.js";
@@ -16,6 +17,8 @@ const WORDS = {
 };
 /** Number of services that are listed one by one with the effect of new content. */
 const TOLD = 5;
+/** Milliseconds between two requests. */
+const EVERY = 10_000;
 const COLUMNS = [
   USED_BY_COLUMN,
   {
@@ -36,7 +39,8 @@ const COLUMNS = [
 export function showKeptFiles(root, context, kind) {
   const { api, model } = context;
   const kinds = `${kind}s`;
-  return showEntries(root, context, {
+  let settings = new Map();
+  const page = showEntries(root, context, {
     what: kind,
     description: WORDS[kind],
     columns: COLUMNS,
@@ -59,7 +63,7 @@ export function showKeptFiles(root, context, kind) {
           (container, service) =>
             uses(container, kind, one.ID) || (kind === "secret" && isBehindNames(service, one.Spec.Name)),
         ),
-        settings: one.Shoal?.UsedBy ?? [],
+        settings: settings.get(one.ID) ?? one.Shoal?.UsedBy ?? [],
         driver: one.Spec.Driver?.Name,
       })),
     keeps: ({ settings }) =>
@@ -69,7 +73,21 @@ export function showKeptFiles(root, context, kind) {
     actsOf: (row) =>
       row.driver ? [] : [{ name: "Update", ask: (renew) => renewal(api, model, kind, row, renew) }],
     remove: (row) => api.remove(path`/${kinds}/${row.id}`),
-  }).end;
+  });
+  if (kind !== "secret") return page.end;
+  // No event reports that a setting has begun or ceased to use a secret.
+  const asking = createAsking(
+    () => api.get("/secrets"),
+    EVERY,
+    (secrets) => {
+      if (secrets) settings = new Map(secrets.map((one) => [one.ID, one.Shoal?.UsedBy ?? []]));
+      page.draw();
+    },
+  );
+  return () => {
+    asking.end();
+    page.end();
+  };
 }
 
 /** True if a service's host names take their certificate or their passwords from this secret. */

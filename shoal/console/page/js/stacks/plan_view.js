@@ -2,7 +2,6 @@
 
 import { element } from "../dom.js";
 import { picture } from "../map/panel.js";
-import { LEAVES_DATA, leavesData } from "../service/data.js";
 import { differences, sentence } from "../service/differences.js";
 import { count, plain, series } from "../words.js";
 
@@ -56,9 +55,6 @@ export const scaledSince = (steps) =>
     (step) => step.action === "update" && step.stops > 0 && step.specs[1].Mode.Replicated?.Replicas > 0,
   );
 
-/** True if tasks of a changed service could start without their data. Pure. */
-export const leaves = ({ tasks, specs }) => tasks > 0 && Boolean(specs) && leavesData(...specs);
-
 /** Return the differences below a step. Pure. */
 export function changesOf({ specs, options, changes }) {
   const whole = specs?.map((spec, at) => ({ ...spec, Shoal: options?.[at] ?? {} }));
@@ -95,7 +91,6 @@ export function drawSteps(steps) {
             { class: "soft changes-of" },
             changesOf(step).map((change) => element("div", {}, plain(change))),
           ),
-          leaves(step) && element("div", { class: "changes-of" }, LEAVES_DATA),
         ),
       ),
     ),

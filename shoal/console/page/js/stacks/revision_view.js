@@ -245,12 +245,21 @@ export function createRevisionView(context) {
 /** @param {import("./summary.js").Summary["revisions"][number]} revision */
 const describeServing = ({ state, commit, age }) => `${state}${commit && ` (${commit})`}, ${age}.`;
 
-/** @param {string} text A sentence whose commands are in backticks. */
+/** @param {string} command */
+function renderCommand(command) {
+  const [, service] = command.match(/^shoal service update --continue (\S+)$/) ?? [];
+  if (!service) return element("code", {}, plain(command));
+  return element("a", { href: `/services/${encodeURIComponent(service)}` }, plain(`“Resume” for ${service}`));
+}
+
+/** @param {string} text A sentence whose commands are in backticks. Those with a button are replaced. */
 const renderAdvice = (text) =>
   element(
     "li",
     {},
-    `${text}.`.split("`").map((part, at) => (at % 2 ? element("code", {}, plain(part)) : plain(part))),
+    `${text.replace(/run `shoal (?!service|[^`]*--to)[^`]*\brollback\b[^`]*`/, "select “Roll back”")}.`
+      .split("`")
+      .map((part, at) => (at % 2 ? renderCommand(part) : plain(part))),
   );
 
 /**

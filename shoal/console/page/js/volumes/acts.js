@@ -218,7 +218,7 @@ export function costOf(backup, row, isLost = false) {
 const textOf = ({ At: at, Size: size, IsDump: isDump, Doubt: doubt, Damaged: isDamaged }) =>
   [
     `${new Date(at).toLocaleDateString("en", { weekday: "long", day: "numeric", month: "short" })}, ` +
-      `${clock(Date.parse(at)).slice(0, 5)}`,
+      clock(Date.parse(at)),
     size > 0 && bytes(size),
     isDump && "dump",
     isDamaged ? "damaged" : doubt && "may be unusable",

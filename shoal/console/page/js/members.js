@@ -1,0 +1,102 @@
+// The forms that change who is in a team, for administrators and for the team's leads.
+
+import { path } from "./api.js";
+import { element } from "./dom.js";
+import { textInput } from "./forms/fields.js";
+import { seesAll } from "./rights.js";
+import { plain } from "./words.js";
+
+/** @typedef {{Name: string, Members: Record<string, string>}} Team */
+
+export const ROLES = [
+  ["view", "View: read team stacks, including logs and passwords in variables"],
+  ["deploy", "Deploy: manage team stacks"],
+  ["lead", "Lead: manage team stacks and members"],
+  ["admin", "Admin: full access to the cluster"],
+];
+const NO_ROLE = ["", "None: remove from the team"];
+
+/**
+ * Return the teams' members in the form of `GET /shoal/users`, which leads cannot read. Pure.
+ * @param {Team[]} teams
+ */
+export function listMembers(teams) {
+  const names = new Set(teams.flatMap((team) => Object.keys(team.Members)));
+  return [...names].map((name) => ({
+    Name: name,
+    Teams: Object.fromEntries(
+      teams.filter((team) => roleOf(team, name)).map((team) => [team.Name, team.Members[name]]),
+    ),
+  }));
+}
+
+/**
+ * @param {Team | undefined} team
+ * @param {string} name
+ */
+export const roleOf = (team, name) =>
+  team?.Members && Object.hasOwn(team.Members, name) ? team.Members[name] : "";
+
+/**
+ * Return the form that sets a user's role in one team. Without `known`, it asks for the name.
+ * @param {{api: any, getTeams: () => Team[], onChange: () => void}} context
+ * @param {string} [known]
+ */
+export function createRoleForm({ api, getTeams, onChange }, known) {
+  const option = (/** @type {string[]} */ [value, text]) => element("option", { value }, plain(text));
+  const name = textInput({ required: true });
+  const getUser = () => known ?? name.value.trim();
+  const getRole = () =>
+    roleOf(
+      getTeams().find((one) => one.Name === team.value),
+      getUser(),
+    );
+  /** @type {HTMLSelectElement} */
+  const team = element(
+    "select",
+    { oninput: () => (role.value = getRole() || "view") },
+    getTeams().map((one) => option([one.Name, one.Name])),
+  );
+  const offered = [...ROLES.filter(([value]) => seesAll || value !== "admin"), ...(known ? [NO_ROLE] : [])];
+  /** @type {HTMLSelectElement} */
+  const role = element("select", {}, offered.map(option));
+  team.value = getTeams().find((one) => roleOf(one, getUser()))?.Name ?? team.value;
+  role.value = getRole() || "view";
+
+  function plan() {
+    const [user, before] = [getUser(), getRole()];
+    if (!user || !team.value) return { will: "New users also need an invitation from an administrator." };
+    if (before === role.value) {
+      return {
+        will: plain(
+          before ? `${user} has the ${before} role in ${team.value}.` : `${user} is not in ${team.value}.`,
+        ),
+      };
+    }
+    if (!role.value) {
+      return {
+        will: plain(
+          `${user} will lose access to the stacks of ${team.value}. Their credentials and other teams stay.`,
+        ),
+        name: `Remove ${user} from ${team.value}`,
+        danger: true,
+      };
+    }
+    return {
+      will: plain(
+        `${user} will have the ${role.value} role in ${team.value}${before && `, instead of ${before}`}.`,
+      ),
+      name: before ? `Change role to ${role.value}` : `Add ${user} to ${team.value}`,
+      danger: role.value === "admin",
+    };
+  }
+
+  async function act() {
+    const url = path`/shoal/teams/${team.value}/members/${getUser()}`;
+    await (role.value ? api.put(`${url}?role=${role.value}`) : api.remove(url));
+    onChange();
+  }
+
+  const fields = [element("label", {}, "Team", team), element("label", {}, "Role", role)];
+  return { fields: known ? fields : [element("label", {}, "Username", name), ...fields], plan, act };
+}
