@@ -14,6 +14,8 @@ if [ ! -d /var/lib/mysql/mysql ]; then
     database=${MARIADB_DATABASE:-${MYSQL_DATABASE:-}}
     user=${MARIADB_USER:-${MYSQL_USER:-}}
     password=${MARIADB_PASSWORD:-${MYSQL_PASSWORD:-}}
+    [ -z "${MARIADB_PASSWORD_FILE:-}" ] || password=$(<"$MARIADB_PASSWORD_FILE")
+    [ -z "${MARIADB_RANDOM_ROOT_PASSWORD:-}" ] || root_password=$(head -c 18 /dev/urandom | base64)
     if [ -z "$root_password" ]; then
         echo "cannot initialize the database: MARIADB_ROOT_PASSWORD is not set" >&2
         exit 1

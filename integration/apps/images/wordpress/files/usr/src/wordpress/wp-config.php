@@ -2,7 +2,8 @@
 define('DB_HOST', getenv('WORDPRESS_DB_HOST') ?: 'mysql');
 define('DB_NAME', getenv('WORDPRESS_DB_NAME') ?: 'wordpress');
 define('DB_USER', getenv('WORDPRESS_DB_USER'));
-define('DB_PASSWORD', getenv('WORDPRESS_DB_PASSWORD'));
+$password_file = getenv('WORDPRESS_DB_PASSWORD_FILE');
+define('DB_PASSWORD', $password_file ? rtrim(file_get_contents($password_file), "\r\n") : getenv('WORDPRESS_DB_PASSWORD'));
 define('DB_CHARSET', 'utf8mb4');
 $table_prefix = getenv('WORDPRESS_TABLE_PREFIX') ?: 'wp_';
 
