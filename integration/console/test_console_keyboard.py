@@ -80,7 +80,7 @@ def test_a_held_key_types_nothing_into_what_it_opened(show: Show) -> None:
     origin = served.origin
     page.route(
         "**/api/shoal/stacks/shop/file",
-        lambda route: route.fulfill(json={"Text": "services: {}", "Differences": []}),
+        lambda route: route.fulfill(json={"Text": "services: {}", "Variables": {}, "Differences": []}),
     )
     page.route("**/api/stacks/*", lambda _: None)
     page.route("**/versions", lambda route: route.fulfill(json=[]))
@@ -135,6 +135,7 @@ def test_a_stack_goes_when_its_name_is_typed(show: Show) -> None:
     page.keyboard.press("Enter")
     expect(page.locator(".asked:visible").get_by_role("button", name="Remove")).to_be_disabled()
     page.keyboard.type("p")
+    expect(page.get_by_role("button", name="Remove shop")).to_be_enabled()
     page.keyboard.press("Enter")
     expect(page.locator(".finder .total")).to_have_text("1 stack")
     assert asked == ['{"stack":"shop"}']
@@ -144,6 +145,10 @@ def test_a_second_enter_cures_nothing_else(show: Show) -> None:
     """The button that was pressed goes with its trouble, and the next one comes to its place."""
     page, served = show(shop(now=time.time()))
     page.get_by_role("button", name="Roll back to pay:2.3").press("Enter")
+    confirm = page.locator(".asked:visible").get_by_role("button").first
+    expect(confirm).to_be_enabled()
+    confirm.press("Enter")
+    expect(page.locator(".asked:visible")).to_have_count(0)
     served.script(lambda daemon: daemon.swarm.troubles.pop(1))
     expect(page.get_by_role("button", name="Roll back to pay:2.3")).to_have_count(0)
     page.keyboard.press("Enter")
@@ -184,7 +189,7 @@ def test_a_lost_node_is_taken_out_only_when_it_was_read_what_that_costs(show: Sh
     page.keyboard.press("Enter")  # once more, in haste
     assert changes(served) == []
     out.press("Enter")
-    page.locator(".asked:visible").get_by_role("button", name="Remove w1").press("Enter")
+    page.locator(".asked:visible").get_by_role("button", name="Remove w1", disabled=False).press("Enter")
     expect(page.locator(".asked:visible")).to_have_count(0)
     w1 = next(
         row["ID"]

@@ -411,6 +411,7 @@ def _add_shop_problems(swarm: FakeApiData, w1: Json, pay: Json, search: Json) ->
         code="remove_constraints",
         body=unconstrained_spec,
     )
+    swarm.troubles[-1]["Cure"]["Details"] = {"Labels": ["disk=ssd"]}
 
 
 def large(*, now: float, nodes: int = 100, tasks: int = 5000, well: bool = False) -> FakeApiData:
