@@ -17,6 +17,7 @@ from manager.orchestrator.releases.requests import (
     get_drain_time,
 )
 from manager.orchestrator.starts.dependencies import find_all_dependencies
+from manager.orchestrator.versions.working_version import is_rolled_out
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.storage.volumes import get_pinned_volumes
 from manager.store.snapshot import Snapshot
@@ -202,11 +203,18 @@ def _has_later_release(snapshot: Snapshot, service: Service, since: int) -> bool
 def _began_with_update(snapshot: Snapshot, service: Service, history: Reports, at: int) -> bool:
     """Return True if the first requests after the update failed far more often than those before."""
     status = service.update_status
-    if status is None or not status.completed_at or not _is_recently_updated(service, at):
+    if status is None or not _is_recently_updated(service, at):
+        return False
+    if not (status.completed_at or is_rolled_out(snapshot, service)):
         return False  # until the new version has all traffic, the errors may be the old one's
     if _has_later_release(snapshot, service, status.started_at):
         return False  # as with a probation, that release may be what broke the service
-    began_at, ended_at = status.started_at / SECOND, status.completed_at / SECOND
+    began_at, ended_at = status.started_at / SECOND, (status.completed_at or at) / SECOND
+    # A reserve doesn't drain. It loses its traffic when the last new task is ready.
+    times = [task.state_since for task in snapshot.select_tasks(service.id, lambda task: task.is_desired)]
+    ready_at = max(times, default=0) / SECOND
+    if began_at < ready_at < ended_at:
+        ended_at = min(ended_at, ready_at + PROPAGATION_DELAY)
     before, first, later = list[Observation](), list[RequestCounts](), list[RequestCounts]()
     for sample, counts in history:
         # Here, a request that hangs is a failure too.
@@ -219,9 +227,6 @@ def _began_with_update(snapshot: Snapshot, service: Service, history: Reports, a
                 first.append(outcomes)
     total, baseline = sum_counts(later), select_baseline(before).error_rate
     took_over_at = get_drain_time(snapshot, service, status.started_at)
-    # A reserve doesn't drain. It loses its traffic when the last new task is ready.
-    times = [task.state_since for task in snapshot.select_tasks(service.id, lambda task: task.is_desired)]
-    ready_at = max(times, default=0) / SECOND
     took_over_at = max(took_over_at, ready_at if began_at < ready_at < ended_at else 0.0)
     took_over_at = (took_over_at or ended_at) + PROPAGATION_DELAY
     # If paths have stopped working altogether, their own history is the best evidence.
