@@ -307,7 +307,7 @@ def test_a_held_revision_says_so_and_gives_each_piece_of_advice_once(show: Show)
     page.goto(f"{served.origin}/stacks/shop")
     card = page.get_by_role("region", name="Current deployment")
     expect(card.locator(".title .badge")).to_have_text("Held")
-    expect(card.get_by_role("listitem")).to_have_text([f"{ways[0]}.", "To go back, run shoal rollback."])
+    expect(card.get_by_role("listitem")).to_have_text([f"{ways[0]}.", "To go back, select “Roll back”."])
 
 
 def test_a_stale_preview_is_not_deployed(tab: Page, fake: FakeSwarmConsole) -> None:
@@ -396,8 +396,9 @@ def test_a_pasted_compose_file_gets_compose_rules_and_keeps_them(page: Page, fir
     expect(page.locator(".planned")).to_contain_text("pasted_db will be created")
     expect(page.get_by_label("Roll back automatically")).to_have_count(0)
     format_choice.select_option("Stack file")
-    expect(page.locator(".refusal")).to_contain_text("depends_on")
+    expect(page.get_by_label("Roll back automatically")).to_be_visible()
     format_choice.select_option("Compose project")
+    expect(page.get_by_label("Roll back automatically")).to_have_count(0)
     page.get_by_role("button", name="Deploy pasted").click()
     page.get_by_role("tab", name="Revisions").click()
     expect(table_rows(page, "Revisions")).to_contain_text([re.compile("Successful.*Console")])
