@@ -196,3 +196,26 @@ def test_roles_change_only_as_confirmed_and_open_pages_follow(open_page: Callabl
     expect(lea.get_by_role("heading", name="No access")).to_be_visible()
     lea.get_by_role("button", name="Sign out").click()
     expect(lea.get_by_label("Username")).to_be_visible()
+
+
+@pytest.mark.soak
+def test_invitation_creates_its_team_only_for_a_valid_name(open_page: Callable[[], Page]) -> None:
+    eve = open_page()
+    service = {"ID": "s1", "Spec": {"Name": "blog_web", "Labels": {"com.docker.stack.namespace": "blog"}}}
+    # This daemon serves only accounts.
+    eve.route(
+        re.compile(r"/api/(info|nodes|tasks|networks|secrets|configs)"), lambda route: route.fulfill(json=[])
+    )
+    eve.route("**/api/services", lambda route: route.fulfill(json=[service]))
+    sign_in_as(eve, "eve")
+    list_teams = "fetch('/api/shoal/teams').then(response => response.json())"
+    expect(eve.locator("#touch")).not_to_be_empty()
+    eve.get_by_role("button", name="Invite user").click()
+    eve.get_by_role("combobox", name="Team").select_option("blog")
+    eve.get_by_label("Username").fill("no name!")
+    eve.keyboard.press("Enter")
+    expect(eve.locator(".deeds > .failed")).to_contain_text("no name!")
+    assert [team["Name"] for team in eve.evaluate(list_teams)] == ["shop"]
+    eve.get_by_label("Username").fill("bob")
+    eve.keyboard.press("Enter")
+    expect(table_entries(eve, "Users").first).to_contain_text("view in blog")

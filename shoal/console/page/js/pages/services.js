@@ -52,7 +52,7 @@ const COLUMNS = [
     title: "Image",
     class: "optional",
     sortBy: (row) => row.image,
-    cell: (row) => nameText(row.image, 44),
+    cell: (row) => nameText(row.image, 56),
   },
   {
     key: "ports",

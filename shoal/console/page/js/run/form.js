@@ -155,6 +155,7 @@ export function createAppForm({ api, model, onDeployed }) {
     /** @type {Record<string, unknown>} */
     const all = {
       ...Object.fromEntries(Object.entries(fields).map(([key, { control }]) => [key, control.value.trim()])),
+      html: fields.html.control.value,
       host: hostIn(read("host")),
       environment: tables.environment.read(),
       secrets: tables.secrets.read(),

@@ -26,7 +26,9 @@ const ROLE_TONES = { primary: "info", replica: "neutral" };
  */
 export function nameText(name, maxLength = 40) {
   const text = shortened(name, maxLength);
-  return element("bdi", { title: text !== plain(name) && plain(name) }, text);
+  // Let an image's name wrap between its parts.
+  const parts = text.split(/(?<=[/:@])/).flatMap((part, at) => (at ? [element("wbr"), part] : [part]));
+  return element("bdi", { title: text !== plain(name) && plain(name) }, parts);
 }
 
 /**
