@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from ipaddress import IPv4Network
+from ipaddress import IPv4Interface, IPv4Network
 
 from msgspec.structs import replace
 
@@ -14,13 +14,17 @@ from node_agent.host_tools.adoption.hosts import COMMAND_NOT_FOUND, HostStepErro
 from node_agent.host_tools.adoption.initial_state import ImportedState, build_imported_state
 from node_agent.host_tools.adoption.inspect_host import EngineReport, HostReport
 from node_agent.host_tools.adoption.inventory import NodeRow
+from node_agent.host_tools.adoption.lan_networks import iter_lan_tasks, with_task_addresses
 from node_agent.host_tools.adoption.old_swarm import Json, OldSwarm
 from node_agent.host_tools.adoption.plan_entries import PlanContext, PlanEntry, PlanRule, get_container_spec
 from node_agent.host_tools.doctor.host_checks import parse_version
 from shoal_common.api.errors import ShoalError
+from shoal_common.api.network.lan import LAN_DRIVER
 from shoal_common.version import VERSION
 
 MIN_ENGINE_VERSION = (20, 10)
+MIN_LAN_ENGINE_VERSION = (28, 0)
+"""An older engine never frees the parent interface of a macvlan network that is in use when it leaves."""
 MIN_FREE_BYTES = 256 << 20
 """Free disk space that the engine needs to restart."""
 INSTALL_HINT = "install Shoal on the node with packaging/install.sh, but do not start it"
@@ -141,7 +145,7 @@ def check_subnets(context: PlanContext) -> Iterator[PlanEntry]:
                 text="has several IPv4 subnets, and tasks can keep their addresses only in the first",
                 remediation="recreate the network with one larger --subnet",
             )
-        for subnet in network.subnets:
+        for subnet in () if network.driver == LAN_DRIVER else network.subnets:
             overlaps = []
             for host, report in context.hosts.items():
                 for route, interface in report.routes.items():
@@ -162,7 +166,9 @@ def _overlaps(subnet: str, route: str) -> bool:
 def check_unsupported_services(context: PlanContext) -> Iterator[PlanEntry]:
     """Find services that use features Shoal lacks, so that their next task would fail to start."""
     other_drivers = {
-        network.id: network for network in context.inventory.networks if network.driver != "overlay"
+        network.id: network
+        for network in context.inventory.networks
+        if network.driver not in ("overlay", LAN_DRIVER)
     }
     for name, spec in context.specs.items():
         volumes = [mount.source for mount in get_container_spec(spec).mounts if mount.type == "cluster"]
@@ -181,10 +187,47 @@ def check_unsupported_services(context: PlanContext) -> Iterator[PlanEntry]:
                 continue
             message = (
                 f"network {network.name} uses the {network.driver} driver, but Shoal supports only overlay "
-                "networks"
+                "and macvlan networks"
             )
             remediation = f"`docker service update --network-rm {network.name} --network-add OVERLAY {name}`"
             yield _service_blocker(name, message, remediation)
+
+
+def check_lan_tasks(context: PlanContext) -> Iterator[PlanEntry]:
+    """Find the containers that can't keep running on their macvlan networks."""
+    reports = {key: each for key, each in context.host_reports.items() if isinstance(each, HostReport)}
+    old = with_task_addresses(context.old, (report.engine.lan_addresses for report in reports.values()))
+    tasks = [each for each in iter_lan_tasks(old) if each[2] and each[0]["NodeID"] in reports]
+    holders = Counter((network["Id"], address) for _, network, address in tasks)
+    names = {service["ID"]: service["Spec"]["Name"] for service in old.services}
+    problems = {}
+    for task, network, address in tasks:
+        version = reports[task["NodeID"]].engine.version
+        subnets = {pool.get("Subnet") for pool in network["IPAM"].get("Config") or ()}
+        if parse_version(version) < MIN_LAN_ENGINE_VERSION:
+            problem = f"Docker {version} can't hand over a running task"
+        elif holders[network["Id"], address] > 1:
+            problem = f"several tasks have address {address}"
+        elif str(IPv4Interface(address).network) not in subnets:
+            problem = f"address {address} is outside the subnet"
+        else:
+            continue
+        problems[names.get(task.get("ServiceID"), "")] = f"on macvlan network {network['Name']}, {problem}"
+    for name, problem in sorted(problems.items()):
+        remediation = f"`docker service scale {name}=0`, and scale it up again after the migration"
+        if name and context.specs[name].mode.replicated is None:
+            remediation = "remove the service, and create it again after the migration"
+        if name:
+            yield _service_blocker(name, problem, remediation)
+    lans = {network.name for network in context.inventory.networks if network.driver == LAN_DRIVER}
+    for host, report in context.hosts.items():
+        if containers := [name for name, own in report.standalone_containers.items() if lans & {*own}]:
+            yield PlanEntry(
+                kind="container",
+                names=tuple(containers),
+                text=f"standalone on {host}, but only services can use a macvlan network of the swarm",
+                remediation="remove the container, or run it as a service",
+            )
 
 
 def _service_blocker(name: str, message: str, remediation: str) -> PlanEntry:
@@ -324,6 +367,7 @@ RULES: Sequence[PlanRule] = (
     check_nodes,
     check_subnets,
     check_unsupported_services,
+    check_lan_tasks,
     check_secret_drivers,
     check_admission,
     check_scheduling,

@@ -15,6 +15,7 @@ from node_agent.host_tools.adoption.plan_entries import (
     format_activate_command,
     get_container_spec,
 )
+from shoal_common.api.network.lan import LAN_DRIVER
 from shoal_common.api.network.wireguard import is_public_address
 from shoal_common.api.specs import Mode, ServiceSpec, service_mode
 from shoal_common.api.storage.system_paths import is_engine_socket
@@ -93,6 +94,16 @@ def check_ipv6(context: PlanContext) -> Iterator[PlanEntry]:
         message = (
             "IPv6 is not supported between tasks. Tasks keep their IPv4 addresses, and published ports "
             "still accept IPv6 connections"
+        )
+        yield PlanEntry(kind="network", names=tuple(networks), text=message)
+
+
+def check_lan_ranges(context: PlanContext) -> Iterator[PlanEntry]:
+    """Report macvlan networks, whose ranges were each node's own."""
+    if networks := [network.name for network in context.inventory.networks if network.driver == LAN_DRIVER]:
+        message = (
+            "replicas keep their IP addresses, also on other nodes, but may get new MAC addresses. Any "
+            "other task gets its address from the IP range of this manager, whichever node it runs on"
         )
         yield PlanEntry(kind="network", names=tuple(networks), text=message)
 
@@ -254,6 +265,7 @@ RULES: Sequence[PlanRule] = (
     check_client_addresses,
     check_shared_aliases,
     check_ipv6,
+    check_lan_ranges,
     check_encrypted_overlays,
     check_public_addresses,
     check_connection_draining,

@@ -27,6 +27,7 @@ from shoal_common.api.cluster_spec import ClusterSpec, DispatcherConfig, RaftSet
 from shoal_common.api.commands import CreateConfig, CreateNetwork, CreateSecret, CreateService, UpdateService
 from shoal_common.api.errors import FailedPrecondition, Internal, ShoalError
 from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.network.lan import LanLinks
 from shoal_common.api.objects import Endpoint, JobStatus, Network, Node, NodeStatus, UpdateStatus, VirtualIP
 from shoal_common.api.reports import NodeDescription
 from shoal_common.api.services.extensions import Extensions
@@ -209,6 +210,10 @@ class _LogBuilder:
         spec = convert_json({**raw, "Options": options}, NetworkSpec)
         overrides: dict[str, Any] = {"vni": self.allocate_vni()}
         subnet = next(iter(get_requested_subnets(spec)), None)
+        if spec.config_from.network and not subnet:
+            raise FailedPrecondition(
+                f"this manager needs config-only network {spec.config_from.network}, with a subnet"
+            )
         if subnet:
             overrides["subnet"] = str(subnet)
             overrides["gateway"] = get_gateway(Network(id=raw["Id"], spec=spec), subnet)
@@ -347,7 +352,10 @@ def _convert_node(raw: Json) -> Node:
     return Node(
         id=raw["ID"],
         spec=spec,
-        description=replace(convert_json(description, NodeDescription), feature_level=FEATURE_LEVEL),
+        # Its engine supports macvlan networks. The node reports its interfaces once it has joined.
+        description=replace(
+            convert_json(description, NodeDescription), feature_level=FEATURE_LEVEL, lan=LanLinks()
+        ),
         status=new_status,
         certified_role=Role(spec.role),
         data_path_addr=address,

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from node_agent.config import Config
 from node_agent.host_tools.adoption.engine_detach import prepare_detach
+from node_agent.host_tools.adoption.lan_networks import TaskAddresses, find_task_addresses
 from node_agent.host_tools.adoption.old_swarm import Json
 from node_agent.host_tools.adoption.registry_auths import registry_auths_step
 from node_agent.host_tools.adoption.secrets_host import resolve_engine_address
@@ -51,6 +52,7 @@ class EngineReport(Value, frozen=True, kw_only=True):
     config_file: str = ""
     problem: str = ""
     """Why the engine cannot leave swarm mode, or empty if it can."""
+    lan_addresses: TaskAddresses = {}
 
 
 class HostReport(Value, frozen=True, kw_only=True):
@@ -111,18 +113,22 @@ class StandaloneContainer(NamedTuple):
 def _inspect_engine(address: str) -> tuple[EngineReport, Sequence[StandaloneContainer]]:
     try:
         info = request_engine(address, "/info")
-        networks = {
-            network["Name"] for network in request_engine(address, f"/networks?filters={SWARM_SCOPE_FILTER}")
-        }
+        networks = request_engine(address, f"/networks?filters={SWARM_SCOPE_FILTER}")
         containers = request_engine(address, "/containers/json?all=1")
     except Unavailable as request_error:
         return EngineReport(address=address, problem=str(request_error)), ()
     standalone = find_standalone_containers(
-        containers, networks, {*ENGINE_SOCKETS, address.removeprefix("unix://")}
+        containers,
+        {network["Name"] for network in networks},
+        {*ENGINE_SOCKETS, address.removeprefix("unix://")},
     )
     root = info["DockerRootDir"]
     engine = EngineReport(
-        address=address, node_id=info["Swarm"]["NodeID"], version=info["ServerVersion"], data_root=root
+        address=address,
+        node_id=info["Swarm"]["NodeID"],
+        version=info["ServerVersion"],
+        data_root=root,
+        lan_addresses=find_task_addresses(containers, networks),
     )
     try:
         # Run the same read-only checks that start the migration.

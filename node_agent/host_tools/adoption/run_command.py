@@ -18,6 +18,7 @@ from node_agent.host_tools.adoption.journal import (
     MigrationPhase,
     MigrationState,
 )
+from node_agent.host_tools.adoption.lan_networks import iter_lan_tasks, with_task_addresses
 from node_agent.host_tools.adoption.migration import cut_over_hosts, has_any_engine_left, prepare_hosts
 from node_agent.host_tools.adoption.options import FROM_OPTION, REMOTE_SHELL_OPTION, get_config_file
 from node_agent.host_tools.adoption.plan_command import inspect_and_plan
@@ -122,6 +123,9 @@ def _prepare_migration(
     old = export_swarm(address, hosts, now=time.time_ns(), report=print_progress)
     for warning in old.warnings:
         print_progress(f"Warning: {warning}")
+    old = with_task_addresses(old, (report.engine.lan_addresses for report in plan.hosts.values()))
+    if not all(address for *_, address in iter_lan_tasks(old)):
+        raise FailedPrecondition("a task on a macvlan network has just started. Run the command again")
     subnets = sorted({subnet for report in plan.hosts.values() for subnet in report.routes})
     migration = prepare_hosts(
         old, hosts, journal, engine=address, remote_shell=remote_shell, subnets=subnets, now=time.time_ns()

@@ -8,6 +8,7 @@ from urllib.parse import quote
 import msgspec
 
 from node_agent.host_tools.adoption.journal import PHASE_ERRORS, MigrationState
+from node_agent.host_tools.adoption.lan_networks import with_config
 from node_agent.host_tools.adoption.old_swarm import Json, OldSwarm
 from node_agent.host_tools.http_client import REQUEST_ERRORS, call_api
 from shoal_common.api.errors import FailedPrecondition, ShoalError, Unavailable
@@ -40,6 +41,10 @@ def read_swarm(address: str, *, now: int) -> OldSwarm:
             temp_service_ids.add(service["ID"])
         else:
             services.append(service)
+    networks = fetch_used_networks(get(f"/networks?filters={SWARM_SCOPE_FILTER}"), services, get)
+    if any((network.get("ConfigFrom") or {}).get("Network") for network in networks):
+        local_networks = get("/networks")
+        networks = [with_config(network, local_networks) for network in networks]
     return OldSwarm(
         taken_at=now,
         info=info,
@@ -47,7 +52,7 @@ def read_swarm(address: str, *, now: int) -> OldSwarm:
         nodes=get("/nodes"),
         services=services,
         tasks=[task for task in get("/tasks") if task.get("ServiceID") not in temp_service_ids],
-        networks=fetch_used_networks(get(f"/networks?filters={SWARM_SCOPE_FILTER}"), services, get),
+        networks=networks,
         secrets=get("/secrets"),
         configs=[config for config in get("/configs") if config["Spec"]["Name"] != TEMP_SERVICE_NAME],
         unlock_key=get("/swarm/unlockkey")["UnlockKey"],

@@ -216,14 +216,14 @@ def test_what_shoal_cannot_take_is_named() -> None:
         {
             "Name": "lan",
             "Id": "lan0",
-            "Driver": "macvlan",
+            "Driver": "ipvlan",
             "Scope": "swarm",
             "IPAM": {"Config": [{"Subnet": "192.0.2.0/24"}]},
         }
     )
     [rejection] = begun(raw).rejections
     assert (rejection.kind, rejection.name) == ("network", "lan")
-    assert "macvlan" in str(rejection.error)
+    assert "ipvlan" in str(rejection.error)
 
 
 @pytest.mark.parametrize("state", ["preparing", "pending", "assigned"])

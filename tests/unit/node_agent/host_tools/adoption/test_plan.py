@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from node_agent.host_tools.adoption.blockers import is_update_active
 from node_agent.host_tools.adoption.hosts import HostStepError
 from node_agent.host_tools.adoption.inspect_host import EngineReport, HostReport
+from node_agent.host_tools.adoption.lan_networks import with_config
 from node_agent.host_tools.adoption.old_swarm import OldSwarm
 from node_agent.host_tools.adoption.plan import MigrationPlan, make_plan
 from node_agent.host_tools.adoption.plan_entries import PlanEntry
@@ -117,7 +118,7 @@ def test_what_will_differ_is_said_by_name(where: str, value: object) -> None:
         ("services/shop_db/UpdateStatus", {"State": "updating"}),
         ("services/shop_db/UpdateStatus", {"State": "completed"}),
         ("secrets/db-password/Spec/Driver", {"Name": "vault"}),
-        ("networks/shop_default/Driver", "macvlan"),
+        ("networks/shop_default/Driver", "ipvlan"),
         ("services/shop_db/Spec/TaskTemplate/Placement", {"Constraints": ["nod.id==1"]}),
         (
             "services/shop_db/Spec/EndpointSpec/Ports",
@@ -299,3 +300,36 @@ def test_running_service_that_no_node_would_accept_again_is_a_blocker() -> None:
     assert said(replace(old, tasks=()), "blockers") == []
     old.nodes[0]["Description"]["Engine"]["Plugins"].append({"Type": "Log", "Name": "loki:latest"})
     assert said(old, "blockers") == []
+
+
+@pytest.mark.parametrize(
+    ("version", "addresses", "problem"),
+    [
+        ("28.5.2", ("192.168.1.64/24", "192.168.1.65/24"), ""),
+        ("26.1.5", ("192.168.1.64/24", "192.168.1.65/24"), "26.1.5"),
+        ("28.5.2", ("192.168.1.64/24", "192.168.1.64/24"), "several"),
+        ("28.5.2", ("192.168.1.64/24", "172.19.0.2/16"), "outside"),
+    ],
+)
+def test_running_tasks_on_a_macvlan_network(version: str, addresses: tuple[str, str], problem: str) -> None:
+    config = {
+        "Name": "conf",
+        "ConfigOnly": True,
+        "Options": {},
+        "IPAM": {"Config": [{"Subnet": "192.168.1.0/24"}]},
+    }
+    lan = {"Name": "lan", "Id": "lan0", "Driver": "macvlan", "IPAM": {}, "ConfigFrom": {"Network": "conf"}}
+    running = [task for task in OLD.tasks if task["Status"]["State"] == "running" and task.get("ServiceID")][
+        :2
+    ]
+    tasks = [{**task, "NetworksAttachments": [{"Network": {"ID": "lan0"}}]} for task in running]
+    found = {task["ID"]: {"lan0": address} for task, address in zip(tasks, addresses, strict=True)}
+    looks = {
+        node: replace(look, engine=replace(look.engine, version=version, lan_addresses=found))
+        for node, look in WELL.items()
+    }
+    old = replace(OLD, tasks=tasks, networks=[*OLD.networks, with_config(lan, [config])])
+    blockers = make_plan(old, looks).blockers
+    assert {problem in blocker.text for blocker in blockers} == ({True} if problem else set())
+    without_config = make_plan(replace(OLD, networks=[*OLD.networks, with_config(lan, [])]), WELL).blockers
+    assert ["conf" in blocker.text for blocker in without_config] == [True]
