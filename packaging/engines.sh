@@ -8,6 +8,7 @@
 #     containerd, containerd-1.7, podman   other engines
 #     nft-old, nft-new                     the oldest supported and the newest nftables
 #     rsync-old, restic-old                the oldest supported rsync and restic
+#     sshfs                                shared storage; installing it would remove a host's FUSE 2
 #     haproxy-3                            HAProxy of Debian 13
 #     haproxy-new                          HAProxy 3.2 or later, from Debian unstable
 #     buildx-debian                        for Compose, which rejects conda-forge's buildx because it reports no version
@@ -59,7 +60,7 @@ unpack() {
     for program in $programs; do
         (cd "$new/bin" && ln -s ../root/usr/*bin/$program .)
     done
-    case $engine in nft-* | haproxy-*) with_own_libraries "${engine%-*}" ;; esac
+    case $engine in nft-* | haproxy-* | sshfs) with_own_libraries "${engine%-*}" ;; esac
     rm -rf "$new/cache" "$new/lists" ".engines/$engine"
     mv "$new" ".engines/$engine"
 }
@@ -70,7 +71,7 @@ with_own_libraries() {
         cd "$new/root"
         loader=$(find . -name 'ld-linux*.so.*' | head -n 1)
         libraries=$(find . -name '*.so.*' -exec dirname {} + | sort -u | sed 's/^/$root\//' | paste -sd:)
-        printf '#!/bin/sh\nroot=$(dirname "$(readlink -f "$0")")/../root\nexec "$root/%s" --library-path "%s" "$root/usr/sbin/%s" "$@"\n' \
+        printf '#!/bin/sh\nroot=$(dirname "$(readlink -f "$0")")/../root\nexec "$root/%s" --library-path "%s" "$root"/usr/*bin/%s "$@"\n' \
             "$loader" "$libraries" "$1"
     ) > "$new/bin/$1"
     chmod +x "$new/bin/$1"
@@ -123,7 +124,7 @@ identity_provider() {
     mkdir -p "$new"
     command -v npm >/dev/null || fail "npm is not installed"
     echo "Installing oidc-provider from npm"
-    npm install --prefix "$new" --no-audit --no-fund --ignore-scripts oidc-provider@9.13.3 > "$new/log" 2>&1 || fail "$(tail -n 3 "$new/log")"
+    npm install --prefix "$new" --no-audit --no-fund --ignore-scripts oidc-provider@9.17.0 > "$new/log" 2>&1 || fail "$(tail -n 3 "$new/log")"
     mv "$new" .engines/oidc-provider
 }
 
@@ -161,6 +162,7 @@ for engine in "$@"; do
         # Ubuntu's version. Debian 12 has a later one only in its security archive, which isn't used here.
         rsync-old) name="rsync 3.2.7" programs=rsync suite=bookworm packages="rsync=3.2.7-*" ;;
         restic-old) name="restic 0.14" programs=restic suite=bookworm packages="restic=0.14.*" ;;
+        sshfs) name=SSHFS programs= suite=bookworm packages="sshfs libfuse3-3 libglib2.0-0 libpcre2-8-0 libc6" ;;
         haproxy-3 | haproxy-new)
             name="HAProxy 3" programs= suite=trixie packages=
             [ $engine = haproxy-3 ] || suite=sid

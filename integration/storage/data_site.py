@@ -5,7 +5,6 @@ pipe to a local SFTP server, so each machine has its own caches, and still reach
 """
 
 import json
-import shutil
 import signal
 import threading
 import time
@@ -23,9 +22,11 @@ from testkit import postgres
 from testkit.cluster_rig import Daemon
 from testkit.engine_choice import skip_without_dockerd
 from testkit.engines.managed_plugin import build_plugin, created_plugin
+from testkit.tool_versions import UNPACKED
 from testkit.waits import wait_until
 
 IMAGE, PLUGIN = "localhost/postgres:15", "disk"
+SSHFS = UNPACKED / "sshfs/bin/sshfs"
 SFTP_SERVER = Path("/usr/lib/openssh/sftp-server")
 ENTRY_POINTS = ("docker_service", "docker_stack", "shoal_stack", "up")
 
@@ -68,8 +69,8 @@ class Site:
         self.ledgers = {kind: Ledger(5500 + number) for number, kind in enumerate(entry_points)}
         self._cleanup = cleanup
         self._has_share = any(KINDS[kind].place == "share" for kind in self.ledgers)
-        if self._has_share and not (shutil.which("sshfs") and SFTP_SERVER.exists()):
-            pytest.skip("needs sshfs and openssh-sftp-server")
+        if self._has_share and not (SSHFS.exists() and SFTP_SERVER.exists()):
+            pytest.skip("needs openssh-sftp-server and SSHFS: packaging/engines.sh sshfs")
 
     def select(self, **fields: object) -> list[str]:
         """Return the deployed kinds whose `Storage` has these values."""
@@ -126,7 +127,7 @@ class Site:
     def mount_share(self, node: Daemon) -> None:
         if self._has_share:
             options = f"ssh_command={self.directory}/sftp,allow_other,dir_cache=no"
-            node.host.run("sshfs", "-o", options, f"nas:{self.directory}/exported", str(self.share))
+            node.host.run(str(SSHFS), "-o", options, f"nas:{self.directory}/exported", str(self.share))
 
     @staticmethod
     def create_bound_volume(node: Daemon, name: str, path: Path) -> None:
