@@ -15,13 +15,13 @@ AREA = $(SHARD_$(SHARD))
 REPORT :=
 NEWEST_ENGINE := 28-containerd
 SITE ?= build/docs
-PYTHONS ?= 3.13 3.14
+PYTHONS ?= 3.11 3.13
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 # $(call OPTIONAL,NAMES,consequence) unpacks engines or tools. CI may not skip their tests: it retries once, and then fails.
 OPTIONAL = packaging/engines.sh $(1) || $(if $(CI),packaging/engines.sh $(1),echo "$(2)")
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-newest-python test-pythons test-integration test-haproxy test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak release-check nightly demo console-demo console-picture console-pages bench test-ansible deb dist clean
+.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-oldest-python test-pythons test-integration test-haproxy test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak release-check nightly demo console-demo console-picture console-pages bench test-ansible deb dist clean
 
 # A target's comment is "## GROUP: description".
 HELP_GROUPS := Everyday|Parts of make check|Long suites|Release|Tools
@@ -79,11 +79,11 @@ check-rest: check-tools  ## Parts of make check: Run the part of `make check` th
 	@$(PY) -m testkit.runner.suites $(REST_PARTS)
 
 check-tools: other-engines  # Tests need these too. If one can't be installed, check-static reports it.
-	@$(PY) -m testkit.runner.newest_python --install >/dev/null 2>&1 || true
+	@$(PY) -m testkit.runner.other_python --install >/dev/null 2>&1 || true
 	@$(PY) packaging/lint_js.py --install 2>/dev/null || true
 
 check-static: setup  # the manual isn't built in build/, because the tests of install.sh remove that directory
-	@$(NICE) $(MAKE) --no-print-directory --keep-going lint docs test-newest-python SITE=.pytest_cache/docs
+	@$(NICE) $(MAKE) --no-print-directory --keep-going lint docs test-oldest-python SITE=.pytest_cache/docs
 
 test-fast: setup-smoke  ## Everyday: Run the quick unit tests and simulations
 	$(PYTEST) -n auto --maxprocesses 8 --dist worksteal tests -m "$(QUICK)"
@@ -99,11 +99,11 @@ test-unprivileged: setup-smoke  ## Parts of make check: Check that tests pass or
 	packaging/unprivileged.sh user $(PY) -m pytest -q -rfE -n 2 tests/unit/worker -m "$(QUICK)"
 	packaging/unprivileged.sh user $(PY) -m pytest -q -rfE -n 2 --dist loadgroup integration/smoke
 
-test-newest-python: setup  ## Parts of make check: Run the socket, TLS and venv tests on the newest supported Python, if available
-	$(PY) -m testkit.runner.newest_python
+test-oldest-python: setup  ## Parts of make check: Run the socket, TLS and venv tests on the oldest supported Python, if available
+	$(PY) -m testkit.runner.other_python
 
 test-pythons: setup  ## Long suites: Run the fast tests on other Python versions [PYTHONS="3.12 3.13 3.14"]
-	for version in $(PYTHONS); do $(PY) -m testkit.runner.newest_python --all --version $$version || exit 1; done
+	for version in $(PYTHONS); do $(PY) -m testkit.runner.other_python --all --version $$version || exit 1; done
 
 .PHONY: test-lowest
 test-lowest: setup-smoke  ## Long suites: Test with the lowest version of each dependency that pyproject.toml allows
@@ -126,6 +126,7 @@ other-engines: setup-test setup-postgres  # that the tests want beside the insta
 	@$(call OPTIONAL,podman,The tests of Podman will be skipped.)
 	@$(call OPTIONAL,nft-old nft-new,The tests with other versions of nftables will be skipped.)
 	@$(call OPTIONAL,rsync-old restic-old restic,The tests with other versions of rsync and restic will be skipped.)
+	@$(call OPTIONAL,sshfs,The tests of shared storage will be skipped.)
 	@$(call OPTIONAL,rclone,The tests of backups to S3 and REST servers will be skipped.)
 	@$(call OPTIONAL,oidc-provider,The SSO tests will be skipped.)
 

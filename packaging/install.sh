@@ -41,7 +41,7 @@ fi
 
 install_files() {
     . packaging/python.sh
-    python=$(find_python python3 python3.14 python3.13 python3.12 python3.11) || fail "$python"
+    python=$(find_python python3 python3.15 python3.14 python3.13 python3.12 python3.11) || fail "$python"
     program_of() { "$1" -c 'import os, sys; print(os.path.realpath(sys.executable))'; }
     # Create the venv if it is missing or incomplete, if a system upgrade removed its Python, or if PYTHON selects another.
     if ! "$prefix/bin/python" -m pip --version >/dev/null 2>&1 || [ -e "$prefix/lib/incomplete" ] ||
@@ -54,13 +54,13 @@ install_files() {
     pip_install() { "$prefix/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt "$@"; }
     rm -f "$prefix/lib/shoal-build-id"
     if [ -n "$wheel" ]; then
-        pip_install "$wheel"
+        pip_install "$wheel" immutables # see pyproject.toml
         # pip skips a wheel whose version is installed, although the build may differ.
         [ -e "$prefix/lib/incomplete" ] || pip_install --force-reinstall --no-deps "$wheel"
     else
         "$prefix/bin/python" packaging/vendor.py shoal/console/vendor # in the checkout, so that copies for other hosts include it
         rm -rf build # pip would reuse stale files from another version
-        pip_install .
+        pip_install . immutables
     fi
     "$prefix/bin/python" -P -c 'import node_agent.daemon, node_agent.manager_role, shoal.cli.main, worker.data_plane.dns.__main__' ||
         fail "cannot import the daemon with $python: see the error above. Set PYTHON to another interpreter"

@@ -62,12 +62,12 @@ install() {
     case "$missing " in *" haproxy "*) systemctl disable --now haproxy >/dev/null 2>&1 || true ;; esac
 }
 
-# Ubuntu 22.04 ships Python 3.10. On 3.14, pip compiles one dependency.
+# Ubuntu 22.04 ships Python 3.10. From 3.14 on, pip compiles one dependency.
 install_python() {
     install python3-venv
     case $(python3 --version 2>&1) in
         "Python 3.10."*) install python3.11-venv ;;
-        "Python 3.14."*) install python3-dev gcc libc6-dev ;;
+        "Python 3.1"[45].*) install python3-dev gcc libc6-dev ;;
     esac
 }
 
@@ -164,7 +164,7 @@ install_test_servers() {
 
 groups=$*
 if ! has_program dpkg-query; then
-    [ $# != 0 ] || fail "this script needs apt. Install a container engine, Python 3.11 to 3.14, and: $NETWORK $FEATURES"
+    [ $# != 0 ] || fail "this script needs apt. Install a container engine, Python 3.11 to 3.15, and: $NETWORK $FEATURES"
     exit 0 # tests report what they lack
 fi
 [ $# != 0 ] || is_root || fail "must run as root"
@@ -203,7 +203,7 @@ for group in ${groups:-node}; do
             TEST_SERVERS="iperf3 nginx-light"
             install_test_servers
             ;;
-        postgres) install sshfs openssh-sftp-server; TEST_SERVERS=postgresql; install_test_servers ;;
+        postgres) install openssh-sftp-server; TEST_SERVERS=postgresql; install_test_servers ;;
         vm)
             install $NETWORK haproxy $busybox pebble mmdebstrap qemu-system-x86 qemu-system-arm kmod e2fsprogs openssh-client
             install_docker

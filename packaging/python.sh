@@ -4,7 +4,7 @@
 check_python() {
     "$1" -c '
 import importlib, sys
-if not (3, 11) <= sys.version_info[:2] <= (3, 14):
+if not (3, 11) <= sys.version_info[:2] <= (3, 15):
     sys.exit("it is version %d.%d" % sys.version_info[:2])
 for module in ("ensurepip", "ctypes", "ssl", "zlib", "lzma", "bz2"):
     try:
@@ -17,13 +17,13 @@ for function in ("syscall", "memfd_create", "setns"):
         sys.exit("its C library lacks " + function)
 headers = os.path.join(sysconfig.get_path("include"), "Python.h")
 if sys.version_info >= (3, 14) and not (shutil.which("gcc") and os.path.exists(headers)):
-    sys.exit("on 3.14, one dependency is compiled, which needs gcc and python3-dev")
+    sys.exit("from 3.14 on, one dependency is compiled, which needs gcc and python3-dev")
 ' 2>&1
 }
 
 # Prints $PYTHON, or else the first suitable interpreter among the arguments. On failure, prints the reason.
 find_python() {
-    needs="Shoal needs Python 3.11 to 3.14 with venv"
+    needs="Shoal needs Python 3.11 to 3.15 with venv"
     if [ -n "${PYTHON:-}" ]; then
         if reason=$(check_python "$PYTHON"); then echo "$PYTHON"; return; fi
         echo "cannot use $PYTHON: $reason. $needs: set PYTHON to another interpreter, or unset it"

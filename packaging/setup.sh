@@ -7,9 +7,9 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-# Prefer the distribution's interpreter, which is built with optimizations.
+# Prefer the newest Python, and then the distribution's, which is built with optimizations.
 . packaging/python.sh
-candidates="/usr/bin/python3 python3.11 python3.12 python3.13 python3.14 python3"
+candidates="python3.15 /usr/bin/python3 python3.14 python3.13 python3.12 python3.11 python3"
 if [ -z "${PYTHON:-}" ] && ! check_python /usr/bin/python3 >/dev/null; then
     # Another interpreter will do, unless system packages are about to be installed anyway.
     # shellcheck disable=SC2086
@@ -19,6 +19,8 @@ if [ -z "${PYTHON:-}" ] && ! check_python /usr/bin/python3 >/dev/null; then
 fi
 # shellcheck disable=SC2086
 python=$(find_python $candidates) || { echo "$python" >&2; exit 1; }
+# The tests also run as other users, who may be unable to follow a link in this user's home directory.
+python=$("$python" -c 'import os, sys; print(os.path.realpath(sys.executable))')
 
 needs_tools=yes
 case $* in

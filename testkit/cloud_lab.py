@@ -125,7 +125,7 @@ class Cloud:
         shutil.copy(REPOSITORY / "constraints.txt", root / "opt")
         script = (
             'python3 "$(ls /usr/share/python-wheels/pip-*.whl)/pip" download --quiet -c /opt/constraints.txt '
-            '-d /opt/wheels setuptools wheel "$@"'
+            '-d /opt/wheels setuptools wheel immutables "$@"'
         )
         run(
             ("chroot", str(root), "sh", "-c", script, "sh", *dependencies),

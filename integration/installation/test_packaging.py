@@ -14,7 +14,7 @@ import pytest
 
 from testkit.assertions import assert_lines, mentions
 from testkit.cluster_rig import REPOSITORY
-from testkit.runner import newest_python
+from testkit.runner import other_python
 
 pytestmark = [pytest.mark.root]
 
@@ -136,13 +136,13 @@ def test_an_unsupported_python_is_skipped_or_rejected_with_the_reason(host: Host
     output = host.run("""
         mkdir /srv/bin; PATH=/srv/bin:$PATH; cp "$PYTHON" /srv/fit; unset PYTHON
         printf '#!/bin/sh\\necho it is version 3.10\\nexit 1\\n' >/srv/bin/python3
-        for version in 3.11 3.12 3.13 3.14; do cp /srv/bin/python3 /srv/bin/python$version; done
+        for version in 3.11 3.12 3.13 3.14 3.15; do cp /srv/bin/python3 /srv/bin/python$version; done
         chmod +x /srv/bin/*; packaging/install.sh
         cp /srv/fit /srv/bin/python3.12; release 1; packaging/install.sh
     """)
     assert_lines(
         output,
-        ["python3", "3.10", "3.11", "3.14", "packaging/packages.sh", "PYTHON="],
+        ["python3", "3.10", "3.11", "3.15", "packaging/packages.sh", "PYTHON="],
         ["/opt/shoal"],
         ["/opt/shoal", "shoald &"],
     )
@@ -229,12 +229,12 @@ def test_what_was_installed_goes_and_the_rest_is_named(host: Host) -> None:
     )
 
 
-@pytest.mark.parametrize("version", ["installed", "newest"])
+@pytest.mark.parametrize("version", [other_python.OLDEST_VERSION, other_python.NEWEST_VERSION])
 def test_a_purged_folder_can_be_installed_to_again(host: Host, version: str) -> None:
     """With all that a version of Python puts into a venv. Earlier versions of purge.sh left some of it."""
-    python = sys.executable if version == "installed" else newest_python.find_interpreter()
+    python = other_python.find_interpreter(version)
     if not python:
-        pytest.skip(newest_python.SKIP_REASON.format(newest_python.VERSION))
+        pytest.skip(other_python.SKIP_REASON.format(version))
     said = host.run(f"""
         export VENV_OF='{python}'
         release 1; packaging/install.sh >/dev/null

@@ -14,7 +14,7 @@ from testkit.cloud_lab import Cloud
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.debian_roots import ensure_unstable_root
-from testkit.runner.newest_python import CLIENT_VERSION, SKIP_REASON, ensure_interpreter
+from testkit.runner.other_python import NEWEST_VERSION, SKIP_REASON, ensure_interpreter
 from testkit.ssh_host import SUDO_USER, SshHost
 
 FINAL_REJECT = """
@@ -125,10 +125,10 @@ class RustTools(Surrounding):
 
 
 class NewLaptop(Surrounding):
-    """A newer Python than nodes support, no compiler, and a clone of HEAD by a Git that converts to CRLF."""
+    """The newest Python, no compiler, and a clone of HEAD by a Git that converts to CRLF."""
 
     def arrange(self, site: Site) -> None:
-        python = ensure_interpreter(CLIENT_VERSION) or pytest.skip(SKIP_REASON.format(CLIENT_VERSION))
+        python = ensure_interpreter(NEWEST_VERSION) or pytest.skip(SKIP_REASON.format(NEWEST_VERSION))
         clone, venv = site.cloud.directory / "clone", site.cloud.directory / "new-venv"
         run(
             (

@@ -12,7 +12,7 @@ import tomllib
 
 from packaging.requirements import Requirement
 
-from testkit.runner.newest_python import REPOSITORY, ensure_interpreter
+from testkit.runner.other_python import OLDEST_VERSION, REPOSITORY, ensure_interpreter
 
 TESTS = {
     "aiohttp": "shoal/console/auth/test_hosted.py shoal/console/test_channels.py shoal/console/test_faults.py",
@@ -61,7 +61,7 @@ def list_test_paths() -> list[str]:
 
 
 def main() -> int:
-    interpreter = ensure_interpreter("3.11")
+    interpreter = ensure_interpreter(OLDEST_VERSION)
     if not interpreter:
         print("The oldest versions have wheels for Python 3.11, which is not installed.")
         return 1

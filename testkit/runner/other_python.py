@@ -1,7 +1,7 @@
-"""Runs tests on a Python version other than the one in .venv, by default the newest supported.
+"""Runs tests on a Python version other than the one in .venv, by default the oldest supported.
 
-    python -m testkit.runner.newest_python                       # socket, TLS, time and process tests
-    python -m testkit.runner.newest_python --all --version 3.13  # all fast tests
+    python -m testkit.runner.other_python                       # socket, TLS, time and process tests
+    python -m testkit.runner.other_python --all --version 3.13  # all fast tests
 
 The interpreter comes from PATH, pyenv or conda-forge. Its virtual environment is nested in .venv, so deleting
 .venv removes both.
@@ -17,9 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-VERSION = "3.14"
-CLIENT_VERSION = "3.15"
-"""The newest Python that the client is tested on. Nodes do not support it."""
+OLDEST_VERSION, NEWEST_VERSION = "3.11", "3.15"
 DEFAULT_TESTS = (
     "tests/unit/shoal_common/http",
     "tests/unit/shoal_common/rpc/test_bootstrap_client.py",
@@ -31,10 +29,10 @@ DEFAULT_TESTS = (
     "tests/unit/node_agent/process/test_system.py",
 )
 SKIP_REASON = "needs Python {} with venv, from PATH, pyenv or micromamba"
-_TEST_PACKAGES = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist")
+_TEST_PACKAGES = ("hypothesis", "immutables", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist")
 
 
-def find_interpreter(version: str = VERSION) -> str:
+def find_interpreter(version: str) -> str:
     """Return the path of an interpreter of this version with venv support, or an empty string."""
     return next(
         (interpreter for interpreter in _candidates(version) if _can_create_venv(interpreter, version)), ""
@@ -89,7 +87,7 @@ def _install(interpreter: str, venv: Path, *, everything: bool) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Run tests on another Python version.")
-    parser.add_argument("--version", default=VERSION)
+    parser.add_argument("--version", default=OLDEST_VERSION)
     parser.add_argument("--all", action="store_true", help="run all fast tests")
     parser.add_argument("--install", action="store_true", help="only create the environment")
     options = parser.parse_args()

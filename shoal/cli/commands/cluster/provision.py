@@ -574,7 +574,7 @@ def _plan_installation(session: Session, host: RemoteHost, facts: HostFacts, whe
             lambda: host.run_step(
                 "reinstall" if facts.is_broken else "install", wheel.filename, wheel.build_id
             ),
-            f"Make sure that the host has Python 3.11 to 3.14 and reaches a package index. {_INSTALL_LOG}",
+            f"Make sure that the host has Python 3.11 to 3.15 and reaches a package index. {_INSTALL_LOG}",
         ),
         Step.START: _Action(
             "Start shoald", lambda: host.run_step("start"), "See `journalctl -u shoald` on the host"

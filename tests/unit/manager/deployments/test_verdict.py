@@ -687,8 +687,8 @@ async def test_volume_move_is_not_blamed_for_an_earlier_outage(rig):
     rig.held.clear()
     async with visited(rig, service("db", container=DB)) as site:
         await sleep(80)
-        for status, seconds in ((500, 60), (200, 45), (500, 3)):
-            site.statuses["/"] = status
+        for code, seconds in ((500, 60), (200, 45), (500, 3)):
+            site.statuses["/"] = code
             await sleep(seconds)
         (task,) = rig.snapshot.tasks_of(rig.get("db").id).values()
         await rig.put(
