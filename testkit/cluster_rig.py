@@ -114,7 +114,7 @@ class Daemon:
             ),
         )
         inherited_fds = () if activated is None else (activated.fileno(),)
-        wrapper = (
+        wrapper: tuple[str, ...] = (
             ()
             if activated is None
             else (sys.executable, "-c", _SOCKET_ACTIVATION_SCRIPT, str(activated.fileno()))

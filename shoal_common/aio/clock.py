@@ -137,5 +137,5 @@ class ManualClock:
     async def _run_ready_tasks(self) -> None:
         """Yield to the event loop so that runnable tasks finish before virtual time advances."""
         # Each loop iteration can wake further tasks.
-        for _ in range(20):
+        for _ in range(25):
             await asyncio.sleep(0)

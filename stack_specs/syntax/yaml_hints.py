@@ -178,6 +178,8 @@ def _diagnose_quoting(source: bytes, text: str, error: MarkedYAMLError) -> Diagn
     # The error may also directly follow a complete quoted scalar.
     end = error.problem_mark.index if error.problem_mark is not None else 0
     for token in _iter_quoted_scalars(source):
+        assert token.start_mark is not None
+        assert token.end_mark is not None
         # Skip scalars that end after the error or are not adjacent to it.
         if token.end_mark.index > end or text[token.end_mark.index : end].strip(" "):
             continue

@@ -83,7 +83,8 @@ async def _open_process_engine(
 
 
 def _create_proxy_process(**options: Any) -> HelperProcess:
-    return HelperProcess(**(options | {"module": "testkit.loopback.proxy"}))
+    options["module"] = "testkit.loopback.proxy"
+    return HelperProcess(**options)
 
 
 def _drop_capabilities() -> None:

@@ -233,7 +233,7 @@ class Hetzner(MockProvider):
         return {"rrsets": rrsets, "meta": {"pagination": {"next_page": page + 1 if page < last else None}}}
 
     def start_action(self, request: Request, *arguments: str) -> Any:
-        self._action = (request.json, *arguments)
+        self._action: tuple[Any, ...] = (request.json, *arguments)
         return {"action": {"id": 1, "status": "running", "error": None}}
 
     def finish_action(self, request: Request) -> Any:

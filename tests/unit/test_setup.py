@@ -9,6 +9,7 @@ PYTHON = """\
 #!/bin/sh
 # A Python whose pip reaches nobody once it has installed some packages.
 case "$1 $2" in
+    -c*realpath*) echo "$0" ;;
     "-m venv") mkdir -p .venv/bin; cp "$0" .venv/bin/python ;;
     "-m pip") echo "WARNING: Location is a link"; echo "ERROR: no route to the index"; [ -e reachable ] ;;
 esac

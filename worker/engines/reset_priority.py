@@ -20,7 +20,7 @@ built with Go before 1.19; newer ones raise their own.
 
 
 def cap_nofile_limit(soft: int) -> int:
-    """Cap the inherited soft limit (-1 for unlimited) at `_MAX_OPEN_FILES`."""
+    """Cap the inherited soft limit at `_MAX_OPEN_FILES`."""
     if soft == resource.RLIM_INFINITY:
         return _MAX_OPEN_FILES
     return min(soft, _MAX_OPEN_FILES)

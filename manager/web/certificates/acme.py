@@ -207,7 +207,7 @@ def _sign_jws(
     import jwt  # noqa: PLC0415 - only a leader that orders certificates needs it
 
     try:
-        token = jwt.PyJWS().encode(payload, key, algorithm, headers={**header, "typ": None})
+        token = jwt.PyJWS().encode(payload, jwt.Key.load(key, algorithm), headers={**header, "typ": None})
     except jwt.InvalidKeyError as error:
         raise AcmeError("malformed", str(error)) from error
     return dict(zip(("protected", "payload", "signature"), token.split("."), strict=True))

@@ -15,7 +15,7 @@ def with_lan_addresses(request: ServiceRequest, lans: Collection[str]) -> Servic
     attached = (network["Target"] for network in request.body["TaskTemplate"].get("Networks") or ())
     own = tuple(name for name in attached if name in lans)
     if not own:
-        return request
+        return replace(request, lans=())
     options = dict(request.extensions)
     declared = {key.replace("-", "_") for key in options}
     addresses = {name: request.lan_ips[name] for name in own if name in request.lan_ips}

@@ -23,4 +23,5 @@ async def test_snapshot_from_the_start_of_the_term_is_released():
         await clock.advance(PASS_INTERVAL)
         await proposer.propose([Put(object=Node(id="n2"))])
         await clock.advance(PASS_INTERVAL)
-        assert sys.getrefcount(first) == 2  # `first` and the argument
+        unshared = object()
+        assert sys.getrefcount(first) == sys.getrefcount(unshared)

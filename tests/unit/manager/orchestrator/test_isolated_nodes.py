@@ -5,13 +5,13 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from manager.diagnostics.explain_service import explain_service_state
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import Rebalance
 from shoal_common.api.reports import LOST_ADDRESS_PREFIX
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import GlobalMode, Mount, Placement, ServiceMode, UpdateConfig
 from shoal_common.api.states import TaskState
+from tests.remedies.admission import of_service
 from tests.unit.manager.orchestrator.conftest import World, runs, web
 
 
@@ -127,5 +127,5 @@ def test_a_rebalance_uses_the_node_only_once_it_is_reachable_again() -> None:
 def test_the_explanation_of_a_task_that_stays_names_the_cause() -> None:
     world = start(1, web())
     set_isolated(world, "n1")
-    (explanation,) = explain_service_state(world.now, world.now.services["s1"]).tasks
+    (explanation,) = of_service(world.now, world.now.services["s1"]).tasks
     assert "n1 has lost its address" in explanation.reasons[0]

@@ -12,6 +12,6 @@ from shoal.client.errors import CliError
 def test_exit_code_is_awaited(unfinished):
     replies = [unfinished, {"ExitCode": 7}, unfinished]
     client = SimpleNamespace(get=lambda _: replies.pop(0))
-    assert fetch_finished_exec(None, client, "id", timeout=600)["ExitCode"] == 7
+    assert fetch_finished_exec(SimpleNamespace(), client, "id", timeout=600)["ExitCode"] == 7
     with pytest.raises(CliError):
-        fetch_finished_exec(None, client, "id", timeout=0)
+        fetch_finished_exec(SimpleNamespace(), client, "id", timeout=0)

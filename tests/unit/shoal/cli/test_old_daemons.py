@@ -16,6 +16,8 @@ OLDEST, TOO_OLD = f"{MIN_RELEASE}.0", "1.4.9"
 
 
 class Manager(http.server.BaseHTTPRequestHandler):
+    wbufsize = -1  # one write, so that a client can't close the connection before the body
+
     def do_GET(self):
         path, _, query = self.path.partition("?")
         cluster = self.server

@@ -26,11 +26,25 @@ services: {db: {image: db, volumes: ["pgdata:/a", "files:/b"]}}
 volumes: {pgdata: {}, files: {name: uploads}}
 """
 UNRELATED_PLACEHOLDERS = {
-    *("COMMAND", "CONFIG", "CONTEXT", "FILE", "HOST", "ID", "KEY", "NETWORK", "NODE", "PLUGIN", "PORT"),
+    *(
+        "COMMAND",
+        "CONFIG",
+        "CONTEXT",
+        "FILE",
+        "HOST",
+        "ID",
+        "KEY",
+        "MOUNTPOINT",
+        "NETWORK",
+        "NODE",
+        "PLUGIN",
+        "PORT",
+    ),
     *("RECOVERY", "REMOTE", "REPOSITORY", "SECRET", "SERVER", "TAG", "TEAM", "TERM", "URL", "USER", "VALUE"),
 }
 LITERAL = {
     "volume create": "names a new volume",
+    "status": "the timeline also has removed services; `project status --since` selects a project",
     **dict.fromkeys(("rename", "container rename"), "a task's container keeps its name"),
     **dict.fromkeys(("network connect", "network disconnect"), "only for standalone containers"),
     **dict.fromkeys(

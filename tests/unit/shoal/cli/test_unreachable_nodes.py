@@ -22,7 +22,7 @@ REVOKING_NOTHING = {
     *(f"user {name}" for name in ("cert", "credentials", "ls")),
     *(f"{kind} {name}" for kind in ("secret", "config") for name in ("create", "inspect", "ls", "versions")),
     *(f"swarm {name}" for name in ("adopt", "init", "join", "unlock")),
-    *(f"node {name}" for name in ("inspect", "ls", "promote", "ps")),
+    *(f"node {name}" for name in ("forget-mount", "inspect", "ls", "promote", "ps")),
 }
 
 

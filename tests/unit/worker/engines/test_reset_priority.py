@@ -1,6 +1,7 @@
 """What a program has that was started plainly."""
 
 import os
+import resource
 import subprocess
 import sys
 
@@ -9,7 +10,9 @@ import pytest
 from worker.engines.reset_priority import cap_nofile_limit
 
 
-@pytest.mark.parametrize(("ours", "its"), [(-1, 65_536), (1_048_576, 65_536), (1024, 1024)])
+@pytest.mark.parametrize(
+    ("ours", "its"), [(resource.RLIM_INFINITY, 65_536), (1_048_576, 65_536), (1024, 1024)]
+)
 def test_it_may_open_no_more_files_than_a_program_can_close_quickly(ours: int, its: int) -> None:
     assert cap_nofile_limit(ours) == its
 

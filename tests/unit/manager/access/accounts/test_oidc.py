@@ -46,7 +46,12 @@ def token(key: Any = KEY, algorithm: str = "ES256", kid: str | None = "a", **cla
     now = int(time.time())
     content = {"iss": ISSUER, "aud": "shoal", "sub": "7", "iat": now, "exp": now + 24 * 3600, **claims}
     kept = {name: value for name, value in content.items() if value is not None}
-    return jwt.encode(kept, key, algorithm, headers={"kid": kid} if kid else None)
+    return jwt.encode(
+        kept,
+        None if algorithm == "none" else jwt.Key.load(key, algorithm),
+        algorithm,
+        headers={"kid": kid} if kid else None,
+    )
 
 
 def test_a_token_tells_who_the_person_is() -> None:

@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 import msgspec
 import pytest
 import requests
-from lexicon._private.discovery import find_providers
+from lexicon._private.discovery import find_missing_extras, find_providers
 
 from manager.web.dns_records.lexicon_challenges import LexiconProvider
 from manager.web.dns_records.lexicon_process import run_job
@@ -41,8 +41,8 @@ def serve(monkeypatch):
 
 
 def test_listed_providers_are_installed():
-    installed = find_providers()
-    assert {name for name in LEXICON_PROVIDERS if not installed[name]} <= {"route53"}
+    assert set(LEXICON_PROVIDERS) <= set(find_providers())
+    assert set(filter(find_missing_extras, LEXICON_PROVIDERS)) <= {"route53"}
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

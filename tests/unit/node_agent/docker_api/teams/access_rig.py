@@ -380,7 +380,7 @@ class Swarm:
         self.generate_id = self.generate_secret = partial(next, _ids)
         self.ping, self.warnings, self.managers = (lambda: "active/manager"), tuple, dict
         self.list_local_tasks, self.get_plane_state = tuple, NodeNetworkState
-        self.info = AsyncMock(return_value={})
+        self.info, self.watch_store = AsyncMock(return_value={}), AsyncMock()
         self.sticky_volumes = self.wake_event_watchers = self.wait_for_local_snapshot = MagicMock()
         self.find_unpullable_images = AsyncMock(return_value=())
         self.find_image = self.fetch_forecasts = self.fetch_scaling_decisions = AsyncMock(return_value=())
