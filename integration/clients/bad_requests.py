@@ -309,7 +309,7 @@ SERVICES = {
         details={"field": "filters"},
     ),
     "filters without end": Row(
-        "GET", "/services?filters=" + "[" * 9000, None, 400, "filters", code="nesting_too_deep"
+        "GET", "/services?filters=" + "[" * 200_000, None, 400, "filters", code="nesting_too_deep"
     ),
     "an unknown filter": Row(
         "GET", '/services?filters={"zig":{"a":true}}', None, 400, "invalid filter 'zig'"
