@@ -10,6 +10,8 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 
+from msgspec import Raw
+
 from shoal_common.aio.byte_stream import (
     BULK_FLOW,
     INTERACTIVE_FLOW,
@@ -23,7 +25,6 @@ from shoal_common.aio.clock import Clock
 from shoal_common.api.assignment import PORT_CONNECTED, NodeImageRequest, OpenStreamRequest, StreamChunk
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.ids import Id
-from shoal_common.api.storage.volume_transfer import VolumeRequest
 from worker.message_stream import MessageStream
 
 MAX_OPEN_STREAMS = 256
@@ -47,8 +48,8 @@ An empty ID exposes no container. None exposes the node-wide list endpoints.
 """
 OpenImage = Callable[[OpenStreamRequest, NodeImageRequest], AbstractAsyncContextManager[ByteStream]]
 """Opens the stream for an image request. Raises ShoalError if the request is rejected."""
-OpenVolume = Callable[[VolumeRequest], AbstractAsyncContextManager[ByteStream]]
-"""Like `OpenImage`, for a volume request."""
+OpenVolume = Callable[[Raw], AbstractAsyncContextManager[ByteStream]]
+"""Like `OpenImage`, for an encoded `VolumeRequest`."""
 OpenPort = Callable[[Id, int], AbstractAsyncContextManager[ByteStream]]
 """Connects to a TCP port of a task. Raises ShoalError."""
 
@@ -103,7 +104,7 @@ class StreamRequestHandler:
                     await self._reject(request, stream, TOO_MANY_STREAMS_MESSAGE)
                 elif request.image is not None:
                     await self._proxy_transfer(request, self._open_image(request, request.image), stream)
-                elif request.volume is not None:
+                elif request.volume:
                     await self._proxy_transfer(request, self._open_volume(request.volume), stream)
                 elif request.port:
                     await self._proxy_transfer(

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.backup_settings import build_repository_url
-from shoal_common.api.storage.volume_backups import OP_BACKUP, OP_PRUNE_BACKUPS, OP_RESTORE, BackupStore
+from shoal_common.api.storage.volume_backups import BackupStore
 from shoal_common.api.storage.volume_transfer import OperationResult
 from testkit.assertions import mentions
 from testkit.ports import free_port
@@ -85,9 +86,9 @@ async def check(store: BackupStore, folder: Path) -> Node:
     node = Node(folder)
     node.store = store
     (node.volume("data") / "file").write_text("kept")
-    assert (await node.ask(OP_BACKUP)).error == ""
+    assert (await node.ask(ops.BackUp)).error == ""
     (node.volume("data") / "file").unlink()
-    assert (await node.ask(OP_RESTORE)).error == ""
+    assert (await node.ask(ops.Restore)).error == ""
     assert (node.volume("data") / "file").read_text() == "kept"
     return node
 
@@ -95,9 +96,9 @@ async def check(store: BackupStore, folder: Path) -> Node:
 async def test_a_volume_comes_back_from_a_host_behind_ssh(ssh: BackupStore, tmp_path: Path) -> None:
     node = await check(ssh, tmp_path)
     other_host = replace(ssh, known_hosts=ssh.known_hosts.replace("AAAA", "AAAB"))
-    assert mentions((await node.ask(OP_BACKUP, store=other_host)).error, "SSH host key", "changed")
+    assert mentions((await node.ask(ops.BackUp, store=other_host)).error, "SSH host key", "changed")
     other_key = replace(ssh, ssh_key=(tmp_path / "host").read_text())
-    assert mentions((await node.ask(OP_BACKUP, store=other_key)).error, "authorized_keys")
+    assert mentions((await node.ask(ops.BackUp, store=other_key)).error, "authorized_keys")
 
 
 async def test_a_volume_comes_back_from_a_rest_server(tmp_path: Path) -> None:
@@ -130,11 +131,11 @@ async def test_a_server_that_only_takes_new_data_is_named_and_not_its_keys(tmp_p
         node = await check(
             BackupStore(url=f"rest:http://{HOST}/volumes", environment={"RESTIC_PASSWORD": SECRET}), tmp_path
         )
-        assert (await node.ask(OP_BACKUP)).error == ""
+        assert (await node.ask(ops.BackUp)).error == ""
         assert mentions(
-            (await node.ask(OP_PRUNE_BACKUPS, OperationResult, keep="1")).error, "--backup-keep all"
+            (await node.ask(ops.PruneBackups, OperationResult, keep="1")).error, "--backup-keep all"
         )
-        assert (await node.ask(OP_BACKUP)).error == "", "the repository is not locked"
+        assert (await node.ask(ops.BackUp)).error == "", "the repository is not locked"
 
 
 async def test_a_volume_comes_back_from_a_folder_in_a_bucket(tmp_path: Path) -> None:
@@ -160,11 +161,11 @@ async def test_a_volume_comes_back_from_a_folder_in_a_bucket(tmp_path: Path) -> 
         node = await check(store, tmp_path)
         wrong_key = replace(store, environment={**keys, "AWS_SECRET_ACCESS_KEY": "other"})
         assert mentions(
-            (await node.ask(OP_BACKUP, store=wrong_key)).error, "rejected", "credentials", "--backup-keys"
+            (await node.ask(ops.BackUp, store=wrong_key)).error, "rejected", "credentials", "--backup-keys"
         )
         other = replace(store, url=f"s3:http://{HOST}/other")
-        assert mentions((await node.ask(OP_BACKUP, store=other)).error, "no repository", other.url)
+        assert mentions((await node.ask(ops.BackUp, store=other)).error, "no repository", other.url)
         encrypted = replace(store, url=f"s3:https://{HOST}/volumes")
-        assert mentions((await node.ask(OP_BACKUP, store=encrypted)).error, "s3:http://HOST:9000/BUCKET")
-    assert "cannot reach the repository server" in (await node.ask(OP_RESTORE)).error
+        assert mentions((await node.ask(ops.BackUp, store=encrypted)).error, "s3:http://HOST:9000/BUCKET")
+    assert "cannot reach the repository server" in (await node.ask(ops.Restore)).error
     assert (node.volume("data") / "file").read_text() == "kept"

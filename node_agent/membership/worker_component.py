@@ -446,8 +446,8 @@ def _build_worker_side(
         RsyncCopier(),
         backups,
         volume_snapshots,
+        cluster_backups=ClusterBackupHandler(restic, deps.images, fetcher, deps.clock),
         get_container_id=worker.get_container_id,
-        extra_handlers=ClusterBackupHandler(restic, deps.images, fetcher, deps.clock).handlers,
         clock=deps.clock,
     )
     return WorkerSide(

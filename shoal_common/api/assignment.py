@@ -17,7 +17,6 @@ from shoal_common.api.services.log_retention import LogOrigin
 from shoal_common.api.services.run_options import RunOptions
 from shoal_common.api.specs import Labels, NamedResource, PortConfig, TaskSpec
 from shoal_common.api.states import Role, TaskState
-from shoal_common.api.storage.volume_transfer import VolumeRequest
 from shoal_common.api.values import Value
 
 
@@ -337,8 +336,8 @@ class OpenStreamRequest(
     """Target node, if no task is specified."""
     image: NodeImageRequest | None = None
     """Set for an image stream instead of an Engine API stream."""
-    volume: VolumeRequest | None = None
-    """Like `image`, for a volume stream."""
+    volume: msgspec.Raw = msgspec.Raw()
+    """Like `image`, for a volume stream: an encoded `VolumeRequest`."""
     port: int = 0
     """Set for a TCP connection to this port of the task. The node confirms it in its first chunk."""
 

@@ -7,7 +7,7 @@
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Protocol, TypeVar
 
-from msgspec import Struct, field
+from msgspec import Raw, Struct, field
 
 from shoal_common.api.assignment import (
     Credit,
@@ -30,7 +30,6 @@ from shoal_common.api.operations.recoveries import LastChange
 from shoal_common.api.operations.recoveries import Recovery as RecoveryRecord
 from shoal_common.api.outcome import Outcome
 from shoal_common.api.states import Kind, Role
-from shoal_common.api.storage.volume_transfer import VolumeRequest
 
 Method = TypeVar("Method", bound=Callable[..., object])
 
@@ -480,12 +479,12 @@ class Streams(Protocol):
 
 
 class NodePair(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """Source and target nodes of a volume transfer."""
+    """Source and target nodes of a volume transfer, each with its encoded `VolumeRequest`."""
 
     source: Id
     target: Id
-    source_request: VolumeRequest = field(name="give")
-    target_request: VolumeRequest = field(name="take")
+    source_request: Raw = field(name="give")
+    target_request: Raw = field(name="take")
 
 
 class Conversations(Protocol):

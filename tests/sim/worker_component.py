@@ -133,12 +133,15 @@ class WorkerComponent:
         backups = BackupRequestHandler(
             host.volumes, engine, copier, restic, copier, run_command=run_command, **common
         )
+        volumes = VolumeRequestHandler(
+            host.volumes, engine, copier, backups, copier, cluster_backups=None, **common
+        )
         self.streams = StreamRequestHandler(
             find_container=self.worker.get_container_id,
             open_engine_api=None,
             open_port=None,
             open_image=ImageRequestHandler(host.images, fetcher, clock).open,
-            open_volume=VolumeRequestHandler(host.volumes, engine, copier, backups, copier, **common).open,
+            open_volume=volumes.open,
             open_stream=make_stream_dialer(pool),
             clock=clock,
         )

@@ -3,25 +3,22 @@
 import asyncio
 
 from shoal_common.aio.clock import Clock
-from shoal_common.api.errors import MissingField, NotFound
+from shoal_common.api.errors import NotFound
 from shoal_common.api.specs import SECOND
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.file_deliveries import DeliveryResult
-from shoal_common.api.storage.volume_transfer import OP_DELIVER_FILES, VolumeRequest
 from worker.interfaces import Engine, VolumeStore
 from worker.project_files.volume import UploadedVolume
 
 
 async def deliver_files(
-    store: VolumeStore, engine: Engine, clock: Clock, request: VolumeRequest
+    store: VolumeStore, engine: Engine, clock: Clock, request: ops.DeliverFiles | ops.PreviewFiles
 ) -> DeliveryResult:
-    """Serve OP_DELIVER_FILES or OP_PREVIEW_FILES."""
-    if request.delivery is None:
-        raise MissingField("the request names no files", "delivery")
     found = await store.find(request.name)
     if found is None:
         raise NotFound(f"volume {request.name} not found", kind="volume", name=request.name)
     volume = UploadedVolume(found.path, (await engine.info()).container_root)
     # The thread finishes even if the leader disconnects.
-    if request.operation == OP_DELIVER_FILES:
+    if isinstance(request, ops.DeliverFiles):
         return await asyncio.to_thread(volume.deliver, request.delivery, clock.wall() / SECOND)
     return await asyncio.to_thread(volume.preview, request.delivery)

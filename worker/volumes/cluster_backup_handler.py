@@ -5,37 +5,25 @@ Both are streamed to and from restic, without being stored on the node. The stat
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable
 from contextlib import aclosing
-from functools import partial
-from typing import NamedTuple
+from typing import assert_never
 
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.json_lines import JsonLineReader
 from shoal_common.aio.memory_stream import MemoryStream
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.errors import ShoalError, describe_error, error_code
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.cluster_backups import CHECKED_SUFFIX, IMAGE_PREFIX, is_unchecked_image
-from shoal_common.api.storage.volume_backups import (
-    INDEX_DAMAGED,
-    OP_CHECK_ACCESS,
-    OP_CHECK_IMAGE,
-    OP_EXPIRE_STATES,
-    OP_LOAD_IMAGE,
-    OP_OPEN_REPOSITORY,
-    OP_SAVE_IMAGE,
-    OP_SAVE_STATE,
-    OP_VERIFY,
-    BackupProgress,
-    BackupStore,
-)
-from shoal_common.api.storage.volume_transfer import Proceed, VolumeRequest
+from shoal_common.api.storage.volume_backups import INDEX_DAMAGED, BackupProgress, BackupStore
+from shoal_common.api.storage.volume_transfer import Proceed
 from shoal_common.api.storage.volumes import EMPTY_BACKUP, VolumeBackup
 from shoal_common.formats.image_archives import IncompleteArchive, check_archive
 from shoal_common.text.images import image_digest
 from worker.images import ImageFetcher, track_archive
 from worker.interfaces import EngineError, ImageStore
-from worker.volumes.backup.handler import require_store, stream_progress
+from worker.volumes.backup.handler import stream_progress
 from worker.volumes.backup.restic import (
     SHORT_ID_LENGTH,
     BackupEntry,
@@ -44,7 +32,6 @@ from worker.volumes.backup.restic import (
     check_can_create,
 )
 from worker.volumes.backup.restic_errors import RepositoryDamaged, RepositoryLocked, RepositoryNotFound
-from worker.volumes.handler import OperationHandler
 
 _EXPIRY_WAIT = 15.0
 """Seconds to wait for the lock before expired states are left to the next backup, so that this one ends."""
@@ -53,35 +40,11 @@ _MAX_NAMED_SNAPSHOTS = 5
 _log = logging.getLogger(__name__)
 
 
-class _Call(NamedTuple):
-    request: VolumeRequest
-    store: BackupStore
-    payload: JsonLineReader
-    on_progress: BackupProgressCallback
-
-
-_Operation = Callable[[_Call], Awaitable[VolumeBackup | None]]
-
-
 class ClusterBackupHandler:
     def __init__(self, restic: Restic, images: ImageStore, fetcher: ImageFetcher, clock: Clock) -> None:
         self._restic, self._images, self._fetcher, self._clock = restic, images, fetcher, clock
 
-    @property
-    def handlers(self) -> Mapping[str, OperationHandler]:
-        operations: Mapping[str, _Operation] = {
-            OP_CHECK_ACCESS: self._check_access,
-            OP_OPEN_REPOSITORY: lambda call: self._restic.open(call.store, call.on_progress),
-            OP_SAVE_STATE: self._save_state,
-            OP_SAVE_IMAGE: self._save_image,
-            OP_CHECK_IMAGE: self._check_image,
-            OP_LOAD_IMAGE: self._load_image,
-            OP_EXPIRE_STATES: self._expire_states,
-            OP_VERIFY: self._verify,
-        }
-        return {name: partial(self._serve, operation) for name, operation in operations.items()}
-
-    async def _serve(self, operation: _Operation, request: VolumeRequest, stream: MemoryStream) -> None:
+    async def serve(self, request: ops.ClusterBackupRequest, stream: MemoryStream) -> None:
         reader = JsonLineReader(stream)
 
         async def execute(progress: WatchedValue[BackupProgress]) -> None:
@@ -91,7 +54,7 @@ class ClusterBackupHandler:
             last = BackupProgress(ended=True, error="internal error. See the daemon log on the node")
             try:
                 await self._restic.check_version()
-                backup = await operation(_Call(request, require_store(request), reader, on_progress))
+                backup = await self._run(request, reader, on_progress)
                 last = BackupProgress(ended=True, backup=backup)
             except (ShoalError, OSError) as error:
                 last = BackupProgress(ended=True, error=describe_error(error), code=error_code(error))
@@ -101,91 +64,120 @@ class ClusterBackupHandler:
         if await reader.read_message(Proceed) is not None:
             await stream_progress(execute, stream, self._clock)
 
-    async def _check_access(self, call: _Call) -> VolumeBackup | None:
+    async def _run(
+        self, request: ops.ClusterBackupRequest, payload: JsonLineReader, on_progress: BackupProgressCallback
+    ) -> VolumeBackup | None:
+        match request:
+            case ops.CheckAccess():
+                return await self._check_access(request)
+            case ops.OpenRepository():
+                await self._restic.open(request.store, on_progress)
+            case ops.SaveState():
+                return await self._save_state(request, payload, on_progress)
+            case ops.SaveImage():
+                return await self._save_image(request, on_progress)
+            case ops.CheckImage():
+                entry = await self._restic.find(request.store, "", "", request.backup)
+                await self._read_image(request.store, entry, on_progress)
+            case ops.LoadImage():
+                await self._load_image(request, on_progress)
+            case ops.ExpireStates():
+                await self._expire_states(request)
+            case ops.Verify():
+                await self._verify(request, on_progress)
+            case _:
+                assert_never(request)
+        return None
+
+    async def _check_access(self, request: ops.CheckAccess) -> VolumeBackup | None:
         try:
-            await self._restic.list_backups(call.store, call.request.swarm, IMAGE_PREFIX)
+            await self._restic.list_backups(request.store, request.swarm, IMAGE_PREFIX)
         except RepositoryNotFound:
-            await asyncio.to_thread(check_can_create, call.store)
+            await asyncio.to_thread(check_can_create, request.store)
             return EMPTY_BACKUP  # the first backup creates it
         return None
 
-    async def _save(self, call: _Call, name: str, chunks: AsyncIterator[bytes]) -> VolumeBackup:
+    async def _save(
+        self,
+        request: ops.SaveState | ops.SaveImage,
+        chunks: AsyncIterator[bytes],
+        on_progress: BackupProgressCallback,
+    ) -> VolumeBackup:
+        if isinstance(request, ops.SaveState):
+            name, requires = request.name, request.requires
+        else:
+            name, requires = request.name + CHECKED_SUFFIX, ()
+        backup = VolumeBackup(id="", is_dump=True)
         entry = BackupEntry(
-            swarm=call.request.swarm,
-            volume=name,
-            path=f"/{name}",
-            backup=VolumeBackup(id="", is_dump=True),
-            requires=call.request.requires,
+            swarm=request.swarm, volume=name, path=f"/{name}", backup=backup, requires=requires
         )
-        async with self._restic.back_up_stream(call.store, entry, call.on_progress) as output:
+        async with self._restic.back_up_stream(request.store, entry, on_progress) as output:
             async for chunk in chunks:
                 await output.write(chunk)
             return await output.finish()
 
-    async def _save_state(self, call: _Call) -> VolumeBackup:
-        state = b"".join([chunk async for chunk in _read_payload(call)])
+    async def _save_state(
+        self, request: ops.SaveState, payload: JsonLineReader, on_progress: BackupProgressCallback
+    ) -> VolumeBackup:
+        state = b"".join([chunk async for chunk in _read_payload(payload, request.size)])
 
         async def replay() -> AsyncIterator[bytes]:
             yield state
 
         return await self._restic.retry_on_lock(
-            call.store, lambda: self._save(call, call.request.name, replay()), call.on_progress
+            request.store, lambda: self._save(request, replay(), on_progress), on_progress
         )
 
-    async def _save_image(self, call: _Call) -> VolumeBackup:
-        image = await self._images.find(call.request.image)
+    async def _save_image(self, request: ops.SaveImage, on_progress: BackupProgressCallback) -> VolumeBackup:
+        image = await self._images.find(request.image)
         if image is None:
             raise EngineError("the image was removed")
 
         async def attempt() -> VolumeBackup:
             async with aclosing(self._images.save(image, skip_layers=0)) as archive:
-                chunks = track_archive(archive, lambda done: call.on_progress(done, 0, ""))
-                return await self._save(call, call.request.name + CHECKED_SUFFIX, check_archive(chunks))
+                chunks = track_archive(archive, lambda done: on_progress(done, 0, ""))
+                return await self._save(request, check_archive(chunks), on_progress)
 
-        return await self._restic.retry_on_lock(call.store, attempt, call.on_progress)
+        return await self._restic.retry_on_lock(request.store, attempt, on_progress)
 
-    async def _check_image(self, call: _Call) -> None:
-        await self._read_image(call, await self._restic.find(call.store, "", "", call.request.backup))
-
-    async def _read_image(self, call: _Call, entry: BackupEntry) -> None:
+    async def _read_image(
+        self, store: BackupStore, entry: BackupEntry, on_progress: BackupProgressCallback
+    ) -> None:
         """Raises IncompleteArchive."""
         done = 0
-        async with aclosing(
-            self._restic.dump(call.store, entry, ("--no-lock",), call.on_progress)
-        ) as archive:
+        async with aclosing(self._restic.dump(store, entry, ("--no-lock",), on_progress)) as archive:
             async for chunk in check_archive(archive):
                 done += len(chunk)
-                call.on_progress(done, 0, "")
+                on_progress(done, 0, "")
 
-    async def _load_image(self, call: _Call) -> None:
-        reference = call.request.image
+    async def _load_image(self, request: ops.LoadImage, on_progress: BackupProgressCallback) -> None:
+        reference = request.image
         # Several references can name one image.
         image = await self._fetcher.find(reference) if image_digest(reference) else None
         if image is not None and image.is_complete:
             await self._fetcher.tag_restored(image, reference)
             return
-        entry = await self._restic.find(call.store, "", "", call.request.backup)
+        entry = await self._restic.find(request.store, "", "", request.backup)
         # Without a lock, the worst that a concurrent prune can do is to fail this attempt.
         async with (
             self._fetcher.track(reference),
-            aclosing(self._restic.dump(call.store, entry, ("--no-lock",), call.on_progress)) as archive,
+            aclosing(self._restic.dump(request.store, entry, ("--no-lock",), on_progress)) as archive,
         ):
             image = await self._images.find(await self._images.load(archive))
             if image is None:
                 raise EngineError("the engine loaded an incomplete image")
             await self._fetcher.tag_restored(image, reference)
 
-    async def _expire_states(self, call: _Call) -> None:
+    async def _expire_states(self, request: ops.ExpireStates) -> None:
         try:
-            await self._remove_expired_states(call)
+            await self._remove_expired_states(request)
         except RepositoryLocked as error:
             _log.info("expired cluster backups stay until the next one: %s holds a lock", error.holder)
 
-    async def _remove_expired_states(self, call: _Call) -> None:
-        request = call.request
-        inherited = await self._restic.find_inherited(call.store, request.name, request.predecessors)
+    async def _remove_expired_states(self, request: ops.ExpireStates) -> None:
+        inherited = await self._restic.find_inherited(request.store, request.name, request.predecessors)
         await self._restic.forget(
-            call.store,
+            request.store,
             request.swarm,
             request.name,
             request.keep,
@@ -193,7 +185,7 @@ class ClusterBackupHandler:
             predecessors=inherited,
             lock_timeout=_EXPIRY_WAIT,
         )
-        entries = await self._restic.list_backups(call.store, "", "")
+        entries = await self._restic.list_backups(request.store, "", "")
         required = {backup_id for entry in entries for backup_id in entry.requires}
         images = {
             entry.backup.id
@@ -204,12 +196,12 @@ class ClusterBackupHandler:
                 or (entry.swarm in inherited and entry.backup.at <= request.predecessors[entry.swarm])
             )
         }
-        await self._restic.remove(call.store, sorted(images - required), lock_timeout=_EXPIRY_WAIT)
+        await self._restic.remove(request.store, sorted(images - required), lock_timeout=_EXPIRY_WAIT)
 
-    async def _verify(self, call: _Call) -> None:
-        store, names = call.store, call.request.backup_names
+    async def _verify(self, request: ops.Verify, on_progress: BackupProgressCallback) -> None:
+        store, names = request.store, request.backup_names
         entries = {entry.backup.id: entry for entry in await self._restic.list_backups(store, "", "")}
-        required = {*call.request.requires}
+        required = {*request.requires}
         required.update(*(entries[backup_id].requires for backup_id in required & entries.keys()))
 
         def describe(backup_ids: Iterable[str]) -> str:
@@ -217,7 +209,7 @@ class ClusterBackupHandler:
 
         is_damaged = False
         try:
-            await self._restic.check(store, call.request.data_subset, call.on_progress)
+            await self._restic.check(store, request.data_subset, on_progress)
         except RepositoryDamaged as error:
             if error.code == INDEX_DAMAGED:
                 raise
@@ -233,7 +225,9 @@ class ClusterBackupHandler:
         if is_damaged:
             # restic names the damaged pack files, but no version tells reliably which backups need them.
             present = sorted(required & entries.keys())
-            damaged = [key for key in present if not await self._is_readable(call, entries[key])]
+            damaged = [
+                key for key in present if not await self._is_readable(store, entries[key], on_progress)
+            ]
             affected = describe(damaged) or "none of the backups that were the latest during the check"
             raise RepositoryDamaged(
                 f"the repository has damaged data, which affects {affected}. Older and newer backups can "
@@ -249,7 +243,7 @@ class ClusterBackupHandler:
         incomplete = []
         for key in sorted(key for key in required if is_unchecked_image(entries[key].volume)):
             try:
-                await self._read_image(call, entries[key])
+                await self._read_image(store, entries[key], on_progress)
             except IncompleteArchive:
                 incomplete.append(key)
         if incomplete:
@@ -258,17 +252,18 @@ class ClusterBackupHandler:
                 f"{describe(incomplete)}. Run `shoal cluster backup run`"
             )
 
-    async def _is_readable(self, call: _Call, entry: BackupEntry) -> bool:
+    async def _is_readable(
+        self, store: BackupStore, entry: BackupEntry, on_progress: BackupProgressCallback
+    ) -> bool:
         try:
-            await self._restic.read_back(call.store, entry, call.on_progress)
+            await self._restic.read_back(store, entry, on_progress)
         except RepositoryDamaged:
             return False
         return True
 
 
-async def _read_payload(call: _Call) -> AsyncIterator[bytes]:
-    remaining = call.request.size
-    async for chunk in call.payload.iter_remaining():
+async def _read_payload(payload: JsonLineReader, remaining: int) -> AsyncIterator[bytes]:
+    async for chunk in payload.iter_remaining():
         yield chunk
         remaining -= len(chunk)
         if not remaining:

@@ -10,11 +10,12 @@ Two invariants protect the data even if a manager is wrong about whether a volum
 import asyncio
 import logging
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import TypeVar
 
+from msgspec import Raw
 from msgspec.structs import replace
 
 from shoal_common.aio.byte_stream import ByteStream
@@ -27,46 +28,17 @@ from shoal_common.api.errors import (
     Conflict,
     Internal,
     NotFound,
-    NotSupported,
     ShoalError,
     describe_error,
     error_code,
 )
 from shoal_common.api.ids import Id
 from shoal_common.api.specs import SECOND
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.file_deliveries import DeliveryResult
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
-from shoal_common.api.storage.volume_backups import (
-    OP_BACKUP,
-    OP_CLEAR,
-    OP_DISCARD_PREVIOUS,
-    OP_LIST_BACKUPS,
-    OP_PRUNE_BACKUPS,
-    OP_RESTORE,
-    OP_RESTORE_PREVIOUS,
-    OP_STAGE_RESTORE,
-    OP_UNDO_RESTORE,
-    BackupProgress,
-)
+from shoal_common.api.storage.volume_backups import BackupProgress
 from shoal_common.api.storage.volume_transfer import (
-    OP_COMMIT_STAGED,
-    OP_DELIVER_FILES,
-    OP_EXEC,
-    OP_FIND_MISSING,
-    OP_FIND_SHARED,
-    OP_FLUSH,
-    OP_INSPECT,
-    OP_LOCATE,
-    OP_MARK,
-    OP_PREPARE,
-    OP_PREVIEW_FILES,
-    OP_PULL,
-    OP_RECEIVE,
-    OP_RECEIVE_STAGED,
-    OP_REMOVE,
-    OP_SEND,
-    OP_SEND_SNAPSHOT,
-    OP_WATCH_PROGRESS,
     CopyProgress,
     DataLocation,
     MarkerFiles,
@@ -74,7 +46,6 @@ from shoal_common.api.storage.volume_transfer import (
     Proceed,
     VolumeInfo,
     VolumeNames,
-    VolumeRequest,
 )
 from shoal_common.kernel.mountinfo import read_process_mounts
 from worker.interfaces import CopyOptions, DirectoryCopier, Engine, LocalVolume, VolumeStore
@@ -82,6 +53,7 @@ from worker.project_files.handler import deliver_files
 from worker.project_files.volume import UploadedVolume
 from worker.subprocesses import run_subprocess
 from worker.volumes.backup.handler import BackupRequestHandler
+from worker.volumes.cluster_backup_handler import ClusterBackupHandler
 from worker.volumes.file_swap import VolumeFiles
 from worker.volumes.host_paths import FILESYSTEM_TIMEOUT, ensure_host_file, inspect_host_paths
 from worker.volumes.locations import create_markers, locate_volume
@@ -104,24 +76,8 @@ _MIN_FREE_FRACTION = 0.05
 
 _log = logging.getLogger(__name__)
 
-_WRITE_OPERATIONS = (
-    OP_RECEIVE,
-    OP_RECEIVE_STAGED,
-    OP_STAGE_RESTORE,
-    OP_RESTORE,
-    OP_CLEAR,
-    OP_UNDO_RESTORE,
-    OP_RESTORE_PREVIOUS,
-)
-"""Operations that write to the volume or its work directory, unless they run a container command."""
-_RSYNC_OPERATIONS = (OP_SEND, OP_SEND_SNAPSHOT, OP_RECEIVE, OP_RECEIVE_STAGED)
-"""Operations whose stream carries rsync's protocol. A separate request fetches their result."""
-_ANY_TERM_OPERATIONS = (OP_PREVIEW_FILES, OP_LOCATE, OP_MARK)
-"""Operations that any manager may request."""
-
 _Response = VolumeInfo | DataLocation | VolumeNames | DeliveryResult | OperationResult
-OperationHandler = Callable[[VolumeRequest, MemoryStream], Coroutine[Any, Any, OperationResult | None]]
-"""Serves one request over its stream. Handlers that write to the volume return their result."""
+_RequestT = TypeVar("_RequestT", bound=ops.Request)
 
 
 class VolumeRequestHandler:
@@ -133,15 +89,16 @@ class VolumeRequestHandler:
         backups: BackupRequestHandler,
         snapshotter: VolumeSnapshotter,
         *,
+        cluster_backups: ClusterBackupHandler,
         get_container_id: Callable[[Id], str | None],
         clock: Clock,
-        extra_handlers: Mapping[str, OperationHandler] = {},
     ) -> None:
         """`get_container_id` returns None for a task without a container."""
         self._store = store
         self._engine = engine
         self._copier = copier
         self._backups = backups
+        self._cluster_backups = cluster_backups
         self._snapshotter = snapshotter
         self._get_container_id = get_container_id
         self._clock = clock
@@ -153,63 +110,15 @@ class VolumeRequestHandler:
         """The latest write operation, running or finished, by volume."""
         self._compared: set[tuple[str, bool]] = set()
         """The volumes and histories that have had a complete pass in their current move."""
-        self._handlers: Mapping[str, OperationHandler] = {
-            OP_INSPECT: partial(self._handle_unary, self._inspect),
-            OP_PREPARE: partial(self._handle_unary, self._prepare),
-            OP_SEND: self._send,
-            OP_RECEIVE: self._receive,
-            OP_WATCH_PROGRESS: self._watch_progress,
-            OP_SEND_SNAPSHOT: self._send_snapshot,
-            OP_RECEIVE_STAGED: self._receive_staged,
-            OP_COMMIT_STAGED: partial(self._handle_unary, self._commit_staged),
-            OP_FLUSH: partial(self._handle_unary, self._flush),
-            OP_REMOVE: partial(self._handle_unary, self._remove),
-            OP_EXEC: partial(self._handle_unary, self._exec),
-            OP_FIND_MISSING: partial(self._handle_unary, self._find_missing),
-            OP_LOCATE: partial(self._handle_unary, self._locate),
-            OP_MARK: self._mark,
-            OP_FIND_SHARED: partial(self._handle_unary, self._find_shared),
-            OP_PULL: partial(self._handle_unary, self._pull),
-            OP_DELIVER_FILES: partial(self._handle_unary, partial(deliver_files, store, engine, clock)),
-            OP_PREVIEW_FILES: partial(self._handle_unary, partial(deliver_files, store, engine, clock)),
-            OP_BACKUP: backups.run_with_progress,
-            OP_STAGE_RESTORE: backups.run_with_progress,
-            OP_RESTORE: backups.run_with_progress,
-            OP_LIST_BACKUPS: backups.list_backups,
-            OP_PRUNE_BACKUPS: partial(self._handle_unary, backups.prune),
-            OP_CLEAR: partial(self._handle_unary, backups.clear),
-            OP_UNDO_RESTORE: partial(self._handle_unary, backups.undo_restore),
-            OP_RESTORE_PREVIOUS: partial(self._handle_unary, backups.restore_previous),
-            OP_DISCARD_PREVIOUS: partial(self._handle_unary, backups.discard_previous),
-            **extra_handlers,
-        }
 
     @asynccontextmanager
-    async def open(self, request: VolumeRequest) -> AsyncIterator[ByteStream]:
+    async def open(self, encoded: Raw) -> AsyncIterator[ByteStream]:
         """Start serving a request and yield its stream. Raises ShoalError if the request is rejected."""
-        handler = self._handlers.get(request.operation)
-        if handler is None:
-            raise NotSupported(
-                f"volume operation {request.operation!r} is not supported by this version. Upgrade Shoal on "
-                "the node",
-                code="node_too_old",
-                operation=request.operation,
-            )
+        request = ops.decode_request(encoded)
         self._check_term(request)
-        self._terms[request.name] = max(request.term, self._terms.get(request.name, 0))
-
-        # Before writing, cancel any earlier writer and check that no container uses the volume.
-        is_write = request.operation in _WRITE_OPERATIONS and not request.command
-        if is_write or request.operation == OP_REMOVE or request.staged:
-            await self._cancel_writer(request.name)
-        is_final_pass = request.operation in (OP_SEND, OP_SEND_SNAPSHOT) and request.require_idle
-        if is_final_pass or (is_write and request.operation != OP_STAGE_RESTORE):
-            await self._check_idle(request.name)
-        if request.operation in (OP_SEND, OP_SEND_SNAPSHOT):
-            self._send_progress[request.name] = WatchedValue(CopyProgress(since=self._clock.wall()))
-
+        is_write = await self._claim_volume(request)
         remote_end, local_end = memory_stream_pair(STREAM_BUFFER_BYTES)
-        handler_task = asyncio.ensure_future(_serve(handler, request, local_end))
+        handler_task = asyncio.ensure_future(self._serve(request, local_end))
         if is_write:
             self._writers[request.name] = handler_task
         try:
@@ -220,10 +129,116 @@ class VolumeRequestHandler:
             # rsync must exit before anything else uses the volume.
             await run_shielded(asyncio.wait([handler_task]))
 
-    def _check_term(self, request: VolumeRequest) -> None:
-        """Raise Conflict if the request is from an earlier leader term."""
-        if request.term < self._terms.get(request.name, 0) and request.operation not in _ANY_TERM_OPERATIONS:
-            raise Conflict("request rejected: the leader has changed", code="leader_changed")
+    def _check_term(self, request: ops.Request) -> None:
+        """Record the term of a leader's request. Raises Conflict if a later leader has sent one."""
+        if isinstance(request, ops.LeaderRequest):
+            if request.term < self._terms.get(request.name, 0):
+                raise Conflict("request rejected: the leader has changed", code="leader_changed")
+            self._terms[request.name] = request.term
+
+    async def _claim_volume(self, request: ops.VolumeRequest) -> bool:
+        """Establish what the request needs before it starts. Return True if it is the volume's new writer."""
+        match request:
+            case ops.Send() | ops.SendSnapshot():
+                if request.require_idle:
+                    await self._check_idle(request.name)
+                self._send_progress[request.name] = WatchedValue(CopyProgress(since=self._clock.wall()))
+            case ops.Restore() if request.command:
+                pass  # the running container writes the data
+            case ops.Receive() | ops.ReceiveStaged() | ops.Restore() | ops.Swap():
+                await self._cancel_writer(request.name)
+                await self._check_idle(request.name)
+                return True
+            case ops.StageRestore():  # writes only to the work directory
+                await self._cancel_writer(request.name)
+                return True
+            case ops.Remove():
+                await self._cancel_writer(request.name)
+            case ops.DiscardPrevious() if request.staged:
+                await self._cancel_writer(request.name)
+            case _:
+                pass
+        return False
+
+    async def _serve(self, request: ops.VolumeRequest, stream: MemoryStream) -> OperationResult | None:
+        """Even after an unexpected exception, the manager gets an error and the stream ends."""
+        try:
+            return await self._dispatch(request, stream)
+        except ConnectionError:  # the manager has disconnected
+            return _CANCELED
+        except Exception:  # noqa: BLE001 - logged, and reported to the manager
+            _log.exception("operation %s on volume %s failed", type(request).__name__, request.name)
+            error = "internal error. See the daemon log on the node"
+            if not isinstance(request, ops.Transfer):  # a separate request fetches a transfer's result
+                response = (
+                    VolumeInfo(problem=error)
+                    if isinstance(request, ops.Preflight)
+                    # This also decodes as each of the other response types.
+                    else BackupProgress(ended=True, error=error, code=Internal.code)
+                )
+                with suppress(ConnectionError):
+                    await stream.send(encode_json_line(response))
+            return OperationResult(error=error, code=Internal.code)
+        finally:
+            stream.write_eof()
+
+    async def _dispatch(  # noqa: C901, PLR0912 - one case for each operation
+        self, request: ops.VolumeRequest, stream: MemoryStream
+    ) -> OperationResult | None:
+        """Run the request's handler. Those that stream data into the volume return their result."""
+        match request:
+            case ops.Inspect():
+                await self._handle_unary(self._inspect, request, stream)
+            case ops.Prepare():
+                await self._handle_unary(self._prepare, request, stream)
+            case ops.FindMissing():
+                await self._handle_unary(self._find_missing, request, stream)
+            case ops.FindShared():
+                await self._handle_unary(self._find_shared, request, stream)
+            case ops.Locate():
+                await self._handle_unary(self._locate, request, stream)
+            case ops.Mark():
+                await self._mark(request, stream)
+            case ops.Send():
+                await self._send(request, stream)
+            case ops.Receive():
+                return await self._receive(request, stream)
+            case ops.SendSnapshot():
+                await self._send_snapshot(request, stream)
+            case ops.ReceiveStaged():
+                return await self._receive_staged(request, stream)
+            case ops.WatchProgress():
+                await self._watch_progress(request, stream)
+            case ops.Flush():
+                await self._handle_unary(self._flush, request, stream)
+            case ops.CommitStaged():
+                await self._handle_unary(self._commit_staged, request, stream)
+            case ops.Remove():
+                await self._handle_unary(self._remove, request, stream)
+            case ops.Pull():
+                await self._handle_unary(self._pull, request, stream)
+            case ops.Exec():
+                await self._handle_unary(self._exec, request, stream)
+            case ops.DeliverFiles() | ops.PreviewFiles():
+                deliver = partial(deliver_files, self._store, self._engine, self._clock)
+                await self._handle_unary(deliver, request, stream)
+            case ops.BackUp() | ops.StageRestore() | ops.Restore():
+                return await self._backups.run_with_progress(request, stream)
+            case ops.ListBackups():
+                await self._backups.list_backups(request, stream)
+            case ops.PruneBackups():
+                await self._handle_unary(self._backups.prune, request, stream)
+            case ops.Clear():
+                await self._handle_unary(self._backups.clear, request, stream)
+            case ops.RestorePrevious():
+                await self._handle_unary(self._backups.restore_previous, request, stream)
+            case ops.UndoRestore():
+                await self._handle_unary(self._backups.undo_restore, request, stream)
+            case ops.DiscardPrevious():
+                await self._handle_unary(self._backups.discard_previous, request, stream)
+            case _:
+                await self._cluster_backups.serve(request, stream)
+        return None
 
     async def _cancel_writer(self, name: str) -> None:
         """Cancel the volume's current write operation and wait for it to finish."""
@@ -251,12 +266,12 @@ class VolumeRequestHandler:
             raise NotFound(f"{describe_volume(name)} not found", code="not_found", kind="volume", name=name)
         return volume.path
 
-    async def _find_transfer_path(self, request: VolumeRequest) -> str:
+    async def _find_transfer_path(self, request: ops.Send | ops.Receive) -> str:
         path = await self._find_volume_path(request.name)
         return await asyncio.to_thread(UploadedVolume(path).prepare_history) if request.is_history else path
 
     # -- transfers -------------------------------------------------------------------------------------------
-    async def _send(self, request: VolumeRequest, stream: MemoryStream) -> None:
+    async def _send(self, request: ops.Send, stream: MemoryStream) -> None:
         """Send the volume to the peer node."""
         progress = self._send_progress[request.name]
 
@@ -280,7 +295,7 @@ class VolumeRequestHandler:
             stream.write_eof()
             progress.set(replace(progress.value, ended=True, error=result.error, code=result.code))
 
-    async def _watch_progress(self, request: VolumeRequest, stream: MemoryStream) -> None:
+    async def _watch_progress(self, request: ops.WatchProgress, stream: MemoryStream) -> None:
         """Stream the progress of the latest outgoing transfer."""
         unknown = CopyProgress(ended=True, error="daemon restarted during the transfer")
         progress = self._send_progress.get(request.name, WatchedValue(unknown))
@@ -292,7 +307,7 @@ class VolumeRequestHandler:
                 return
             await progress.wait_change_within(self._clock.timeout(PROGRESS_INTERVAL), revision)
 
-    async def _receive(self, request: VolumeRequest, stream: MemoryStream) -> OperationResult:
+    async def _receive(self, request: ops.Receive, stream: MemoryStream) -> OperationResult:
         """Overwrite the volume with the peer node's contents, and return the result."""
         # Files from before this move may differ despite their size and mtime, so compare them once.
         key = request.name, request.is_history
@@ -308,7 +323,7 @@ class VolumeRequestHandler:
             stream.write_eof()
 
     # -- replication -----------------------------------------------------------------------------------------
-    async def _send_snapshot(self, request: VolumeRequest, stream: MemoryStream) -> None:
+    async def _send_snapshot(self, request: ops.SendSnapshot, stream: MemoryStream) -> None:
         """Send a point-in-time snapshot of the volume to the peer node."""
         progress = self._send_progress[request.name]
 
@@ -354,7 +369,7 @@ class VolumeRequestHandler:
             last = progress.value
             progress.set(replace(result, since=last.since, done=last.done, sent=last.sent, ended=True))
 
-    async def _receive_staged(self, request: VolumeRequest, stream: MemoryStream) -> OperationResult:
+    async def _receive_staged(self, request: ops.ReceiveStaged, stream: MemoryStream) -> OperationResult:
         """Receive a new replica into the staging directory, and return the result."""
         try:
             files = VolumeFiles(await self._find_volume_path(request.name))
@@ -378,7 +393,7 @@ class VolumeRequestHandler:
         finally:
             stream.write_eof()
 
-    async def _commit_staged(self, request: VolumeRequest) -> OperationResult:
+    async def _commit_staged(self, request: ops.CommitStaged) -> OperationResult:
         """Replace the replica with the staged one, or return the transfer's error."""
         if (result := await self._wait_received(request.name)).error:
             return result
@@ -399,10 +414,7 @@ class VolumeRequestHandler:
 
     # -- unary operations ------------------------------------------------------------------------------------
     async def _handle_unary(
-        self,
-        handler: Callable[[VolumeRequest], Awaitable[_Response]],
-        request: VolumeRequest,
-        stream: MemoryStream,
+        self, handler: Callable[[_RequestT], Awaitable[_Response]], request: _RequestT, stream: MemoryStream
     ) -> None:
         """Wait for the manager's confirmation, then run the handler and send its response or error."""
         response: _Response
@@ -413,7 +425,7 @@ class VolumeRequestHandler:
             self._check_term(request)
             response = await handler(request)
         except (ShoalError, OSError) as error:
-            if request.operation in (OP_INSPECT, OP_PREPARE):
+            if isinstance(request, ops.Preflight):
                 response = VolumeInfo(problem=describe_error(error))
             else:
                 response = _error_result(error)  # also decodes as the other responses
@@ -421,7 +433,7 @@ class VolumeRequestHandler:
             await stream.send(encode_json_line(response))
         stream.write_eof()
 
-    async def _inspect(self, request: VolumeRequest) -> VolumeInfo:
+    async def _inspect(self, request: ops.Inspect) -> VolumeInfo:
         """Return the volume's size, and whether it can be transferred."""
         volume = await self._store.find(request.name)
         if volume is None:
@@ -445,7 +457,7 @@ class VolumeRequestHandler:
             await self._collect_info(volume, request), changed_file=changed_file, changed_size=changed_size
         )
 
-    async def _prepare(self, request: VolumeRequest) -> VolumeInfo:
+    async def _prepare(self, request: ops.Prepare) -> VolumeInfo:
         """Create the volume if it is missing, and return its details for an incoming transfer."""
         await self._check_idle(request.name)
         self._compared -= {(request.name, False), (request.name, True)}
@@ -474,7 +486,7 @@ class VolumeRequestHandler:
             await self._copier.measure_disk_usage(volume.path, *garbage_paths) - size if garbage_paths else 0
         )
 
-    async def _collect_info(self, volume: LocalVolume, request: VolumeRequest) -> VolumeInfo:
+    async def _collect_info(self, volume: LocalVolume, request: ops.Preflight) -> VolumeInfo:
         """Return the volume's details, or the reason why it cannot be transferred or backed up."""
         if volume.driver != "local" or volume.options:
             return VolumeInfo(
@@ -519,7 +531,7 @@ class VolumeRequestHandler:
             is_file=volume.is_file,
         )
 
-    async def _flush(self, request: VolumeRequest) -> OperationResult:
+    async def _flush(self, request: ops.Flush) -> OperationResult:
         """Wait for the incoming transfer and flush it to disk, or return its error."""
         if (result := await self._wait_received(request.name)).error:
             return result
@@ -537,7 +549,7 @@ class VolumeRequestHandler:
         await asyncio.wait([writer])
         return _CANCELED if writer.cancelled() else writer.result() or OperationResult()
 
-    async def _remove(self, request: VolumeRequest) -> OperationResult:
+    async def _remove(self, request: ops.Remove) -> OperationResult:
         volume = await self._store.find(request.name)
         if volume is not None and volume.path and not volume.is_file:
             # The work directory next to a host path is known only to this node, so remove it here.
@@ -545,24 +557,24 @@ class VolumeRequestHandler:
         await self._store.remove(request.name)
         return OperationResult()
 
-    async def _find_missing(self, request: VolumeRequest) -> VolumeNames:
+    async def _find_missing(self, request: ops.FindMissing) -> VolumeNames:
         """Return the requested volumes that do not exist on this node."""
         existing = {volume.name for volume in await self._store.list_local()}
-        for name in request.command:
+        for name in request.names:
             if is_host_path(name) and await self._store.find(name) is not None:
                 existing.add(name)
-        return VolumeNames(names=tuple(name for name in request.command if name not in existing))
+        return VolumeNames(names=tuple(name for name in request.names if name not in existing))
 
-    async def _locate(self, request: VolumeRequest) -> DataLocation:
+    async def _locate(self, request: ops.Locate) -> DataLocation:
         try:
             async with self._clock.timeout(FILESYSTEM_TIMEOUT):
                 if (volume := await self._store.find(request.name)) is None:
                     return DataLocation()
-                return await asyncio.to_thread(locate_volume, volume, read_process_mounts(), request.command)
+                return await asyncio.to_thread(locate_volume, volume, read_process_mounts(), request.markers)
         except TimeoutError:
             return DataLocation(error=f"the storage did not respond within {FILESYSTEM_TIMEOUT:g} s")
 
-    async def _mark(self, request: VolumeRequest, stream: MemoryStream) -> None:
+    async def _mark(self, request: ops.Mark, stream: MemoryStream) -> None:
         if await JsonLineReader(stream).read_message(Proceed) is None:
             return
         cleanup = ExitStack()
@@ -578,17 +590,17 @@ class VolumeRequestHandler:
         finally:
             await run_shielded(asyncio.to_thread(cleanup.close))
 
-    async def _find_shared(self, request: VolumeRequest) -> VolumeNames:
-        for path in request.command:
+    async def _find_shared(self, request: ops.FindShared) -> VolumeNames:
+        for path in request.paths:
             await self._find_volume_path(path)  # the directory beneath an absent share would look local
-        paths = await inspect_host_paths(request.command, unscanned=request.command)
+        paths = await inspect_host_paths(request.paths, unscanned=request.paths)
         return VolumeNames(names=tuple(path for path, info in paths.items() if info.share))
 
-    async def _pull(self, request: VolumeRequest) -> OperationResult:
+    async def _pull(self, request: ops.Pull) -> OperationResult:
         await self._engine.pull(request.image, registry_auth=request.registry_auth)
         return OperationResult()
 
-    async def _exec(self, request: VolumeRequest) -> OperationResult:
+    async def _exec(self, request: ops.Exec) -> OperationResult:
         """Run a command in the task's container, such as a database checkpoint."""
         container_id = self._get_container_id(request.task_id)
         if container_id is None:
@@ -603,31 +615,6 @@ class VolumeRequestHandler:
         return OperationResult()
 
 
-async def _serve(
-    handler: OperationHandler, request: VolumeRequest, stream: MemoryStream
-) -> OperationResult | None:
-    """Run a handler. Even after an unexpected exception, the manager gets an error and the stream ends."""
-    try:
-        return await handler(request, stream)
-    except ConnectionError:  # the manager has disconnected
-        return _CANCELED
-    except Exception:  # noqa: BLE001 - logged, and reported to the manager
-        _log.exception("operation %s on volume %s failed", request.operation, request.name)
-        error = "internal error. See the daemon log on the node"
-        if request.operation not in _RSYNC_OPERATIONS:
-            response = (
-                VolumeInfo(problem=error)
-                if request.operation in (OP_INSPECT, OP_PREPARE)
-                # This also decodes as each of the other response types.
-                else BackupProgress(ended=True, error=error, code=Internal.code)
-            )
-            with suppress(ConnectionError):
-                await stream.send(encode_json_line(response))
-        return OperationResult(error=error, code=Internal.code)
-    finally:
-        stream.write_eof()
-
-
 def _is_disk_full(files: VolumeFiles) -> bool:
     usage = shutil.disk_usage(files.directory)
     return usage.free < usage.total * _MIN_FREE_FRACTION
@@ -639,7 +626,7 @@ async def _remove_garbage(files: VolumeFiles) -> None:
     await asyncio.to_thread(files.remove_work_dir_if_empty)
 
 
-def _build_copy_options(request: VolumeRequest, *, is_new: bool = False) -> CopyOptions:
+def _build_copy_options(request: ops.Transfer, *, is_new: bool = False) -> CopyOptions:
     return CopyOptions(
         is_urgent=request.require_idle,
         has_small_blocks=request.has_small_blocks,

@@ -21,13 +21,13 @@ from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.ids import Id
 from shoal_common.api.stacks.deployments import Revision
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.file_deliveries import VERSION_MISSING, DeliveryResult, FileDelivery, TreeUpdate
-from shoal_common.api.storage.volume_transfer import OP_PREVIEW_FILES, VolumeRequest
 
 PREVIEW_TIMEOUT = 8.0
 ChangedMounts = Mapping[str, tuple[str, ...] | None]
 """See `RollbackStack.files`."""
-AskNode = Callable[[Id, VolumeRequest], Awaitable[DeliveryResult]]
+AskNode = Callable[[Id, ops.PreviewFiles], Awaitable[DeliveryResult]]
 
 
 def plan_tree_updates(snapshot: Snapshot, target: Revision, previews: ChangedMounts) -> Iterator[TreeUpdate]:
@@ -69,9 +69,7 @@ async def preview_files(
     async def preview(name: str) -> None:
         volume, result = snapshot.volumes[name], DeliveryResult(error="its node did not respond")
         delivery = FileDelivery(stack=target.stack, version=versions[name])
-        request = VolumeRequest(
-            name=name, operation=OP_PREVIEW_FILES, delivery=build_delivery_request(snapshot, name, delivery)
-        )
+        request = ops.PreviewFiles(name=name, delivery=build_delivery_request(snapshot, name, delivery))
         with suppress(ShoalError, TimeoutError):
             async with clock.timeout(PREVIEW_TIMEOUT):
                 result = await ask(volume.primary_node, request)

@@ -11,13 +11,12 @@ from typing import NamedTuple
 from manager.deployments.images import list_current_images
 from manager.store.snapshot import Snapshot
 from manager.streams.image_broker import ImageLocation, select_sources
-from manager.volumes.backups.nodes import RepositoryBackup
+from manager.volumes.backups.nodes import RepositoryBackup, RepositoryFields
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import IMAGE_INCOMPLETE, directory_image_tag
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.cluster_backups import image_entry_name, is_unchecked_image
-from shoal_common.api.storage.volume_backups import OP_CHECK_IMAGE, OP_SAVE_IMAGE
-from shoal_common.api.storage.volume_transfer import VolumeRequest
 from shoal_common.api.storage.volumes import VolumeBackup
 from shoal_common.text.images import image_digest
 
@@ -28,8 +27,8 @@ class ImageSaver(NamedTuple):
     """This cluster's entries, newest first."""
     reader_id: Id
     """A node that can read the repository."""
-    build_request: Callable[..., VolumeRequest]
-    execute: Callable[[Id, VolumeRequest], Awaitable[VolumeBackup]]
+    get_fields: Callable[[], RepositoryFields]
+    execute: Callable[[Id, ops.VolumeRequest], Awaitable[VolumeBackup]]
 
     async def save(self, reference: str, locations: Sequence[ImageLocation]) -> str:
         """Return the ID of the image's entry, or "" if neither the nodes nor the repository have it.
@@ -69,19 +68,16 @@ class ImageSaver(NamedTuple):
         """Return "" if the archive of every source is incomplete."""
         for source in sorted(sources, key=lambda source: source.node_id != self.reader_id):
             name = image_entry_name(reference, source.image.id)
-            backup = await self._try(
-                source.node_id, self.build_request(OP_SAVE_IMAGE, name, image=source.image.id)
-            )
-            if backup is not None:
+            request = ops.SaveImage(name=name, **self.get_fields(), image=source.image.id)
+            if (backup := await self._try(source.node_id, request)) is not None:
                 return backup.id
         return ""
 
     async def _has_all_layers(self, backup_id: str) -> bool:
-        return (
-            await self._try(self.reader_id, self.build_request(OP_CHECK_IMAGE, backup=backup_id)) is not None
-        )
+        request = ops.CheckImage(name="", **self.get_fields(), backup=backup_id)
+        return await self._try(self.reader_id, request) is not None
 
-    async def _try(self, node_id: Id, request: VolumeRequest) -> VolumeBackup | None:
+    async def _try(self, node_id: Id, request: ops.VolumeRequest) -> VolumeBackup | None:
         """Return None if the node finds the archive incomplete."""
         try:
             return await self.execute(node_id, request)

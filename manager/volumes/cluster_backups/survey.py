@@ -26,8 +26,8 @@ from shoal_common.api.changes import Change, Put
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Volume
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.sticky_paths import is_host_path
-from shoal_common.api.storage.volume_transfer import OP_INSPECT, VolumeRequest
 
 REQUEST_TIMEOUT = 60.0
 
@@ -60,7 +60,7 @@ async def survey_nodes(snapshot: Snapshot, client: BackupClient, clock: Clock, *
             missing[node_id] = await client.find_missing(node_id, names, term=term)
 
     async def inspect(volume: Volume) -> None:
-        request = VolumeRequest(name=volume.id, operation=OP_INSPECT, term=term, is_shared=True)
+        request = ops.Inspect(name=volume.id, term=term, is_shared=True)
         with suppress(ShoalError):
             is_file[volume.id] = (await client.inspect(volume.primary_node, request)).is_file
 

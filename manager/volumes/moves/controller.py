@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, assert_never
+from typing import Protocol, assert_never
 
 from msgspec.structs import replace
 
@@ -41,17 +41,8 @@ from shoal_common.api.errors import FailedPrecondition, ShoalError
 from shoal_common.api.ids import Id, IdGenerator
 from shoal_common.api.objects import Volume
 from shoal_common.api.specs import SECOND
-from shoal_common.api.storage.volume_transfer import (
-    OP_COMMIT_STAGED,
-    OP_EXEC,
-    OP_INSPECT,
-    OP_PREPARE,
-    OP_PULL,
-    OP_REMOVE,
-    CopyProgress,
-    VolumeInfo,
-    VolumeRequest,
-)
+from shoal_common.api.storage import volume_operations as ops
+from shoal_common.api.storage.volume_transfer import CopyProgress, VolumeInfo
 
 MAX_CONCURRENT_MOVES = 4
 """Kept low because the data is relayed through managers."""
@@ -73,20 +64,20 @@ class MoveExecutor(Protocol):
     All methods raise Unavailable if a node is unreachable, and ShoalError if the operation fails.
     """
 
-    async def inspect(self, node_id: Id, request: VolumeRequest) -> VolumeInfo: ...
+    async def inspect(self, node_id: Id, request: ops.Inspect | ops.Prepare) -> VolumeInfo: ...
 
-    async def execute(self, node_id: Id, request: VolumeRequest) -> None: ...
+    async def execute(self, node_id: Id, request: ops.VolumeRequest) -> None: ...
 
-    async def pull_image(self, node_id: Id, request: VolumeRequest, *, from_nodes: bool) -> None:
+    async def pull_image(self, node_id: Id, request: ops.Pull, *, from_nodes: bool) -> None:
         """Pull an image on a node. If `from_nodes` is set, fall back to other nodes' images."""
 
     async def copy(
-        self, request: VolumeRequest, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
+        self, request: ops.Send, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
     ) -> CopyProgress:
         """Sync the target's copy with the source volume and flush it to disk."""
 
     async def copy_snapshot(
-        self, request: VolumeRequest, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
+        self, request: ops.SendSnapshot, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
     ) -> CopyProgress:
         """Stage a point-in-time snapshot of the volume on the target, next to its existing copy."""
 
@@ -145,9 +136,6 @@ class MoveController:
         for volume, node_id in plan.find_expired_copies(snapshot, self._clock.wall()):
             self._jobs.try_start([volume.id], partial(self._remove_stale_copy, volume.id, node_id))
 
-    def _build_request(self, volume: Volume, operation: str, **fields: Any) -> VolumeRequest:
-        return VolumeRequest(name=volume.id, operation=operation, term=self._term, **fields)
-
     # -- moves -----------------------------------------------------------------------------------------------
     async def _run_move(self, move_id: Id) -> None:
         try:
@@ -171,7 +159,7 @@ class MoveController:
                 for task_id, command in plan.get_move_commands(
                     snapshot, plan.find_mounting_tasks(snapshot, volumes)
                 ).items():
-                    request = self._build_request(volumes[0], OP_EXEC, task_id=task_id, command=command)
+                    request = ops.Exec(name=volumes[0].id, term=self._term, task_id=task_id, command=command)
                     await self._executor.execute(volumes[0].primary_node, request)
             case RequestStop():
                 await self._jobs.propose(plan_stop_request(volumes))
@@ -196,13 +184,13 @@ class MoveController:
         volume_info = []
         for volume in volumes:
             # Read-only, because tasks are still running on the source.
-            inspect_request = self._build_request(
-                volume, OP_INSPECT, copied_at=plan.get_replica_sync_time(volume)
+            inspect_request = ops.Inspect(
+                name=volume.id, term=self._term, copied_at=plan.get_replica_sync_time(volume)
             )
             source_info = await self._executor.inspect(volume.primary_node, inspect_request)
             stale_since = plan.get_stale_since(volume, require_move(volume).target)
-            prepare_request = self._build_request(
-                volume, OP_PREPARE, is_file=source_info.is_file, since=stale_since
+            prepare_request = ops.Prepare(
+                name=volume.id, term=self._term, is_file=source_info.is_file, since=stale_since
             )
             target_info = await self._executor.inspect(require_move(volume).target, prepare_request)
             volume_info.append((volume, source_info, target_info))
@@ -214,7 +202,7 @@ class MoveController:
                 if target_info.is_new:
                     with suppress(ShoalError):
                         await self._executor.execute(
-                            require_move(volume).target, self._build_request(volume, OP_REMOVE)
+                            require_move(volume).target, ops.Remove(name=volume.id, term=self._term)
                         )
             raise
         await self._jobs.propose(changes)
@@ -226,8 +214,8 @@ class MoveController:
         for image in plan.find_required_images(snapshot, plan.find_mounting_tasks(snapshot, volumes)):
             if image.name in pulled:
                 continue
-            request = self._build_request(
-                volumes[0], OP_PULL, image=image.name, registry_auth=image.registry_auth
+            request = ops.Pull(
+                name=volumes[0].id, term=self._term, image=image.name, registry_auth=image.registry_auth
             )
             await self._executor.pull_image(
                 require_move(volumes[0]).target, request, from_nodes=image.from_nodes
@@ -256,8 +244,11 @@ class MoveController:
         The final pass runs with all tasks stopped.
         """
         move = require_move(volume)
-        request = self._build_request(
-            volume, "", require_idle=is_final_pass, has_small_blocks=move.size <= SMALL_BLOCKS_MAX_BYTES
+        request = ops.Send(
+            name=volume.id,
+            term=self._term,
+            require_idle=is_final_pass,
+            has_small_blocks=move.size <= SMALL_BLOCKS_MAX_BYTES,
         )
 
         def on_progress(progress: CopyProgress) -> None:
@@ -271,11 +262,13 @@ class MoveController:
             self._final_pass_times[move.id] = result.since
 
     async def _copy_over_replica(
-        self, volume: Volume, request: VolumeRequest, on_progress: Callable[[CopyProgress], None]
+        self, volume: Volume, request: ops.Send, on_progress: Callable[[CopyProgress], None]
     ) -> CopyProgress:
         """Copy to the replica's node, keeping the replica intact until the new copy replaces it."""
         target = require_move(volume).target
-        snapshot_request = replace(request, since=self._clock.wall() - HOT_FILE_WINDOW)
+        snapshot_request = replace(
+            request.convert(ops.SendSnapshot), since=self._clock.wall() - HOT_FILE_WINDOW
+        )
         progress = await self._executor.copy_snapshot(
             snapshot_request, volume.primary_node, target, on_progress
         )
@@ -288,7 +281,7 @@ class MoveController:
                 )
             return progress
         await self._executor.execute(
-            target, replace(request, operation=OP_COMMIT_STAGED, since=progress.since)
+            target, ops.CommitStaged(name=volume.id, term=self._term, since=progress.since)
         )
         await self._jobs.try_propose(
             plan.record_replica_sync(self._store.snapshot.volumes.get(volume.id), progress.at)
@@ -337,7 +330,7 @@ class MoveController:
             await self._jobs.try_propose(plan.retain_modified_copy(volume, node_id))
             return
         try:
-            await self._executor.execute(node_id, self._build_request(volume, OP_REMOVE))
+            await self._executor.execute(node_id, ops.Remove(name=volume.id, term=self._term))
         except ShoalError as error:
             _log.info("failed to remove stale copy of volume %s: %s", name, error)
             volume = self._store.snapshot.volumes.get(name)
@@ -355,7 +348,7 @@ class MoveController:
             return False
         try:
             info = await self._executor.inspect(
-                node_id, self._build_request(volume, OP_INSPECT, since=stale_since)
+                node_id, ops.Inspect(name=volume.id, term=self._term, since=stale_since)
             )
         except ShoalError:
             # The copy is missing or in use by a container, so the node will not remove it anyway.

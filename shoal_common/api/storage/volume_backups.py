@@ -1,8 +1,4 @@
-"""Volume backup protocol between managers and nodes.
-
-Requests are `VolumeRequest`s, as for volume transfers. The node waits for a `Proceed` line, then responds
-with `BackupProgress`, `BackupList` or `OperationResult` lines. restic is terminated when the stream closes.
-"""
+"""Repositories, retention policies, and the responses to the backup requests in `volume_operations`."""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -12,71 +8,6 @@ from msgspec import Struct
 
 from shoal_common.api.ids import Id
 from shoal_common.api.storage.volumes import VolumeBackup
-
-# -- operations ----------------------------------------------------------------------------------------------
-OP_BACKUP = "backup"
-"""Back up the volume's files or, with `task_id` and `command`, the output of a command in the task's
-container.
-
-No backup is created if the command fails. Responds with `BackupProgress`.
-"""
-OP_RESTORE = "restore"
-"""Replace the volume's files with those in `backup`, or in this cluster's latest backup.
-
-The volume must not be in use by a running container. Its current files are retained until the restore
-completes. With `task_id` and `command`, the saved dump is piped to the command instead; `done` is 0 if it
-exits without reading any input. Responds with `BackupProgress`.
-"""
-OP_STAGE_RESTORE = "stage-restore"
-"""Read `backup` completely, without touching the volume, which may be in use. Responds with `BackupProgress`.
-
-The node keeps the files, so that an OP_RESTORE with the same `staged` only has to swap them in. Any other
-backup operation on the volume discards them. Without `staged`, nothing is kept.
-"""
-OP_CLEAR = "empty"
-"""Empty the volume by moving its files to a staging directory on the same disk.
-
-If files are already staged, they are kept and the current files are deleted. Responds with `OperationResult`.
-"""
-OP_UNDO_RESTORE = "undo"
-"""Move any staged files back into the volume. Responds with `OperationResult`.
-
-A successful restore deletes the staged files instead, unless the request sets `restore`.
-"""
-OP_RESTORE_PREVIOUS = "take-back"
-"""Bring back the files that the volume had before the restore whose ID is in `backup`.
-
-The current files are retained under the ID in `restore`. Responds with `OperationResult`.
-"""
-OP_DISCARD_PREVIOUS = "forget"
-"""Delete the previous files retained under the ID in `restore`. Responds with `OperationResult`."""
-OP_LIST_BACKUPS = "backups"
-"""List the volume's backups, or those of all volumes if `name` is empty. Responds with `BackupList`."""
-OP_PRUNE_BACKUPS = "thin"
-"""Remove the volume's backups that fall outside the `keep` policy, except the one named in `backup`.
-
-If `name` is empty, reclaim the space of all removed backups instead, which can take hours. Responds with
-`OperationResult`.
-"""
-
-# These operations serve cluster backups. Each responds with `BackupProgress`.
-OP_CHECK_ACCESS = "check-access"
-"""Check the repository's address and credentials, without writing to it.
-
-If the repository does not exist, the result is `EMPTY_BACKUP`.
-"""
-OP_OPEN_REPOSITORY = "open-repository"
-"""Wait until the repository is unlocked, creating it if `BackupStore.create` is set."""
-OP_SAVE_STATE = "save-state"
-"""Save the `size` bytes that follow the `Proceed` line, and tag them with `requires`."""
-OP_SAVE_IMAGE, OP_LOAD_IMAGE = "save-image", "load-image"
-"""Save the local `image`, or load `backup` and name it `image`."""
-OP_CHECK_IMAGE = "check-image"
-"""Read `backup` back, and fail with `image_incomplete` if its archive lacks layers."""
-OP_EXPIRE_STATES = "expire-states"
-"""Like OP_PRUNE_BACKUPS for saved states. Also removes the images that no remaining state requires."""
-OP_VERIFY = "verify"
-"""Check the repository's structure, read back `data_subset`, and look for the backups in `requires`."""
 
 # -- error codes that managers act on ------------------------------------------------------------------------
 BACKUP_DAMAGED = "backup_damaged"

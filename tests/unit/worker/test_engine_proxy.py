@@ -10,7 +10,7 @@ from shoal_common.aio.memory_stream import MemoryStream, memory_stream_pair
 from shoal_common.aio.supervise import background
 from shoal_common.api.assignment import NodeImageRequest, OpenStreamRequest, StreamChunk
 from shoal_common.api.errors import NotFound, Unavailable
-from shoal_common.api.storage.volume_transfer import VolumeRequest
+from shoal_common.api.storage import volume_operations as ops
 from worker.engine_proxy import CLOSE_TIMEOUT, MAX_OPEN_STREAMS, StreamRequestHandler
 
 
@@ -52,7 +52,7 @@ class House:
             open_engine_api=self.open_engine_api,
             open_image=self.open_image,
             open_port=None,
-            open_volume=lambda order: self.open_engine_api(f"{order.operation} {order.name}"),
+            open_volume=lambda order: self.open_engine_api(ops.decode_request(order).name),
             open_stream=self.open_stream,
             clock=self.clock,
         )
@@ -116,7 +116,7 @@ async def test_an_order_that_comes_again_begins_nothing_even_after_the_end() -> 
     """A manager repeats it after a second. A volume that was copied meanwhile would be copied once more."""
     house = House()
     copy = OpenStreamRequest(
-        stream="x1", addr="m1", task_id="", volume=VolumeRequest(name="data", operation="take", term=1)
+        stream="x1", addr="m1", task_id="", volume=ops.encode_request(ops.Receive(name="data", term=1))
     )
     async with background(house.conversations.run):
         for _ in range(2):
@@ -126,7 +126,7 @@ async def test_an_order_that_comes_again_begins_nothing_even_after_the_end() -> 
             house.visits[0][1].close()
             await house.clock.advance(0)
             assert [line.is_over for line in house.lines] == [True]
-        assert [what for what, _ in house.visits] == ["take data"]
+        assert [what for what, _ in house.visits] == ["data"]
 
 
 async def test_a_client_may_take_what_was_said_as_slowly_as_it_likes() -> None:

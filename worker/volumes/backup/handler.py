@@ -12,7 +12,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, assert_never
 
 from msgspec.structs import replace
 
@@ -31,15 +31,9 @@ from shoal_common.api.errors import (
 )
 from shoal_common.api.ids import Id
 from shoal_common.api.specs import SECOND
-from shoal_common.api.storage.volume_backups import (
-    OP_BACKUP,
-    OP_RESTORE,
-    OP_STAGE_RESTORE,
-    BackupList,
-    BackupProgress,
-    BackupStore,
-)
-from shoal_common.api.storage.volume_transfer import OperationResult, Proceed, VolumeRequest
+from shoal_common.api.storage import volume_operations as ops
+from shoal_common.api.storage.volume_backups import BackupList, BackupProgress, BackupStore
+from shoal_common.api.storage.volume_transfer import OperationResult, Proceed
 from shoal_common.api.storage.volumes import VolumeBackup
 from shoal_common.text.escape import escape_control_chars
 from worker.interfaces import (
@@ -75,6 +69,8 @@ Files changed within the window are expected to change during the backup, and ar
 """
 
 _log = logging.getLogger(__name__)
+
+_Job = ops.BackUp | ops.StageRestore | ops.Restore
 
 
 class _Outcome(NamedTuple):
@@ -123,14 +119,14 @@ class BackupRequestHandler:
             return describe_error(error)
         return ""
 
-    async def run_with_progress(self, request: VolumeRequest, stream: MemoryStream) -> OperationResult:
+    async def run_with_progress(self, request: _Job, stream: MemoryStream) -> OperationResult:
         """Run a backup or restore, stream its progress, and return the result."""
         if await JsonLineReader(stream).read_message(Proceed) is None:
             return OperationResult()
         value = await stream_progress(partial(self._execute, request), stream, self._clock)
         return OperationResult(error=value.error, code=value.code)
 
-    async def _execute(self, request: VolumeRequest, progress: WatchedValue[BackupProgress]) -> None:
+    async def _execute(self, request: _Job, progress: WatchedValue[BackupProgress]) -> None:
         """Run a backup or restore. The final progress update carries the result or error."""
 
         def on_progress(done_bytes: int, size: int, wait_reason: str) -> None:
@@ -140,18 +136,24 @@ class BackupRequestHandler:
             elif (done_bytes, size) != (last.done, last.size):
                 progress.set_silently(BackupProgress(done=done_bytes, size=size))
 
-        operations = {OP_BACKUP: self._backup, OP_STAGE_RESTORE: self._stage, OP_RESTORE: self._restore}
         # Reported only if an unexpected exception is raised.
         last = BackupProgress(ended=True, error="internal error. See the daemon log on the node")
         try:
             await self._restic.check_version()
-            operation = operations[request.operation]
-            backup, stderr, omitted = await operation(request, require_store(request), on_progress)
+            match request:
+                case ops.BackUp():
+                    backup, stderr, omitted = await self._backup(request, on_progress)
+                case ops.StageRestore():
+                    backup, stderr, omitted = await self._stage(request, on_progress)
+                case ops.Restore():
+                    backup, stderr, omitted = await self._restore(request, on_progress)
+                case _:
+                    assert_never(request)
             last = BackupProgress(
                 done=backup.size, size=backup.size, ended=True, backup=backup, stderr=stderr, omitted=omitted
             )
         except (ShoalError, OSError) as error:
-            _log.info("%s of volume %s failed: %s", request.operation, request.name, error)
+            _log.info("%s of volume %s failed: %s", type(request).__name__, request.name, error)
             done_bytes, size = progress.value.done, progress.value.size
             last = BackupProgress(
                 done=done_bytes, size=size, ended=True, error=describe_error(error), code=error_code(error)
@@ -159,42 +161,36 @@ class BackupRequestHandler:
         finally:
             progress.set(last)
         # Clean up after responding, because deleting many files can be slow.
-        if request.operation != OP_BACKUP:
+        if isinstance(request, ops.BackupRead):
             with suppress(ShoalError, OSError):  # the next request retries the cleanup
                 await run_shielded(self._clean_up_unless_staged(request))
 
-    async def _clean_up_unless_staged(self, request: VolumeRequest) -> None:
-        files = await self._find_volume_files(request)
-        if request.operation != OP_STAGE_RESTORE or files.directory not in self._staged:
+    async def _clean_up_unless_staged(self, request: ops.BackupRead) -> None:
+        files = await self._find_volume_files(request.name, request.restore)
+        if not isinstance(request, ops.StageRestore) or files.directory not in self._staged:
             await self._clean_up(files)
 
     # -- backups ---------------------------------------------------------------------------------------------
-    async def _backup(
-        self, request: VolumeRequest, store: BackupStore, on_progress: BackupProgressCallback
-    ) -> _Outcome:
+    async def _backup(self, request: ops.BackUp, on_progress: BackupProgressCallback) -> _Outcome:
         if self._backup_semaphore.locked():
             on_progress(0, 0, "other backups are running on this node")
         async with self._backup_semaphore:
             if request.command:
                 # Open first, so that the command is not kept waiting.
-                await self._restic.open(store, on_progress)
+                await self._restic.open(request.store, on_progress)
                 return await self._restic.retry_on_lock(
-                    store, partial(self._back_up_dump, request, store, on_progress), on_progress
+                    request.store, partial(self._back_up_dump, request, on_progress), on_progress
                 )
-            files = await self._find_volume_files(request)
+            files = await self._find_volume_files(request.name)
             await self._clean_up(files)
             try:
-                backup = await self._back_up_files(request, store, files, on_progress)
+                backup = await self._back_up_files(request, files, on_progress)
             finally:
                 await run_shielded(self._clean_up(files))
             return _Outcome(backup, await self._restic.warn_unsupported_links(files.directory))
 
     async def _back_up_files(
-        self,
-        request: VolumeRequest,
-        store: BackupStore,
-        files: VolumeFiles,
-        on_progress: BackupProgressCallback,
+        self, request: ops.BackUp, files: VolumeFiles, on_progress: BackupProgressCallback
     ) -> VolumeBackup:
         """Back up a consistent snapshot of a volume that may be in use.
 
@@ -215,13 +211,13 @@ class BackupRequestHandler:
         started_at, freeze_duration = self._clock.wall(), 0
         for window in _CHANGE_WINDOWS:
             backup, is_retryable = await self._back_up_snapshot(
-                store, entry, files, started_at - window * SECOND, on_progress
+                request.store, entry, files, started_at - window * SECOND, on_progress
             )
             freeze_duration += backup.freeze_duration
             if not is_retryable or window == _CHANGE_WINDOWS[-1]:
                 break
             _log.info("retrying backup of volume %s: %s", request.name, backup.suspect_reason)
-            await self._restic.try_remove(store, backup.id, on_progress)
+            await self._restic.try_remove(request.store, backup.id, on_progress)
         return replace(backup, freeze_duration=freeze_duration)
 
     async def _back_up_snapshot(
@@ -246,9 +242,7 @@ class BackupRequestHandler:
             suspect_reason=outcome.suspect_reason,
         ), outcome.is_retryable
 
-    async def _back_up_dump(
-        self, request: VolumeRequest, store: BackupStore, on_progress: BackupProgressCallback
-    ) -> _Outcome:
+    async def _back_up_dump(self, request: ops.BackUp, on_progress: BackupProgressCallback) -> _Outcome:
         """Back up the stdout of a command in the container."""
         done_bytes = 0
         backup = VolumeBackup(id="", is_dump=True, is_lagging=request.is_lagging)
@@ -260,7 +254,7 @@ class BackupRequestHandler:
             retention_group=request.retention_group,
             stacks=request.stacks,
         )
-        async with self._restic.back_up_stream(store, entry, on_progress) as output:
+        async with self._restic.back_up_stream(request.store, entry, on_progress) as output:
 
             async def write_chunk(chunk: bytes) -> None:
                 nonlocal done_bytes
@@ -281,14 +275,14 @@ class BackupRequestHandler:
                 )
             return _Outcome(await output.finish(), stderr)
 
-    async def list_backups(self, request: VolumeRequest, stream: MemoryStream) -> None:
+    async def list_backups(self, request: ops.ListBackups, stream: MemoryStream) -> None:
         """Stream the list of backups, for one volume or for all."""
         if await JsonLineReader(stream).read_message(Proceed) is None:
             return
         error_message = ""
         try:
             await self._restic.check_version()
-            entries = await self._restic.list_backups(require_store(request), request.swarm, request.name)
+            entries = await self._restic.list_backups(request.store, request.swarm, request.name)
             by_volume = sorted(entries, key=lambda entry: (entry.swarm, entry.volume))
             for (swarm, volume, stacks), group in groupby(by_volume, key=_get_origin):
                 backups = [entry.backup for entry in group]
@@ -301,65 +295,58 @@ class BackupRequestHandler:
         await stream.send(encode_json_line(BackupList(ended=True, error=error_message)))
         stream.write_eof()
 
-    async def prune(self, request: VolumeRequest) -> OperationResult:
+    async def prune(self, request: ops.PruneBackups) -> OperationResult:
         """Apply a volume's retention policy, or prune unreferenced data if no volume is given."""
         await self._restic.check_version()
         if request.name:
-            store = require_store(request)
             await self._restic.forget(
-                store,
+                request.store,
                 request.swarm,
                 request.name,
                 request.keep,
                 request.backup,
-                predecessors=await self._restic.find_inherited(store, request.name, request.predecessors),
+                predecessors=await self._restic.find_inherited(
+                    request.store, request.name, request.predecessors
+                ),
                 group=request.retention_group,
                 stacks=request.stacks,
             )
         else:
-            await self._restic.prune(require_store(request))
+            await self._restic.prune(request.store)
         return OperationResult()
 
     # -- restores --------------------------------------------------------------------------------------------
-    async def _stage(
-        self, request: VolumeRequest, store: BackupStore, on_progress: BackupProgressCallback
-    ) -> _Outcome:
+    async def _stage(self, request: ops.StageRestore, on_progress: BackupProgressCallback) -> _Outcome:
         """Read the backup while the volume is in use, and keep its files for `_restore`."""
-        files = await self._find_volume_files(request)
+        files = await self._find_volume_files(request.name, request.restore)
         await self._clean_up(files)
-        entry = await self._restic.find(store, request.swarm, request.name, request.backup)
+        entry = await self._restic.find(request.store, request.swarm, request.name, request.backup)
         if entry.backup.is_dump or not request.staged:
-            await self._restic.read_back(store, entry, on_progress)
+            await self._restic.read_back(request.store, entry, on_progress)
             return _Outcome(entry.backup)
-        restored = await self._fetch_files(request, store, entry, files, on_progress)
+        restored = await self._fetch_files(request, entry, files, on_progress)
         # In a volume that is a mount point, the running tasks can change the staged files.
         if files.can_retain_previous:
             self._staged[files.directory] = _StagedRestore(request.staged, entry.backup, restored)
         return _Outcome(entry.backup, omitted=restored.omitted)
 
-    async def _restore(
-        self, request: VolumeRequest, store: BackupStore, on_progress: BackupProgressCallback
-    ) -> _Outcome:
-        files = await self._find_volume_files(request)
+    async def _restore(self, request: ops.Restore, on_progress: BackupProgressCallback) -> _Outcome:
+        files = await self._find_volume_files(request.name, request.restore)
         staged = self._staged.pop(files.directory, None)
         if staged is not None and staged.id == request.staged and staged.files.path.is_dir():
             await self._swap_in(request, files, staged.files.path)
             outcome = _Outcome(staged.backup, omitted=staged.files.omitted)
         else:
-            outcome = await self._restore_from_repository(request, store, files, on_progress)
+            outcome = await self._restore_from_repository(request, files, on_progress)
         # Rollback requires a restore ID and a place outside the volume to retain the previous contents.
         if not request.restore or not files.can_retain_previous:
             await asyncio.to_thread(files.discard_previous)
         return outcome
 
     async def _restore_from_repository(
-        self,
-        request: VolumeRequest,
-        store: BackupStore,
-        files: VolumeFiles,
-        on_progress: BackupProgressCallback,
+        self, request: ops.Restore, files: VolumeFiles, on_progress: BackupProgressCallback
     ) -> _Outcome:
-        entry = await self._restic.find(store, request.swarm, request.name, request.backup)
+        entry = await self._restic.find(request.store, request.swarm, request.name, request.backup)
         backup = entry.backup
         if backup.is_dump and not request.command:
             raise InvalidArgument(
@@ -376,27 +363,23 @@ class BackupRequestHandler:
 
         await self._clean_up(files)
         if request.command:
-            return _Outcome(backup, await self._restore_dump(request, store, entry, on_progress))
-        restored = await self._fetch_files(request, store, entry, files, on_progress)
+            return _Outcome(backup, await self._restore_dump(request, entry, on_progress))
+        restored = await self._fetch_files(request, entry, files, on_progress)
         await self._swap_in(request, files, restored.path)
         return _Outcome(backup, omitted=restored.omitted)
 
     async def _restore_dump(
-        self,
-        request: VolumeRequest,
-        store: BackupStore,
-        entry: BackupEntry,
-        on_progress: BackupProgressCallback,
+        self, request: ops.Restore, entry: BackupEntry, on_progress: BackupProgressCallback
     ) -> str:
         """Pipe a dump to a command in the container, and return the command's stderr."""
-        options = await self._restic.open_for_reading(store, on_progress)
+        options = await self._restic.open_for_reading(request.store, on_progress)
         has_sent_input = False
 
         async def read_dump() -> AsyncGenerator[bytes, None]:
             nonlocal has_sent_input
             done_bytes = 0
             await self._clock.sleep(DUMP_INPUT_DELAY)
-            async with aclosing(self._restic.dump(store, entry, options, on_progress)) as chunks:
+            async with aclosing(self._restic.dump(request.store, entry, options, on_progress)) as chunks:
                 async for chunk in chunks:
                     has_sent_input = True
                     done_bytes += len(chunk)
@@ -419,14 +402,13 @@ class BackupRequestHandler:
 
     async def _fetch_files(
         self,
-        request: VolumeRequest,
-        store: BackupStore,
+        request: ops.BackupRead,
         entry: BackupEntry,
         files: VolumeFiles,
         on_progress: BackupProgressCallback,
     ) -> RestoredFiles:
         """Restore files to the staging directory. Raises ShoalError."""
-        await self._ensure_free_space(request, store, entry, files)
+        await self._ensure_free_space(request, entry, files)
         root = await self._fetch_container_root()
         if root != entry.root:
             raise EngineError(
@@ -435,7 +417,7 @@ class BackupRequestHandler:
             )
         staging_dir = await asyncio.to_thread(files.create_staging_dir)
         restored = await self._restic.restore(
-            store, entry, staging_dir, on_progress, skips_damaged=request.skips_damaged
+            request.store, entry, staging_dir, on_progress, skips_damaged=request.skips_damaged
         )
         if not restored.path.is_dir():
             raise EngineError(f"backup {entry.backup.id} does not contain a directory")
@@ -443,7 +425,7 @@ class BackupRequestHandler:
         await self._copier.flush(str(restored.path))
         return restored
 
-    async def _swap_in(self, request: VolumeRequest, files: VolumeFiles, restored_dir: Path) -> None:
+    async def _swap_in(self, request: ops.Restore, files: VolumeFiles, restored_dir: Path) -> None:
         # A container may have been started during the restore.
         users = await self._volumes.list_users(request.name)
         if users:
@@ -459,13 +441,13 @@ class BackupRequestHandler:
         await self._copier.flush(str(files.directory))
 
     async def _ensure_free_space(
-        self, request: VolumeRequest, store: BackupStore, entry: BackupEntry, files: VolumeFiles
+        self, request: ops.BackupRead, entry: BackupEntry, files: VolumeFiles
     ) -> None:
         """Delete contents retained by earlier restores, oldest first, until the backup fits.
 
         Raises EngineError if there is still not enough space.
         """
-        needed = await self._restic.estimate_restore_size(store, entry)
+        needed = await self._restic.estimate_restore_size(request.store, entry)
         free = (await self._copier.inspect(str(files.directory))).free
         while free < needed and await asyncio.to_thread(files.discard_oldest_previous):
             await self._clean_up(files)
@@ -483,37 +465,37 @@ class BackupRequestHandler:
             f"addition to the current data, {free >> 20} MiB available{sparse_hint}"
         )
 
-    async def clear(self, request: VolumeRequest) -> OperationResult:
+    async def clear(self, request: ops.Clear) -> OperationResult:
         """Empty the volume, retaining its contents for rollback."""
         return await self._swap_contents(request, VolumeFiles.clear)
 
-    async def undo_restore(self, request: VolumeRequest) -> OperationResult:
+    async def undo_restore(self, request: ops.UndoRestore) -> OperationResult:
         """Swap the retained contents back into the volume."""
-        return await self._swap_contents(request, lambda files: files.undo_restore(request.backup))
+        return await self._swap_contents(request, lambda files: files.undo_restore(request.previous))
 
-    async def restore_previous(self, request: VolumeRequest) -> OperationResult:
+    async def restore_previous(self, request: ops.RestorePrevious) -> OperationResult:
         """Swap in the contents that the volume had before an earlier restore."""
         try:
-            return await self._swap_contents(request, lambda files: files.restore_previous(request.backup))
+            return await self._swap_contents(request, lambda files: files.restore_previous(request.previous))
         except FileNotFoundError:
             raise EngineError(
                 "previous volume data is no longer available: it was deleted to free disk space, or the "
                 "volume was removed"
             ) from None
 
-    async def discard_previous(self, request: VolumeRequest) -> OperationResult:
+    async def discard_previous(self, request: ops.DiscardPrevious) -> OperationResult:
         """Delete the contents retained from before a restore."""
         if await self._volumes.find(request.name) is not None:
-            files = await self._find_volume_files(request)
+            files = await self._find_volume_files(request.name, request.restore)
             await asyncio.to_thread(files.recover)
             await asyncio.to_thread(files.discard_previous)
             await self._clean_up(files)
         return OperationResult()
 
     async def _swap_contents(
-        self, request: VolumeRequest, operation: Callable[[VolumeFiles], None]
+        self, request: ops.Swap, operation: Callable[[VolumeFiles], None]
     ) -> OperationResult:
-        files = await self._find_volume_files(request)
+        files = await self._find_volume_files(request.name, request.restore)
         await self._clean_up(files)
         await run_shielded(asyncio.to_thread(operation, files))
         await self._copier.flush(str(files.directory))
@@ -534,9 +516,8 @@ class BackupRequestHandler:
         reclaimable = await self._copier.measure_disk_usage(*map(str, (*files.previous_dirs, *staged)))
         return reclaimable, not await self._restic.supports_sparse_restore()
 
-    async def _find_volume_files(self, request: VolumeRequest) -> VolumeFiles:
+    async def _find_volume_files(self, name: str, restore_id: Id = "") -> VolumeFiles:
         """Return the `VolumeFiles` of a local volume. Raises NotFound or InvalidArgument."""
-        name = request.name
         volume = await self._volumes.find(name)
         if volume is None:
             raise NotFound(f"volume {name} not found", code="not_found", kind="volume", name=name)
@@ -546,7 +527,7 @@ class BackupRequestHandler:
                 code="volume_not_local",
                 volume=name,
             )
-        return VolumeFiles(volume.path, request.restore)
+        return VolumeFiles(volume.path, restore_id)
 
     async def _clean_up(self, files: VolumeFiles) -> None:
         """Recover from any interrupted swap, and delete temporary files left by earlier requests."""
@@ -560,7 +541,7 @@ class BackupRequestHandler:
         uid, gid = (await self._engine.info()).container_root
         return f"{uid}:{gid}"
 
-    def _require_container(self, request: VolumeRequest) -> str:
+    def _require_container(self, request: ops.BackUp | ops.Restore) -> str:
         """Return the container ID of the request's task. Raises EngineError if it has none."""
         container_id = self._get_container_id(request.task_id)
         if container_id is None:
@@ -585,12 +566,6 @@ async def stream_progress(
         stream.write_eof()
         await operation
     return value
-
-
-def require_store(request: VolumeRequest) -> BackupStore:
-    if request.store is None:
-        raise InvalidArgument("request does not specify a backup repository")
-    return request.store
 
 
 def _get_origin(entry: BackupEntry) -> tuple[Id, str, tuple[str, ...] | None]:

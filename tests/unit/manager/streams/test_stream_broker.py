@@ -27,7 +27,7 @@ from shoal_common.api.objects import Node, NodeStatus, Service, Task
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.specs import ServiceSpec
 from shoal_common.api.states import NodeState, Role, TaskState
-from shoal_common.api.storage.volume_transfer import OP_RECEIVE, OP_SEND, VolumeRequest
+from shoal_common.api.storage import volume_operations as ops
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.fakes.memory_proposer import MemoryProposer
 from testkit.snapshots import apply_changes, new_cluster
@@ -224,8 +224,8 @@ async def test_the_number_of_conversations_is_bounded_and_comes_down_again() -> 
 async def test_two_nodes_speak_with_each_other_until_the_leader_ends_that() -> None:
     room = Room(Put(object=replace(NODE, id="n2")))
     give, take = (
-        VolumeRequest(name="data", operation=OP_SEND),
-        VolumeRequest(name="data", operation=OP_RECEIVE),
+        ops.encode_request(ops.Send(name="data")),
+        ops.encode_request(ops.Receive(name="data")),
     )
 
     async def requests() -> AsyncIterator[NodePair]:

@@ -13,14 +13,14 @@ from manager.streams.transfer_delegation import NodePairConnector, choose_relay_
 from shoal_common.aio.byte_stream import StreamInterrupted
 from shoal_common.api.contracts import Ack, NodePair
 from shoal_common.api.errors import NotSupported, ShoalError, Unavailable
-from shoal_common.api.storage.volume_transfer import OP_RECEIVE, OP_SEND, VolumeRequest
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.rpc.client import RpcError
 
 PAIR = NodePair(
     source="w1",
     target="w2",
-    source_request=VolumeRequest(name="data", operation=OP_SEND),
-    target_request=VolumeRequest(name="data", operation=OP_RECEIVE),
+    source_request=ops.encode_request(ops.Send(name="data")),
+    target_request=ops.encode_request(ops.Receive(name="data")),
 )
 
 

@@ -12,15 +12,10 @@ from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
 from shoal_common.aio.memory_stream import memory_stream_pair
 from shoal_common.aio.supervise import scoped_task
 from shoal_common.api.errors import ShoalError
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.cluster_backups import image_entry_name
-from shoal_common.api.storage.volume_backups import (
-    OP_LOAD_IMAGE,
-    OP_SAVE_IMAGE,
-    OP_VERIFY,
-    BackupProgress,
-    BackupStore,
-)
-from shoal_common.api.storage.volume_transfer import Proceed, VolumeRequest
+from shoal_common.api.storage.volume_backups import BackupProgress, BackupStore
+from shoal_common.api.storage.volume_transfer import Proceed
 from shoal_common.api.storage.volumes import VolumeBackup
 from testkit.assertions import raises_code
 from testkit.restic_repository import make_repository
@@ -47,18 +42,18 @@ class Site(Rig):
         self.restic = Restic(node_id="n", hostname="n", cache_dir=directory / "cache", clock=SystemClock())
         self.old_nodes, self.operations = set(), []
 
-    def build_request(self, operation, name="", **fields):
-        return VolumeRequest(name=name, operation=operation, swarm="c", store=self.repository, **fields)
+    def get_fields(self):
+        return {"swarm": "c", "store": self.repository}
 
     async def execute(self, node_id, request):
-        self.operations.append(request.operation)
+        self.operations.append(type(request))
         if node_id in self.old_nodes:
-            assert request.operation == OP_SAVE_IMAGE
+            assert isinstance(request, ops.SaveImage)
             return await self.save_unchecked(node_id)
         node, (client, server) = self[node_id], memory_stream_pair()
         handler = ClusterBackupHandler(self.restic, node.store, node.images._fetcher, SystemClock())
         await client.send(encode_json_line(Proceed()))
-        async with scoped_task(handler.handlers[request.operation](request, server)):
+        async with scoped_task(handler.serve(request, server)):
             reader = JsonLineReader(client)
             while not (progress := await reader.read_message(BackupProgress)).ended:
                 pass
@@ -83,15 +78,19 @@ class Site(Rig):
         async with self.at_work():
             locations = await self.images.locate_image(REFERENCE, min_results=1)
         saver = ImageSaver(
-            self.store.snapshot, await self.list_entries(), "new", self.build_request, self.execute
+            self.store.snapshot, await self.list_entries(), "new", self.get_fields, self.execute
         )
         return await saver.save(REFERENCE, locations)
 
     async def verify(self, backup_id):
-        await self.execute("new", self.build_request(OP_VERIFY, requires=(backup_id,), data_subset="1/8"))
+        await self.execute(
+            "new", ops.Verify(name="", **self.get_fields(), requires=(backup_id,), data_subset="1/8")
+        )
 
     async def restore(self, backup_id):
-        await self.execute("new", self.build_request(OP_LOAD_IMAGE, backup=backup_id, image=REFERENCE))
+        await self.execute(
+            "new", ops.LoadImage(name="", **self.get_fields(), backup=backup_id, image=REFERENCE)
+        )
         return await self["new"].store.find(REFERENCE)
 
 

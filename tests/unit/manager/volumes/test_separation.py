@@ -16,7 +16,7 @@ from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
 from shoal_common.api.changes import Put
 from shoal_common.api.errors import FailedPrecondition, Unavailable
 from shoal_common.api.objects import Volume
-from shoal_common.api.storage.volume_transfer import OP_PREPARE, OP_REMOVE, VolumeRequest
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.volumes import Separation, StaleCopy
 from shoal_common.kernel.mountinfo import MountEntry
 from testkit.assertions import raises_code
@@ -55,12 +55,12 @@ class Pair(VolumeTransferClient):
         if node_id not in self.nodes:
             raise Unavailable(f"node {node_id} is down")
         self.mounts = self._tables[node_id]
-        stream = await stack.enter_async_context(self.nodes[node_id].orders.open(request))
+        stream = await stack.enter_async_context(self.nodes[node_id].open(request))
         await stream.send(encode_json_line(first_message))
         return JsonLineReader(stream)
 
     async def remove(self, name):
-        await self.execute("n2", VolumeRequest(name=name, operation=OP_REMOVE))
+        await self.execute("n2", ops.Remove(name=name))
 
 
 @pytest.fixture
@@ -91,7 +91,7 @@ async def test_shared_storage_is_neither_removed_nor_overwritten(monkeypatch, di
     with raises_code(FailedPrecondition, "volume_is_shared"):
         await pair.remove(name)
     with raises_code(FailedPrecondition, "volume_is_shared"):
-        await pair.inspect("n2", VolumeRequest(name=name, operation=OP_PREPARE))
+        await pair.inspect("n2", ops.Prepare(name=name))
     assert name in pair.nodes["n2"].volumes
     assert os.listdir(live) == ["inner"]
 
@@ -125,7 +125,7 @@ async def test_unknown_answer_permits_no_deletion(monkeypatch, directories, caus
     with raises_code(FailedPrecondition, "volume_may_be_shared"):
         await pair.remove(name)
     with raises_code(FailedPrecondition, "volume_may_be_shared"):
-        await pair.inspect("n2", VolumeRequest(name=name, operation=OP_PREPARE))
+        await pair.inspect("n2", ops.Prepare(name=name))
     assert name in pair.nodes["n2"].volumes
 
 

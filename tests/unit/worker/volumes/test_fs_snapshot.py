@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from shoal_common.aio.clock import SystemClock
-from shoal_common.api.storage.volume_backups import OP_BACKUP, OP_RESTORE
+from shoal_common.api.storage import volume_operations as ops
 from testkit.assertions import GoldenTable
 from testkit.privileges import privilege_skip_reason
 from testkit.restic_repository import make_repository
@@ -106,14 +106,14 @@ async def test_a_database_that_is_written_to_comes_back_whole(tmp_path: Path, gr
     )
     node.stops = [group.freezer]
     for _ in range(3):
-        saved = await node.ask(OP_BACKUP)
+        saved = await node.ask(ops.BackUp)
         assert (saved.error, saved.backup.suspect_reason) == ("", "")
         assert 0 < saved.backup.freeze_duration < 5e9
         assert not is_still(group)
         assert os.listdir(volume.parent) == ["_data"]
         other = Node(tmp_path, "w2")
         there = other.volume("data")
-        assert (await other.ask(OP_RESTORE)).error == ""
+        assert (await other.ask(ops.Restore)).error == ""
         with closing(sqlite3.connect(there / "app.db")) as table:
             assert table.execute("pragma integrity_check").fetchall() == [("ok",)]
         assert (there / "pictures" / "one").read_text() == "old"
@@ -126,7 +126,7 @@ async def test_what_cannot_be_stopped_is_saved_and_in_doubt(tmp_path: Path, grou
     group.run(sys.executable, "-c", WRITER, volume / "app.db")
     wait_until((volume / "app.db").exists, what="it writes")
     node.stops = None
-    saved = await node.ask(OP_BACKUP)
+    saved = await node.ask(ops.BackUp)
     assert saved.error == ""
     GOLDEN.check("backup without a freeze", saved.backup.suspect_reason.rpartition(": ")[2])
 

@@ -6,27 +6,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import Raw, msgpack
 
 from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
 from shoal_common.api.errors import Conflict, NotSupported, ShoalError
-from shoal_common.api.storage.volume_backups import OP_BACKUP, OP_LIST_BACKUPS, BackupList, BackupProgress
-from shoal_common.api.storage.volume_transfer import (
-    OP_EXEC,
-    OP_FLUSH,
-    OP_INSPECT,
-    OP_PREPARE,
-    OP_RECEIVE,
-    OP_REMOVE,
-    OP_SEND,
-    OP_WATCH_PROGRESS,
-    CopyProgress,
-    OperationResult,
-    Proceed,
-    VolumeInfo,
-    VolumeRequest,
-)
+from shoal_common.api.storage import volume_operations as ops
+from shoal_common.api.storage.volume_backups import BackupList, BackupProgress, BackupStore
+from shoal_common.api.storage.volume_transfer import CopyProgress, OperationResult, Proceed, VolumeInfo
 from testkit.assertions import GoldenTable, raises_code
 from worker.interfaces import (
     CopyOptions,
@@ -45,6 +33,7 @@ from worker.volumes.handler import VolumeRequestHandler
 from worker.volumes.snapshot_runner import VolumeSnapshotter
 
 GOLDEN = GoldenTable("volume_orders")
+STORE = BackupStore(url="unused", environment={})
 
 
 class Node:
@@ -64,7 +53,14 @@ class Node:
             parts, parts, parts, restic, stills, run_command=self.exec, get_container_id={}.get, clock=clock
         )
         self.orders = VolumeRequestHandler(
-            parts, parts, parts, backups, stills, get_container_id={"t1": "c1"}.get, clock=clock
+            parts,
+            parts,
+            parts,
+            backups,
+            stills,
+            cluster_backups=None,
+            get_container_id={"t1": "c1"}.get,
+            clock=clock,
         )
 
     async def info(self) -> EngineInfo:
@@ -115,55 +111,58 @@ class Node:
     async def invalidate_mtimes(self, folder: str, since: float) -> None:
         self.did.append(f"distrusts {folder}")
 
-    async def ask(self, does: str, kind: type[Any], name: str = "data", **more: Any) -> Any:
-        async with self.orders.open(VolumeRequest(name=name, operation=does, **more)) as there:
+    def open(self, request: ops.VolumeRequest):
+        return self.orders.open(ops.encode_request(request))
+
+    async def ask(self, does: type[Any], kind: type[Any], name: str = "data", **more: Any) -> Any:
+        async with self.open(does(name=name, **more)) as there:
             await there.send(encode_json_line(Proceed()))
             return await JsonLineReader(there).read_message(kind)
 
 
 async def test_both_nodes_tell_what_would_stop_a_move() -> None:
     node = Node()
-    assert await node.ask(OP_INSPECT, VolumeInfo) == VolumeInfo(size=10, apparent_size=10, free=100)
-    assert "volume other not found" in (await node.ask(OP_INSPECT, VolumeInfo, "other")).problem
-    assert (await node.ask(OP_INSPECT, VolumeInfo, since=4)).changed_file.endswith("/new"), (
+    assert await node.ask(ops.Inspect, VolumeInfo) == VolumeInfo(size=10, apparent_size=10, free=100)
+    assert "volume other not found" in (await node.ask(ops.Inspect, VolumeInfo, "other")).problem
+    assert (await node.ask(ops.Inspect, VolumeInfo, since=4)).changed_file.endswith("/new"), (
         "its old copy was changed"
     )
-    assert not (await node.ask(OP_INSPECT, VolumeInfo, since=5)).changed_file
-    assert (await node.ask(OP_PREPARE, VolumeInfo, "other")).is_new
+    assert not (await node.ask(ops.Inspect, VolumeInfo, since=5)).changed_file
+    assert (await node.ask(ops.Prepare, VolumeInfo, "other")).is_new
     node.using = [VolumeUser(name="db.1")]
-    assert not (await node.ask(OP_INSPECT, VolumeInfo)).problem
-    assert "volume data is in use by container db.1" in (await node.ask(OP_PREPARE, VolumeInfo)).problem
+    assert not (await node.ask(ops.Inspect, VolumeInfo)).problem
+    assert "volume data is in use by container db.1" in (await node.ask(ops.Prepare, VolumeInfo)).problem
     node.using = [VolumeUser(name="backup", is_task=False)]
-    GOLDEN.check("used by a container", (await node.ask(OP_INSPECT, VolumeInfo)).problem)
+    GOLDEN.check("used by a container", (await node.ask(ops.Inspect, VolumeInfo)).problem)
     node.using, node.why_not = [], "rsync is not installed"
-    assert (await node.ask(OP_INSPECT, VolumeInfo)).problem == "rsync is not installed"
+    assert (await node.ask(ops.Inspect, VolumeInfo)).problem == "rsync is not installed"
     node.volumes["data"] = LocalVolume(name="data", path="", options={"type": "nfs"})
-    GOLDEN.check("network volume", (await node.ask(OP_INSPECT, VolumeInfo)).problem)
+    GOLDEN.check("network volume", (await node.ask(ops.Inspect, VolumeInfo)).problem)
 
 
 async def test_nothing_is_written_to_a_volume_in_use_nor_copied_last_from_it() -> None:
     node = Node()
     node.using = [VolumeUser(name="db.1")]
     for order in (
-        VolumeRequest(name="data", operation=OP_RECEIVE),
-        VolumeRequest(name="data", operation=OP_SEND, require_idle=True),
+        ops.Receive(name="data"),
+        ops.Send(name="data", require_idle=True),
     ):
         with raises_code(Conflict, "in_use", kind="volume", users=["db.1"]):
-            async with node.orders.open(order):
+            async with node.open(order):
                 pytest.fail("it was opened")
 
 
 async def test_a_new_copy_ends_the_one_before_and_an_earlier_leader_is_refused() -> None:
     node = Node()
-    async with node.orders.open(VolumeRequest(name="data", operation=OP_RECEIVE, term=2)):
+    async with node.open(ops.Receive(name="data", term=2)):
         await asyncio.sleep(0)
-        async with node.orders.open(VolumeRequest(name="data", operation=OP_RECEIVE, term=3)):
+        async with node.open(ops.Receive(name="data", term=3)):
             assert node.did == ["ended /v/data"]
             with raises_code(Conflict, "leader_changed"):
-                async with node.orders.open(VolumeRequest(name="data", operation=OP_REMOVE, term=2)):
+                async with node.open(ops.Remove(name="data", term=2)):
                     pytest.fail("it was opened")
             node.copied.set()
-            assert await node.ask(OP_FLUSH, OperationResult, term=3, since=1) == OperationResult()
+            assert await node.ask(ops.Flush, OperationResult, term=3, since=1) == OperationResult()
     assert node.did == ["ended /v/data", "distrusts /v/data", "wrote /v/data"]
 
 
@@ -172,52 +171,53 @@ async def test_history_transfer_uses_the_history_directory(tmp_path: Path) -> No
     data.mkdir()
     node.volumes["data"] = LocalVolume(name="data", path=str(data))
     history = History(str(data)).directory
-    for operation, expected in ((OP_SEND, f"wrote {history}"), (OP_RECEIVE, f"ended {history}")):
+    for operation, expected in ((ops.Send, f"wrote {history}"), (ops.Receive, f"ended {history}")):
         node.is_copying.clear()
-        async with node.orders.open(VolumeRequest(name="data", operation=operation, is_history=True)):
+        async with node.open(operation(name="data", is_history=True)):
             await node.is_copying.wait()
         assert node.did[-1] == expected
 
 
 async def test_a_copy_that_was_cut_off_never_counts_as_done() -> None:
     node = Node()
-    async with node.orders.open(VolumeRequest(name="data", operation=OP_SEND)):
-        assert await node.ask(OP_WATCH_PROGRESS, CopyProgress) == CopyProgress(
+    async with node.open(ops.Send(name="data")):
+        assert await node.ask(ops.WatchProgress, CopyProgress) == CopyProgress(
             since=ManualClock().wall(), done=5, sent=3
         )
-    ended = await node.ask(OP_WATCH_PROGRESS, CopyProgress)
+    ended = await node.ask(ops.WatchProgress, CopyProgress)
     assert ended.ended
     GOLDEN.check("canceled", ended.error)
-    async with node.orders.open(VolumeRequest(name="data", operation=OP_RECEIVE)):
+    async with node.open(ops.Receive(name="data")):
         await asyncio.sleep(0)
-    assert (await node.ask(OP_FLUSH, OperationResult)).code == "transfer_canceled"
-    GOLDEN.check("unknown transfer", (await node.ask(OP_FLUSH, OperationResult, "other")).error)
+    assert (await node.ask(ops.Flush, OperationResult)).code == "transfer_canceled"
+    GOLDEN.check("unknown transfer", (await node.ask(ops.Flush, OperationResult, "other")).error)
 
 
 async def test_what_a_manager_has_given_up_is_not_done_late() -> None:
     node = Node()
-    async with node.orders.open(VolumeRequest(name="data", operation=OP_REMOVE)) as there:
+    async with node.open(ops.Remove(name="data")) as there:
         there.write_eof()
         await asyncio.sleep(0)
     assert "data" in node.volumes
-    await node.ask(OP_REMOVE, OperationResult)
+    await node.ask(ops.Remove, OperationResult)
     assert "data" not in node.volumes
 
 
 async def test_a_command_runs_in_the_tasks_container() -> None:
     node = Node()
-    assert await node.ask(OP_EXEC, OperationResult, task_id="t1", command=("true",)) == OperationResult()
-    assert await node.ask(OP_EXEC, OperationResult, task_id="t1", command=("false",)) == OperationResult(
+    assert await node.ask(ops.Exec, OperationResult, task_id="t1", command=("true",)) == OperationResult()
+    assert await node.ask(ops.Exec, OperationResult, task_id="t1", command=("false",)) == OperationResult(
         error="exit code 1: c1 says no"
     )
     GOLDEN.check(
-        "no container", (await node.ask(OP_EXEC, OperationResult, task_id="t2", command=("true",))).error
+        "no container", (await node.ask(ops.Exec, OperationResult, task_id="t2", command=("true",))).error
     )
 
 
 async def test_an_order_of_a_later_version_is_refused_in_words() -> None:
     with raises_code(NotSupported, "node_too_old", operation="compress"):
-        await Node().ask("compress", OperationResult)
+        async with Node().orders.open(Raw(msgpack.encode({"name": "data", "does": "compress"}))):
+            pytest.fail("it was opened")
 
 
 async def test_an_engines_refusal_is_the_answer() -> None:
@@ -227,7 +227,7 @@ async def test_an_engines_refusal_is_the_answer() -> None:
         raise EngineError("volume is in use")
 
     node.remove = refuse  # type: ignore[method-assign]
-    assert (await node.ask(OP_REMOVE, OperationResult)).error == "volume is in use"
+    assert (await node.ask(ops.Remove, OperationResult)).error == "volume is in use"
     assert issubclass(EngineError, ShoalError)
 
 
@@ -235,27 +235,27 @@ async def test_command_timeout_is_reported_as_a_failure(monkeypatch):
     node = Node()
     monkeypatch.setattr("worker.volumes.handler.EXEC_TIMEOUT", 0.01)
     monkeypatch.setattr(node, "exec", lambda *_: asyncio.Event().wait())
-    result = await node.ask(OP_EXEC, OperationResult, task_id="t1", command=("checkpoint",))
+    result = await node.ask(ops.Exec, OperationResult, task_id="t1", command=("checkpoint",))
     assert result.error == "timed out after 0.01 s"
 
 
 @pytest.mark.parametrize(
-    ("operation", "response_type", "field"),
+    ("order", "response_type", "field"),
     [
-        (OP_REMOVE, OperationResult, "error"),
-        (OP_INSPECT, VolumeInfo, "problem"),
-        (OP_BACKUP, BackupProgress, "error"),
-        (OP_LIST_BACKUPS, BackupList, "error"),
+        (ops.Remove(name="data"), OperationResult, "error"),
+        (ops.Inspect(name="data"), VolumeInfo, "problem"),
+        (ops.BackUp(name="data", store=STORE, swarm="s1"), BackupProgress, "error"),
+        (ops.ListBackups(name="data", store=STORE, swarm="s1"), BackupList, "error"),
     ],
 )
-async def test_error_without_a_message_is_reported_as_a_failure(monkeypatch, operation, response_type, field):
+async def test_error_without_a_message_is_reported_as_a_failure(monkeypatch, order, response_type, field):
     async def fail(_):
         raise ConnectionResetError
 
     node = Node()
     monkeypatch.setattr(node, "find", fail)
     monkeypatch.setattr(Restic, "check_version", fail)
-    async with node.orders.open(VolumeRequest(name="data", operation=operation)) as stream:
+    async with node.open(order) as stream:
         await stream.send(encode_json_line(Proceed()))
         reader = JsonLineReader(stream)
         while (response := await reader.read_message(response_type)) is not None:

@@ -13,21 +13,8 @@ import pytest
 from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
 from shoal_common.api.errors import Conflict
-from shoal_common.api.storage.volume_transfer import (
-    OP_COMMIT_STAGED,
-    OP_INSPECT,
-    OP_PREPARE,
-    OP_RECEIVE,
-    OP_RECEIVE_STAGED,
-    OP_SEND,
-    OP_SEND_SNAPSHOT,
-    OP_WATCH_PROGRESS,
-    CopyProgress,
-    OperationResult,
-    Proceed,
-    VolumeInfo,
-    VolumeRequest,
-)
+from shoal_common.api.storage import volume_operations as ops
+from shoal_common.api.storage.volume_transfer import CopyProgress, OperationResult, Proceed, VolumeInfo
 from testkit.assertions import GoldenTable, raises_code
 from testkit.tool_versions import each_rsync
 from testkit.waits import wait_until
@@ -51,7 +38,7 @@ async def copied(
     target: Node,
     *,
     breaks_off: bool = False,
-    operations=(OP_SEND_SNAPSHOT, OP_RECEIVE_STAGED),
+    operations=(ops.SendSnapshot, ops.ReceiveStaged),
     **fields,
 ) -> CopyProgress:
     """Copy once, as a manager between the two would have it done. Return what the source says."""
@@ -63,10 +50,10 @@ async def copied(
             await said.send(data)
         said.write_eof()
 
-    give, take = (VolumeRequest(name="data", operation=does, **fields) for does in operations)
-    async with target.orders.open(take) as here, source.orders.open(give) as there:
+    give, take = (does(name="data", **fields) for does in operations)
+    async with target.open(take) as here, source.open(give) as there:
         ways = [asyncio.ensure_future(carry(*way)) for way in ((there, here), (here, there))]
-        async with source.orders.open(VolumeRequest(name="data", operation=OP_WATCH_PROGRESS)) as progress:
+        async with source.open(ops.WatchProgress(name="data")) as progress:
             reader = JsonLineReader(progress)
             while (last := await reader.read_message(CopyProgress)) is not None and not last.ended:
                 if breaks_off and any(way.done() for way in ways):
@@ -79,9 +66,7 @@ async def copied(
 
 async def use(target: Node, since: int = 0) -> str:
     """Have the copy replace the last one. Return the error, if any."""
-    async with target.orders.open(
-        VolumeRequest(name="data", operation=OP_COMMIT_STAGED, since=since)
-    ) as there:
+    async with target.open(ops.CommitStaged(name="data", since=since)) as there:
         await there.send(encode_json_line(Proceed()))
         done = await JsonLineReader(there).read_message(OperationResult)
     assert done is not None
@@ -138,9 +123,9 @@ async def test_the_last_copy_stays_whole_whatever_happens_to_the_next_one(tmp_pa
     assert sorted(path.name for path in copy.iterdir()) == ["file", "large"]
 
     home.using = [VolumeUser(name="db.1")]
-    last = VolumeRequest(name="data", operation=OP_SEND_SNAPSHOT, require_idle=True)
+    last = ops.SendSnapshot(name="data", require_idle=True)
     with raises_code(Conflict, "in_use", kind="volume", name="data", users=["db.1"]):
-        await home.orders.open(last).__aenter__()
+        await home.open(last).__aenter__()
 
 
 async def test_what_has_arrived_is_not_believed_if_it_may_have_changed_since(tmp_path: Path) -> None:
@@ -167,12 +152,12 @@ async def test_a_copy_without_room_leaves_the_disk_to_others(tmp_path: Path) -> 
         first = await copied(home, other)
         assert await use(other) == ""
         free = shutil.disk_usage(place).free
-        assert (await home.ask(OP_INSPECT, VolumeInfo, store=None, copied_at=first.at)).changed_size == 0
+        assert (await home.ask(ops.Inspect, VolumeInfo, store=None, copied_at=first.at)).changed_size == 0
 
         for number in range(50):
             (volume / str(number)).write_bytes(os.urandom(100_000))
         os.link(volume / "0", volume / "same")
-        looked = await home.ask(OP_INSPECT, VolumeInfo, store=None, copied_at=first.at)
+        looked = await home.ask(ops.Inspect, VolumeInfo, store=None, copied_at=first.at)
         assert 5_000_000 <= looked.changed_size < 5_250_000
         await copied(home, other)
         assert await use(other) != ""
@@ -183,7 +168,7 @@ async def test_a_copy_without_room_leaves_the_disk_to_others(tmp_path: Path) -> 
         arrived.mkdir(parents=True)
         os.link(copy / "0", arrived / "0")
         (arrived / "1").write_bytes(bytes(1_000_000))
-        prepared = await other.ask(OP_PREPARE, VolumeInfo, store=None)
+        prepared = await other.ask(ops.Prepare, VolumeInfo, store=None)
         assert free - 100_000 < prepared.free <= free, "what has arrived is used again"
 
 
@@ -217,8 +202,8 @@ async def test_each_move_repairs_a_damaged_file_with_the_right_size_and_time(tmp
     for _ in range(2):
         (copy / "state").write_bytes(b"pending=AA")
         shutil.copystat(volume / "state", copy / "state")
-        assert not (await other.ask(OP_PREPARE, VolumeInfo, store=None)).problem
-        assert not (await copied(home, other, operations=(OP_SEND, OP_RECEIVE))).error
+        assert not (await other.ask(ops.Prepare, VolumeInfo, store=None)).problem
+        assert not (await copied(home, other, operations=(ops.Send, ops.Receive))).error
         assert content(copy) == content(volume)
 
 

@@ -23,13 +23,9 @@ from shoal_common.api.objects import Task, Volume
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.states import TaskState
-from shoal_common.api.storage.volume_backups import (
-    BACKUP_DAMAGED,
-    OP_BACKUP,
-    OP_STAGE_RESTORE,
-    BackupProgress,
-)
-from shoal_common.api.storage.volume_transfer import VolumeInfo, VolumeRequest
+from shoal_common.api.storage import volume_operations as ops
+from shoal_common.api.storage.volume_backups import BACKUP_DAMAGED, BackupProgress
+from shoal_common.api.storage.volume_transfer import VolumeInfo
 from shoal_common.api.storage.volumes import RestorePhase, VolumeBackup
 from testkit.assertions import mentions
 from testkit.fakes.memory_proposer import MemoryProposer
@@ -99,17 +95,17 @@ class Rig:
             yield
 
     # -- nodes -----------------------------------------------------------------------------------------------
-    async def inspect(self, node_id: Id, request: VolumeRequest) -> VolumeInfo:
-        self.orders.append((request.operation, request.name))
+    async def inspect(self, node_id: Id, request: ops.VolumeRequest) -> VolumeInfo:
+        self.orders.append((type(request), request.name))
         return VolumeInfo(free=1000, is_empty=True)
 
-    async def execute(self, node_id: Id, request: VolumeRequest) -> None:
-        self.orders.append((request.operation, request.keep or request.name))
+    async def execute(self, node_id: Id, request: ops.VolumeRequest) -> None:
+        self.orders.append((type(request), getattr(request, "keep", "") or request.name))
 
     async def execute_with_progress(
-        self, node_id: Id, request: VolumeRequest, on_progress: Callable[[BackupProgress], None]
+        self, node_id: Id, request: ops.VolumeRequest, on_progress: Callable[[BackupProgress], None]
     ) -> BackupProgress:
-        self.orders.append((request.operation, request.name))
+        self.orders.append((type(request), request.name))
         on_progress(BackupProgress(done=3, size=10))
         while not self.answers:
             await self.clock.sleep(1)
@@ -126,7 +122,7 @@ async def test_a_backup_by_schedule_is_tried_three_times_and_then_reported() -> 
         await rig.clock.advance(1)
         rig.clock.set_wall(rig.clock.wall() + 3601 * 10**9)
         await rig.clock.advance(3 * BACKUP_RETRY_DELAY + 10)
-        assert rig.orders == [(OP_BACKUP, "data")] * 3
+        assert rig.orders == [(ops.BackUp, "data")] * 3
         assert rig.volume.backup_result is not None
         assert rig.volume.backup_result.error.endswith("wrong password")
         assert rig.volume.backup_result.code == "invalid_password"
@@ -152,12 +148,12 @@ async def test_a_user_gets_the_reason_at_once_but_a_silent_node_is_asked_again()
         await rig.ask(BackUpVolume(request_id="a", name="data"))
         await rig.clock.advance(1)
         assert rig.volume.backup_result is not None
-        assert rig.orders == [(OP_BACKUP, "data")]
+        assert rig.orders == [(ops.BackUp, "data")]
         rig.answers = [Unavailable("no answer"), MADE]
         await rig.ask(BackUpVolume(request_id="b", name="data"))
         await rig.clock.advance(BACKUP_RETRY_DELAY + 1)
         assert rig.volume.backup == replace(VolumeBackup(id="b1", size=10), repository="/backup")
-        assert rig.orders[1:] == [(OP_BACKUP, "data")] * 2 + [("thin", "10 7d 4w 12m")]
+        assert rig.orders[1:] == [(ops.BackUp, "data")] * 2 + [(ops.PruneBackups, "10 7d 4w 12m")]
 
 
 async def test_the_first_backup_makes_the_repository_alone() -> None:
@@ -166,12 +162,12 @@ async def test_the_first_backup_makes_the_repository_alone() -> None:
         await rig.ask(BackUpVolume(request_id="a", name="data"))
         await rig.ask(BackUpVolume(request_id="b", name="conf"))
         await rig.clock.advance(20)
-        assert rig.orders == [(OP_BACKUP, "data")]
+        assert rig.orders == [(ops.BackUp, "data")]
         assert rig.volume.backup_run is not None
         assert (rig.volume.backup_run.done, rig.volume.backup_run.size) == (3, 10)
         rig.answers = [MADE]
         await rig.clock.advance(5)
-        assert rig.orders[-1] == (OP_BACKUP, "conf")
+        assert rig.orders[-1] == (ops.BackUp, "conf")
         await rig.ask(StopVolumeJob(request_id="c", name="conf"))
         await rig.clock.advance(5)
         assert rig.store.snapshot.volumes["conf"].backup_run is None
@@ -207,17 +203,17 @@ async def test_a_dump_waits_for_a_program_that_does_not_listen_and_for_nothing_e
         rig.answers = [BackupProgress(ended=True, error="connection refused")] * 3
         await rig.clock.advance(5)
         assert rig.orders == [
-            ("look", "data"),
-            ("stage-restore", "data"),
-            ("empty", "data"),
-            *[("restore", "data")] * 4,
+            (ops.Inspect, "data"),
+            (ops.StageRestore, "data"),
+            (ops.Clear, "data"),
+            *[(ops.Restore, "data")] * 4,
         ]
         rig.answers = [last]
         await rig.clock.advance(LOAD_RETRY_TIMEOUT)
         assert rig.volume.restore is not None, "the task has to stop first"
         await rig.proposer.propose([TaskChange(id="t9999", status=TaskStatus(state=TaskState.FAILED))])
         await rig.clock.advance(2)
-        assert rig.orders[-2:] == [("restore", "data"), ("undo", "data")]
+        assert rig.orders[-2:] == [(ops.Restore, "data"), (ops.UndoRestore, "data")]
         assert (rig.volume.restore, rig.volume.restore_result and rig.volume.restore_result.error) == (
             None,
             f"node {home}: {last.error}",
@@ -242,8 +238,13 @@ async def test_a_volume_that_is_gone_from_its_home_comes_back_whole_or_not_at_al
         await rig.clock.advance(30)
         assert rig.volume.restore is None
         assert bool(rig.volume.missing_since) == fails
-        filled = [("prepare", "data"), ("restore", "data")]
-        undone = [("prepare", "data"), ("undo", "data"), ("look", "data"), ("remove", "data")]
+        filled = [(ops.Prepare, "data"), (ops.Restore, "data")]
+        undone = [
+            (ops.Prepare, "data"),
+            (ops.UndoRestore, "data"),
+            (ops.Inspect, "data"),
+            (ops.Remove, "data"),
+        ]
         assert rig.orders == (filled * 3 + undone if fails else filled)
 
 
@@ -276,7 +277,7 @@ async def test_damaged_backup_stops_no_task_and_is_read_once():
         rig.answers = [DAMAGED]
         await rig.clock.advance(5)
     assert mentions(rig.volume.restore_result.error, "(a)", "--skip-damaged", "--backup ID")
-    assert rig.orders == [("look", "data"), ("stage-restore", "data"), ("forget", "data")]
+    assert rig.orders == [(ops.Inspect, "data"), (ops.StageRestore, "data"), (ops.DiscardPrevious, "data")]
     assert rig.task == task
 
 
@@ -290,7 +291,7 @@ async def test_failed_restore_on_another_node_leaves_no_copy():
         )
         await rig.clock.advance(5)
     assert rig.volume.restore_result.error
-    assert ("remove", "data") in rig.orders
+    assert (ops.Remove, "data") in rig.orders
     assert rig.volume.stale_copies == ()
 
 
@@ -307,7 +308,7 @@ async def test_retention_that_waits_for_a_lock_delays_no_backup():
             await rig.ask(BackUpVolume(request_id=request_id, name="data"))
             await rig.clock.advance(1)
             assert rig.volume.backup_result.id == request_id
-    assert rig.orders.count(("thin", "3")) == 1
+    assert rig.orders.count((ops.PruneBackups, "3")) == 1
 
 
 async def test_other_backups_are_read_before_the_tasks_stop_for_a_missing_volume():
@@ -319,7 +320,10 @@ async def test_other_backups_are_read_before_the_tasks_stop_for_a_missing_volume
             RestoreVolume(request_id="r", name="data", target=rig.volume.primary_node, backups=backups)
         )
         await rig.clock.advance(1)
-        assert (rig.orders, rig.task.is_desired) == ([("look", "logs"), (OP_STAGE_RESTORE, "logs")], True)
+        assert (rig.orders, rig.task.is_desired) == (
+            [(ops.Inspect, "logs"), (ops.StageRestore, "logs")],
+            True,
+        )
         rig.answers = [MADE]
         await rig.clock.advance(5)
         assert rig.volume.restore.phase is RestorePhase.HOLDING

@@ -8,13 +8,8 @@ import pytest
 
 from manager.volumes.moves.transfer import VolumeTransferClient, find_root_cause
 from shoal_common.aio.json_lines import encode_json_line
-from shoal_common.api.storage.volume_transfer import (
-    OP_SEND,
-    OP_WATCH_PROGRESS,
-    CopyProgress,
-    OperationResult,
-    VolumeRequest,
-)
+from shoal_common.api.storage import volume_operations as ops
+from shoal_common.api.storage.volume_transfer import CopyProgress, OperationResult
 from tests.unit.manager.orchestrator.conftest import World
 
 FULL = 'rsync: [receiver] write failed on "/v/big": No space left on device (28)'
@@ -61,14 +56,18 @@ class Nodes:
         return nullcontext("")
 
     async def connect(self, _, stream, *, node_id, transfer):
-        response = CopyProgress(ended=True) if transfer.operation == OP_WATCH_PROGRESS else OperationResult()
+        is_watch = isinstance(ops.decode_request(transfer), ops.WatchProgress)
+        response = CopyProgress(ended=True) if is_watch else OperationResult()
         await stream.send(encode_json_line(response))
 
     async def raise_on_node_loss(self, _):
         await asyncio.Event().wait()
 
 
-@pytest.mark.parametrize("copy", [VolumeTransferClient.copy, VolumeTransferClient.copy_snapshot])
+@pytest.mark.parametrize(
+    ("copy", "send"),
+    [(VolumeTransferClient.copy, ops.Send), (VolumeTransferClient.copy_snapshot, ops.SendSnapshot)],
+)
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
@@ -76,9 +75,13 @@ class Nodes:
         ("shop_data", [False]),
     ],
 )
-async def test_moves_and_replicas_copy_the_history_of_project_files_first(copy, name, expected):
+async def test_moves_and_replicas_copy_the_history_of_project_files_first(copy, send, name, expected):
     world, nodes = World(), Nodes()
     client = VolumeTransferClient(SimpleNamespace(snapshot=world.now), nodes, None, nodes.connect_pair)
-    await copy(client, VolumeRequest(name=name, operation=OP_SEND), "n1", "n2", lambda _: None)
-    assert [pair.source_request.is_history for pair in nodes.pairs] == expected
-    assert [pair.target_request.is_history for pair in nodes.pairs] == expected
+    await copy(client, send(name=name, term=3, require_idle=True), "n1", "n2", lambda _: None)
+    for ends in zip(*((pair.source_request, pair.target_request) for pair in nodes.pairs), strict=True):
+        requests = [ops.decode_request(end) for end in ends]
+        assert [getattr(request, "is_history", False) for request in requests] == expected
+        assert {(request.name, request.term, request.require_idle) for request in requests} == {
+            (name, 3, True)
+        }

@@ -38,19 +38,13 @@ from shoal_common.api.objects import Stack, StaleCopy, Volume
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import SECOND, STACK_LABEL, Mount, ServiceSpec, StackSpec, VolumeOptions
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.volume_replicas import (
     SYNC_INTERVAL_LABEL,
     VolumeReplica,
     replication_settings_from_labels,
 )
-from shoal_common.api.storage.volume_transfer import (
-    OP_COMMIT_STAGED,
-    OP_INSPECT,
-    OP_PREPARE,
-    CopyProgress,
-    VolumeInfo,
-    VolumeRequest,
-)
+from shoal_common.api.storage.volume_transfer import CopyProgress, VolumeInfo
 from testkit.assertions import GoldenTable, mentions, raises_code
 from testkit.fakes.memory_proposer import MemoryProposer
 from tests.remedies.admission import status
@@ -156,25 +150,25 @@ class Swarm:
     async def host_answers(self, _now: Snapshot, node_id: Id) -> bool:
         return node_id in self.without_daemon
 
-    async def inspect(self, node_id: Id, request: VolumeRequest) -> VolumeInfo:
-        self.orders.append((request.operation, request.name, node_id))
-        changed = self.changed_size if request.copied_at else 0
+    async def inspect(self, node_id: Id, request: ops.VolumeRequest) -> VolumeInfo:
+        self.orders.append((type(request), request.name, node_id))
+        changed = self.changed_size if isinstance(request, ops.Inspect) and request.copied_at else 0
         is_empty = node_id not in self.nodes_with_files
         return VolumeInfo(size=100, free=1000, is_empty=is_empty, changed_size=changed)
 
-    async def execute(self, node_id: Id, request: VolumeRequest) -> None:
-        self.orders.append((request.operation, request.name, node_id))
+    async def execute(self, node_id: Id, request: ops.VolumeRequest) -> None:
+        self.orders.append((type(request), request.name, node_id))
 
-    async def pull_image(self, node_id: Id, request: VolumeRequest, *, from_nodes: bool) -> None:
+    async def pull_image(self, node_id: Id, request: ops.VolumeRequest, *, from_nodes: bool) -> None:
         """It has every image."""
 
     async def copy(
-        self, request: VolumeRequest, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
+        self, request: ops.VolumeRequest, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
     ) -> CopyProgress:
         raise AssertionError(f"the copy on {target} was written in place")
 
     async def copy_snapshot(
-        self, request: VolumeRequest, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
+        self, request: ops.VolumeRequest, source: Id, target: Id, on_progress: Callable[[CopyProgress], None]
     ) -> CopyProgress:
         assert source == self.volume(request.name).primary_node
         self.orders.append((COPY, request.name, target))
@@ -194,10 +188,10 @@ async def test_a_copy_is_made_at_once_and_again_after_each_interval() -> None:
         there = swarm.second().node_id
         assert there != home
         assert swarm.orders == [
-            (OP_INSPECT, "data", home),
-            (OP_PREPARE, "data", there),
+            (ops.Inspect, "data", home),
+            (ops.Prepare, "data", there),
             (COPY, "data", there),
-            (OP_COMMIT_STAGED, "data", there),
+            (ops.CommitStaged, "data", there),
         ]
         first = swarm.second()
         assert (
@@ -215,7 +209,7 @@ async def test_a_copy_is_made_at_once_and_again_after_each_interval() -> None:
         assert swarm.second() == first
         await swarm.clock.advance(POLL_INTERVAL)
         assert swarm.second().at > first.at
-        assert swarm.orders[4:] == [(COPY, "data", there), (OP_COMMIT_STAGED, "data", there)]
+        assert swarm.orders[4:] == [(COPY, "data", there), (ops.CommitStaged, "data", there)]
         assert swarm.problems() == []
 
 
@@ -242,7 +236,7 @@ async def test_the_last_copy_counts_while_the_next_ones_fail() -> None:
             f"node {swarm.volume().primary_node}: table changed",
         )
         orders = [order[0] for order in swarm.orders[4:]]
-        assert (orders.count(COPY), orders.count(OP_COMMIT_STAGED)) == (3, 0), (
+        assert (orders.count(COPY), orders.count(ops.CommitStaged)) == (3, 0), (
             "nothing replaced the last copy"
         )
         assert swarm.problems() == [], "it is tried again soon"
@@ -436,7 +430,7 @@ async def test_other_commands_know_the_copy() -> None:
         await swarm.ask(RemoveVolumeCopy, node_id=there)
         await swarm.clock.advance(POLL_INTERVAL)
         made = [does for does, _, node_id in swarm.orders[orders:] if node_id == swarm.second().node_id]
-        assert made == [OP_PREPARE, COPY, OP_COMMIT_STAGED], (
+        assert made == [ops.Prepare, COPY, ops.CommitStaged], (
             "a new one is made, for which the node needs the volume first"
         )
         there = swarm.second().node_id
@@ -472,7 +466,7 @@ async def test_a_move_replaces_the_copy_on_its_target_only_by_a_whole_one() -> N
             await swarm.ask(MoveVolume, target=there)
             await swarm.clock.advance(15)
         done = [does for does, _, node_id in swarm.orders[begun:] if node_id == there]
-        assert done == [OP_PREPARE, COPY, COPY, OP_COMMIT_STAGED]
+        assert done == [ops.Prepare, COPY, COPY, ops.CommitStaged]
         assert (swarm.second().node_id, swarm.second().at) == (there, first + MINUTE)
 
 

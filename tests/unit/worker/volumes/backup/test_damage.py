@@ -11,16 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from shoal_common.api.storage.volume_backups import (
-    BACKUP_DAMAGED,
-    BACKUP_UNREADABLE,
-    INDEX_DAMAGED,
-    OP_BACKUP,
-    OP_DISCARD_PREVIOUS,
-    OP_PRUNE_BACKUPS,
-    OP_RESTORE,
-    OP_STAGE_RESTORE,
-)
+from shoal_common.api.storage import volume_operations as ops
+from shoal_common.api.storage.volume_backups import BACKUP_DAMAGED, BACKUP_UNREADABLE, INDEX_DAMAGED
 from shoal_common.api.storage.volume_transfer import OperationResult
 from testkit.assertions import mentions
 from testkit.restic_repository import flip_bytes, locate_content, make_repository, run_restic, write_lock
@@ -60,7 +52,7 @@ async def back_up(node, files):
     for name, content in files.items():
         (volume / name).parent.mkdir(exist_ok=True)
         (volume / name).write_bytes(content)
-    backup = (await node.ask(OP_BACKUP)).backup
+    backup = (await node.ask(ops.BackUp)).backup
     for directory in (volume, node.repository.with_name("cache")):
         shutil.rmtree(directory)
     (node.volume("data") / "current").touch()
@@ -76,11 +68,11 @@ async def test_damaged_files_are_named_and_left_out_whatever_their_names(node, i
     await back_up(node, {"intact": b"kept", **dict.fromkeys(NAMES, start + damaged)})
     flip_bytes(*locate_content(node.repository, SECRET, damaged))
 
-    failed = await node.ask(OP_RESTORE)
+    failed = await node.ask(ops.Restore)
     assert failed.code == BACKUP_DAMAGED
     assert mentions(failed.error, "7 files", "hard link", NAMES[0], *NAMES[2:5])
     assert read_files(node.folder) == {"data/_data/current": b""}
-    restored = await node.ask(OP_RESTORE, skips_damaged=True)
+    restored = await node.ask(ops.Restore, skips_damaged=True)
     assert restored.omitted in failed.error
     assert read_files(node.volume("data")) == {"intact": b"kept"}
 
@@ -96,7 +88,7 @@ async def test_any_damaged_pack_costs_only_the_files_that_restic_loses(node, tmp
             target = tmp_path / f"plain-{pack.name}-{offset}"
             run_restic(node.repository, SECRET, "restore", backup.id, "--target", str(target), check=False)
             intact = dict(read_files(target / "_data").items() & files.items())
-            result = await node.ask(OP_RESTORE, skips_damaged=True)
+            result = await node.ask(ops.Restore, skips_damaged=True)
             assert bool(result.error) == (not intact)
             if intact:
                 assert read_files(node.volume("data")) == intact
@@ -110,10 +102,10 @@ async def test_any_damaged_pack_costs_only_the_files_that_restic_loses(node, tmp
 async def test_backup_without_a_readable_file_never_empties_the_volume(node):
     await back_up(node, {"only": b"content"})
     flip_bytes(*locate_content(node.repository, SECRET, b"content"))
-    assert (await node.ask(OP_RESTORE, skips_damaged=True)).code == BACKUP_UNREADABLE
+    assert (await node.ask(ops.Restore, skips_damaged=True)).code == BACKUP_UNREADABLE
     flip_bytes(next(node.repository.glob("index/*")))
     shutil.rmtree(node.repository.with_name("cache"))
-    assert (await node.ask(OP_RESTORE, skips_damaged=True)).code == INDEX_DAMAGED
+    assert (await node.ask(ops.Restore, skips_damaged=True)).code == INDEX_DAMAGED
     assert os.listdir(node.volume("data")) == ["current"]
 
 
@@ -128,14 +120,14 @@ def test_interrupted_restore_is_not_mistaken_for_damage(tmp_path):
 async def test_staged_restore_needs_no_repository_once_the_tasks_have_stopped(node):
     await back_up(node, {"file": b"saved"})
     node.using = [VolumeUser(name="db.1")]
-    assert (await node.ask(OP_STAGE_RESTORE, staged="r1")).error == ""
-    await node.ask(OP_DISCARD_PREVIOUS, OperationResult, restore="r1")
+    assert (await node.ask(ops.StageRestore, staged="r1")).error == ""
+    await node.ask(ops.DiscardPrevious, OperationResult, restore="r1")
     assert os.listdir(node.volume("data").parent) == ["_data"]
-    assert (await node.ask(OP_STAGE_RESTORE, staged="r2")).error == ""
+    assert (await node.ask(ops.StageRestore, staged="r2")).error == ""
     assert os.listdir(node.volume("data")) == ["current"]
     node.using = []
     shutil.rmtree(node.repository)
-    assert (await node.ask(OP_RESTORE, staged="r2")).error == ""
+    assert (await node.ask(ops.Restore, staged="r2")).error == ""
     assert read_files(node.volume("data")) == {"file": b"saved"}
 
 
@@ -144,26 +136,26 @@ async def test_files_staged_inside_a_running_volume_are_not_used(node):
     volume = node.volume("disk")
     with small_disk(volume, "size=20m"):
         request = {"name": "disk", "backup": backup.id, "staged": "r1"}
-        assert (await node.ask(OP_STAGE_RESTORE, **request)).error == ""
+        assert (await node.ask(ops.StageRestore, **request)).error == ""
         assert read_files(volume) == {}
-        assert (await node.ask(OP_RESTORE, **request)).error == ""
+        assert (await node.ask(ops.Restore, **request)).error == ""
         assert read_files(volume) == {"file": b"saved"}
 
 
 async def test_damaged_dump_is_found_before_it_is_loaded(node):
     node.volume("data")
-    await node.ask(OP_BACKUP, task_id="t1", command=("echo", "rows"))
-    assert (await node.ask(OP_STAGE_RESTORE)).error == ""
+    await node.ask(ops.BackUp, task_id="t1", command=("echo", "rows"))
+    assert (await node.ask(ops.StageRestore)).error == ""
     flip_bytes(*locate_content(node.repository, SECRET, b"rows\n"))
-    assert (await node.ask(OP_STAGE_RESTORE, skips_damaged=True)).code == BACKUP_UNREADABLE
+    assert (await node.ask(ops.StageRestore, skips_damaged=True)).code == BACKUP_UNREADABLE
 
 
 async def test_lock_of_a_lost_host_blocks_neither_a_restore_nor_idle_retention(node):
     await back_up(node, {"file": b"saved"})
     lock = write_lock(node.repository, node.master_key, is_exclusive=True)
-    assert (await node.ask(OP_RESTORE)).error == ""
+    assert (await node.ask(ops.Restore)).error == ""
     assert read_files(node.volume("data")) == {"file": b"saved"}
-    assert await node.ask(OP_PRUNE_BACKUPS, OperationResult, keep="1") == OperationResult()
+    assert await node.ask(ops.PruneBackups, OperationResult, keep="1") == OperationResult()
     assert lock.exists()
 
 
@@ -173,10 +165,10 @@ async def test_full_disk_of_the_node_is_not_blamed_on_the_repository(node, tmp_p
     script = '#!/bin/sh\necho "Fatal: copy_file_range: no space left on device" >&2; exit 1\n'
     wrap_restic(tmp_path, monkeypatch, script)
     (cache := tmp_path / "cache").mkdir()
-    result = await node.ask(OP_BACKUP)
+    result = await node.ask(ops.BackUp)
     assert (result.code, mentions(result.error, "copy_file_range")) == ("disk_full", True)
     with small_disk(cache, "size=1m"):
-        assert mentions((await node.ask(OP_BACKUP)).error, "node's disk", str(cache))
+        assert mentions((await node.ask(ops.BackUp)).error, "node's disk", str(cache))
 
 
 def fill(directory):
@@ -199,10 +191,10 @@ async def test_a_volume_on_a_full_disk_is_backed_up_from_its_live_files(node, is
         for number in range(free_inodes):
             (disk / f"ballast{number}").unlink()
         names, files = sorted(os.listdir(node.volume("data"))), read_files(node.volume("data"))
-        result = await node.ask(OP_BACKUP)
+        result = await node.ask(ops.BackUp)
         assert (result.error, result.backup.suspect_reason) == ("", "")
     node.volume("data")
-    assert (await node.ask(OP_RESTORE)).error == ""
+    assert (await node.ask(ops.Restore)).error == ""
     assert (sorted(os.listdir(node.volume("data"))), read_files(node.volume("data"))) == (names, files)
 
 
@@ -212,9 +204,9 @@ async def test_a_full_repository_is_named_as_the_cause(node, tmp_path):
     node.repository.mkdir()
     with small_disk(node.repository, "size=1m"):
         shutil.copytree(tmp_path / "original", node.repository, dirs_exist_ok=True)
-        assert (await node.ask(OP_BACKUP)).code == "backup_repository_full"
+        assert (await node.ask(ops.BackUp)).code == "backup_repository_full"
         fill(node.repository)  # now even the lock fails
-        assert (await node.ask(OP_BACKUP)).code == "backup_repository_full"
+        assert (await node.ask(ops.BackUp)).code == "backup_repository_full"
 
 
 def wrap_restic(directory, monkeypatch, script):
@@ -246,8 +238,8 @@ async def test_retention_succeeds_only_if_the_backups_are_gone(
     """The wrappers reproduce a race, and restic 0.18 on a server that denies deletions."""
     node.volume("data")
     for _ in range(2):
-        await node.ask(OP_BACKUP)
+        await node.ask(ops.BackUp)
     wrap_restic(tmp_path, monkeypatch, script)
-    result = await node.ask(OP_PRUNE_BACKUPS, OperationResult, keep="1")
+    result = await node.ask(ops.PruneBackups, OperationResult, keep="1")
     assert len((await node.list())["s1", "data"]) == remaining
     assert bool(result.error) == (remaining == 2)

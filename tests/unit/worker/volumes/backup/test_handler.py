@@ -19,28 +19,10 @@ from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
 from shoal_common.aio.supervise import scoped_task
 from shoal_common.api.errors import Conflict
+from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.backup_settings import build_sftp_args
-from shoal_common.api.storage.volume_backups import (
-    OP_BACKUP,
-    OP_CLEAR,
-    OP_DISCARD_PREVIOUS,
-    OP_LIST_BACKUPS,
-    OP_PRUNE_BACKUPS,
-    OP_RESTORE,
-    OP_RESTORE_PREVIOUS,
-    OP_UNDO_RESTORE,
-    BackupList,
-    BackupProgress,
-    BackupStore,
-    parse_retention,
-)
-from shoal_common.api.storage.volume_transfer import (
-    OP_INSPECT,
-    OperationResult,
-    Proceed,
-    VolumeInfo,
-    VolumeRequest,
-)
+from shoal_common.api.storage.volume_backups import BackupList, BackupProgress, BackupStore, parse_retention
+from shoal_common.api.storage.volume_transfer import OperationResult, Proceed, VolumeInfo
 from shoal_common.api.storage.volumes import VolumeBackup
 from testkit.assertions import GoldenTable, assert_code, raises_code
 from testkit.privileges import privilege_skip_reason
@@ -97,7 +79,14 @@ class Node:
             clock=clock,
         )
         self.orders = VolumeRequestHandler(
-            parts, parts, RsyncCopier(), backups, stills, get_container_id=container_of, clock=clock
+            parts,
+            parts,
+            RsyncCopier(),
+            backups,
+            stills,
+            cluster_backups=None,
+            get_container_id=container_of,
+            clock=clock,
         )
         self.store = BackupStore(
             url=str(folder / "repository"), environment={"RESTIC_PASSWORD": SECRET}, create=True
@@ -157,10 +146,16 @@ class Node:
             await on_stdout(output)
         return ExecResult(exit_code=program.returncode or 0, output=said.decode())
 
-    async def ask(self, does: str, kind: type[Any] = BackupProgress, name: str = "data", **more: Any) -> Any:
+    def open(self, request: ops.VolumeRequest):
+        return self.orders.open(ops.encode_request(request))
+
+    async def ask(
+        self, does: type[Any], kind: type[Any] = BackupProgress, name: str = "data", **more: Any
+    ) -> Any:
         """Return the last answer."""
-        order = VolumeRequest(name=name, operation=does, **{"store": self.store, "swarm": "s1", **more})
-        async with self.orders.open(order) as there:
+        shared = {"store": self.store, "swarm": "s1"}
+        order = does(name=name, **{key: shared[key] for key in shared.keys() & does.__struct_fields__} | more)
+        async with self.open(order) as there:
             await there.send(encode_json_line(Proceed()))
             reader = JsonLineReader(there)
             last = await reader.read_message(kind)
@@ -170,9 +165,7 @@ class Node:
 
     async def list(self, **more: Any) -> dict[tuple[str, str], tuple[VolumeBackup, ...]]:
         found = {}
-        async with self.orders.open(
-            VolumeRequest(name="", operation=OP_LIST_BACKUPS, store=self.store, **more)
-        ) as there:
+        async with self.open(ops.ListBackups(name="", store=self.store, **more)) as there:
             await there.send(encode_json_line(Proceed()))
             reader = JsonLineReader(there)
             while (line := await reader.read_message(BackupList)) is not None and not line.ended:
@@ -209,7 +202,7 @@ async def test_link_is_preserved_or_named_by_the_backup_and_the_restore(node: No
     (volume / "folder").mkdir()
     (volume / "folder" / "latin").symlink_to(target)
     (volume / target).symlink_to("café")
-    backup, restore = await node.ask(OP_BACKUP), await node.ask(OP_RESTORE)
+    backup, restore = await node.ask(ops.BackUp), await node.ask(ops.Restore)
     assert (backup.error, restore.error) == ("", "")
     assert os.readlink(volume / target) == "café"
     is_altered = os.readlink(volume / "folder" / "latin") != target
@@ -223,21 +216,21 @@ async def test_files_come_back_as_they_were_on_any_node(node: Node, tmp_path: Pa
     fill(volume)
     (volume / "old").write_bytes(bytes(2_000_000) + b"between zeros" + bytes(2_000_000))
     before, top = content(volume), volume.stat()
-    first = await node.ask(OP_BACKUP)
+    first = await node.ask(ops.BackUp)
     assert (first.error, first.ended, first.backup.node) == ("", True, "w1")
     assert first.backup.size >= 3_000_000 <= first.backup.added
     (volume / "table").write_text("changed")
     (volume / "more").touch()
-    second = await node.ask(OP_BACKUP)
+    second = await node.ask(ops.BackUp)
     assert second.backup.added < 1_000_000
     other = Node(tmp_path, "w2")
     target = other.volume("data")
     (target / "old").write_text("goes")
-    assert (await other.ask(OP_RESTORE, backup=first.backup.id)).error == ""
+    assert (await other.ask(ops.Restore, backup=first.backup.id)).error == ""
     assert content(target) == before
     assert (target.stat().st_mode, target.stat().st_uid) == (top.st_mode, top.st_uid)
     assert os.listdir(target.parent) == ["_data"]
-    assert (await other.ask(OP_RESTORE)).backup.id == second.backup.id
+    assert (await other.ask(ops.Restore)).backup.id == second.backup.id
     assert content(target) == content(volume)
     listed = await other.list()
     assert [one.id for one in listed["s1", "data"]] == [first.backup.id, second.backup.id]
@@ -247,24 +240,24 @@ async def test_files_come_back_as_they_were_on_any_node(node: Node, tmp_path: Pa
 async def test_a_restore_that_fails_leaves_the_old_data(node: Node) -> None:
     volume = node.volume("data")
     (volume / "file").write_text("new")
-    await node.ask(OP_BACKUP)
+    await node.ask(ops.BackUp)
     (volume / "file").write_text("old")
-    assert "backup 0123abcd not found" in (await node.ask(OP_RESTORE, backup="0123abcd")).error
+    assert "backup 0123abcd not found" in (await node.ask(ops.Restore, backup="0123abcd")).error
     node.root = (100000, 100000)
-    assert "100000:100000 on this node, but to 0:0" in (await node.ask(OP_RESTORE)).error
+    assert "100000:100000 on this node, but to 0:0" in (await node.ask(ops.Restore)).error
     node.root = (0, 0)
     assert (volume / "file").read_text() == "old"
     assert os.listdir(volume.parent) == ["_data"]
     node.using = [VolumeUser(name="db.1")]
     with raises_code(Conflict, "in_use", kind="volume", name="data", users=["db.1"]):
-        await node.ask(OP_RESTORE)
+        await node.ask(ops.Restore)
 
 
 async def test_filesystem_without_extended_attributes_can_be_restored_to(node: Node) -> None:
     file = node.volume("data") / "file"
     file.write_text("saved")
     os.setxattr(file, "user.shoal", b"1")
-    backup = (await node.ask(OP_BACKUP)).backup
+    backup = (await node.ask(ops.BackUp)).backup
     with small_disk(node.volume("plain").parent, "mode=755", "ramfs"):
         target = await node.restic.restore(
             node.store,
@@ -290,12 +283,12 @@ async def test_a_full_disk_costs_no_data(node: Node) -> None:
     volume = node.volume("data")
     for number in range(100):
         (volume / str(number)).touch()
-    backup = (await node.ask(OP_BACKUP)).backup
+    backup = (await node.ask(ops.BackUp)).backup
     place = node.volume("small").parent
     with small_disk(place, "nr_inodes=50"):
         (node.volume("small") / "file").write_text("old")
         GOLDEN.check(
-            "volume disk is full", (await node.ask(OP_RESTORE, name="small", backup=backup.id)).error
+            "volume disk is full", (await node.ask(ops.Restore, name="small", backup=backup.id)).error
         )
         assert (place / "_data" / "file").read_text() == "old"
         assert os.listdir(place) == ["_data"]
@@ -303,38 +296,38 @@ async def test_a_full_disk_costs_no_data(node: Node) -> None:
 
 async def test_a_dump_is_saved_whole_or_not_at_all(node: Node, tmp_path: Path) -> None:
     told = await node.ask(
-        OP_BACKUP, task_id="t1", command=("sh", "-c", "seq 100000; echo no table >&2; exit 3")
+        ops.BackUp, task_id="t1", command=("sh", "-c", "seq 100000; echo no table >&2; exit 3")
     )
     assert told.error == "exit code 3: no table"
-    assert "did not write any data" in (await node.ask(OP_BACKUP, task_id="t1", command=("true",))).error
+    assert "did not write any data" in (await node.ask(ops.BackUp, task_id="t1", command=("true",))).error
     # Docker's exec reports a missing program in this way.
     missing = await node.ask(
-        OP_BACKUP, task_id="t1", command=("/bin/sh", "-c", "echo no such file; exit 127")
+        ops.BackUp, task_id="t1", command=("/bin/sh", "-c", "echo no such file; exit 127")
     )
     assert "the image has /bin/sh" in missing.error
     assert await node.list() == {}
-    saved = await node.ask(OP_BACKUP, task_id="t1", command=("seq", "100000"))
+    saved = await node.ask(ops.BackUp, task_id="t1", command=("seq", "100000"))
     assert (saved.error, saved.backup.is_dump, saved.backup.size) == ("", True, 588895)
     node.volume("data")
-    assert "--restore-cmd" in (await node.ask(OP_RESTORE)).error
-    refused = await node.ask(OP_RESTORE, task_id="t1", command=("sh", "-c", "exit 2"))
+    assert "--restore-cmd" in (await node.ask(ops.Restore)).error
+    refused = await node.ask(ops.Restore, task_id="t1", command=("sh", "-c", "exit 2"))
     assert (refused.error, refused.done) == ("exit code 2", 0), "it can be tried again"
     GOLDEN.check(
-        "command ignores the dump", (await node.ask(OP_RESTORE, task_id="t1", command=("true",))).error
+        "command ignores the dump", (await node.ask(ops.Restore, task_id="t1", command=("true",))).error
     )
-    loaded = await node.ask(OP_RESTORE, task_id="t1", command=("sh", "-c", f"cat >{tmp_path}/loaded"))
+    loaded = await node.ask(ops.Restore, task_id="t1", command=("sh", "-c", f"cat >{tmp_path}/loaded"))
     assert (loaded.error, loaded.backup.id) == ("", saved.backup.id)
     assert len((tmp_path / "loaded").read_text().splitlines()) == 100000
 
 
 async def test_what_a_command_says_is_told_though_it_succeeds(node: Node) -> None:
     said = await node.ask(
-        OP_BACKUP, task_id="t1", command=("sh", "-c", "echo data; echo two tables left out >&2")
+        ops.BackUp, task_id="t1", command=("sh", "-c", "echo data; echo two tables left out >&2")
     )
     assert (said.error, said.stderr) == ("", "two tables left out")
     node.volume("data")
     said = await node.ask(
-        OP_RESTORE, task_id="t1", command=("sh", "-c", "cat >/dev/null; echo ERROR: no table >&2")
+        ops.Restore, task_id="t1", command=("sh", "-c", "cat >/dev/null; echo ERROR: no table >&2")
     )
     assert (said.error, said.stderr) == ("", "ERROR: no table")
 
@@ -346,16 +339,16 @@ async def test_a_file_with_holes_comes_back_with_them_if_there_is_room(node: Nod
         file.seek(10_000_000)
         file.write(b"data")
     os.utime(volume / "disk", ns=(5, 6))
-    backup = (await node.ask(OP_BACKUP)).backup
+    backup = (await node.ask(ops.BackUp)).backup
     assert (backup.used < 1_000_000, backup.size >= 30_000_000) == (True, True)
     (listed,) = (await node.list())["s1", "data"]
     assert (listed.size >= 30_000_000, listed.used) == (True, backup.used)
     place = node.volume("small").parent
     with small_disk(place, "size=20m"):
         node.volume("small")
-        refused = (await node.ask(OP_RESTORE, name="small", backup=backup.id)).error
+        refused = (await node.ask(ops.Restore, name="small", backup=backup.id)).error
         assert "sparse files" in refused, "restic 0.14 writes them"
-    assert (await node.ask(OP_RESTORE)).error == ""
+    assert (await node.ask(ops.Restore)).error == ""
     status = (volume / "disk").stat()
     assert (status.st_size, status.st_mtime_ns, status.st_blocks * 512 < 1_000_000) == (30_000_000, 6, True)
 
@@ -363,20 +356,20 @@ async def test_a_file_with_holes_comes_back_with_them_if_there_is_room(node: Nod
 async def test_former_files_stay_as_long_as_their_room_is_not_needed(node: Node) -> None:
     volume = node.volume("data")
     (volume / "file").write_text("saved")
-    await node.ask(OP_BACKUP)
+    await node.ask(ops.BackUp)
     (volume / "file").write_text("later")
-    assert (await node.ask(OP_RESTORE, restore="r1")).error == ""
+    assert (await node.ask(ops.Restore, restore="r1")).error == ""
     assert (volume / "file").read_text() == "saved"
     assert (
-        await node.ask(OP_RESTORE_PREVIOUS, OperationResult, backup="r1", restore="r2") == OperationResult()
+        await node.ask(ops.RestorePrevious, OperationResult, previous="r1", restore="r2") == OperationResult()
     )
     assert (volume / "file").read_text() == "later"
-    assert (await node.ask(OP_BACKUP)).error == "", "what is kept is no part of a backup"
-    assert await node.ask(OP_DISCARD_PREVIOUS, OperationResult, restore="r2") == OperationResult()
+    assert (await node.ask(ops.BackUp)).error == "", "what is kept is no part of a backup"
+    assert await node.ask(ops.DiscardPrevious, OperationResult, restore="r2") == OperationResult()
     assert os.listdir(volume.parent) == ["_data"]
     GOLDEN.check(
         "previous data is gone",
-        (await node.ask(OP_RESTORE_PREVIOUS, OperationResult, backup="r2", restore="r3")).error,
+        (await node.ask(ops.RestorePrevious, OperationResult, previous="r2", restore="r3")).error,
     )
 
 
@@ -384,9 +377,9 @@ async def test_a_volume_with_a_disk_of_its_own_has_nothing_else_in_its_backup(no
     volume = node.volume("data")
     with small_disk(volume, "size=20m"):
         (volume / "file").write_text("saved")
-        assert (await node.ask(OP_BACKUP)).error == ""
+        assert (await node.ask(ops.BackUp)).error == ""
         (volume / "file").unlink()
-        assert (await node.ask(OP_RESTORE, restore="r1")).error == ""
+        assert (await node.ask(ops.Restore, restore="r1")).error == ""
         assert os.listdir(volume) == ["file"]
 
 
@@ -399,18 +392,18 @@ async def test_a_repository_that_takes_nothing_can_be_restored_from(tmp_path: Pa
     with small_disk(disk, "size=1m"):
         make_repository(disk / "repository", SECRET)
         node.store = replace(node.store, url=str(disk / "repository"))
-        dump = (await node.ask(OP_BACKUP, task_id="t1", command=("echo", "saved"))).backup
-        files = (await node.ask(OP_BACKUP)).backup
+        dump = (await node.ask(ops.BackUp, task_id="t1", command=("echo", "saved"))).backup
+        files = (await node.ask(ops.BackUp)).backup
         if why == "full":
             fill_disk(disk)
         else:
             remount_read_only(disk)
-        assert why in (await node.ask(OP_BACKUP)).error
+        assert why in (await node.ask(ops.BackUp)).error
         (volume / "file").write_text("later")
-        assert (await node.ask(OP_RESTORE, backup=files.id)).error == ""
+        assert (await node.ask(ops.Restore, backup=files.id)).error == ""
         assert (volume / "file").read_text() == "saved"
         read = ("sh", "-c", f"cat > {tmp_path}/loaded")
-        assert (await node.ask(OP_RESTORE, backup=dump.id, task_id="t1", command=read)).error == ""
+        assert (await node.ask(ops.Restore, backup=dump.id, task_id="t1", command=read)).error == ""
         assert (tmp_path / "loaded").read_text() == "saved\n"
 
 
@@ -427,10 +420,10 @@ def remount_read_only(disk: Path) -> None:
 async def test_files_that_were_put_aside_come_back(node: Node) -> None:
     volume = node.volume("data")
     (volume / "file").write_text("former")
-    assert await node.ask(OP_CLEAR, OperationResult) == OperationResult()
+    assert await node.ask(ops.Clear, OperationResult) == OperationResult()
     assert os.listdir(volume) == []
     (volume / "half").touch()
-    assert await node.ask(OP_UNDO_RESTORE, OperationResult) == OperationResult()
+    assert await node.ask(ops.UndoRestore, OperationResult) == OperationResult()
     assert os.listdir(volume) == ["file"]
     assert os.listdir(volume.parent) == ["_data"]
 
@@ -438,12 +431,12 @@ async def test_files_that_were_put_aside_come_back(node: Node) -> None:
 async def test_a_repository_is_only_created_when_that_is_allowed(node: Node, tmp_path: Path) -> None:
     (node.volume("data") / "file").touch()
     new = replace(node.store, url=str(tmp_path / "new"))
-    refused = await node.ask(OP_BACKUP, store=replace(new, create=False))
+    refused = await node.ask(ops.BackUp, store=replace(new, create=False))
     GOLDEN.check("no repository", refused.error.replace(new.url, "URL"))
     assert not (tmp_path / "new").exists()
-    assert (await node.ask(OP_BACKUP, store=new)).error == ""
-    assert (await node.ask(OP_BACKUP, store=new)).error == ""
-    wrong = await node.ask(OP_BACKUP, store=replace(new, environment={"RESTIC_PASSWORD": "wrong horse"}))
+    assert (await node.ask(ops.BackUp, store=new)).error == ""
+    assert (await node.ask(ops.BackUp, store=new)).error == ""
+    wrong = await node.ask(ops.BackUp, store=replace(new, environment={"RESTIC_PASSWORD": "wrong horse"}))
     GOLDEN.check("wrong password", wrong.error)
 
 
@@ -451,23 +444,23 @@ async def test_only_backups_that_are_kept_stay(node: Node) -> None:
     (node.volume("data") / "file").touch()
     (node.volume("other") / "file").touch()
     for _ in range(3):
-        last = (await node.ask(OP_BACKUP)).backup
-    await node.ask(OP_BACKUP, name="other")
-    assert await node.ask(OP_PRUNE_BACKUPS, OperationResult, keep="1") == OperationResult()
+        last = (await node.ask(ops.BackUp)).backup
+    await node.ask(ops.BackUp, name="other")
+    assert await node.ask(ops.PruneBackups, OperationResult, keep="1") == OperationResult()
     listed = await node.list()
     assert [one.id for one in listed["s1", "data"]] == [last.id]
     assert len(listed["s1", "other"]) == 1
-    assert await node.ask(OP_PRUNE_BACKUPS, OperationResult, name="") == OperationResult()
+    assert await node.ask(ops.PruneBackups, OperationResult, name="") == OperationResult()
 
 
 async def test_retention_removes_a_predecessors_backups_only_if_it_made_no_later_one(node: Node) -> None:
     (node.volume("data") / "file").touch()
     for swarm in ("lost", "running", "running", "stranger", "s1"):
-        await node.ask(OP_BACKUP, swarm=swarm)
+        await node.ask(ops.BackUp, swarm=swarm)
     listed = await node.list()
     limits = {swarm: listed[swarm, "data"][0].at for swarm in ("lost", "running")}
     assert (
-        await node.ask(OP_PRUNE_BACKUPS, OperationResult, keep="1", predecessors=limits) == OperationResult()
+        await node.ask(ops.PruneBackups, OperationResult, keep="1", predecessors=limits) == OperationResult()
     )
     del listed["lost", "data"]
     assert await node.list() == listed
@@ -475,8 +468,8 @@ async def test_retention_removes_a_predecessors_backups_only_if_it_made_no_later
 
 async def test_a_clock_that_was_wrong_costs_no_later_backup(node: Node) -> None:
     save_ahead_of_time(node, node.volume("data"))
-    last = (await node.ask(OP_BACKUP)).backup
-    assert await node.ask(OP_PRUNE_BACKUPS, OperationResult, keep="1", backup=last.id) == OperationResult()
+    last = (await node.ask(ops.BackUp)).backup
+    assert await node.ask(ops.PruneBackups, OperationResult, keep="1", backup=last.id) == OperationResult()
     assert last.id in [one.id for one in (await node.list())["s1", "data"]]
 
 
@@ -514,21 +507,19 @@ def kill_while_it_saves(node: Node) -> None:
 async def test_the_lock_of_a_dead_program_stops_no_other(node: Node) -> None:
     node.volume("data")
     for _ in range(2):
-        await node.ask(OP_BACKUP)
+        await node.ask(ops.BackUp)
     kill_while_it_saves(node)
     assert locks(node)
-    assert await node.ask(OP_PRUNE_BACKUPS, OperationResult, keep="1") == OperationResult()
+    assert await node.ask(ops.PruneBackups, OperationResult, keep="1") == OperationResult()
     assert not locks(node)
 
 
 async def test_a_backup_ends_with_its_conversation(node: Node) -> None:
-    order = VolumeRequest(
-        name="data", operation=OP_BACKUP, store=node.store, task_id="t1", command=("sleep", "1000")
-    )
-    async with node.orders.open(order) as there:
+    order = ops.BackUp(name="data", store=node.store, swarm="s1", task_id="t1", command=("sleep", "1000"))
+    async with node.open(order) as there:
         await there.send(encode_json_line(Proceed()))
         await eventually(lambda: asyncio.to_thread(locks, node), what="the lock")
-    assert await node.ask(OP_PRUNE_BACKUPS, OperationResult, keep="1") == OperationResult(), (
+    assert await node.ask(ops.PruneBackups, OperationResult, keep="1") == OperationResult(), (
         "only the lock of a program that has ended is removed"
     )
     assert await node.list() == {}
@@ -539,11 +530,11 @@ async def test_a_node_without_a_restic_that_fits_says_so(
 ) -> None:
     node.volume("data")
     monkeypatch.setenv("PATH", str(tmp_path))
-    GOLDEN.check("restic is missing", (await node.ask(OP_INSPECT, VolumeInfo)).problem)
-    GOLDEN.check("restic is missing", (await node.ask(OP_BACKUP)).error)
+    GOLDEN.check("restic is missing", (await node.ask(ops.Inspect, VolumeInfo)).problem)
+    GOLDEN.check("restic is missing", (await node.ask(ops.BackUp)).error)
     (tmp_path / "restic").write_text("#!/bin/sh\necho restic 0.12.1 compiled with go1.18.1 on linux/amd64\n")
     (tmp_path / "restic").chmod(0o755)
-    GOLDEN.check("restic is too old", (await node.ask(OP_BACKUP)).error)
+    GOLDEN.check("restic is too old", (await node.ask(ops.BackUp)).error)
 
 
 CHATTY = """#!/bin/sh
@@ -562,7 +553,7 @@ async def test_a_dump_may_take_as_long_as_it_likes(
     (tmp_path / "restic").write_text(CHATTY)
     (tmp_path / "restic").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    saved = await node.ask(OP_BACKUP, task_id="t1", command=("seq", "100000"))
+    saved = await node.ask(ops.BackUp, task_id="t1", command=("seq", "100000"))
     assert (saved.error, saved.backup.size) == ("", 588895)
 
 
@@ -588,7 +579,7 @@ async def test_a_file_that_restic_missed_without_a_cause_may_just_have_gone(
     (tmp_path / "restic").write_text(program)
     (tmp_path / "restic").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    saved = await node.ask(OP_BACKUP)
+    saved = await node.ask(ops.BackUp)
     assert len((tmp_path / "tries").read_text()) == (1 if cause else min(misses + 1, 5))
     assert bool(re.search(r"cannot read 1 file\b", saved.error)) == (misses == 9)
 
@@ -686,7 +677,7 @@ def test_what_is_kept_is_text_that_users_can_type() -> None:
 
 @pytest.mark.parametrize(
     ("operation", "response_type"),
-    [(OP_INSPECT, VolumeInfo), (OP_UNDO_RESTORE, OperationResult), (OP_BACKUP, BackupProgress)],
+    [(ops.Inspect, VolumeInfo), (ops.UndoRestore, OperationResult), (ops.BackUp, BackupProgress)],
 )
 async def test_unexpected_exception_is_reported_to_the_manager(tmp_path, operation, response_type):
     class BrokenNode(Node):
@@ -702,5 +693,5 @@ async def test_repository_records_that_a_replica_was_lagging(tmp_path):
     node = Node(tmp_path)
     make_repository(tmp_path / "repository", SECRET)
     (node.volume("data") / "rows").write_text("stale")
-    assert (await node.ask(OP_BACKUP, is_lagging=True)).backup.is_lagging
+    assert (await node.ask(ops.BackUp, is_lagging=True)).backup.is_lagging
     assert [backup.is_lagging for backup in (await node.list())["s1", "data"]] == [True]
