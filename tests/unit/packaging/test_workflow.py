@@ -51,8 +51,8 @@ def test_release_check_draws_one_seed_unless_it_is_given() -> None:
     assert find_seeds("release-check", *list_stages("release-check"), "SEED=7") == {"7"}
 
 
-def test_contributing_describes_every_stage() -> None:
-    table = "".join(re.findall(r"^\|.*", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE))
+def test_the_manual_describes_every_stage() -> None:
+    table = "".join(re.findall(r"^\|.*", (ROOT / "docs/design/testing.md").read_text(), re.MULTILINE))
     stages = {*list_stages("release-check"), *list_stages("nightly")}
     assert {re.sub("^(test-vm|test-engine)-.*", r"\1-NAME", name) for name in stages} <= {
         *re.findall(r"`make ([\w-]+)`", table)
