@@ -4,7 +4,7 @@ import json
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import pairwise
 
 import pytest
@@ -12,6 +12,7 @@ import pytest
 from integration.conftest import IMAGE
 from integration.deployments.test_request_errors import start_cluster
 from manager.orchestrator.versions.working_version import PROBATION_PERIOD
+from testkit.api_client import filtered
 from testkit.assertions import fails_with
 from testkit.commands import CommandFailed
 from testkit.netlab import run_parallel
@@ -67,9 +68,20 @@ class Project:
             web["command"] = ["sh", "-c", f'"$$@" & sleep {lifetime}; exit 1', "sh", *web["command"]]
         return self.up(web, *flags, **backends)
 
+    @contextmanager
     def visit(self, path="/"):
+        """A site counts as visited from its first report."""
         host, address = self.manager.host, self.manager.address
-        return Traffic(host, [address], port=80, target=path, pause=1, host_name=f"{self.name}.test")
+        usage = filtered("/shoal/usage", service=[f"{self.name}_web"])
+        with Traffic(
+            host, [address], port=80, target=path, pause=1, host_name=f"{self.name}.test"
+        ) as traffic:
+            wait_until(
+                lambda: any(row["Requests"] for row in self.manager.get(usage)["Requests"]),
+                what="the visitors are reported",
+                every=0.5,
+            )
+            yield traffic
 
     @property
     def status(self):

@@ -45,6 +45,8 @@ _VISIT_PERIOD = REPORT_DELAY + SAMPLE_SECONDS
 """A site has visitors if it had a request within this time before the release."""
 _QUIET_PERIOD = 3.0
 """Seconds for which a release waits for the next request of an occasional visitor."""
+_LOG_DELAY = 2.0
+"""Seconds within which a node has read a request's log line."""
 _STEADY_VISITS, _QUIET_REPORTS = 3, 5
 """A site that had requests in three recent reports has lost its visitors only after five without any."""
 _MAINTENANCE = 503
@@ -99,7 +101,12 @@ def assess_site(
     if abandoned >= MIN_SUSPICIOUS_ERRORS and not any(counts.completed > 0 for _, counts in later):
         return Finding(Fact.FAILING, f"visitors gave up on {abandoned} requests, and none completed")
     if later:
-        return Finding(Fact.UNKNOWN if get_latest_outcome(later) is False else Fact.WORKING)
+        is_working = get_latest_outcome(later)
+        if is_working is None:
+            # Errors are counted at once, but only the log shows whether their paths have ever worked.
+            counted_at = next((sample.end for sample, counts in later if counts.errors), -inf)
+            is_working = traffic.updated_at >= counted_at + _LOG_DELAY
+        return Finding(Fact.WORKING if is_working else Fact.UNKNOWN)
     # These reports may also count responses of the previous version.
     mixed = sum_counts(counts for sample, counts in reports if sample.end >= ready_at)
     failing_since = max((path.failing_since for path in mixed.known_paths.values()), default=0.0)

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from manager.controlapi.stacks.revisions import find_pending_drift
 from manager.controlapi.stacks.rollback import find_rollback_target
-from manager.orchestrator.releases.facts import Fact
+from manager.orchestrator.releases.facts import Fact, assess_site
 from manager.queries.services.verdicts import is_proven
+from manager.web.traffic import TrafficHistory
 from node_agent.docker_api.resources.views.revision_outcomes import (
     assess_revision,
     get_outcome,
@@ -19,7 +20,7 @@ from node_agent.docker_api.resources.views.revision_outcomes import (
 from node_agent.host.traffic_meter import TrafficMeter
 from shoal_common.aio.supervise import background
 from shoal_common.api.commands import RollbackStack
-from shoal_common.api.ingress.traffic import NodeTraffic
+from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts
 from shoal_common.api.objects import Volume
 from shoal_common.api.services.extensions import Dependency
 from shoal_common.api.specs import (
@@ -730,3 +731,16 @@ async def test_errors_that_end_when_the_release_takes_over_do_not_count(rig):
         del site.statuses["/"]
         await sleep(80)
         assert (list_running(rig), rig.states[-1], rig.deployment.code) == (["slow"], "successful", "")
+
+
+@with_rig
+async def test_errors_whose_log_lines_are_still_unread_are_no_success(rig):
+    await start(rig, web("v1"))
+    site, traffic, now = rig.get("app"), TrafficHistory(), 1000 + rig.clock.wall() // SECOND // 5 * 5
+
+    def report(seconds, counts):
+        traffic.record(NodeTraffic(300, counts), now=now + seconds)
+        return assess_site(rig.snapshot, site, traffic, now - 3, now).fact
+
+    assert report(1, {site.id: RequestCounts(requests=4, errors=4)}) is Fact.UNKNOWN
+    assert report(6, {}) is Fact.WORKING  # they came from a scanner
