@@ -47,7 +47,7 @@ from shoal_common.api.commands import (
     UpdateService,
 )
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Config, Network, Node, Secret, Service
+from shoal_common.api.objects import Config, Network, Node, Secret, Service, Volume
 from shoal_common.api.specs import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from shoal_common.api.states import Kind
 
@@ -67,8 +67,7 @@ def build_audit_entry(
                 words.append(_resolve_hostname(snapshot, node_id))
             case ObjectRef(kind=Kind.VOLUME, id=volume):
                 words.append(volume)
-                stacks = get_volume_stacks(snapshot, volume) or (infer_stack(snapshot.cluster, volume),)
-                stack = stacks[0] if len(stacks) == 1 else ""
+                stack = _find_volume_stack(snapshot, volume, changes)
             case ObjectRef():
                 name, stack = _resolve_name_and_stack(snapshot, part)
                 words.append(name)
@@ -86,6 +85,15 @@ def build_audit_entry(
         elif isinstance(request, UpdateService) and isinstance(updated, Service) and updated.id == request.id:
             words += describe_service_changes(snapshot.services[request.id], updated)
     return AuditEntry(actor=actor, action=" ".join(words), stack=stack)
+
+
+def _find_volume_stack(snapshot: Snapshot, name: str, changes: Sequence[Change]) -> str:
+    """Return the volume's only stack, or "". Of a removed volume, only the restored backup knows it."""
+    stacks = {*get_volume_stacks(snapshot, name)}
+    for written in (change.object for change in changes if isinstance(change, Put)):
+        if isinstance(written, Volume) and written.id == name:
+            stacks.update(written.stacks)
+    return "" if len(stacks) > 1 else next(iter(stacks), infer_stack(snapshot.cluster, name))
 
 
 def _resolve_name_and_stack(snapshot: Snapshot, ref: ObjectRef) -> tuple[str, str]:
