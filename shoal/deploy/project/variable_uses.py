@@ -21,7 +21,7 @@ from shoal_common.api.variable_uses import ALL_VARIABLES, ServiceUses, ValueUse
 from stack_specs.compose.dotenv import parse_dotenv
 from stack_specs.compose.files import ProjectOptions, chain_env
 from stack_specs.compose.interpolation import InterpolationError, Lookup, iter_variable_uses, substitute
-from stack_specs.compose.model import Config, EnvFile, Secret
+from stack_specs.compose.model import Config, EnvFile, Model, Secret
 from stack_specs.compose.project import Project
 from stack_specs.compose.project_loader import read_merged_files
 from stack_specs.compose.swarm.names import with_valid_names
@@ -55,8 +55,9 @@ def find_service_uses(
     def list_sources(names: set[str]) -> set[str]:
         return {key for name in names - stored.keys() for key in derived.get(name, "").split(_MARK)[1::2]}
 
+    model = with_valid_names(replace(project.model, services={}))
     for key in project.model.services:
-        finder = _Finder(project, tree, read, stored, derived)
+        finder = _Finder(project, model, tree, read, stored, defaults=derived)
         if key in services:
             finder.add_service(key, as_mapping(services[key]))
         else:
@@ -107,15 +108,17 @@ class _Finder:
     def __init__(
         self,
         project: Project,
+        model: Model,
         tree: Mapping[str, Value],
         read: Callable[[str], bytes],
         stored: Mapping[str, bytes],
+        *,
         defaults: Mapping[str, str],
     ) -> None:
         """`defaults` are the variables of the project's env files, including those of included projects."""
         self._project, self._tree, self._read, self._stored = project, tree, read, stored
         self._environment = chain_env(project.environment, defaults)
-        self._model = with_valid_names(replace(project.model, services={}))
+        self._model = model
         self.settings: list[ValueUse] = []
         self.build, self.other = set[str](), set[str]()
         self.overrides: set[str] | None = None
