@@ -44,6 +44,8 @@ class ServiceKey(StrEnum):
     """By each result of `list_name_stems`."""
     FROM_MEMBER = auto()
     """A team member has modified it."""
+    MOUNTS = auto()
+    """Has a mount."""
 
 
 def get_compose_stem(service: Service) -> str:
@@ -107,6 +109,8 @@ def iter_service_keys(service: Service) -> Iterator[tuple[ServiceKey, str]]:
         yield from ((ServiceKey.GENERATED_NAMES, network.target) for network in template.networks)
     if "@" in image:
         yield ServiceKey.PINNED_IMAGE, normalize_image_name(image)
+    if container.mounts:
+        yield ServiceKey.MOUNTS, ""
     if has_backup_options(service):
         yield ServiceKey.BACKUP_OPTIONS, ""
     yield from ((ServiceKey.NAME_STEM, stem) for stem in sorted(list_name_stems(service)))
