@@ -5,13 +5,16 @@ Each row adapts the Compose file of a small application, and then disturbs all i
 
 import time
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from integration.rollouts.sites import BASE, CONTROL, Site, Topology, run_on_all
 from manager.orchestrator.versions.working_version import PROBATION_PERIOD
 from testkit.cluster_rig import Cluster
+from testkit.commands import CommandFailed
 from testkit.waits import wait_until
 
 OUTAGE_SECONDS = 40
@@ -29,6 +32,8 @@ class Disturbance:
     orders: tuple[str, ...] = ("start-first", "stop-first")
     includes_rollout = False
     """Requests count from the start of the rollout, instead of its end."""
+    fails_command = False
+    """Visitors get errors while `up` waits, so it exits with 2, although the release stays."""
 
     def __init__(self, cluster: Cluster, sites: list[Site]) -> None:
         self.cluster, self.sites = cluster, sites
@@ -45,11 +50,13 @@ class Disturbance:
     def deploy(self, version: int) -> None:
         def deploy_site(site: Site) -> None:
             self.adapt(file := site.build_file(version), site, version)
-            site.deploy(file, is_release=version > 1)
+            fails = self.fails_command and version > 1 and site.variant != CONTROL
+            with pytest.raises(CommandFailed, match="exited 2") if fails else nullcontext():
+                site.deploy(file, is_release=version > 1)
 
         run_on_all(deploy_site, self.sites)
 
-    def signal(self, service: str) -> None:
+    def signal(self, service: str, seconds: float = OUTAGE_SECONDS) -> None:
         """Keep /tmp/signal in the service's containers for the length of an outage.
 
         A shared mount would pin the service, which turns the web defaults off.
@@ -59,7 +66,7 @@ class Disturbance:
         ]
         for path in paths:
             path.touch()
-        time.sleep(OUTAGE_SECONDS)
+        time.sleep(seconds)
         for path in paths:
             path.unlink(missing_ok=True)
 
@@ -145,7 +152,7 @@ class ClosedSecondPort(Disturbance):
 class Maintenance(Disturbance):
     """The release answers its first requests with 503, until the operator ends the maintenance."""
 
-    jitter = 0
+    jitter, fails_command = 0, True
 
     def adapt(self, file: File, site: Site, version: int) -> None:
         if version > 1:
@@ -153,7 +160,7 @@ class Maintenance(Disturbance):
             _prepend(file, "touch /tmp/signal")
 
     def disturb(self) -> None:
-        self.signal("web")
+        self.signal("web", seconds=10)  # it has already lasted as long as `up` waits
 
 
 class PollingWorker(Disturbance):
