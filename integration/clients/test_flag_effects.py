@@ -144,9 +144,9 @@ def test_console_serves_the_given_certificate(manager, tmp_path):
     with start_client(manager, "console", "--no-browser", "--port=0", "--listen=127.0.0.1", *tls) as console:
         try:
             url = urlsplit(console.stdout.readline().split()[-1])
-            connection = HTTPSConnection(
-                url.netloc, context=ssl.create_default_context(cafile=tmp_path / "ca.pem")
-            )
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # the default one needs key identifiers
+            context.load_verify_locations(tmp_path / "ca.pem")
+            connection = HTTPSConnection(url.netloc, context=context)
             connection.request("GET", f"/?{url.query}")
             assert "Secure" in connection.getresponse().getheader("Set-Cookie")
             connection.close()

@@ -6,7 +6,6 @@ in for pip and venv.
 """
 
 import subprocess
-import sys
 import textwrap
 from pathlib import Path
 
@@ -25,7 +24,7 @@ _PYTHON = """\
 case "$1 $2" in
     -c*realpath*) grep '^# version' "$0" ;;
     "-m venv")
-        [ -z "$VENV_OF" ] || { "$VENV_OF" -m venv --without-pip "$3"; rm "$3/bin/python"; }
+        [ -z "$REAL_VENV" ] || { mkdir -p "$3"; cp -a "$REAL_VENV/." "$3"; rm "$3/bin/python"; }
         mkdir -p "$3/bin" "$3/lib"; cp "$0" "$3/bin/python"; touch "$3/pyvenv.cfg" ;;
     "-m pip")
         [ -d "${0%/bin/*}/lib" ] || exit 1
@@ -152,7 +151,7 @@ def test_an_unsupported_python_is_skipped_or_rejected_with_the_reason(host: Host
 def test_a_python_without_a_required_module_is_rejected_before_anything_is_written(host, module):
     output = host.run(f"""
         mkdir /srv/lib; echo 'raise ImportError' >/srv/lib/{module}.py
-        PYTHONPATH=/srv/lib PYTHON='{sys.executable}' packaging/install.sh; ls /opt
+        PYTHONPATH=/srv/lib PYTHON=/usr/bin/python3 packaging/install.sh; ls /opt
     """)
     assert len(output) == 1
     assert mentions(output[0], module)
@@ -230,13 +229,15 @@ def test_what_was_installed_goes_and_the_rest_is_named(host: Host) -> None:
 
 
 @pytest.mark.parametrize("version", [other_python.OLDEST_VERSION, other_python.NEWEST_VERSION])
-def test_a_purged_folder_can_be_installed_to_again(host: Host, version: str) -> None:
+def test_a_purged_folder_can_be_installed_to_again(host: Host, version: str, tmp_path: Path) -> None:
     """With all that a version of Python puts into a venv. Earlier versions of purge.sh left some of it."""
     python = other_python.find_interpreter(version)
     if not python:
         pytest.skip(other_python.SKIP_REASON.format(version))
+    # The interpreter may be in a directory that the host hides.
+    subprocess.run((python, "-m", "venv", "--without-pip", tmp_path / "venv"), check=True)
     said = host.run(f"""
-        export VENV_OF='{python}'
+        export REAL_VENV='{tmp_path}/venv'
         release 1; packaging/install.sh >/dev/null
         cp /opt/shoal/.gitignore /srv 2>/dev/null
         packaging/purge.sh --yes; ls /opt

@@ -5,14 +5,17 @@ Install it with `packaging/engines.sh oidc-provider`. Tests that need it are ski
 
 import json
 import re
+import ssl
 import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 from urllib.parse import parse_qsl, urljoin, urlsplit
 
 import pytest
 import requests
+from requests.adapters import HTTPAdapter
 
 from testkit.certificates import Authority
 from testkit.netlab import Host, terminate_process
@@ -22,6 +25,13 @@ GROUPS = "groups.json"
 _ROOT = Path(__file__).parents[2]
 _PACKAGES = _ROOT / ".engines" / "oidc-provider"
 _SCRIPT = Path(__file__).with_suffix(".mjs")
+
+
+class _LenientAdapter(HTTPAdapter):
+    """Like a browser, accepts a certificate without key identifiers, which urllib3 rejects on Python 3.13."""
+
+    def init_poolmanager(self, *arguments: Any, **options: Any) -> None:
+        super().init_poolmanager(*arguments, **options, ssl_context=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
 
 
 class IdentityProvider:
@@ -44,6 +54,7 @@ class IdentityProvider:
         with requests.Session() as browser:
             browser.trust_env = False  # the environment may specify another CA bundle
             browser.verify = str(self.root)
+            browser.mount("https://", _LenientAdapter())
             return self._follow_login_flow(browser, address, name)
 
     def _follow_login_flow(self, browser: requests.Session, address: str, name: str) -> Mapping[str, str]:

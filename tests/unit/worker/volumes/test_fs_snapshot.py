@@ -32,7 +32,8 @@ from worker.volumes.fs_snapshot import (
     read_manifest,
 )
 
-pytestmark = pytest.mark.slow
+# The product forks in a helper process, which has no threads.
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")]
 
 GOLDEN = GoldenTable("volume_orders")
 
