@@ -140,9 +140,14 @@ def _list_reports(traffic: TrafficHistory, site: Service, released_at: float) ->
     """Return the site's reports, without its 503 responses if those predate the release."""
     reports = [*traffic.iter_counts(site.id, 0.0)]
     later = (counts for sample, counts in reports if sample.end >= released_at)
-    paths = (path for counts in later for path in counts.known_paths.values())
-    is_old = any(path.status == _MAINTENANCE and 0 < path.failing_since < released_at for path in paths)
+    is_old = any(has_earlier_maintenance(counts, released_at) for counts in later)
     return drop_maintenance(reports) if is_old else reports
+
+
+def has_earlier_maintenance(counts: RequestCounts, released_at: float) -> bool:
+    """Return True if a path has been responding with 503 since before the release."""
+    paths = counts.known_paths.values()
+    return any(path.status == _MAINTENANCE and 0 < path.failing_since < released_at for path in paths)
 
 
 def drop_maintenance(reports: Reports) -> Reports:

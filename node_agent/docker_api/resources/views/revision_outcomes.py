@@ -16,6 +16,7 @@ from manager.orchestrator.releases.facts import (
     assess_site,
     find_downtime,
     get_ready_time,
+    has_earlier_maintenance,
     list_sites,
 )
 from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD
@@ -102,7 +103,10 @@ def describe_hold(snapshot: Snapshot, revision: Revision) -> dict[str, list[str]
 
 
 def has_current_errors(snapshot: Snapshot, service: Service, traffic: TrafficHistory) -> bool:
-    """Return False if all of the service's failed requests predate the success of its stack's revision."""
+    """Return False if all of the service's failed requests predate the success of its stack's revision.
+
+    A maintenance mode that began before the revision counts as such a failure.
+    """
     revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
     if (
         revision is None
@@ -110,6 +114,8 @@ def has_current_errors(snapshot: Snapshot, service: Service, traffic: TrafficHis
     ):
         return True
     counts = traffic.count(service.id, deployment.finished_at / SECOND)
+    if has_earlier_maintenance(counts, deployment.created_at / SECOND):
+        return False
     return bool(counts.errors or counts.abandoned)
 
 

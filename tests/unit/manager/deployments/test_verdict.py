@@ -16,6 +16,7 @@ from manager.web.traffic import TrafficHistory
 from node_agent.docker_api.resources.views.revision_outcomes import (
     assess_revision,
     get_outcome,
+    has_current_errors,
 )
 from node_agent.host.traffic_meter import TrafficMeter
 from shoal_common.aio.supervise import background
@@ -307,6 +308,10 @@ async def test_maintenance_mode_that_predates_the_release_does_not_count(rig):
         assert (await wait_for_verdict(rig)).code == ""
         await sleep(80)
         assert (list_running(rig), is_proven(rig.get("app"))) == (["v2"], True)
+        assert not has_current_errors(rig.snapshot, rig.get("app"), rig.traffic)
+        site.statuses["/"] = 500
+        await sleep(10)
+        assert has_current_errors(rig.snapshot, rig.get("app"), rig.traffic)
 
 
 @pytest.mark.parametrize("case", ["503", "errors before", "errors later"])
