@@ -78,6 +78,7 @@ def test_image_reaches_its_database(rig: Rig, page: Page) -> None:
     page.get_by_label("Container port").fill("6379")
     page.get_by_role("combobox", name="Database", exact=True).select_option(label="Redis")
     deploy(page)
+    rig.manager.wait_running("app_app", 1)
     query = QUERIES["Redis"].replace("$0", "$REDIS_URL")
     assert rig.manager.shoal("exec", "app_app.1", "sh", "-c", query).strip() == "42"
 

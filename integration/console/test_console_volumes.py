@@ -47,7 +47,7 @@ def test_a_volume_is_kept_saved_restored_and_moved(page: Page, first: Daemon) ->
     volume = table_entries(page, "Volumes").filter(has_text="tasks will be rescheduled with an empty volume")
     volume.get_by_role("button", name="Pin to node").click()
     page.get_by_role("button", name="Pin ledger to").click()
-    volume = table_entries(page, "Volumes").filter(has_text="tasks are pinned here")
+    volume = table_entries(page, "Volumes").filter(has_text="tasks are pinned here").filter(has_text="ledger")
     volume.get_by_role("button", name="Back up").click()
     expect(volume).to_contain_text("Last backup")
 

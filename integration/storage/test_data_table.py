@@ -86,7 +86,8 @@ def power_loss(site):
 def reboot(site):
     site.power_off(is_clean=True)
     site.wait_for_worker("down")
-    expect_on_manager(site, site.list_movable())
+    # Only a task with a lease stops before its node has ended the session, so only its end is known.
+    expect_on_manager(site, site.list_movable(has_lease=True))
     boot_with_late_mounts(site)
 
 

@@ -8,6 +8,7 @@ import re
 import shutil
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -101,6 +102,10 @@ def install_client(cloud, version):
     run(("/usr/bin/python3", "-m", "venv", str(venv)), timeout=600)
     options = ("--no-compile", "-c", str(source / "constraints.txt"), "-f", str(cloud.directory / "wheels"))
     run((str(venv / "bin/pip"), "install", *options, str(source)), timeout=900)
+    # The servers reach no index, and this release has other versions of the dependencies.
+    run((str(venv / "bin/pip"), "wheel", *options[1:], "-w", options[-1], str(source)), timeout=900)
+    for wheel in Path(options[-1]).glob("shoal-*.whl"):
+        wheel.unlink()
     return partial(cloud.shoal, program=str(venv / "bin/shoal"))
 
 
