@@ -182,6 +182,14 @@ def find_downtime(reports: Reports, since: float = 0.0) -> Downtime | None:
     return Downtime(total, last.start - max(since, began_at), last.end)
 
 
+def has_downtime_ended(reports: Reports) -> bool:
+    """Return True if the reports have a downtime, followed by successes and no further errors."""
+    end = max((index + 1 for index, (_, counts) in enumerate(reports) if _is_failing(counts)), default=0)
+    # The next report can have the downtime's last errors.
+    is_clean = not any(counts.errors or counts.abandoned for _, counts in reports[end + 1 :])
+    return is_clean and get_latest_outcome(reports) is True and find_downtime(reports[:end]) is not None
+
+
 def _is_failing(counts: RequestCounts) -> bool:
     return counts.known_errors > max(0, counts.completed)
 

@@ -16,6 +16,7 @@ from manager.orchestrator.releases.facts import (
     assess_site,
     find_downtime,
     get_ready_time,
+    has_downtime_ended,
     has_earlier_maintenance,
     list_sites,
 )
@@ -25,6 +26,7 @@ from manager.orchestrator.releases.scope import is_rollback_requested
 from manager.orchestrator.versions.working_version import PROBATION_PERIOD
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import PROPAGATION_DELAY, TrafficHistory
+from shoal_common.api.ingress.traffic import sum_counts
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.specs import SECOND, STACK_LABEL
@@ -105,7 +107,7 @@ def describe_hold(snapshot: Snapshot, revision: Revision) -> dict[str, list[str]
 def has_current_errors(snapshot: Snapshot, service: Service, traffic: TrafficHistory) -> bool:
     """Return False if all of the service's failed requests predate the success of its stack's revision.
 
-    A maintenance mode that began before the revision counts as such a failure.
+    Nor do a maintenance mode that began before the revision, and a downtime that has ended, count.
     """
     revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
     if (
@@ -113,8 +115,9 @@ def has_current_errors(snapshot: Snapshot, service: Service, traffic: TrafficHis
         or (deployment := snapshot.deployments[revision.id]).state is not DeploymentState.SUCCESSFUL
     ):
         return True
-    counts = traffic.count(service.id, deployment.finished_at / SECOND)
-    if has_earlier_maintenance(counts, deployment.created_at / SECOND):
+    reports = [*traffic.iter_counts(service.id, deployment.finished_at / SECOND)]
+    counts = sum_counts(counts for _, counts in reports)
+    if has_earlier_maintenance(counts, deployment.created_at / SECOND) or has_downtime_ended(reports):
         return False
     return bool(counts.errors or counts.abandoned)
 

@@ -749,3 +749,13 @@ async def test_errors_whose_log_lines_are_still_unread_are_no_success(rig):
 
     assert report(1, {site.id: RequestCounts(requests=4, errors=4)}) is Fact.UNKNOWN
     assert report(6, {}) is Fact.WORKING  # they came from a scanner
+
+
+@with_rig
+async def test_site_that_has_recovered_does_not_fail_the_command_that_waited_for_it(rig):
+    async with visited(rig) as site:
+        await rig.deploy(web("v2"))
+        for code, seconds, is_degraded in ((500, 35, True), (200, 11, False), (500, 11, True)):
+            site.statuses["/"] = code
+            await sleep(seconds)
+            assert has_current_errors(rig.snapshot, rig.get("app"), rig.traffic) is is_degraded
