@@ -39,6 +39,8 @@ OUTAGE_SECONDS = 30
 """Longer than it takes a site without reports to look idle."""
 DEADLINE_SECONDS = 60
 START_SECONDS = 8
+STEADY_SECONDS = 20
+"""A site has steady visitors once three reports have had requests."""
 
 
 def respond_with(status: int) -> Release:
@@ -205,6 +207,7 @@ def check_release(
         return project.attempt("up", "-d", "--rollback-on-failure").returncode, time.monotonic()
 
     wait_for_version(traffic, project.old, 120)
+    time.sleep(STEADY_SECONDS)
     project.write(project.new)
     barriers[0].wait()
     with ThreadPoolExecutor(1) as pool:
