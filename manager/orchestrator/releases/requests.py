@@ -27,7 +27,7 @@ from manager.orchestrator.releases.facts import (
     list_sites,
 )
 from manager.orchestrator.releases.outages import has_excuse, list_needed_nodes
-from manager.orchestrator.releases.scope import may_await_backend, may_be_upgrading_data
+from manager.orchestrator.releases.scope import find_origin, may_await_backend, may_be_upgrading_data
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
 from shoal_common.api.ingress.traffic import RequestCounts, sum_counts
@@ -121,7 +121,7 @@ class _Case:
         downtime, excuse = find_downtime(self._reports, self._ready_at), ""
         if finding.downtime is None:
             excuse = "visitors may have given up too early"
-        elif self._has_worked(finding.downtime):
+        elif self._has_worked(finding.downtime) or self._was_replaced_before(finding.downtime):
             current = self._snapshot.current_revision(self._deployment.stack)
             if current is not None and current.number > self._deployment.number:
                 return None  # the later revision answers for it
@@ -168,6 +168,17 @@ class _Case:
         return sum(counts.completed for counts in later if not counts.errors) >= MIN_SUCCESSES or any(
             path.worked_at >= self._took_over_at for path in downtime.counts.known_paths.values()
         )
+
+    def _was_replaced_before(self, downtime: Downtime) -> bool:
+        """Return True if a later revision had changed the site before its first error."""
+        origin = find_origin(self._snapshot, self._site, self._snapshot.version)
+        if (
+            origin is None
+            or self._deployment.id not in self._snapshot.revisions
+            or origin.number <= self._deployment.number
+        ):
+            return False
+        return broke_known_paths(downtime.counts, origin.created_at / SECOND)
 
     def _is_excused(self, watch: RequestWatch) -> bool:
         if is_excused := has_excuse(self._snapshot, self._site, self._first.created_at):

@@ -79,11 +79,11 @@ def visitors(rig, per_second=36, *, impatient=0):
     return background(run)
 
 
-async def start(rig, first):
+async def start(rig, *first):
     await rig.execute(
         CreateNetwork(id="ingress", spec=NetworkSpec(name="ingress", driver="overlay", ingress=True))
     )
-    await rig.deploy(first)
+    await rig.deploy(*first)
 
 
 def list_findings(rig):
