@@ -120,7 +120,7 @@ class _Case:
         """Return the failure of a site that is down, or None if that concerns another release."""
         downtime, excuse = find_downtime(self._reports, self._ready_at), ""
         if finding.downtime is None:
-            excuse = "visitors may have given up too early"
+            excuse = "they may have waited too briefly"
         elif self._has_worked(finding.downtime) or self._was_replaced_before(finding.downtime):
             current = self._snapshot.current_revision(self._deployment.stack)
             if current is not None and current.number > self._deployment.number:
@@ -135,7 +135,7 @@ class _Case:
             excuse = "the errors began before the release"
         elif self._is_excused(watch):
             excuse = "a service that it may need is down"
-        symptom = "no request completed" if finding.downtime is None else "nearly all requests failed"
+        symptom = "nearly all requests failed" if finding.downtime else "visitors gave up on their requests"
         if excuse:
             text = f"{symptom}. That causes no rollback, because {excuse}"
             return self._build_failure(SITE_DOWN, Severity.SUSPECTED, text)

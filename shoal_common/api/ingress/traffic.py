@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from shoal_common.api.ids import Id
 from shoal_common.api.values import Value
@@ -141,4 +142,15 @@ def select_worst_paths(paths: Mapping[int, PathFailures]) -> dict[int, PathFailu
 
 
 def merge_counts(old: Mapping[Id, RequestCounts], new: Mapping[Id, RequestCounts]) -> dict[Id, RequestCounts]:
-    return {**old, **new, **{id_: sum_counts((old[id_], new[id_])) for id_ in new if id_ in old}}
+    return {**old, **new, **{id_: _append(old[id_], new[id_]) for id_ in new if id_ in old}}
+
+
+def _append(old: RequestCounts, new: RequestCounts) -> RequestCounts:
+    """Add a later report. A node reports a path's recovery only once, so the sum must keep it."""
+    total = sum_counts((old, new))
+    recovered = {key for key, path in new.known_paths.items() if not path.failing_since}
+    paths = {
+        key: replace(path, failing_since=0.0) if key in recovered else path
+        for key, path in total.known_paths.items()
+    }
+    return replace(total, known_paths=paths)

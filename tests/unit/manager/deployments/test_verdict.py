@@ -21,7 +21,7 @@ from node_agent.docker_api.resources.views.revision_outcomes import (
 from node_agent.host.traffic_meter import TrafficMeter
 from shoal_common.aio.supervise import background
 from shoal_common.api.commands import RollbackStack
-from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts
+from shoal_common.api.ingress.traffic import NodeTraffic, PathFailures, RequestCounts
 from shoal_common.api.objects import Volume
 from shoal_common.api.services.extensions import Dependency
 from shoal_common.api.specs import (
@@ -773,3 +773,10 @@ async def test_errors_of_a_later_release_leave_a_young_revision_as_the_way_back(
         await rig.change_leader()
         await sleep(100)
         assert (rig.states, rig.serving("app")) == (["successful", "failed", "successful"], ["v1"])
+
+
+def test_recovery_survives_a_failure_in_the_same_sample():
+    traffic = TrafficHistory()
+    for now, path in ((101, PathFailures(4, 500, 10, 50)), (102, PathFailures(0, 500, 10, 0))):
+        traffic.record(NodeTraffic(1000, {"s": RequestCounts(requests=4, known_paths={1: path})}), now=now)
+    assert traffic.count("s", 0).known_paths == {1: PathFailures(4, 500, 10, 0)}
