@@ -761,15 +761,15 @@ async def test_site_that_has_recovered_does_not_fail_the_command_that_waited_for
             assert has_current_errors(rig.snapshot, rig.get("app"), rig.traffic) is is_degraded
 
 
-@pytest.mark.parametrize("case", [1, 4, 10])
+@pytest.mark.parametrize("case", [(1, 8), (10, 8), (10, 20)])
 @with_rig
 async def test_errors_of_a_later_release_leave_a_young_revision_as_the_way_back(rig, case):
     """The worker is still on probation with the first revision, whose site the second one replaces."""
     await start(rig, web("v1"), service("worker"))
     async with background(Site(rig).run):
-        await sleep(case)
+        await sleep(case[0])
         await rig.deploy(web("500"), rollback_on_failure=True)
-        await sleep(8)
+        await sleep(case[1])
         await rig.change_leader()
         await sleep(100)
         assert (rig.states, rig.serving("app")) == (["successful", "failed", "successful"], ["v1"])
