@@ -71,12 +71,21 @@ def downtime() -> str:
 
 def release() -> str:
     titles = {
-        "one node, against Compose": "One node, against `docker compose up -d --build`",
+        "one node, against Compose": "One node, against `docker compose up -d --build --wait`",
+        "one node, until the command ends": "The same, until the command ends",
         "two nodes, against Swarm": "Two nodes, against a build, a push and `docker stack deploy`",
         "two nodes, 1 GB against 100 MB": "Two nodes with a base of 1 GB, against Shoal with 100 MB",
         "sent by a member, two projects": "A member's upload for two projects, against the new layer",
     }
     return tabulate("release", titles, peer="Baseline")
+
+
+def used_server() -> str:
+    titles = {
+        "unchanged up, engine": "The engine's CPU time for an unchanged `up`, with 500 other images and with 5",
+        "service why, daemon": "The daemon's CPU time for `service why`, beside 5,000 pending tasks and beside none",
+    }
+    return tabulate("used_server", titles, peer="Empty server")
 
 
 def failover() -> str:
