@@ -26,7 +26,7 @@ from manager.orchestrator.releases.scope import is_rollback_requested
 from manager.orchestrator.versions.working_version import PROBATION_PERIOD
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import PROPAGATION_DELAY, TrafficHistory
-from shoal_common.api.ingress.traffic import sum_counts
+from shoal_common.api.ingress.traffic import RequestCounts
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressState
 from shoal_common.api.specs import SECOND, STACK_LABEL
@@ -105,9 +105,9 @@ def describe_hold(snapshot: Snapshot, revision: Revision) -> dict[str, list[str]
 
 
 def has_current_errors(snapshot: Snapshot, service: Service, traffic: TrafficHistory) -> bool:
-    """Return False if all of the service's failed requests predate the success of its stack's revision.
+    """Return True if requests have failed since the success of the service's stack revision.
 
-    Nor do a maintenance mode that began before the revision, and a downtime that has ended, count.
+    A maintenance mode that began before the revision doesn't count, and neither does a downtime that ended.
     """
     revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
     if (
@@ -116,10 +116,10 @@ def has_current_errors(snapshot: Snapshot, service: Service, traffic: TrafficHis
     ):
         return True
     reports = [*traffic.iter_counts(service.id, deployment.finished_at / SECOND)]
-    counts = sum_counts(counts for _, counts in reports)
-    if has_earlier_maintenance(counts, deployment.created_at / SECOND) or has_downtime_ended(reports):
+    latest = next((counts for _, counts in reversed(reports) if counts.known_paths), RequestCounts())
+    if has_earlier_maintenance(latest, deployment.created_at / SECOND) or has_downtime_ended(reports):
         return False
-    return bool(counts.errors or counts.abandoned)
+    return any(counts.errors or counts.abandoned for _, counts in reports)
 
 
 class Assessment(NamedTuple):

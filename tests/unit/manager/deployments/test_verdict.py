@@ -780,3 +780,20 @@ def test_recovery_survives_a_failure_in_the_same_sample():
     for now, path in ((101, PathFailures(4, 500, 10, 50)), (102, PathFailures(0, 500, 10, 0))):
         traffic.record(NodeTraffic(1000, {"s": RequestCounts(requests=4, known_paths={1: path})}), now=now)
     assert traffic.count("s", 0).known_paths == {1: PathFailures(4, 500, 10, 0)}
+
+
+@with_rig
+async def test_maintenance_that_has_ended_hides_no_later_errors(rig):
+    async with visited(rig) as site:
+        site.paths.append("/static")
+        await sleep(5)
+        site.statuses["/"] = 503
+        await sleep(2)
+        await rig.deploy(web("v2"))
+        await sleep(30)
+        site.statuses["/"] = 200
+        await sleep(1)
+        site.paths.remove("/")
+        site.statuses["/static"] = 500
+        await sleep(20)
+        assert has_current_errors(rig.snapshot, rig.get("app"), rig.traffic)
