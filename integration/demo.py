@@ -23,6 +23,7 @@ from rich.table import Table
 from rich.text import Text
 
 from testkit import loopback
+from testkit.api_client import send_request
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon, start_all
 from testkit.commands import CommandFailed
 from testkit.images import busybox_archive
@@ -462,14 +463,19 @@ def lose_the_leader(story: Story, cluster: Cluster, load: Traffic) -> None:
         "requests.",
     )
     before, others = replicas(leader), set(elsewhere(leader, leader.name))
-    begun = time.monotonic()
-    leader.kill()
+
+    def label_a_node() -> bool:
+        """Use the API, so that the time leaves out the start of a client."""
+        node = survivors[0].get("/nodes/w1")
+        target = f"/nodes/{node['ID']}/update?version={node['Version']['Index']}"
+        spec = {**node["Spec"], "Labels": {**node["Spec"]["Labels"], "after": "failover"}}
+        return send_request(survivors[0], "POST", target, spec).status == 200
+
     with story.step("Waiting for another manager to accept a write"):
-        wait_until(
-            lambda: survivors[0].shoal("node", "update", "--label-add", "after=failover", "w1"),
-            what="a write succeeds",
-        )
-    took = time.monotonic() - begun
+        begun = time.monotonic()
+        leader.kill()
+        wait_until(label_a_node, what="a write succeeds")
+        took = time.monotonic() - begun
     new = cluster.leader(survivors)
     story.claim(
         "A new leader is elected", f"{new.name}, first write after {took:.2f} s", held=new is not leader
