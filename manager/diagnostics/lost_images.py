@@ -1,7 +1,7 @@
 """Counts the copies of images that exist only on nodes. Lookups are cached."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 
 from manager.deployments.images import list_shared_images
@@ -12,6 +12,7 @@ from manager.streams.image_sources import MIN_COPIES, list_image_sharing_nodes
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
 
 CACHE_TTL = 60.0
 SINGLE_COPY_TTL = 5.0
@@ -30,9 +31,12 @@ class LostImageDetector:
         self._cache: dict[str, tuple[float, Sequence[ImageLocation]]] = {}
         """Maps each image to the time at which its lookup expires, and the nodes that have it."""
 
-    async def find_lost_images(self, snapshot: Snapshot) -> Collection[str]:
-        """Return the images of idle services that no available node has."""
-        holders = await self._find_holders(snapshot, list_prunable_images(snapshot))
+    async def find_lost_images(
+        self, snapshot: Snapshot, services: Iterable[Service] | None = None
+    ) -> Collection[str]:
+        """Return the images of idle services, or of those among `services`, that no available node has."""
+        services = snapshot.services.values() if services is None else services
+        holders = await self._find_holders(snapshot, list_prunable_images(snapshot, services))
         return [image for image, nodes in holders.items() if not nodes]
 
     async def find_single_copies(self, snapshot: Snapshot) -> Mapping[str, Id]:

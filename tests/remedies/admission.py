@@ -2,7 +2,7 @@
 
 Import these instead of the manager's functions. Every scenario in the unit tests then also checks its
 remediation: the real CLI sends it to the real API routes, and the control API decides on it against the same
-snapshot. Nothing is committed.
+snapshot. Nothing is committed. It also checks that a status of one service agrees with the whole cluster's.
 """
 
 import asyncio
@@ -66,6 +66,7 @@ from shoal_common.api.states import Kind
 from testkit.certificates import Authority
 from testkit.snapshots import new_cluster
 from tests.remedies.commands import commands_in, parse
+from tests.remedies.selections import assert_selections_agree
 from worker.engines.docker.address import EngineAddress
 from worker.engines.docker.client import EngineClient
 
@@ -257,6 +258,7 @@ def _format_command(problem):
 @wraps(problems.build_cluster_status)
 def status(snapshot, **options):
     result = problems.build_cluster_status(snapshot, **options)
+    assert_selections_agree(snapshot, result, **options)
     fields = ("problems", "notes", "upcoming")
     result = replace(result, **{field: (*map(_format_command, getattr(result, field)),) for field in fields})
     for problem in (*result.problems, *result.notes, *result.upcoming):

@@ -9,6 +9,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
+from manager.diagnostics.checks.services.slot_scan import SlotScan
 from manager.diagnostics.checks.stacks.deployments import (
     add_origin,
     check_deployments,
@@ -50,7 +51,9 @@ _INSPECTIONS = ("view_logs", "restart_service")
 """Remedies that are less use than a rollback once a revision has failed."""
 
 
-def merge_findings(snapshot: Snapshot, findings: Sequence[Problem], now: int) -> list[Problem]:
+def merge_findings(
+    snapshot: Snapshot, scan: SlotScan, findings: Sequence[Problem], now: int
+) -> list[Problem]:
     """Return the findings without those that another one explains, and with the failed revisions."""
     problems = _drop_symptoms(snapshot, findings)
     by_service: dict[Id, int] = {}
@@ -60,7 +63,9 @@ def merge_findings(snapshot: Snapshot, findings: Sequence[Problem], now: int) ->
     suggest_rollback = cache(lambda stack: suggest_stack_rollback(snapshot, stack))
     crashing = {id_ for problem in findings if problem.code == "crash_loop" for id_ in problem.ids}
     failed: dict[int, Problem] = {}
-    for failure, service_ids in check_deployments(snapshot, crashing, now):
+    labels = {service.spec.labels.get(STACK_LABEL, "") for service in scan.examined}
+    stacks = [name for name in labels if name in snapshot.stacks] if scan.is_partial else snapshot.stacks
+    for failure, service_ids in check_deployments(snapshot, stacks, crashing, now):
         indexes = {by_service[service_id] for service_id in service_ids if service_id in by_service}
         if failure.is_note:  # it is over, so it explains no new problem
             indexes = {index for index in indexes if _get_type(problems[index]) == _ROLLED_BACK}
@@ -82,7 +87,7 @@ def merge_findings(snapshot: Snapshot, findings: Sequence[Problem], now: int) ->
             problem = add_origin(_mark_as_deployment_problem(problem), release)
         problems[index] = _add_discovery_deadlock(snapshot, problem)
     problems = [_replace_service_rollback(snapshot, problem, suggest_rollback) for problem in problems]
-    return explain_rollbacks(snapshot, problems, _SYMPTOMS)
+    return explain_rollbacks(snapshot, scan.examined, problems, _SYMPTOMS)
 
 
 def _has_recovered(snapshot: Snapshot, stack: str) -> bool:

@@ -1,10 +1,11 @@
 """Runs all health checks and returns the cluster's problems, most urgent first. No I/O.
 
 Normal transitions are not problems: task startup, the delay between update batches, node restarts and drains.
-The cost is linear in the number of tasks and services.
+The cost is linear in the number of tasks and services that the scan covers. After a scan of a selection (see
+`selection`), the status is complete only for those services and for nodes.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain
 
 from msgspec import Struct
@@ -23,7 +24,7 @@ from manager.diagnostics.checks.cluster.secrets import check_secrets
 from manager.diagnostics.checks.cluster.subnets import check_subnets
 from manager.diagnostics.checks.cluster.user_certificates import check_user_certificates
 from manager.diagnostics.checks.cluster.wireguard import check_wireguard
-from manager.diagnostics.checks.ingress.certificates import check_certificates
+from manager.diagnostics.checks.ingress.certificates import check_certificates, check_custom_certificates
 from manager.diagnostics.checks.ingress.dns_records import check_dns_records
 from manager.diagnostics.checks.ingress.requests import check_requests
 from manager.diagnostics.checks.ingress.web import (
@@ -66,6 +67,7 @@ from manager.web.traffic import TrafficHistory
 from shoal_common.aio.time_slicing import run_at_once
 from shoal_common.api.contracts import AutoscaleReport
 from shoal_common.api.ids import Id
+from shoal_common.api.objects import Service
 
 
 class ClusterStatus(Struct, frozen=True, kw_only=True, gc=False):
@@ -104,14 +106,27 @@ def build_cluster_status(
     `traffic` the recent requests, and `forecasts` the predicted disk and memory exhaustion.
     """
     scan = scan or run_at_once(scan_slots(snapshot, at))
+    services = scan.examined
+
+    def unless_partial(problems: Iterable[Problem]) -> Iterable[Problem]:
+        """Skip a check whose problems are about neither services nor nodes."""
+        return () if scan.is_partial else problems
+
+    def grouped(check: Callable[[Sequence[Service]], Iterable[Problem]]) -> Iterable[Problem]:
+        """Run a check whose problems name all affected services, also those outside the selection."""
+        problems = [*check(services)]
+        if not (problems and scan.is_partial):
+            return problems
+        return check(sorted(snapshot.services.values(), key=lambda service: service.spec.name))
+
     task_problems = chain(
         check_services(snapshot, scan, at),
         check_autoscaling(snapshot, scan, scaling),
-        check_jobs(snapshot, at),
-        check_lost_images(snapshot, lost_images),
+        check_jobs(snapshot, services, at),
+        check_lost_images(snapshot, services, lost_images),
     )
     # Only these problems can block dependent services.
-    annotated = list(annotate_blocked_services(snapshot, task_problems, at))
+    annotated = list(annotate_blocked_services(snapshot, services, task_problems, at))
     findings = [
         *check_maintenance(snapshot),
         *check_nodes(snapshot),
@@ -119,49 +134,50 @@ def build_cluster_status(
         *check_manager_reachability(snapshot),
         *check_quarantined_logs(snapshot),
         *annotated,
-        *check_requests(snapshot, traffic or TrafficHistory(), at),
+        *check_requests(snapshot, services, traffic or TrafficHistory(), at),
         *check_single_copies(snapshot, single_copies or {}),
-        *check_single_platforms(snapshot, single_copies or {}),
+        *grouped(lambda some: check_single_platforms(snapshot, some, single_copies or {})),
         *(note for note in unpullable if note.ids[0] in snapshot.services),
-        *check_replica_identity(snapshot),
-        *check_lost_tasks(snapshot),
+        *check_replica_identity(snapshot, services),
+        *check_lost_tasks(snapshot, services),
         *check_disruption_budgets(snapshot),
-        *check_roles(snapshot, at),
-        *check_volumes(snapshot),
-        *check_external_volumes(snapshot),
+        *check_roles(snapshot, services, at),
+        *unless_partial(check_volumes(snapshot)),
+        *check_external_volumes(snapshot, services),
         *check_image_volumes(snapshot),
-        *check_volume_replicas(snapshot, at),
-        *check_backups(replace(snapshot, cluster=(full_snapshot or snapshot).cluster), at),
-        *check_cluster_backups(snapshot, at),
+        *unless_partial(check_volume_replicas(snapshot, at)),
+        *unless_partial(check_backups(replace(snapshot, cluster=(full_snapshot or snapshot).cluster), at)),
+        *unless_partial(check_cluster_backups(snapshot, at)),
         *check_port_conflicts(snapshot),
         *check_task_ports(snapshot, scan, at),
-        *check_networks(snapshot),
-        *check_subnets(snapshot),
+        *unless_partial(check_networks(snapshot)),
+        *unless_partial(check_subnets(snapshot)),
         *check_ingress_nodes(snapshot),
-        *check_forward_auth(snapshot, full_snapshot or snapshot),
+        *check_forward_auth(full_snapshot or snapshot, services),
         *check_traefik_labels(snapshot),
         *check_manager_count(snapshot),
-        *check_host_access(snapshot),
+        *grouped(lambda some: check_host_access(snapshot, some)),
         *check_certificates(snapshot, at),
-        *check_dns_records(snapshot),
-        *check_console(snapshot, at),
-        *check_user_certificates(snapshot, at),
+        *grouped(lambda some: check_custom_certificates(snapshot, some, at)),
+        *unless_partial(check_dns_records(snapshot)),
+        *unless_partial(check_console(snapshot, at)),
+        *unless_partial(check_user_certificates(snapshot, at)),
         *check_second_servers(snapshot),
         *check_gitops_stacks(snapshot),
-        *check_variables(snapshot, full_snapshot or snapshot),
-        *check_image_updates(snapshot, at),
-        *check_receivers(snapshot),
+        *unless_partial(check_variables(snapshot, full_snapshot or snapshot)),
+        *check_image_updates(services, at),
+        *unless_partial(check_receivers(snapshot)),
         *check_secrets(snapshot),
         *check_wireguard(snapshot),
     ]
-    findings = merge_findings(snapshot, findings, at)
-    findings = add_reserves(snapshot, [*name_restores(snapshot, findings, at)])
+    findings = merge_findings(snapshot, scan, findings, at)
+    findings = add_reserves(snapshot, services, [*name_restores(snapshot, findings, at)])
     findings = [append_blocked_note(problem) for problem in findings]
     return ClusterStatus(
         problems=tuple(problem for problem in findings if not problem.is_note),
         notes=tuple(problem for problem in findings if problem.is_note),
-        upcoming=tuple(forecast_problems(snapshot, at, forecasts)),
+        upcoming=() if scan.is_partial else tuple(forecast_problems(snapshot, at, forecasts)),
         nodes=sum(not node.has_left for node in snapshot.nodes.values()),
-        services=sum(service.hook_run is None for service in snapshot.services.values()),
+        services=sum(service.hook_run is None for service in services),
         scan=scan,
     )

@@ -4,17 +4,20 @@ members. No I/O.
 Node and cluster problems are omitted, because only administrators can fix them.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
 from manager.access.teams.hints import MemberReader, redact_hints
 from manager.access.teams.scope import Scope
+from manager.diagnostics.checks.services.slot_scan import scan_slots
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
 from manager.diagnostics.problem import Problem, Remediation
 from manager.load.utilization_history import Forecast
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
+from shoal_common.aio.time_slicing import run_at_once
+from shoal_common.api.ids import Id
 from shoal_common.api.states import Kind
 
 _TEAM_KINDS = (Kind.SERVICE, Kind.TASK, Kind.VOLUME)
@@ -29,11 +32,12 @@ def build_team_status(
     forecasts: Sequence[Forecast] = (),
     unpullable: Sequence[Problem] = (),
     traffic: TrafficHistory | None = None,
+    only: Collection[Id] | None = None,
 ) -> ClusterStatus:
     """Return the status visible to `scope`.
 
     `team_snapshot` is the part of `full_snapshot` within the scope. `at` is the wall-clock time in
-    nanoseconds.
+    nanoseconds. `only` selects the services to examine.
     """
     # Scheduling reasons depend on all nodes and on the resources that other teams use.
     snapshot = replace(
@@ -49,6 +53,7 @@ def build_team_status(
         unpullable=unpullable,
         traffic=traffic,
         full_snapshot=full_snapshot,
+        scan=run_at_once(scan_slots(snapshot, at, only)),
     )
 
     def filter_and_redact(problems: Iterable[Problem]) -> tuple[Problem, ...]:

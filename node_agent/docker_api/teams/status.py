@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from manager.access.teams.scope import get_teams
 from manager.diagnostics.checks.cluster.user_certificates import find_expiring_user_certificates
-from manager.diagnostics.checks.services.slot_scan import select_related_services
+from manager.diagnostics.checks.selection import select_related_services
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
@@ -42,9 +42,11 @@ class TeamStatusHandlers:
             await self._swarm.unfiltered.read(),
             self._clock.wall(),
         )
-        response = status_to_json(await self._swarm.status(at), visible_snapshot)
-        if selection := parse_selection(request):
-            response = narrow_status(response, select_related_services(visible_snapshot, *selection))
+        selection = parse_selection(request)
+        only = select_related_services(visible_snapshot, *selection) if selection else None
+        response = status_to_json(await self._swarm.status(at, only), visible_snapshot)
+        if only is not None:
+            response = narrow_status(response, only)
         elif expiry := certificate_expiry_warning(full_snapshot, self._swarm.user, at):
             response["Troubles"].append(_expiry_problem(expiry))
         return json_response(response, headers=build_index_header(visible_snapshot))

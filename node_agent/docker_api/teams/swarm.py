@@ -250,7 +250,7 @@ class TeamSwarm:
     def load_history(self, service: Service) -> Sequence[UsagePoint]:
         return self._swarm.manager().get_load_history(service.id)
 
-    async def status(self, at: int) -> ClusterStatus:
+    async def status(self, at: int, only: Collection[Id] | None = None) -> ClusterStatus:
         """Return the problems of the user's services. `at` is the wall-clock time in nanoseconds."""
         full_snapshot, forecasts = await self._swarm.read(), await self._swarm.manager().fetch_forecasts()
         return build_team_status(
@@ -261,6 +261,7 @@ class TeamSwarm:
             forecasts=forecasts,
             unpullable=await self._swarm.manager().find_unpullable_images(full_snapshot),
             traffic=self.traffic,
+            only=only,
         )
 
     # -- messages and events ---------------------------------------------------------------------------------

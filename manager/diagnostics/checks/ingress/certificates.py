@@ -18,7 +18,7 @@ from manager.web.certificates.selection import (
 from manager.web.routes import get_console_hostname
 from shoal_common.api.ids import Id
 from shoal_common.api.ingress.certificates import AcmeFailure, AcmeFailureKind, AcmeSettings
-from shoal_common.api.objects import Certificate
+from shoal_common.api.objects import Certificate, Service
 from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Reader, Suggestion
 
@@ -49,7 +49,6 @@ _STATE_BY_FAULT = {
 def check_certificates(snapshot: Snapshot, now: int) -> Iterator[Problem]:
     yield from _check_acme_certificates(snapshot, now)
     yield from _check_challenge_records(snapshot)
-    yield from _check_custom_certificates(snapshot, now)
 
 
 # -- ACME certificates ---------------------------------------------------------------------------------------
@@ -81,6 +80,8 @@ def _check_acme_certificates(snapshot: Snapshot, now: int) -> Iterator[Problem]:
             type_key += " ended"
         groups.setdefault((type_key, state), []).append((name, certificate, failure))
 
+    if not groups:
+        return
     service_ids = {service.spec.name: service.id for service in snapshot.services.values()}
     console_host = get_console_hostname(snapshot)
     for (type_key, state), entries in groups.items():
@@ -178,13 +179,13 @@ def _describe_fallback(certificate: Certificate, state: CertificateState) -> str
 
 
 # -- user-provided certificates ------------------------------------------------------------------------------
-def _check_custom_certificates(snapshot: Snapshot, now: int) -> Iterator[Problem]:
+def check_custom_certificates(snapshot: Snapshot, services: Sequence[Service], now: int) -> Iterator[Problem]:
     """Yield problems for user-provided certificates that are invalid or about to expire.
 
     These certificates are not renewed automatically.
     """
     groups: dict[tuple[CertificateFault, str, str], dict[str, Id]] = {}
-    for service in sorted(snapshot.services.values(), key=lambda service: service.spec.name):
+    for service in services:
         for certificate in iter_host_certificates(snapshot, service):
             fault = find_certificate_fault(certificate, now)
             if fault is not None:

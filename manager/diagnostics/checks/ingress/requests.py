@@ -57,10 +57,11 @@ _MOVE_RECOVERY_PERIOD = 60
 _BLAMING_CODES = (REQUESTS_FAILING, PATHS_FAILING)
 
 
-def check_requests(snapshot: Snapshot, traffic: TrafficHistory, at: int) -> Iterator[Problem]:
+def check_requests(
+    snapshot: Snapshot, services: Sequence[Service], traffic: TrafficHistory, at: int
+) -> Iterator[Problem]:
     """Yield a problem for each service whose requests hang or fail, and notes for unevaluated updates."""
-    services = filter(get_allocated_routes, snapshot.services.values())
-    for service in sorted(services, key=lambda service: service.spec.name):
+    for service in filter(get_allocated_routes, services):
         if problem := find_request_problem(snapshot, service, traffic, at):
             yield problem
         reason = service.error_check.skip_reason if service.error_check else ""

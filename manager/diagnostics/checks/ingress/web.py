@@ -1,9 +1,10 @@
 """Diagnostic checks for HTTP ingress: failing ingress nodes, forward auth and ignored Traefik routers."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.queries.nodes.messages import Message
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.auth_checks import find_auth_errors
 from manager.web.routes import (
@@ -16,7 +17,7 @@ from manager.web.routes import (
 )
 from shoal_common.api.cluster_spec import WEB_NODES_LABEL
 from shoal_common.api.ingress.web import HAPROXY_INSTALL_COMMAND
-from shoal_common.api.objects import Node
+from shoal_common.api.objects import Node, Service
 from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Suggestion
 
@@ -27,7 +28,8 @@ _INGRESS_DOWN_TITLE = "HTTP ingress is unavailable on all nodes"
 def check_ingress_nodes(snapshot: Snapshot) -> Iterator[Problem]:
     """Yield the problems that prevent nodes from serving HTTP ingress, grouping nodes by cause."""
     # The proxy is only needed if a service or the console has a hostname.
-    if not get_console_hostname(snapshot) and not any(map(get_allocated_routes, snapshot.services.values())):
+    sites = snapshot.find_services(ServiceKey.WEB)
+    if not get_console_hostname(snapshot) and not any(map(get_allocated_routes, sites)):
         return
     node_constraint = snapshot.settings.get(WEB_NODES_LABEL, "")
     ingress_nodes, failing_by_reason = list_ingress_nodes(snapshot), group_failed_ingress_nodes(snapshot)
@@ -77,12 +79,12 @@ def check_ingress_nodes(snapshot: Snapshot) -> Iterator[Problem]:
         yield _ingress_problem(title, reason, nodes, remediation)
 
 
-def check_forward_auth(snapshot: Snapshot, cluster_snapshot: Snapshot) -> Iterator[Problem]:
+def check_forward_auth(cluster_snapshot: Snapshot, services: Sequence[Service]) -> Iterator[Problem]:
     """Yield a problem for each service that denies all requests because its auth service is unusable.
 
     The auth service may belong to another team, so it is looked up in the unfiltered `cluster_snapshot`.
     """
-    for service in snapshot.services.values():
+    for service in services:
         reason = next(find_auth_errors(cluster_snapshot, service), "")
         if reason:
             yield Problem(

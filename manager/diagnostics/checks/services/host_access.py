@@ -1,19 +1,20 @@
 """Health check for services that still use host access that the cluster now forbids. No I/O."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from manager.access.host_access import find_forbidden_access
 from manager.diagnostics.problem import MAX_LISTED_NAMES, Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
 from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Suggestion
 
 
-def check_host_access(snapshot: Snapshot) -> Iterator[Problem]:
+def check_host_access(snapshot: Snapshot, services: Sequence[Service]) -> Iterator[Problem]:
     """Yield a single problem that covers all services violating the host access policy."""
     violations = {}
-    for service in sorted(snapshot.services.values(), key=lambda service: service.spec.name):
+    for service in services:
         privileges = find_forbidden_access(snapshot, service.spec, service.extensions)
         if privileges:
             violations[service.id] = privileges

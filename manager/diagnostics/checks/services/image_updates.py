@@ -1,12 +1,12 @@
 """Health check for image updates that await approval and for failing registry polls. No I/O."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from manager.diagnostics.checks.services.registry_login import suggest_ecr_login
 from manager.diagnostics.problem import Problem, Remediation
 from manager.image_updates.reasons import describe_newer_image, format_update_command
-from manager.store.snapshot import Snapshot
 from shoal_common.api.images.image_updates import try_parse_update_policy
+from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Suggestion
@@ -17,8 +17,8 @@ polls.
 """
 
 
-def check_image_updates(snapshot: Snapshot, now: int) -> Iterator[Problem]:
-    for service in sorted(snapshot.services.values(), key=lambda service: service.spec.name):
+def check_image_updates(services: Sequence[Service], now: int) -> Iterator[Problem]:
+    for service in services:
         update_state, policy = service.image_updates, try_parse_update_policy(service.extensions.auto_update)
         if update_state is None or policy is None:
             continue

@@ -4,7 +4,7 @@ An image that is not in a registry is only safe while a container uses it. A job
 scaled to 0 has no containers, so `docker system prune -af` deletes its image and the next task fails.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 
@@ -28,15 +28,17 @@ from shoal_common.text.images import strip_digest
 from shoal_common.text.suggestion import Suggestion
 
 
-def list_prunable_images(snapshot: Snapshot) -> frozenset[str]:
+def list_prunable_images(snapshot: Snapshot, services: Iterable[Service]) -> frozenset[str]:
     """Return the node-local images of services that have no active tasks.
 
     The caller must query the nodes to find out whether these images still exist.
     """
-    return frozenset(image for image, _ in _iter_idle_service_images(snapshot))
+    return frozenset(image for image, _ in _iter_idle_service_images(snapshot, services))
 
 
-def check_lost_images(snapshot: Snapshot, lost_images: Collection[str]) -> Iterator[Problem]:
+def check_lost_images(
+    snapshot: Snapshot, services: Sequence[Service], lost_images: Collection[str]
+) -> Iterator[Problem]:
     """Yield a problem for each idle service whose image is in `lost_images` (not found on any node)."""
     if not lost_images:
         return
@@ -46,7 +48,7 @@ def check_lost_images(snapshot: Snapshot, lost_images: Collection[str]) -> Itera
         if node.status.state is not NodeState.READY and not node.has_left
     )
     cause = f"be on an unavailable node ({format_name_list(down)})" if down else "have been pruned"
-    for image, service in _iter_idle_service_images(snapshot):
+    for image, service in _iter_idle_service_images(snapshot, services):
         if image not in lost_images:
             continue
         name, due = service.spec.name, next_run_time(service)
@@ -126,24 +128,26 @@ def check_incomplete_images(snapshot: Snapshot, holders: Mapping[str, Id]) -> It
         )
 
 
-def check_single_platforms(snapshot: Snapshot, single_copies: Collection[str]) -> Iterator[Problem]:
+def check_single_platforms(
+    snapshot: Snapshot, services: Sequence[Service], single_copies: Collection[str]
+) -> Iterator[Problem]:
     """Yield a note for each node that alone can run a built image. A spare copy then only preserves it."""
     nodes = [snapshot.nodes[node_id] for node_id in list_image_sharing_nodes(snapshot)]
     affected: dict[Id, dict[Id, str]] = {}
-    for service in snapshot.services.values() if len(nodes) >= MIN_COPIES else ():
+    for service in services if len(nodes) >= MIN_COPIES else ():
         template = service.spec.task_template
         is_built = service.extensions.image_from in (FROM_NODES, FROM_NODES_AUTO)
         if is_built and template.placement is not None and template.container.image not in single_copies:
             suitable = [*islice(filter(partial(supports_platform, template.placement.platforms), nodes), 2)]
             if len(suitable) == 1:
                 affected.setdefault(suitable[0].id, {})[service.id] = service.spec.name
-    for node_id, services in sorted(affected.items()):
+    for node_id, users in sorted(affected.items()):
         node = get_node_name(snapshot, node_id)
         yield Problem(
             type_key=f"image-single-copy {node_id} platform",
             kind=Kind.SERVICE,
-            ids=tuple(sorted(services)),
-            title=f"Only node {node} can run the image of {format_name_list(sorted(services.values()))}",
+            ids=tuple(sorted(users)),
+            title=f"Only node {node} can run the image of {format_name_list(sorted(users.values()))}",
             reason=f"if {node} fails, the tasks cannot start on another node",
             context="no other available node has the platform that the image was built for",
             is_note=True,
@@ -151,8 +155,10 @@ def check_single_platforms(snapshot: Snapshot, single_copies: Collection[str]) -
         )
 
 
-def _iter_idle_service_images(snapshot: Snapshot) -> Iterator[tuple[str, Service]]:
-    for service in sorted(snapshot.services.values(), key=lambda service: service.spec.name):
+def _iter_idle_service_images(
+    snapshot: Snapshot, services: Iterable[Service]
+) -> Iterator[tuple[str, Service]]:
+    for service in services:
         container = service.spec.task_template.container_spec
         if service.extensions.image_from not in (FROM_NODES, FROM_NODES_AUTO) or container is None:
             continue

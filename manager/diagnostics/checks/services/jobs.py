@@ -24,9 +24,9 @@ REPLACED_RUNS_THRESHOLD = 3
 _FINAL_STATES = (RunState.COMPLETE, RunState.FAILED, RunState.MISSED)
 
 
-def check_jobs(snapshot: Snapshot, now: int) -> Iterator[Problem]:
+def check_jobs(snapshot: Snapshot, services: Sequence[Service], now: int) -> Iterator[Problem]:
     """Yield the problems of scheduled jobs, sorted by service name."""
-    for service in sorted(snapshot.services.values(), key=lambda service: service.spec.name):
+    for service in services:
         if service.runs is None:
             continue
         schedule_error = get_schedule_error(service) if next_run_time(service) is None else ""

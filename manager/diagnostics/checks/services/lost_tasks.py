@@ -1,17 +1,18 @@
 """Health check for services that wait for a down node, because a task may still be running there. No I/O."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from manager.diagnostics.explain_lost_tasks import find_node_waits
 from manager.diagnostics.problem import Problem
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
 from shoal_common.api.states import Kind, NodeState
 
 
-def check_lost_tasks(snapshot: Snapshot) -> Iterator[Problem]:
+def check_lost_tasks(snapshot: Snapshot, services: Sequence[Service]) -> Iterator[Problem]:
     if not any(node.status.state is NodeState.DOWN for node in snapshot.nodes.values()):
         return
-    for service in sorted(snapshot.services.values(), key=lambda service: service.spec.name):
+    for service in services:
         for wait in find_node_waits(snapshot, service):
             yield Problem(
                 type_key=f"task-lost {wait.node.id}",

@@ -15,9 +15,8 @@ from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Suggestion
 
 
-def check_replica_identity(snapshot: Snapshot) -> Iterator[Problem]:
-    services = (service for service in snapshot.services.values() if service.extensions.stateful)
-    for service in sorted(services, key=lambda service: service.spec.name):
+def check_replica_identity(snapshot: Snapshot, services: Sequence[Service]) -> Iterator[Problem]:
+    for service in (service for service in services if service.extensions.stateful):
         yield from (_lost_replica_problem(service, lost) for lost in find_lost_replicas(snapshot, service))
         yield from _check_spread(snapshot, service)
 

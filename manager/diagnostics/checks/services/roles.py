@@ -1,6 +1,6 @@
 """Health check for services whose primary check is passed by no task, or by several. No I/O."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from manager.diagnostics.explain_roles import find_role_problem
 from manager.diagnostics.problem import Problem
@@ -13,10 +13,9 @@ NO_PRIMARY_GRACE_PERIOD = 30 * SECOND
 """How long an election may take before it is reported."""
 
 
-def check_roles(snapshot: Snapshot, now: int) -> Iterator[Problem]:
+def check_roles(snapshot: Snapshot, services: Sequence[Service], now: int) -> Iterator[Problem]:
     """Yield the conflicts, and the services that have lacked a primary for the grace period."""
-    services = [service for service in snapshot.services.values() if service.extensions.primary is not None]
-    for service in sorted(services, key=lambda service: service.spec.name):
+    for service in (service for service in services if service.extensions.primary is not None):
         problem = find_role_problem(snapshot, service)
         if problem is not None and (
             problem.type_key == "primaries"

@@ -76,10 +76,9 @@ def check_services(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[Pro
     """
     services = [
         service
-        for service in snapshot.services.values()
+        for service in scan.examined
         if service.id in scan.services or _has_abnormal_status(service) or has_trial(service)
     ]
-    services.sort(key=lambda service: service.spec.name)
     # Report a shared cause, such as a registry outage, once for all affected services.
     rejection_groups = _group_by_rejection(services, scan)
     for service in services:
@@ -98,7 +97,7 @@ def check_services(snapshot: Snapshot, scan: SlotScan, now: int) -> Iterator[Pro
             yield _shared_rejection_problem(snapshot, rejection_groups[service.id], issues)
         yield from _check_other_tasks(snapshot, service, issues)
     yield from _check_pending_tasks(snapshot, services, scan)
-    yield from _check_global_placement(snapshot)
+    yield from _check_global_placement(snapshot, scan.examined)
     for service in services:
         if _has_auto_rolled_back(service, now) and not _was_redeployed(snapshot, service):
             yield _rollback_problem(snapshot, service)
@@ -608,13 +607,13 @@ def _unschedulable_problem(
     )
 
 
-def _check_global_placement(snapshot: Snapshot) -> Iterator[Problem]:
+def _check_global_placement(snapshot: Snapshot, services: Sequence[Service]) -> Iterator[Problem]:
     """Yield problems for global services with no eligible node, which have no pending task to carry a reason.
 
     This is only a note, except for jobs, because it can be intentional: a GPU service may be deployed before
     the first GPU node joins.
     """
-    for service in sorted(snapshot.services.values(), key=lambda service: service.spec.name):
+    for service in services:
         rejections = find_global_service_rejections(snapshot, service)
         if not rejections:
             continue

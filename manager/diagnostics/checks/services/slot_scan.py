@@ -25,7 +25,7 @@ from shoal_common.aio.time_slicing import Steps, iter_batches
 from shoal_common.api.ids import Id
 from shoal_common.api.network.port_mismatch import PortMismatch
 from shoal_common.api.objects import Service, Task
-from shoal_common.api.specs import SECOND, STACK_LABEL, replica_count
+from shoal_common.api.specs import SECOND, replica_count
 from shoal_common.api.states import NodeState, TaskState
 
 FAILURE_WINDOW = 600 * SECOND
@@ -64,6 +64,10 @@ class TaskIssues(Struct, kw_only=True):
 
 
 class SlotScan(Struct, kw_only=True):
+    examined: Sequence[Service] = ()
+    """The scanned services, sorted by name."""
+    is_partial: bool = False
+    """True if they are only a selection."""
     ready_tasks: int = 0
     services: dict[Id, TaskIssues] = {}
     port_mismatches: dict[Id, Task] = {}
@@ -76,7 +80,9 @@ class SlotScan(Struct, kw_only=True):
 
 def scan_slots(snapshot: Snapshot, now: int, only: Collection[Id] | None = None) -> Steps[SlotScan]:
     """Scan the slots of all services, or `only` of these."""
-    selected = snapshot.services.values() if only is None else [snapshot.services[key] for key in only]
+    selected = (
+        snapshot.services.values() if only is None else [*filter(None, map(snapshot.services.get, only))]
+    )
     of_selected = (task for service in selected for task in snapshot.tasks_of(service.id).values())
     down_node_ids = {node.id for node in snapshot.nodes.values() if node.status.state is NodeState.DOWN}
     ready_tasks, serving = 0, Counter[Id]()
@@ -122,20 +128,14 @@ def scan_slots(snapshot: Snapshot, now: int, only: Collection[Id] | None = None)
             issues.failing += issues.retrying
     unavailable = (key for key, counts in replicas.items() if counts.expected and not serving[key])
     return SlotScan(
+        examined=sorted(selected, key=lambda service: service.spec.name),
+        is_partial=only is not None,
         ready_tasks=ready_tasks,
         services=services,
         port_mismatches=mismatches,
         unavailable_services=tuple(sorted(snapshot.services[key].spec.name for key in unavailable)),
         replicas=replicas,
     )
-
-
-def select_related_services(snapshot: Snapshot, service_ids: Collection[Id], stack: str) -> list[Id]:
-    """Return the services, those of `stack`, and those of their own stacks, which can share a cause."""
-    services = [snapshot.services[key] for key in service_ids if key in snapshot.services]
-    stacks = {stack, *(service.spec.labels.get(STACK_LABEL, "") for service in services)} - {""}
-    related = {key for name in stacks for key in snapshot.services_of_stack(name)}
-    return sorted(related.union(service.id for service in services))
 
 
 def has_crash_loop(snapshot: Snapshot, service: Service, now: int) -> bool:

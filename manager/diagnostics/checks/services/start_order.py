@@ -36,11 +36,13 @@ def append_blocked_note(problem: Problem) -> Problem:
     return replace(problem, context="; ".join(filter(None, (problem.context, problem.blocked_note))))
 
 
-def annotate_blocked_services(snapshot: Snapshot, problems: Iterable[Problem], now: int) -> Iterator[Problem]:
+def annotate_blocked_services(
+    snapshot: Snapshot, examined: Sequence[Service], problems: Iterable[Problem], now: int
+) -> Iterator[Problem]:
     """Yield `problems` annotated with the services they block, then a problem for each other stuck
     dependency.
     """
-    blocked = _group_by_root_dependency(snapshot)
+    blocked = _group_by_root_dependency(snapshot, examined)
     for problem in problems:
         services: list[Service] = []
         for service_id in problem.ids:
@@ -90,13 +92,15 @@ def annotate_blocked_services(snapshot: Snapshot, problems: Iterable[Problem], n
         )
 
 
-def _group_by_root_dependency(snapshot: Snapshot) -> dict[str, tuple[Blocker, list[Service]]]:
+def _group_by_root_dependency(
+    snapshot: Snapshot, services: Sequence[Service]
+) -> dict[str, tuple[Blocker, list[Service]]]:
     """Group blocked services by the dependency at the end of their chain.
 
     The key is the dependency's service ID, or its name if it does not exist.
     """
     blocked: dict[str, tuple[Blocker, str]] = {}
-    for service in sorted(snapshot.services.values(), key=lambda service: service.spec.name):
+    for service in services:
         dependency = _find_missing_main_service(snapshot, service) or find_blocker(snapshot, service)
         if dependency is None or get_failed_pre_start_job(snapshot, service) is not None:
             continue  # reported as a paused update

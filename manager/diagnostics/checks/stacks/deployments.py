@@ -34,15 +34,15 @@ from shoal_common.text.suggestion import Suggestion
 
 
 def check_deployments(
-    snapshot: Snapshot, crashing: Collection[Id], now: int
+    snapshot: Snapshot, stacks: Collection[str], crashing: Collection[Id], now: int
 ) -> Iterator[tuple[Problem, list[Id]]]:
     """Yield each failed deployment, and the services whose problems would explain it.
 
     It is reported until the stack is deployed again, as by `stack status`, but only as a note once its
     services have recovered. The `crashing` services haven't, although their tasks are ready at times.
     """
-    for name, stack in sorted(snapshot.stacks.items()):
-        revision = snapshot.current_revision(name)
+    for name in sorted(stacks):
+        stack, revision = snapshot.stacks[name], snapshot.current_revision(name)
         if revision is None or not has_failed(snapshot, revision):
             continue
         deployment = snapshot.deployments[revision.id]

@@ -9,15 +9,18 @@ from manager.diagnostics.explain_task import describe_task_exit
 from manager.diagnostics.problem import Problem
 from manager.queries.availability.reserves import NEVER_RESTARTED, find_reserve, has_exited, is_answering
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
 from shoal_common.api.states import Kind, TaskState
 
 _ANSWERING = "the previous version's reserve task is answering"
 
 
-def add_reserves(snapshot: Snapshot, findings: Sequence[Problem]) -> list[Problem]:
+def add_reserves(
+    snapshot: Snapshot, services: Sequence[Service], findings: Sequence[Problem]
+) -> list[Problem]:
     """Return the findings with the reserves. A problem that the service already has remains its only one."""
     result = [*findings]
-    reserves = filter(None, (find_reserve(snapshot, key) for key in sorted(snapshot.services)))
+    reserves = filter(None, (find_reserve(snapshot, service.id) for service in services))
     for reserve in (task for task in reserves if task.state is TaskState.RUNNING or has_exited(task)):
         name = snapshot.services[reserve.service_id].spec.name
         note = Problem(

@@ -40,11 +40,11 @@ _REDEPLOY = "deploy the earlier file again, but keep the new image of any databa
 
 
 def explain_rollbacks(
-    snapshot: Snapshot, findings: Sequence[Problem], symptoms: Collection[str]
+    snapshot: Snapshot, services: Sequence[Service], findings: Sequence[Problem], symptoms: Collection[str]
 ) -> list[Problem]:
     """Return the findings with those explanations. `symptoms` are the problem types of a broken service."""
     problems = _Problems(findings, symptoms)
-    for service in snapshot.services.values():
+    for service in services:
         if held := get_hold(service):
             _explain_hold(snapshot, service, held, problems)
     for problem in findings:

@@ -1,16 +1,17 @@
 """Health check for tasks that use a plain volume, although it has a driver or options elsewhere. No I/O."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.queries.storage.external_volumes import get_volume_kind
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
 from shoal_common.api.reports import VolumeKind
 from shoal_common.api.states import Kind, TaskState
 from shoal_common.api.storage.volume_options import local_volume_names
 
 
-def check_external_volumes(snapshot: Snapshot) -> Iterator[Problem]:
+def check_external_volumes(snapshot: Snapshot, services: Sequence[Service]) -> Iterator[Problem]:
     """Only shared storage counts, because one node may well keep its own copy on another disk."""
     shared = {
         name: node
@@ -18,9 +19,7 @@ def check_external_volumes(snapshot: Snapshot) -> Iterator[Problem]:
         for name, kind in (node.description.named_volumes or {}).items()
         if kind is VolumeKind.SHARED
     }
-    for service in (
-        sorted(snapshot.services.values(), key=lambda service: service.spec.name) if shared else ()
-    ):
+    for service in services if shared else ():
         for name in filter(
             shared.__contains__, local_volume_names(service.spec.task_template.container.mounts)
         ):

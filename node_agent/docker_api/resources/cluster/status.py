@@ -10,9 +10,10 @@ import msgspec
 from msgspec.structs import replace
 
 from manager.diagnostics.checks.ingress.urls import check_urls
+from manager.diagnostics.checks.selection import select_related_services
 from manager.diagnostics.checks.services.autoscaling import is_at_max_replicas
 from manager.diagnostics.checks.services.images import check_incomplete_images
-from manager.diagnostics.checks.services.slot_scan import SlotScan, scan_slots, select_related_services
+from manager.diagnostics.checks.services.slot_scan import SlotScan, scan_slots
 from manager.diagnostics.checks.status import ClusterStatus, build_cluster_status
 from manager.diagnostics.lost_images import LostImageDetector
 from manager.diagnostics.problem import Problem, Remediation, RemediationAction
@@ -111,10 +112,14 @@ class StatusHandlers:
             return _no_leader_status(no_leader_problem(reason))
         try:
             snapshot = await self._swarm.read()
+            only = select_related_services(snapshot, *selection) if selection else None
+            services = (
+                snapshot.services.values() if only is None else [snapshot.services[key] for key in only]
+            )
             # Autoscaler decisions cost an extra RPC and only explain why a service has too few tasks.
-            needs_scaling = any(map(is_at_max_replicas, snapshot.services.values()))
+            needs_scaling = any(map(is_at_max_replicas, services))
             scaling = await self._swarm.manager().fetch_scaling_decisions() if needs_scaling else ()
-            lost_images = await self._lost_images.find_lost_images(snapshot)
+            lost_images = await self._lost_images.find_lost_images(snapshot, services)
             single_copies = await self._lost_images.find_single_copies(snapshot) if with_notes else None
         except NoLeader as no_leader_error:
             return _no_leader_status(no_leader_problem(self._swarm.no_leader_reason or str(no_leader_error)))
@@ -126,9 +131,9 @@ class StatusHandlers:
         except ManagerDiskUnwritable as error:
             title = "This manager has dropped out of the swarm, which continues without it"
             return _no_leader_status(no_leader_problem(str(error), code=error.code, title=title))
-        forecasts = await self._swarm.manager().fetch_forecasts()
+        forecasts = await self._swarm.manager().fetch_forecasts() if only is None else ()
         unpullable = await self._swarm.manager().find_unpullable_images(snapshot) if with_notes else ()
-        at, only = self._clock.wall(), select_related_services(snapshot, *selection) if selection else None
+        at = self._clock.wall()
         response = build_status_json(
             snapshot,
             at=at,
@@ -209,7 +214,8 @@ def build_status_json(
 
 def status_to_json(summary: ClusterStatus, snapshot: Snapshot) -> Json:
     """Return a status as JSON. `snapshot` holds the state that is visible to the requester."""
-    jobs = [_volume_job_to_json(snapshot, volume) for _, volume in sorted(snapshot.volumes.items())]
+    volumes = () if summary.scan.is_partial else sorted(snapshot.volumes.items())
+    jobs = [_volume_job_to_json(snapshot, volume) for _, volume in volumes]
     return {
         "Leader": True,
         "Nodes": summary.nodes,

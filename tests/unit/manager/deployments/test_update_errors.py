@@ -87,7 +87,9 @@ async def start(rig, *first):
 
 
 def list_findings(rig):
-    return list(check_requests(rig.snapshot, rig.traffic, rig.clock.wall()))
+    return list(
+        check_requests(rig.snapshot, [*rig.snapshot.services.values()], rig.traffic, rig.clock.wall())
+    )
 
 
 @pytest.mark.parametrize("case", [{}, CANARY, {"update_canary": "1"}, {"replicas": 1, "order": "stop-first"}])

@@ -20,7 +20,7 @@ def test_only_services_without_tasks_have_their_image_asked_after() -> None:
     world.create(web(EARLIER, name="busy"), "s2", extensions=NODES)
     world.create(web("registry:1", name="far", replicas=0), "s3")
     world.settle()
-    assert list_prunable_images(world.now) == {PINNED}
+    assert list_prunable_images(world.now, world.now.services.values()) == {PINNED}
     known = status(world.now, at=world.at.wall).problems
     problems = status(world.now, at=world.at.wall, lost_images=[PINNED, EARLIER]).problems
     (trouble,) = (problem for problem in problems if problem not in known)
