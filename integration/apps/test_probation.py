@@ -27,7 +27,7 @@ from testkit.waits import wait_until
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.timeout(1800)]
 
 SUBSTITUTIONS = {
-    "python:3.11": f"{REGISTRY}/python:3.11",
+    "python:3.15": f"{REGISTRY}/python:3.11",
     "postgres:15": f"{REGISTRY}/postgres:15",
     "pip install flask gunicorn psycopg2-binary": "python -c 'import flask, gunicorn, psycopg2'",
 }

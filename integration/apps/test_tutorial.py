@@ -30,7 +30,7 @@ SERVER, LAPTOP, HOSTNAME = "10.99.0.1", "10.99.0.9", "app.example.org"
 SUBSTITUTIONS = {
     "203.0.113.1": SERVER,
     "https://s3.example.org": f"http://{LAPTOP}:9000",
-    "python:3.11": "localhost/python",
+    "python:3.15": "localhost/python",
     "postgres:15": "localhost/postgres",
     "pip install flask gunicorn psycopg2-binary": "python -c 'import flask, gunicorn, psycopg2'",
 }

@@ -27,7 +27,7 @@ NETWORK = "10.214.0"
 SUBSTITUTIONS = {
     "10.0.0": NETWORK,
     "postgres:17": f"{REGISTRY}/{read_tagged_name('postgres')}",
-    "python:3.11": f"{REGISTRY}/{read_tagged_name('python')}",
+    "python:3.15": f"{REGISTRY}/{read_tagged_name('python')}",
     "RUN pip install flask gunicorn psycopg2-binary\n": "",
 }
 REPEATABLE = re.compile(r"shoal (\w+ ls|service logs)\b")
