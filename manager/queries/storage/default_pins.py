@@ -14,17 +14,20 @@ from collections.abc import Iterator
 from manager.queries.services.sidecars import find_sidecars
 from manager.queries.storage.external_volumes import is_node_volume
 from manager.store.snapshot import Snapshot
+from manager.store.templates import build_task_template
 from shoal_common.api.constraints import InvalidConstraint, matches_constraints, parse_constraints
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, Template, Volume
 from shoal_common.api.services.hooks import pre_start_job_name
 from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.services.templates import TemplateContext, TemplateError, expand_template
 from shoal_common.api.specs import ContainerSpec, Mount, Placement
 from shoal_common.api.states import Kind, TaskState
 from shoal_common.api.storage.databases import has_one_replica, list_data_mounts, list_server_mounts
 from shoal_common.api.storage.default_pins import declines_pins, get_image_name, list_kept_mounts
 from shoal_common.api.storage.volume_options import get_host_path, is_local_volume
 from shoal_common.api.storage.volumes import STICKY_LABEL
+from shoal_common.template.values import Struct
 
 PRIMARY_COPY = ""
 """In `Volume.used_by`, for a replica that uses the primary copy wherever that is."""
@@ -39,6 +42,24 @@ def list_service_mounts(service: Service, container: ContainerSpec | None = None
     """Return the mounts that the service's replicas stay with. Jobs and one-off containers have none."""
     is_server = service.job_status is None and RUN_OF not in service.spec.labels
     return list_kept_mounts(service.spec, container) if is_server else []
+
+
+def resolve_source(source: str, template: Template, service_id: Id, slot: int) -> str:
+    """Expand a volume name or a host path for a slot. Returns "" if it also depends on the node or task."""
+    if "{{" not in source:
+        return source
+    service = Struct(
+        {"ID": service_id, "Name": template.service_name, "Labels": dict(template.service_labels)}
+    )
+    context = TemplateContext(data={"Service": service, "Task": Struct({"Slot": str(slot)})})
+    try:
+        return expand_template(source, context, where="mount")
+    except TemplateError:
+        return ""
+
+
+def resolve_host_path(mount: Mount, template: Template, service_id: Id, slot: int) -> str:
+    return resolve_source(get_host_path(mount), template, service_id, slot)
 
 
 # -- the primary copy ----------------------------------------------------------------------------------------
@@ -181,6 +202,14 @@ def _find_record(snapshot: Snapshot, mount: Mount) -> Volume | None:
     return find_path_record(snapshot, get_host_path(mount))
 
 
+def _find_slot_record(
+    snapshot: Snapshot, mount: Mount, template: Template, service_id: Id, slot: int
+) -> Volume | None:
+    if is_local_volume(mount):
+        return snapshot.volumes.get(resolve_source(mount.source, template, service_id, slot))
+    return find_path_record(snapshot, resolve_host_path(mount, template, service_id, slot))
+
+
 def find_path_record(snapshot: Snapshot, path: str) -> Volume | None:
     """Return the record of a host path, or that of a directory which contains it."""
     own = snapshot.volumes.get(path)
@@ -209,7 +238,10 @@ def has_local_data(snapshot: Snapshot, task: Task) -> bool:
 
 
 def _is_local(snapshot: Snapshot, task: Task, mount: Mount) -> bool:
-    return is_node_volume(snapshot, task, mount) or _find_record(snapshot, mount) is not None
+    # Even on a share, a path that is named after the node is another directory on each one.
+    if is_node_volume(snapshot, task, mount) or ".Node." in get_host_path(mount):
+        return True
+    return bool(_find_slot_record(snapshot, mount, snapshot.template_of(task), task.service_id, task.slot))
 
 
 # -- a replica's own copy ------------------------------------------------------------------------------------
@@ -270,8 +302,11 @@ def find_own_node(snapshot: Snapshot, service: Service, slot: int) -> Id:
     """Return the node that has the replica's data if it follows no primary copy, or "" if it may move."""
     if (task := find_local_predecessor(snapshot, service, slot)) is not None:
         return task.node_id
-    records = filter(None, (_find_record(snapshot, mount) for mount in list_service_mounts(service)))
-    nodes = (volume.used_by.get(format_replica(service.spec.name, slot), "") for volume in records)
+    if not (mounts := list_service_mounts(service)):
+        return ""
+    template = build_task_template(service.spec, service.extensions)
+    records = (_find_slot_record(snapshot, mount, template, service.id, slot) for mount in mounts)
+    nodes = (volume.used_by.get(format_replica(service.spec.name, slot), "") for volume in records if volume)
     return next((node_id for node_id in nodes if node_id in snapshot.nodes), "")
 
 

@@ -44,6 +44,8 @@ REPLICA_DATA = {
     "numbered": replace(volume(), source="data-{{.Task.Slot}}"),
     "host path": bind("/srv/db"),
     "numbered host path": bind("/srv/db{{.Task.Slot}}"),
+    "named after the service": replace(volume(), source="{{.Service.Name}}-data"),
+    "host path of the service": bind("/srv/{{.Service.Name}}"),
 }
 each_replica_data = pytest.mark.parametrize("mount", REPLICA_DATA.values(), ids=REPLICA_DATA)
 
@@ -307,6 +309,14 @@ def test_each_replica_of_a_database_stays_with_its_data(world, mount):
     world.scale(1, "s2")
     world.wait(10)
     assert nodes_of(world.running("s2")) == nodes[:1]
+
+
+def test_a_database_stays_with_a_host_path_that_is_named_after_its_node(world):
+    first = world.deploy(postgres(bind("/srv/{{.Node.Hostname}}")))
+    world.change_node(first.node_id, availability=Availability.DRAIN)
+    world.wait(10)
+    assert world.alive() == []
+    assert f"node update --availability active {first.node_id}" in world.explain()
 
 
 def test_removing_its_node_frees_a_replica(world):
