@@ -255,6 +255,44 @@ def test_retention_takes_over_the_old_backups_after_the_activation(site):
     attempt(new, "cluster", "backup", "verify", "--all", status=0)
 
 
+def test_host_paths_of_databases_come_back_and_a_share_stays_unpinned():
+    with tempfile.TemporaryDirectory(prefix="cd-") as name:
+        directory = Path(name)
+        srv, disks, archive = directory / "srv", directory / "disks", busybox_archive(directory)
+        with Cluster("cdat", directory, program=node_disk.program(srv, disks)) as cluster:
+            old = cluster.bring_up(managers=1, workers=0, archive=archive, image=IMAGE)
+            mounts = {
+                "path": f"type=bind,source={srv}/path",
+                "bound": f"source=bound,volume-opt=type=none,volume-opt=o=bind,volume-opt=device={srv}/bound",
+            }
+            create = ("service", "create", "-d", "--no-resolve-image", "--stop-grace-period=0s")
+            for service, mount in mounts.items():
+                (disks / "m1" / service).mkdir()
+                flags = ("--name", service, "--mount", f"{mount},target=/var/lib/mysql")
+                old.docker(*create, *flags, IMAGE, "sh", "-c", "exec sleep inf")
+                execute(old, service, f"echo {service} >/var/lib/mysql/rows")
+            # No task mounts it, so it needs no server.
+            old.docker("volume", "create", "-o", "type=nfs", "-o", "device=127.0.0.1:/uploads", "uploads")
+            old.docker(*create, "--name=web", "--replicas=0", "--mount=source=uploads,target=/data", IMAGE)
+            make_repository(directory / "repository", "night")
+            (directory / "keys").write_text("RESTIC_PASSWORD=night\n")
+            files = ("--credentials", directory / "keys", "--recovery-file", directory / "recovery")
+            attempt(old, "cluster", "backup", "enable", directory / "repository", *files, status=0)
+            status = old.get("/shoal/cluster/backup")
+            assert status["Volumes"] == [f"{srv}/bound", f"{srv}/path"]
+            assert [*status["NotCovered"]] == ["uploads"]
+
+            cluster.daemons.pop("m1").destroy()
+            with engine_start_lock():
+                new = cluster.add("new").start()
+            new.import_image(IMAGE, archive, "ENV PATH=/bin")
+            restore = ("cluster", "restore", directory / "recovery", "--advertise-addr", new.address)
+            assert "uploads" in attempt(new, *restore, status=0)
+            for service in mounts:
+                assert execute(new, service, "cat /var/lib/mysql/rows") == service
+                assert (disks / "new" / service / "rows").exists()
+
+
 def test_cluster_of_release_1_1_is_restored_and_opts_in_after_its_upgrade(tmp_path):
     source = extract_release("1.1.0", tmp_path)
     with (

@@ -38,6 +38,11 @@ def is_node_volume(snapshot: Snapshot, task: Task, mount: Mount) -> bool:
     return any(get_volume_kind(snapshot, name, node_id) is VolumeKind.PLAIN for node_id in snapshot.nodes)
 
 
+def is_shared_volume(snapshot: Snapshot, name: str) -> bool:
+    """Return True if the volume is shared storage on every node that has it."""
+    return {get_volume_kind(snapshot, name, node) for node in snapshot.nodes} - {None} == {VolumeKind.SHARED}
+
+
 def list_defining_nodes(snapshot: Snapshot, name: str) -> list[Node]:
     """Return the nodes on which the volume has a driver or options."""
     return [node for node in snapshot.nodes.values() if _defines(node, name)]

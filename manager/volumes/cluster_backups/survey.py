@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from manager.queries.storage.external_volumes import is_shared_volume
 from manager.queries.storage.volume_stacks import record_volume_stacks
 from manager.store.snapshot import Snapshot
 from manager.volumes.backups.nodes import BackupClient
@@ -18,6 +19,7 @@ from manager.volumes.cluster_backups.coverage import (
     build_pinned_volume,
     find_unpinned_volumes,
     get_enabled_backups,
+    is_application_path,
     is_turned_off,
 )
 from manager.volumes.cluster_backups.plan import update_backups
@@ -47,6 +49,7 @@ def _find_candidates(snapshot: Snapshot) -> dict[str, Collection[Id]]:
         name: nodes
         for name, nodes in find_unpinned_volumes(snapshot).items()
         if len(nodes) <= 1 and not (nodes and is_host_path(name)) and not is_turned_off(snapshot, name)
+        if not is_shared_volume(snapshot, name)
     }
 
 
@@ -69,7 +72,7 @@ async def survey_nodes(snapshot: Snapshot, client: BackupClient, clock: Clock, *
             for node_id in node_ids:
                 group.create_task(find_missing(node_id))
             for volume in snapshot.volumes.values():
-                if is_host_path(volume.id) and volume.project_path and volume.backup is None:
+                if is_application_path(volume) and volume.backup is None:
                     group.create_task(inspect(volume))
     holders = {name: [node for node in missing if name not in missing[node]] for name in names}
     return Survey(holders, len(missing) == len(node_ids), is_file)

@@ -7,13 +7,16 @@ from msgspec.structs import replace
 
 from manager.controlapi.specs.validate_service import _MOUNT_TYPES
 from manager.volumes.cluster_backups.coverage import Omission, find_uncovered_data, list_covered_volumes
+from manager.volumes.cluster_backups.plan import update_backups
 from manager.volumes.cluster_backups.survey import record_survey, survey_nodes
+from manager.volumes.default_pins import find_unclaimed_data, plan_pins
 from node_agent.docker_api.resources.cluster.cluster_backups import backups_to_json, restore_to_json
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import ControlClusterBackups, SetBackupPolicy, SetVolumePrimary
 from shoal_common.api.errors import Unavailable
 from shoal_common.api.objects import Volume
+from shoal_common.api.reports import VolumeKind
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import (
     DriverConfig,
@@ -26,12 +29,15 @@ from shoal_common.api.specs import (
     VolumeOptions,
 )
 from shoal_common.api.states import TaskState
+from shoal_common.api.storage.cluster_backups import LOST_NODE
 from shoal_common.api.storage.volume_transfer import VolumeInfo
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from tests.remedies.admission import status
 from tests.unit.manager.orchestrator.conftest import runs
 from tests.unit.manager.volumes.stateful_world import STATELESS, db, with_mounts
 from tests.unit.manager.volumes.test_cluster_backups import ACCESS, JOB, World
+from tests.unit.manager.volumes.test_external_volumes import set_volumes
+from tests.unit.manager.volumes.test_single_databases import LOCAL, TARGET, bind, postgres
 
 MODES = {
     Mode.REPLICATED: ServiceMode(replicated=ReplicatedMode(replicas=1)),
@@ -224,6 +230,59 @@ def test_project_directories_are_covered_unless_they_opt_out():
         "/srv/media": Omission.UNSCHEDULED_PATH,
     }
     assert notes(world)["cluster_backup_partial"].remediation.command.endswith("@daily /srv/media")
+
+
+class DatabaseBackups(World):
+    def keep(self):
+        unclaimed = [*find_unclaimed_data(self.now, self.now.services)]
+        if changes := plan_pins(self.now, unclaimed, [(task.node_id, name) for name, task in unclaimed]):
+            self.do(*changes)
+        return super().keep() or bool(changes)
+
+
+@pytest.mark.parametrize("mount", [LOCAL["host path"], LOCAL["bound"]], ids=["host path", "bound"])
+def test_host_path_of_a_database_is_covered_and_restored(mount):
+    world, settings = DatabaseBackups(2), replace(bind("/srv/hba"), target=f"{TARGET}/pg_hba.conf")
+    world.script = lambda task: TaskState.RUNNING
+    world.create(postgres(mount, settings))
+    world.wait(5)
+    world.enable_as_before()
+    assert "--cover-all" in notes(world)["cluster_backup_partial"].remediation.command
+    world.do(*update_backups(world.now, covers_all=True))
+    survey(world, {}, files=["/srv/hba"])
+    assert covered(world) == ["/srv/db"]
+    assert find_uncovered_data(world.now) == {"/srv/hba": Omission.SINGLE_FILE}
+    report = restore_to_json(world.lose_all_hosts(1).now)
+    assert {one["Name"]: one["State"] for one in report["Volumes"]}["/srv/db"] == "restoring"
+
+
+@pytest.mark.parametrize(
+    ("path", "is_complete"),
+    [("/srv/db", False), ("/srv/{{.Service.Name}}", False), ("/srv/{{.Task.Slot}}", True)],
+)
+def test_host_path_of_a_second_replica_is_covered_or_listed(path, is_complete):
+    world = DatabaseBackups(2)
+    world.create(postgres(bind(path), replicas=2))
+    world.wait(5)
+    world.enable()
+    assert (len(covered(world)), not find_uncovered_data(world.now)) == (1 + is_complete, is_complete)
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+@pytest.mark.parametrize("holders", [["n1"], ["n1", "n2"]], ids=["one node", "each node"])
+def test_external_volume_on_shared_storage_is_listed_and_stays_unpinned(holders, replicas):
+    world = World(2)
+    for node_id in world.now.nodes:
+        set_volumes(world, node_id, **({"data": VolumeKind.SHARED} if node_id in holders else {}))
+    world.script = lambda task: TaskState.RUNNING
+    world.create(postgres(volume_mount("data", target=TARGET), replicas=replicas))
+    world.wait(5)
+    world.enable()
+    survey(world, {node_id: ["data"] * (node_id in holders) for node_id in world.now.nodes})
+    world.finish_run()
+    assert ([*world.now.volumes], find_uncovered_data(world.now)) == ([], {"data": Omission.REMOTE})
+    # The new hosts lack the share, so the database must not start on a plain volume.
+    assert world.lose_all_hosts(1).now.volumes["data"].primary_node == LOST_NODE
 
 
 def test_service_opts_out_before_its_volume_is_pinned():
