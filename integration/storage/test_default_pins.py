@@ -7,6 +7,8 @@ from contextlib import suppress
 import pytest
 
 from integration.faults.rig import state_of
+from testkit import node_disk, postgres
+from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster
 from testkit.commands import CommandFailed
 from testkit.waits import engine_start_lock, wait_until
@@ -88,3 +90,47 @@ def test_each_replica_returns_to_its_data(cluster, tmp_path):
     wait_until(lambda: advice in manager.shoal("service", "why", "s_db"), what="the replica waits")
     manager.shoal(*advice.split())
     manager.wait_running("s_db", 2)
+
+
+@pytest.mark.skipif(not postgres.is_installed(), reason=f"needs PostgreSQL: {postgres.INSTALL}")
+def test_no_client_and_no_removal_puts_two_servers_on_one_directory(tmp_path_factory):
+    """The host path has a template, which also has to keep the second replica with its data."""
+    directory, image = tmp_path_factory.mktemp("two"), "localhost/postgres:15"
+    srv, disks, archive = directory / "srv", directory / "disks", postgres.postgres_archive(directory)
+
+    def add(name):
+        with engine_start_lock():
+            node = cluster.add(name).start()
+        node.import_image(image, archive, "ENV PATH=/bin", 'CMD ["sh", "/start"]', "STOPSIGNAL SIGINT")
+        (disks / name / "db").mkdir()
+        return node
+
+    def query(slot, sql):
+        with suppress(CommandFailed):
+            psql = (f"{postgres.HOME}/bin/psql", "-h", "/tmp", "-U", "postgres", "-Atc")
+            return manager.shoal("exec", f"db.{slot}", *psql, sql)
+
+    def assert_second_waits(*words):
+        wait_until(lambda: mentions(manager.shoal("service", "why", "db"), *words), what="the second waits")
+        assert len(manager.engine("ps", "-q").split()) == 1
+        assert query(1, "table name") == "1"
+
+    with Cluster("two", directory, network="10.97.171", program=node_disk.program(srv, disks)) as cluster:
+        manager = add("m1")
+        manager.enter_by_api("init", AdvertiseAddr=manager.address)
+        mount = f"--mount=type=bind,source={srv}/{{{{.Service.Name}}}},target=/data"
+        manager.docker("service", "create", "--detach", "--no-resolve-image", "--name=db", mount, image)
+        wait_until(lambda: query(1, "create table name as select 1"), what="the first server answers")
+        manager.docker("service", "scale", "--detach", "db=2")
+        assert_second_waits("replica 1", "corrupt")
+
+        cluster.join(add("w1"), manager, "worker")
+        wait_until(lambda: query(2, "create table name as select 2"), what="the second server answers")
+        manager.docker("node", "update", "--availability=drain", "w1")
+        assert_second_waits("has its data on w1")
+        manager.docker("node", "update", "--availability=active", "w1")
+        assert wait_until(lambda: query(2, "table name"), what="the second server is back") == "2"
+
+        cluster.daemons.pop("w1").destroy()
+        manager.docker("node", "rm", "--force", "w1")
+        assert_second_waits("replica 1", "corrupt")

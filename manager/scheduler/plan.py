@@ -28,6 +28,7 @@ from manager.queries.storage.volumes import (
     is_awaiting_volume_move,
     may_be_pinned,
 )
+from manager.scheduler.data_directories import DataDirectories
 from manager.scheduler.feasibility_cache import FeasibilityCache, is_schedulable
 from manager.scheduler.filters import Filter, check_node_filters, format_scheduling_error
 from manager.scheduler.host_affinity import HostAffinityResolver
@@ -276,6 +277,7 @@ class _SchedulingPass:
         self.deferred: list[Id] = []
         self.volume_affinities = VolumeAffinityResolver(snapshot)
         self._host_affinities = HostAffinityResolver(snapshot)
+        self._directories = DataDirectories(snapshot)
         self._snapshot = snapshot
         self._node_set = node_set
         self._predecessors = predecessors
@@ -386,6 +388,8 @@ class _SchedulingPass:
 
         A rollback prefers the node that has run the restored image, because visitors may be waiting.
         """
+        if occupied := self._directories.find_occupied(task):
+            affinity = replace(affinity, avoided=affinity.avoided.union(occupied))
         planned = affinity.planned_node or self._host_affinities.resolve(task)
         silent = self._node_set.feasibility_cache.silent
         if not planned and (node_id := _find_restored_image(self._snapshot, task)) not in affinity.avoided:
@@ -464,6 +468,10 @@ class _SchedulingPass:
         """Assign the task to a node, which also becomes the primary node of its new volumes."""
         if self._wait_if_silent(task, node_id):
             return
+        if reason := self._directories.find_occupied(task).get(node_id):
+            self._mark_unschedulable(task, f"no suitable node ({reason})")
+            return
+        self._directories.assigned[task.id] = node_id
         self.volume_affinities.record_assignment(task, affinity, node_id)
         if (owner := find_owner(self._snapshot, task)) is not None:
             self._replica_nodes[owner[0].id, owner[1]] = node_id

@@ -11,8 +11,8 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Task, Template
 from shoal_common.api.reports import VolumeKind
-from shoal_common.api.specs import Mount
-from shoal_common.api.storage.volume_options import is_local_volume, local_volume_names
+from shoal_common.api.specs import DriverConfig, Mount
+from shoal_common.api.storage.volume_options import NETWORK_FILE_SYSTEMS, is_local_volume, local_volume_names
 
 
 def get_volume_kind(snapshot: Snapshot, name: str, node_id: Id) -> VolumeKind | None:
@@ -41,6 +41,17 @@ def is_node_volume(snapshot: Snapshot, task: Task, mount: Mount) -> bool:
 def is_shared_volume(snapshot: Snapshot, name: str) -> bool:
     """Return True if the volume is shared storage on every node that has it."""
     return {get_volume_kind(snapshot, name, node) for node in snapshot.nodes} - {None} == {VolumeKind.SHARED}
+
+
+def is_on_shared_storage(snapshot: Snapshot, task: Task, node_id: Id, mount: Mount) -> bool:
+    """Return True if other nodes are known to have the files that the task mounts on this node."""
+    driver = mount.driver or DriverConfig()
+    return (
+        mount.source in task.status.shares
+        or get_volume_kind(snapshot, mount.source, node_id) is VolumeKind.SHARED
+        or driver.name not in ("", "local")
+        or driver.options.get("type", "").startswith(NETWORK_FILE_SYSTEMS)
+    )
 
 
 def list_defining_nodes(snapshot: Snapshot, name: str) -> list[Node]:

@@ -14,13 +14,13 @@ from shoal_common.api.services.sidecars import parse_main_service
 from shoal_common.api.specs import Mode, Mount, ServiceSpec, replica_count, service_mode
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.storage.system_paths import ENGINE_SOCKETS, clean_path
+from shoal_common.api.storage.volume_options import NETWORK_FILE_SYSTEMS
 
 DOCKER_SOCKET = "the Docker socket"
 _HOST_NETWORK = "the host network"
 _SOCKET_PATHS = (*ENGINE_SOCKETS, "/var/run", "/run")
 _SCRATCH_DIRECTORIES = ("/dev/shm", "/run", "/tmp", "/var/log", "/var/run", "/var/tmp")
 """Directories that every node has, and in which containers exchange sockets and files."""
-_NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "ceph", "glusterfs", "fuse", "davfs", "lustre")
 _SWARM_PROVIDERS = ("providers.swarm", "providers_swarm", "swarmmode")
 """Traefik settings with which it discovers the services of all nodes."""
 
@@ -123,4 +123,4 @@ def _is_node_local_device(mount: Mount) -> bool:
     driver = mount.driver
     if mount.type != "volume" or driver is None or driver.name not in ("", "local") or not driver.options:
         return False
-    return not driver.options.get("type", "").startswith(_NETWORK_FILE_SYSTEMS)
+    return not driver.options.get("type", "").startswith(NETWORK_FILE_SYSTEMS)

@@ -14,6 +14,8 @@ _SENSITIVE_OPTIONS = ("password", "pass", "credentials")
 """Mount options whose values are redacted."""
 
 DriverOptions = Mapping[str, str]
+NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "ceph", "glusterfs", "fuse", "davfs", "lustre")
+"""Prefixes of the local driver's `type` option."""
 PRUNE_GUARD_OPTIONS: DriverOptions = {"size": "0"}
 """No-op options that protect a volume from pruning.
 

@@ -5,10 +5,11 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.queries.storage.volumes import VolumeUsers
+from manager.scheduler.plan import ASSIGNED
 from manager.volumes.cluster_backups.coverage import Omission, find_uncovered_data
-from shoal_common.api.changes import Put
+from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
-from shoal_common.api.commands import CreateService, RemoveNode, UpdateService
+from shoal_common.api.commands import CreateService, RemoveNode, SetVolumePrimary, UpdateService
 from shoal_common.api.errors import FailedPrecondition
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.services.extensions import Extensions
@@ -26,9 +27,12 @@ from shoal_common.api.specs import (
 from shoal_common.api.states import Availability, NodeState, TaskState
 from shoal_common.api.storage.databases import is_database
 from shoal_common.api.storage.volumes import STICKY_LABEL, VolumeMove
-from testkit.assertions import raises_code
+from testkit.assertions import mentions, raises_code
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.volumes.test_single_databases import (
+    LOCAL,
+    SHARED,
+    TARGET,
     DatabaseWorld,
     bind,
     each_shared,
@@ -326,6 +330,98 @@ def test_removing_its_node_frees_a_replica(world):
     world.ask(RemoveNode(id=last.node_id, force=True))
     world.wait(10)
     assert len({*nodes_of(world.running())} - {last.node_id}) == 3
+
+
+ONE_DIRECTORY = {
+    **LOCAL,
+    "sticky": volume(labels={STICKY_LABEL: "true"}),
+    "named after the node": bind("/srv/{{.Node.Hostname}}"),
+}
+
+
+@pytest.mark.parametrize("mount", ONE_DIRECTORY.values(), ids=ONE_DIRECTORY)
+@pytest.mark.parametrize("replicas", [1, 2], ids=["scaled", "created"])
+def test_a_second_server_waits_instead_of_opening_the_same_directory(mount, replicas):
+    world = PinWorld(nodes=1)
+    first = world.deploy(postgres(mount, replicas=replicas))
+    world.change(postgres(mount, replicas=2))
+    assert (world.alive(), first.slot) == ([first], 1)
+    assert mentions(max(task.status.err for task in world.wanted()), "replica 1", mount.source)
+    world.change(postgres(mount, replicas=2, image="postgres:15.1"))
+    assert ([task.slot for task in world.alive()], world.images()) == ([1], ["postgres:15.1"])
+    world.add_node("n2")
+    world.wait(10)
+    assert nodes_of(world.running()) == ["n1", "n2"][: 1 if mount.labels else 2]
+
+
+@pytest.mark.parametrize("kind", ["nfs", "plugin", "host path"])
+def test_a_second_server_on_shared_storage_waits_although_nodes_are_free(world, kind):
+    first = world.deploy(postgres(mount := SHARED[kind]))
+    if mount.type == "bind":
+        world.do(TaskChange(id=first.id, status=replace(first.status, shares={mount.source: "/nfs"})))
+    world.change(postgres(mount, replicas=2))
+    assert [task.id for task in world.alive()] == [first.id]
+
+
+@pytest.mark.parametrize("is_running", [True, False], ids=["running", "waiting"])
+def test_a_replica_without_its_node_does_not_take_the_directory_of_another(is_running):
+    world = PinWorld(nodes=2)
+    world.deploy(postgres(volume(), replicas=2))
+    first, second = world.running()
+    if not is_running:
+        world.change_node(second.node_id, availability=Availability.DRAIN)
+    world.lose(first)
+    world.ask(RemoveNode(id=first.node_id, force=True))
+    world.ask(SetVolumePrimary(request_id="forget", name="data", node_id=""))
+    world.wait(10)
+    world.change_node(second.node_id, availability=Availability.ACTIVE)
+    world.wait(10)
+    assert [(task.slot, task.node_id) for task in world.alive()] == [(2, second.node_id)]
+    world.add_node("n3")
+    world.wait(10)
+    assert nodes_of(world.running()) == ["n3", second.node_id]
+
+
+def test_servers_that_already_share_a_directory_keep_running_and_one_returns_after_a_drain():
+    world = PinWorld(nodes=1)
+    world.deploy(postgres(volume(), replicas=2))
+    (second,) = (task for task in world.wanted() if not task.node_id)
+    world.do(TaskChange(id=second.id, node_id="n1", status=ASSIGNED))  # as the previous release did
+    world.wait(10)
+    assert len(world.alive()) == 2
+    for availability in (Availability.DRAIN, Availability.ACTIVE):
+        world.change_node("n1", availability=availability)
+        world.wait(10)
+    assert [task.slot for task in world.alive()] == [1]
+
+
+def with_env(spec, *env):
+    container = replace(spec.task_template.container, env=env)
+    return replace(spec, task_template=replace(spec.task_template, container_spec=container))
+
+
+CACHE = replace(volume(), target="/data")
+ON_ONE_NODE = {
+    "rabbitmq": (postgres(replace(volume(), target="/var/lib/rabbitmq"), image="rabbitmq:4"), 2),
+    "cache": (postgres(CACHE, image="redis"), 2),
+    "append-only": (postgres(CACHE, image="redis", command=("redis-server", "--appendonly", "yes")), 1),
+    "client of a socket": (postgres(replace(volume(), target="/var/lib/mysql"), image="php"), 2),
+    "numbered": (postgres(REPLICA_DATA["numbered"]), 2),
+    "volume per task": (postgres(replace(volume(), source="data-{{.Task.ID}}")), 2),
+    "subdirectory": (with_env(postgres(volume()), f"PGDATA={TARGET}/{{{{.Task.Slot}}}}"), 2),
+    "script": (postgres(volume(), command=("sh", "-c", f"exec postgres -D {TARGET}/$HOSTNAME")), 2),
+    "label of the volume": (postgres(volume(labels={STICKY_LABEL: "false"})), 2),
+    "label of the service": (postgres(volume(), labels={STICKY_LABEL: "false"}), 1),
+}
+
+
+@pytest.mark.parametrize(("spec", "running"), ON_ONE_NODE.values(), ids=ON_ONE_NODE)
+def test_only_servers_that_write_the_same_files_are_kept_apart(spec, running):
+    world = PinWorld(nodes=1)
+    world.deploy(spec)
+    world.scale(2)
+    world.wait(10)
+    assert len(world.alive()) == running
 
 
 def test_no_setting_gathers_the_replicas_on_one_directory(world):
