@@ -57,7 +57,7 @@ if words in (["restart", "shoald"], ["start", "shoald"]):
 """
 _BOOT = f"""\
 set -e
-directory=$1 name=$2 wheels=$3 key=$4 lower=$5
+directory=$1 name=$2 wheels=$3 key=$4 lower=$5 python=$6
 mount -t tmpfs none "$directory/layers"
 cd "$directory/layers"
 mkdir upper work root
@@ -73,6 +73,7 @@ rm -rf etc/shoal var/lib/shoal var/lib/docker etc/systemd/system/shoald.* etc/xd
 mkdir -p usr/local/bin run/systemd/system run/sshd opt/wheels var/lib/shoal etc/systemd/system
 mount --bind "$directory/state" var/lib/shoal # an engine cannot keep its layers on an overlay
 mount --bind -o ro "$wheels" opt/wheels
+if [ -n "$python" ] && [ ! -d ".$python" ]; then mkdir -p ".$python"; mount --bind -o ro "$python" ".$python"; fi
 printf '[global]\\nno-index = true\\nfind-links = /opt/wheels\\n' >etc/pip.conf
 rm -f usr/bin/systemctl; install "$directory/systemctl" usr/bin/systemctl
 install -m 600 "$key" etc/ssh/test_key; install -m 644 "$key.pub" etc/ssh/test_key.pub
@@ -107,14 +108,25 @@ class SshHost:
     """Starts the server on a lab host. `key` is both its host key and the key that may log in."""
 
     def __init__(
-        self, host: Host, name: str, directory: Path, *, wheels: Path, key: Path, root: Path = Path("/")
+        self,
+        host: Host,
+        name: str,
+        directory: Path,
+        *,
+        wheels: Path,
+        key: Path,
+        root: Path = Path("/"),
+        python: str = "",
     ) -> None:
+        """`python` is the prefix of an interpreter that the server needs, even if it is in /opt or a home."""
         self.host, self.address = host, host.address
         for subdirectory in ("layers", "state"):
             (directory / subdirectory).mkdir(parents=True)
         (directory / "systemctl").write_text(_SYSTEMCTL)
         self.log = directory / "sshd.log"
-        self._boot(("unshare", "--mount"), _BOOT, str(directory), name, str(wheels), str(key), str(root))
+        self._boot(
+            ("unshare", "--mount"), _BOOT, str(directory), name, str(wheels), str(key), str(root), python
+        )
 
     def _boot(self, unshare: tuple[str, ...], script: str, *arguments: str) -> None:
         self.log.write_text("")

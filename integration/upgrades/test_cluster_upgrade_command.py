@@ -80,7 +80,7 @@ class Site:
 def create_venv(venv, wheel):
     """Install the wheel, with dependencies copied from this environment, which is much faster than pip."""
     run((sys.executable, "-m", "venv", "--without-pip", str(venv)), timeout=600)
-    packages, names, copied = next(venv.glob("lib/*/site-packages")), ["pip", "shoal"], set()
+    packages, names, copied = next(venv.glob("lib/*/site-packages")), ["pip", "shoal", "immutables"], set()
     for name in names:
         installed = distribution(name)
         if installed.name in copied:
@@ -126,7 +126,9 @@ def site(tmp_path_factory):
         try:
             for name, address in ADDRESSES.items():
                 host = lab.host(name, f"{address}/24")
-                servers[name] = SshHost(host, name, directory / name, wheels=venv, key=key)
+                servers[name] = SshHost(
+                    host, name, directory / name, wheels=venv, key=key, python=sys.base_prefix
+                )
             with ThreadPoolExecutor() as pool:
                 list(
                     pool.map(lambda server: install(server, venv, wheel.build_id, archive), servers.values())
