@@ -24,8 +24,7 @@ _TRUSTED_FETCH_SITES = frozenset({"same-origin", "none"})
 CODE_TTL, MAX_CODE_ATTEMPTS = 120.0, 5
 """A pairing code's lifetime in seconds, and the number of failed attempts that invalidate it."""
 _NOT_SIGNED_IN = (
-    "This browser is not signed in. Open the URL printed by `shoal console`, or enter a pairing code from "
-    "a signed-in browser."
+    "This browser is not signed in. Open the URL printed by `shoal console`, or enter a pairing code."
 )
 _SIGNED_OUT = "This session was signed out from another browser."
 

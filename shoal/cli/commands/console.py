@@ -11,6 +11,7 @@ import re
 import secrets
 import socket
 import sys
+import time
 import webbrowser
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
@@ -33,8 +34,8 @@ DEFAULT_LISTEN_ADDRESS = "127.0.0.1"
 def _console(session: Session, parsed: ParsedArguments) -> None:
     """Serve the console until Ctrl-C.
 
-    Once the port is bound, print the URL and, on a desktop, open a browser. Each token is valid for one
-    browser, so the opened URL differs from the printed one.
+    Once the port is bound, print the URL and, on a desktop, open a browser. Other users can read a
+    browser's command line, so it gets no token, and signs in with a pairing code.
     """
     import asyncio  # noqa: PLC0415 - lazy import, because completion only needs this module's flags
 
@@ -63,10 +64,13 @@ def _console(session: Session, parsed: ParsedArguments) -> None:
         origin = format_origin(listen, port, has_tls=tls is not None, hostname=socket.gethostname())
         session.print_line(f"Console running at {origin}/?token={guards.issue_token()}")
         session.print_line("This URL is valid for one browser only. Press Ctrl-C to stop the console.")
+        opens_browser = not flags.is_enabled("no-browser") and has_desktop(session.env, sys.platform)
+        if opens_browser:
+            session.print_line(f"In the browser that opens, enter {guards.issue_code(now=time.monotonic())}.")
         # A script may be waiting to read the URL.
         session.flush()
-        if not flags.is_enabled("no-browser") and has_desktop(session.env, sys.platform):
-            webbrowser.open(f"{origin}/?token={guards.issue_token()}")
+        if opens_browser:
+            webbrowser.open(origin)
 
     def credentials(image: str) -> str:
         return registry_auth.load_auth_header(session, image)
