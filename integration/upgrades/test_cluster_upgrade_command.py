@@ -255,3 +255,21 @@ def test_a_single_manager_confirms_itself(site):
     site.edit("shoal_common/version.py", 'VERSION = "', '# Another build.\nVERSION = "')
     assert says(shoal("cluster", "upgrade"), "fewer than three managers", "m1: upgraded", "complete")
     assert set(site.list_builds().values()).isdisjoint(before.values())
+
+
+def test_a_skipped_node_fails_the_command_until_it_is_upgraded(site):
+    def wait_for_worker(state):
+        status = ("node", "inspect", "-f", "{{.Status.State}}", "w1")
+        wait_until(lambda: shoal(*status).strip() == state, what=f"w1 is {state}", seconds=120, every=1)
+
+    shoal, worker = site.shoal, site.servers["w1"]
+    site.edit("shoal_common/version.py", 'VERSION = "', '# A third build.\nVERSION = "')
+    worker.run("kill -STOP $(cat /run/unit.pid)")
+    try:
+        wait_for_worker("down")
+        assert says(shoal("cluster", "upgrade", status=2), "m1: upgraded", "incomplete", "w1")
+        assert says(shoal("cluster", "upgrade", status=2), "incomplete", "w1")
+    finally:
+        worker.run("kill -CONT $(cat /run/unit.pid)")
+    wait_for_worker("ready")
+    assert says(shoal("cluster", "upgrade"), "w1: upgraded", "complete")

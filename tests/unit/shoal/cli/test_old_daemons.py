@@ -24,7 +24,10 @@ class Manager(http.server.BaseHTTPRequestHandler):
         assert self.command != "POST" or "dryRun=1" in query
         node = {"Name": "w1", "Role": "worker", "BuildID": "", "InterruptsControlPlane": False}
         documents = {
-            "/shoal/upgrade": {"InProgress": False, "Nodes": [node | {"Version": cluster.worker}]},
+            "/shoal/upgrade": {"InProgress": False, "Nodes": [node | {"Version": cluster.worker}]}
+            if cluster.worker
+            else {"InProgress": False, "Nodes": [], "Unavailable": ["w1"]},
+            "/shoal/status": {"Troubles": [], "Notes": []},
             "/nodes": [{"Description": {"Hostname": "m3"}, "Status": {"State": "down"}}],
             "/version": {"Version": "28.5.0"},
         }
@@ -80,3 +83,10 @@ def test_upgrade_uploads_nothing_while_a_node_is_too_old(shoal):
     status, error = shoal("cluster upgrade", level=MIN_FEATURE_LEVEL - 1)
     assert (status, mentions(error, "demote m3")) == (1, True)
     assert shoal("cluster upgrade --dry-run") == (0, "")
+
+
+@pytest.mark.slow
+def test_upgrade_is_incomplete_while_a_node_is_left_on_its_old_version(shoal):
+    status, error = shoal("cluster upgrade", worker=None)
+    assert (status, mentions(error, "w1")) == (2, True)
+    assert shoal("cluster upgrade --dry-run", worker=None) == (0, "")

@@ -1,6 +1,7 @@
 """With autolock, an upgrade continues after the managers were upgraded manually, and exposes no secrets."""
 
 import hashlib
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +14,7 @@ from shoal_common.aio.clock import SystemClock
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import UpgradeCluster
 from shoal_common.api.operations.upgrades import Installation
+from shoal_common.api.states import NodeState
 from tests.unit.manager.maintenance.test_upgrade import PACKAGE, UpgradeWorld
 
 
@@ -35,7 +37,8 @@ class Swarm(UpgradeWorld):
 async def test_autolock_skips_a_manually_upgraded_manager_and_the_snapshot(
     tmp_path, autolock, pending, snapshots
 ):
-    swarm = Swarm(nodes=2, managers=1)
+    swarm = Swarm(nodes=3, managers=1)
+    swarm.change_node("n3", state=NodeState.DOWN)
     swarm.describe("n1", installation=Installation(version=PACKAGE.version))
     cluster = swarm.now.cluster
     encryption = replace(cluster.spec.encryption_config, auto_lock_managers=autolock)
@@ -56,5 +59,6 @@ async def test_autolock_skips_a_manually_upgraded_manager_and_the_snapshot(
         f"&sha256={hashlib.sha256(b'package').hexdigest()}"
     )
     handlers = UpgradeHandlers(swarm, Storage(tmp_path, SystemClock()))
-    await handlers.start(SimpleNamespace(query=query, read=read))
+    response = await handlers.start(SimpleNamespace(query=query, read=read))
     assert (swarm.operation.pending, len(saved)) == (pending, snapshots)
+    assert json.loads(response.body)["Unavailable"] == ["n3"]
