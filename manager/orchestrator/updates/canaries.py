@@ -153,9 +153,12 @@ def reconcile_canary(
     """
     for task in tasks if is_dropped else ():
         context.set_desired_state(task, TaskState.REMOVE)
-    is_replaced = not is_dropped and reconcile_within_budget(slot, tasks, service, context)
+    checkpoint = len(context.changes)
+    if not is_dropped:
+        reconcile_within_budget(slot, tasks, service, context)
+    is_changed = len(context.changes) > checkpoint
     reap_tasks(tasks, service, context)
-    return is_replaced
+    return is_changed
 
 
 def split_tasks(tasks: tuple[Task, ...], service: Service) -> tuple[tuple[Task, ...], tuple[Task, ...]]:
