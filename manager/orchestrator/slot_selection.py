@@ -23,8 +23,10 @@ from manager.orchestrator.context import MAX_VISITS_PER_PASS, ReconcileContext, 
 from manager.orchestrator.drift import is_node_schedulable, is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.moves import rebalance
 from manager.orchestrator.policies import is_paused, is_updating
+from manager.orchestrator.restarts import is_slot_occupied
+from manager.orchestrator.roles import split_tasks
 from manager.orchestrator.slot_table import SlotClass, SlotTable
-from manager.orchestrator.slots import is_slot_occupied, mark_recovered_tasks
+from manager.orchestrator.slots import mark_recovered_tasks
 from manager.orchestrator.starts.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.stops.scale_down import get_replica_serving
 from manager.orchestrator.updates import budget, canaries, update
@@ -200,7 +202,7 @@ class _Classifier:
     def find_fallback(self, slots: dict[Slot, tuple[Task, ...]], context: ReconcileContext) -> Service | None:
         if self._is_job:
             return None
-        stable = {slot: canaries.split_tasks(tasks, self._service)[0] for slot, tasks in slots.items()}
+        stable = {slot: split_tasks(tasks, self._service)[0] for slot, tasks in slots.items()}
         return modes.get_fallback_service(self._stable, stable, context)
 
     def record(self, table: SlotTable, slot: Slot, tasks: tuple[Task, ...]) -> None:
@@ -209,7 +211,7 @@ class _Classifier:
             table.remove(slot)
             return
         service, context = self._service, self._context
-        stable, canary = canaries.split_tasks(tasks, service)
+        stable, canary = split_tasks(tasks, service)
         is_replaced, is_steady = False, self._is_steady(tasks)
         # A dry run must not ask for the budget, because the answer depends on the slots that asked before.
         is_contended = any(map(context.is_awaiting_turn, tasks)) or (

@@ -19,8 +19,10 @@ from manager.orchestrator.drift import (
     make_up_to_date_predicate,
     with_template,
 )
+from manager.orchestrator.history import reap_tasks
 from manager.orchestrator.policies import get_canary_period, is_paused
-from manager.orchestrator.slots import is_slot_occupied, reap_tasks
+from manager.orchestrator.restarts import is_slot_occupied
+from manager.orchestrator.roles import split_tasks
 from manager.orchestrator.updates.budget import UpdateGate, reconcile_within_budget
 from manager.orchestrator.updates.update import UpdateJudge, exceeds_failure_ratio, replace_stop_first
 from manager.queries.availability.update_order import find_crowded_node
@@ -159,14 +161,6 @@ def reconcile_canary(
     is_changed = len(context.changes) > checkpoint
     reap_tasks(tasks, service, context)
     return is_changed
-
-
-def split_tasks(tasks: tuple[Task, ...], service: Service) -> tuple[tuple[Task, ...], tuple[Task, ...]]:
-    """Return a slot's (stable tasks, canaries)."""
-    if service.canaries is None:
-        return tasks, ()
-    stable = tuple(task for task in tasks if not is_canary(task, service))
-    return stable, tuple(task for task in tasks if is_canary(task, service))
 
 
 def get_stable_service(snapshot: Snapshot, service: Service) -> Service | None:

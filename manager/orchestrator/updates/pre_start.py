@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.policies import UNSTARTED, is_paused
-from manager.orchestrator.slots import is_task_final
+from manager.orchestrator.restarts import is_task_final
 from manager.orchestrator.starts.dependencies import (
     creation_order,
     find_blocking_dependency,
