@@ -8,7 +8,7 @@ from manager.orchestrator.drift import is_node_down, may_be_running
 from manager.orchestrator.evictions import Turns, should_move_start_first
 from manager.orchestrator.starts.dependencies import get_wait_reason
 from manager.orchestrator.updates.budget_waits import find_eviction_waits, find_update_wait
-from manager.queries.availability.disruption import Decision, describe_decision, find_budget
+from manager.queries.availability.disruption import BudgetDecision, describe_decision, find_budget
 from manager.queries.availability.volume_stops import StopRequest, find_refusal
 from manager.queries.storage.volumes import is_awaiting_volume_move
 from manager.store.snapshot import Snapshot
@@ -24,7 +24,7 @@ class BudgetWait(Struct, frozen=True, kw_only=True, gc=False):
     """One of `update`, `drain`, `eviction`, `move` and `restore`."""
     subject: str
     """Names the operation and its object, as in `drain of node w1`."""
-    decision: Decision
+    decision: BudgetDecision
     override: str
     """A command that lets the operation proceed anyway."""
 
@@ -67,7 +67,7 @@ def iter_budget_waits(
             yield _make_wait(operation, f"{operation} of {describe_volume(volume.id)}", decision, override)
 
 
-def _make_wait(operation: str, subject: str, decision: Decision, override: str = "") -> BudgetWait:
+def _make_wait(operation: str, subject: str, decision: BudgetDecision, override: str = "") -> BudgetWait:
     needed = len(decision.disrupted) + len(decision.waits_for)
     name = decision.budget.main.spec.name
     override = override or str(Suggestion("service update --max-unavailable", needed, name))

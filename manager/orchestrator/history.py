@@ -1,7 +1,8 @@
-"""The tasks that are no longer desired: which of them are deleted, and which are retained. Pure."""
+"""Bookkeeping: which stopped tasks are deleted or retained, and which restarts have succeeded. Pure."""
 
 from manager.jobs.states import get_effective_mode, is_iteration_expired
 from manager.orchestrator.context import ReconcileContext
+from manager.orchestrator.decisions import Step, Tidy
 from manager.orchestrator.drift import (
     has_equivalent_template,
     with_template,
@@ -12,6 +13,7 @@ from manager.orchestrator.versions.working_version import (
     find_previous_version,
     is_working,
 )
+from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
 from manager.queries.storage.default_pins import find_local_predecessor
 from manager.queries.storage.volumes import is_slot_pinned
 from manager.store.indexes import slot_of
@@ -22,7 +24,7 @@ from shoal_common.api.specs import Mode
 from shoal_common.api.states import TaskState
 
 
-def reap_tasks(tasks: tuple[Task, ...], service: Service | None, context: ReconcileContext) -> None:
+def tidy_slot(tasks: tuple[Task, ...], service: Service | None, context: ReconcileContext) -> Step:
     """Delete a slot's obsolete tasks, and terminate stopping tasks that have no node to report on them.
 
     The newest tasks are retained up to the cluster's task history limit, which includes the current task. For
@@ -30,24 +32,28 @@ def reap_tasks(tasks: tuple[Task, ...], service: Service | None, context: Reconc
     removed.
     """
     iteration = 0 if service is None else service.job_iteration
+    decisions: Step = []
     history = []
     active_count = 0
     for task in tasks:
+        is_nodeless = task.state < TaskState.ASSIGNED or task.node_id not in context.snapshot.nodes
         if task.desired_state is TaskState.REMOVE:
-            if _can_delete(task, context):
-                context.remove_task(task)
+            if task.state.is_terminal or is_nodeless:
+                decisions.append(Tidy(task, Tidy.Action.DELETE))
             continue
         is_of_earlier_run = task.state.is_terminal and task.job_iteration != iteration
         if task.assigned_state is not TaskState.SHUTDOWN and not is_of_earlier_run:
             active_count += 1
+            if task.quick_failures and _has_just_recovered(task, context):
+                decisions.append(Tidy(task, Tidy.Action.MARK_RECOVERED))
         elif task.state.is_terminal:
             history.append(task)
         else:
-            # The task counts as active until it reaches a terminal state.
-            active_count += 1
-            _terminate_if_nodeless(task, context)
+            active_count += 1  # until it reaches a terminal state
+            if is_nodeless:
+                decisions.append(Tidy(task, Tidy.Action.TERMINATE))
     if service is None or not history:
-        return
+        return decisions
     can_revert = get_effective_mode(service) in (Mode.REPLICATED, Mode.GLOBAL)
     if can_revert and not any(is_working(context.snapshot, task) for task in tasks):
         # Attempts to start a new version must not displace the task that the slot may revert to.
@@ -61,60 +67,53 @@ def reap_tasks(tasks: tuple[Task, ...], service: Service | None, context: Reconc
         is_pinned = is_slot_pinned(context.snapshot, service, tasks[0].slot)
         last = None if is_pinned else find_local_predecessor(context.snapshot, service, tasks[0].slot)
         history = [task for task in history if task is not source and task is not newer and task is not last]
-    _prune_history(history, active_count, service, context)
+    return decisions + [
+        Tidy(task, Tidy.Action.DELETE) for task in _list_expired(history, active_count, service, context)
+    ]
 
 
-def _can_delete(task: Task, context: ReconcileContext) -> bool:
-    """Return True if the task has terminated or has no node that could report its termination."""
-    return (
-        task.state.is_terminal
-        or task.state < TaskState.ASSIGNED
-        or task.node_id not in context.snapshot.nodes
-    )
+def _has_just_recovered(task: Task, context: ReconcileContext) -> bool:
+    """Return True if a restarted task has outlived a quick failure, and the snapshot has yet to show it."""
+    since = context.volatile.get_running_since(task)
+    if since is None or task.has_recovered or task.state is not TaskState.RUNNING or not task.is_desired:
+        return False
+    return not context.wait_until(since + QUICK_FAILURE_WINDOW, slot_of(task))
 
 
-def _terminate_if_nodeless(task: Task, context: ReconcileContext) -> None:
-    if task.state < TaskState.ASSIGNED:
-        context.set_terminal_state(task, TaskState.SHUTDOWN, "shut down before being assigned to a node")
-    elif task.node_id not in context.snapshot.nodes:
-        context.set_terminal_state(task, TaskState.ORPHANED, "node was removed from the cluster")
-
-
-def _prune_history(
+def _list_expired(
     history: list[Task], active_count: int, service: Service, context: ReconcileContext
-) -> None:
+) -> list[Task]:
     iteration = service.job_iteration
     if service.runs is None:
         # The task that failed an update has the error and the logs that explain it.
         cause = "" if service.update_status is None else service.update_status.task_id
-        history = [task for task in history if task.id != cause]
-        _remove_oldest(history, active_count, iteration, context)
-        return
+        return _list_oldest([task for task in history if task.id != cause], active_count, iteration, context)
+    expired = []
     for run in dict.fromkeys(task.job_iteration for task in history):
-        tasks_of_run = [task for task in history if task.job_iteration == run]
-        if is_iteration_expired(service, run):
-            for task in tasks_of_run:
-                context.remove_task(task)
-        else:
-            _remove_oldest(tasks_of_run, active_count if run == iteration else 0, iteration, context)
+        tasks = [task for task in history if task.job_iteration == run]
+        if not is_iteration_expired(service, run):
+            tasks = _list_oldest(tasks, active_count if run == iteration else 0, iteration, context)
+        expired += tasks
+    return expired
 
 
-def _remove_oldest(history: list[Task], active_count: int, iteration: int, context: ReconcileContext) -> None:
-    """Delete the oldest tasks in excess of the history limit, which also counts active tasks."""
+def _list_oldest(
+    history: list[Task], active_count: int, iteration: int, context: ReconcileContext
+) -> list[Task]:
+    """Return the oldest tasks in excess of the history limit, which also counts active tasks."""
     cluster = context.snapshot.cluster
     limit = 5 if cluster is None else cluster.spec.orchestration.task_history_retention_limit
     surplus = active_count + len(history) - max(limit, 1)
     # As in Docker, a negative limit means unlimited.
     if limit < 0 or surplus <= 0:
-        return
+        return []
 
     def retention_order(task: Task) -> tuple[bool, int, int, int, str]:
         """Sort final tasks last, because deleting one would cause its slot to be refilled."""
         explains_empty_slot = task.job_iteration == iteration and is_task_final(task, context)
         return explains_empty_slot, task.created_at, task.restarts, task.version, task.id
 
-    for task in sorted(history, key=retention_order)[:surplus]:
-        context.remove_task(task)
+    return sorted(history, key=retention_order)[:surplus]
 
 
 def find_revert_source(snapshot: Snapshot, tasks: tuple[Task, ...], service: Service) -> Task | None:

@@ -144,18 +144,11 @@ def is_awaiting_retry(slot: Slot, task: Task, service: Service, context: Reconci
     """Return True if the task failed during its start delay, and its replacement must wait out the rest."""
     if task.desired_state >= TaskState.RUNNING or not context.is_up_to_date(task, service):
         return False
-    return not check_start_delay(slot, task, context)
+    return is_delayed(slot, task, context)
 
 
-def check_start_delay(slot: Slot, task: Task, context: ReconcileContext) -> bool:
-    """Return True if the task's start delay has expired. Otherwise set a timer for the slot."""
-    if not task.start_after:
-        return True
-    waiting_since = context.volatile.get_delay_start(task)
-    if waiting_since is None:
-        waiting_since = context.timestamp.monotonic
-    deadline = waiting_since + task.start_after / SECOND
-    if deadline > context.timestamp.monotonic:
-        context.requeue_at(deadline, slot)
-        return False
-    return True
+def is_delayed(slot: Slot, task: Task, context: ReconcileContext) -> bool:
+    """Return True, and set a timer for the slot, until the task's start delay has expired."""
+    since = context.volatile.get_delay_start(task)
+    deadline = (context.timestamp.monotonic if since is None else since) + task.start_after / SECOND
+    return context.wait_until(deadline, slot)

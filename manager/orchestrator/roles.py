@@ -34,6 +34,7 @@ from shoal_common.api.states import TaskState
 class Role(enum.Enum):
     CURRENT = "holds the slot, or is about to"
     OUTGOING = "stays until the current task can take over"
+    AWAITED = "stays beside the current task, for clients that can't learn of that one"
     SURPLUS = "another task holds the slot"
     EXITED = "has terminated, and the restart policy replaces it"
     FINAL = "has terminated, and only an update replaces it"
@@ -45,6 +46,9 @@ class Role(enum.Enum):
     STAND_IN = "an extra copy, whose original still holds the slot"
     RESERVE = "the previous version's last task, which answers if no other can"
     ENDED = "is stopping, or is retained as history"
+
+
+RETAINED = (Role.CURRENT, Role.OUTGOING, Role.AWAITED)
 
 
 def assign_roles(
@@ -70,18 +74,16 @@ def assign_roles(
             role = Role.STAND_IN
         elif task.state.is_terminal and task.replaces in awaiting_retry:
             role = Role.RETRYING
+        elif replaced is Role.MOVING:
+            role = Role.SURPLUS  # it would outrank the moving task, even if it is not ready
         elif retained or replaced or was_replaced:
-            # A third task would outrank the moving one, even if it is not ready.
-            is_needed = replaced is not Role.MOVING and _should_keep_old_task(
-                task, retained, service, context, eviction_reason=eviction
-            )
-            role = Role.OUTGOING if is_needed else Role.SURPLUS
+            role = _classify_old_task(task, retained, service, context, eviction)
         elif task.state.is_terminal:
             role, has_terminal_task = _classify_terminated(slot, task, service, context), True
         else:
             role = Role.CURRENT if eviction is None else _classify_evicted(task, eviction, service, context)
         roles.append((task, role))
-        if role in (Role.CURRENT, Role.OUTGOING):
+        if role in RETAINED:
             retained.append(task)
         elif role in (Role.EXITED, Role.MOVING) or (slot[1] and role in (Role.LOST, Role.EVICTED)):
             replaced = role
@@ -170,29 +172,26 @@ def _rank_tasks(tasks: tuple[Task, ...], service: Service, context: ReconcileCon
 
 
 # -- overlap of old and new tasks ----------------------------------------------------------------------------
-def _should_keep_old_task(
+def _classify_old_task(
     old: Task,
     retained: list[Task],
     service: Service,
     context: ReconcileContext,
-    *,
-    eviction_reason: EvictionReason | None,
-) -> bool:
-    """Return True if the old task must be kept alongside its replacement."""
-    if _should_keep_on_down_node(old, retained, eviction_reason):
-        return True
-    if _should_keep_for_move(context.snapshot, old, retained, eviction_reason):
-        is_evicted = eviction_reason is EvictionReason.NODE_INELIGIBLE and is_task_unschedulable(retained[0])
+    eviction: EvictionReason | None,
+) -> Role:
+    """Return the role of a task whose slot has a better one, or gets a new one in this pass."""
+    snapshot = context.snapshot
+    if _should_keep_on_down_node(old, retained, eviction):
+        return Role.OUTGOING
+    if _should_keep_for_move(snapshot, old, retained, eviction):
+        is_evicted = eviction is EvictionReason.NODE_INELIGIBLE and is_task_unschedulable(retained[0])
         must_stop_first = is_evicted or _is_stop_first_move(retained[0], service, context)
-        return not must_stop_first or _should_serve_until_replaced(old, service, context)
-    may_stay = eviction_reason is None or (
-        eviction_reason is EvictionReason.NODE_INELIGIBLE and should_move_start_first(context.snapshot, old)
-    )
-    return (
-        may_stay
-        and _should_keep_for_update(old, retained, service, context)
-        and not _would_displace_moving_task(context.snapshot, old, retained)
-    )
+        is_kept = not must_stop_first or _should_serve_until_replaced(old, service, context)
+        return Role.OUTGOING if is_kept else Role.SURPLUS
+    if eviction is EvictionReason.NODE_LOST or (eviction and not should_move_start_first(snapshot, old)):
+        return Role.SURPLUS
+    role = _classify_outdated_task(old, retained, service, context)
+    return Role.SURPLUS if _would_displace_moving_task(snapshot, old, retained) else role
 
 
 def _would_displace_moving_task(snapshot: Snapshot, old: Task, retained: list[Task]) -> bool:
@@ -232,24 +231,25 @@ def _should_keep_on_down_node(
     return retained[0].state < TaskState.ASSIGNED
 
 
-def _should_keep_for_update(
+def _classify_outdated_task(
     old: Task, retained: list[Task], service: Service, context: ReconcileContext
-) -> bool:
-    """Return True if an update must keep the old task until the new one can take over.
+) -> Role:
+    """An update keeps the old task until the new one serves, or for stop-first, until that is prepared.
 
-    The new task must serve for start-first, or be prepared for stop-first. `retained` is empty if the new
-    task was created in this pass.
+    `retained` is empty if the new task is created in this pass.
     """
     if old.state.is_terminal or context.is_up_to_date(old, service) or len(retained) > 1:
-        return False
+        return Role.SURPLUS
     if not should_start_first(context.snapshot, service, old.slot, old.node_id):
-        return is_started_or_prepared(old) and all(is_unprepared(new, service, context) for new in retained)
-    if not retained:
-        return True
-    new = retained[0]
-    return context.is_up_to_date(new, service) and (
-        not is_serving(context.snapshot, new) or client_waits.should_wait(old, service, context)
-    )
+        is_kept = is_started_or_prepared(old) and all(
+            is_unprepared(new, service, context) for new in retained
+        )
+        return Role.OUTGOING if is_kept else Role.SURPLUS
+    if not all(context.is_up_to_date(new, service) for new in retained):
+        return Role.SURPLUS
+    if not any(is_serving(context.snapshot, new) for new in retained):
+        return Role.OUTGOING
+    return Role.AWAITED if client_waits.should_wait(old, service, context) else Role.SURPLUS
 
 
 def is_started_or_prepared(task: Task) -> bool:

@@ -20,13 +20,23 @@ from msgspec.structs import replace
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator import modes
 from manager.orchestrator.context import MAX_VISITS_PER_PASS, ReconcileContext, filter_desired
+from manager.orchestrator.decisions import (
+    drop_waits,
+    is_reshaping,
+)
 from manager.orchestrator.drift import is_node_schedulable, is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.moves import rebalance
 from manager.orchestrator.policies import is_paused, is_updating
 from manager.orchestrator.restarts import is_slot_occupied
 from manager.orchestrator.roles import split_tasks
+from manager.orchestrator.slot_plan import (
+    JOB_MODES,
+    filter_current_run,
+    get_fallback_service,
+    get_stable_service,
+    plan_slot,
+)
 from manager.orchestrator.slot_table import SlotClass, SlotTable
-from manager.orchestrator.slots import mark_recovered_tasks
 from manager.orchestrator.starts.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.stops.scale_down import get_replica_serving
 from manager.orchestrator.updates import budget, canaries, update
@@ -185,14 +195,12 @@ def _refresh(table: SlotTable, classifier: "_Classifier", context: ReconcileCont
 
 
 class _Classifier:
-    """Classifies one service's slots by running the rules in a context whose output is discarded."""
+    """Classifies one service's slots by their decisions, in a context whose timers are its own."""
 
     def __init__(self, service: Service, context: ReconcileContext) -> None:
         self._service = service
-        self._stable = (
-            service.canaries and canaries.get_stable_service(context.snapshot, service)
-        ) or service
-        self._is_job = get_effective_mode(service) in (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
+        self._stable = (service.canaries and get_stable_service(context.snapshot, service)) or service
+        self._is_job = get_effective_mode(service) in JOB_MODES
         self._can_update = not (self._is_job or service.canaries or is_paused(service))
         self._progress = context.volatile.get_update_progress(service)
         self._context = context.fork()
@@ -203,7 +211,7 @@ class _Classifier:
         if self._is_job:
             return None
         stable = {slot: split_tasks(tasks, self._service)[0] for slot, tasks in slots.items()}
-        return modes.get_fallback_service(self._stable, stable, context)
+        return get_fallback_service(self._stable, stable, context)
 
     def record(self, table: SlotTable, slot: Slot, tasks: tuple[Task, ...]) -> None:
         table.failed.discard(slot)
@@ -212,18 +220,16 @@ class _Classifier:
             return
         service, context = self._service, self._context
         stable, canary = split_tasks(tasks, service)
-        is_replaced, is_steady = False, self._is_steady(tasks)
+        stable, is_steady = (
+            filter_current_run(stable, service) if self._is_job else stable,
+            self._is_steady(tasks),
+        )
         # A dry run must not ask for the budget, because the answer depends on the slots that asked before.
-        is_contended = any(map(context.is_awaiting_turn, tasks)) or (
+        is_contended = any(map(context.find_turn_wait, tasks)) or (
             self._has_budget and not self._is_job and budget.is_contended(slot, tasks, service, context)
         )
-        if self._is_job:
-            stable = modes.reconcile_job_slot(tasks, service, context)
-        elif stable and not is_contended:
-            is_replaced = modes.reconcile_service_slot(slot, stable, self._stable, context, table.fallback)
-        if canary and not is_contended:
-            is_replaced |= canaries.reconcile_canary(slot, canary, service, context, is_dropped=not stable)
-        mark_recovered_tasks(context)
+        decisions = [] if is_contended else plan_slot(slot, service, context, table.fallback)
+        is_replaced = is_reshaping(decisions)
 
         is_occupied = is_slot_occupied(stable, context)
         is_active = is_occupied and (
@@ -243,7 +249,7 @@ class _Classifier:
             table.failed.add(slot)
         desired = filter_desired(tasks)
         slot_class = SlotClass(
-            has_work=bool(context.changes),
+            has_work=bool(drop_waits(decisions)),
             is_contended=is_contended,
             is_steady=is_steady and not is_contended,
             is_occupied=is_occupied,
@@ -265,9 +271,7 @@ class _Classifier:
         )
         expires_at = min(at for at, _ in context.timers) if context.timers else inf
         table.put(slot, slot_class, modes.get_running_node(stable, context), expires_at)
-        context.discard_changes(0)
         context.timers.clear()
-        context.recovering.clear()
 
     def _is_steady(self, tasks: tuple[Task, ...]) -> bool:
         live = [task for task in tasks if not task.status.state.is_terminal]
@@ -370,7 +374,7 @@ def _count_missing_canaries(table: SlotTable, service: Service) -> int:
 
 def _has_surplus_canaries(table: SlotTable, service: Service, context: ReconcileContext) -> bool:
     """Return True if this pass stops canaries. A scale-down comes first."""
-    stable = canaries.get_stable_service(context.snapshot, service) or service
+    stable = get_stable_service(context.snapshot, service) or service
     if get_effective_mode(service) is Mode.REPLICATED and len(table.occupied) > replica_count(stable.spec):
         return False
     return _count_missing_canaries(table, service) < 0

@@ -5,7 +5,7 @@ the service already allows two copies, each of its slots gets another task at on
 silence ends:
 
 - If the node is back with its task, the copy is drained and removed.
-- Otherwise the copy is an ordinary task, which `slots.reconcile_slot` prefers to a lost or failed one.
+- Otherwise the copy is an ordinary task, which `roles` prefers to a lost or failed one.
 
 A copy that fails is not restarted, because the original may be working.
 """
@@ -14,7 +14,14 @@ from math import inf
 
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext, filter_desired
+from manager.orchestrator.decisions import (
+    CreateReason,
+    Step,
+    StopReason,
+    stop,
+)
 from manager.orchestrator.policies import is_updating
+from manager.orchestrator.starts.new_tasks import create
 from manager.queries.availability.lost_tasks import forbids_retry
 from manager.queries.availability.serving import is_serving
 from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
@@ -34,28 +41,26 @@ RECHECK_INTERVAL = 1.0
 """Seconds between checks of the facts outside a slot: heartbeats, and the tasks on other nodes."""
 
 
-def plan(slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> bool:
-    """Start or remove the slot's extra copy. Return True if so, and the slot must wait a pass."""
+def plan(slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> Step:
+    """Start or remove the slot's extra copy. The slot's other rules then wait a pass."""
     snapshot, desired = context.snapshot, filter_desired(tasks)
     for copy in desired:
         if (original := _find_original(snapshot, copy)) is None:
             continue
         if _is_redundant(copy, original, service, context):
-            context.set_desired_state(copy, TaskState.REMOVE)
-            return True
+            return stop([copy], StopReason.COPY_NOT_NEEDED, remove=True)
         context.requeue_at(context.timestamp.monotonic + RECHECK_INTERVAL, slot)
     if len(desired) != 1 or not is_on_silent_node(snapshot, task := desired[0]):
-        return False
+        return []
     if not _allows_copy(task, service, context):
-        return False
+        return []
     key = (service.id, task.node_id)
     if key not in context.needs_copy:
         context.needs_copy[key] = not _serves_elsewhere(snapshot, service.id) and _can_leave(task, context)
     if not context.needs_copy[key]:
         context.requeue_at(context.timestamp.monotonic + RECHECK_INTERVAL, slot)
-        return False
-    context.create_task(service, slot, TaskState.RUNNING, stands_in_for=task.id)
-    return True
+        return []
+    return create(service, slot, TaskState.RUNNING, CreateReason.EXTRA_COPY, context, stands_in_for=task.id)
 
 
 def is_standing_by(task: Task, service: Service, context: ReconcileContext) -> bool:

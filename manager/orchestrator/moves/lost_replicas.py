@@ -7,32 +7,35 @@ lease does not prove otherwise: the host may have lost its watchdog together wit
 from collections.abc import Callable, Iterable
 
 from manager.orchestrator.context import ReconcileContext
+from manager.orchestrator.decisions import (
+    Step,
+    StopReason,
+    stop,
+)
 from manager.queries.availability.identity import is_on_down_node
 from manager.queries.availability.lost_tasks import is_sole_writer
-from shoal_common.api.changes import TaskChange
 from shoal_common.api.objects import Service, Task
-from shoal_common.api.reports import TaskStatus
 from shoal_common.api.states import TaskState
 
 
-def plan(service: Service, context: ReconcileContext) -> bool:
-    """Terminate the tasks that cannot be running. Return True if so, and the service must wait a pass."""
+def plan(service: Service, context: ReconcileContext) -> Step:
+    """Terminate the tasks that cannot be running. The service then waits a pass."""
     snapshot = context.snapshot
     if not any(
         snapshot.templates[service.id, version].stateful
         for version in snapshot.template_versions.get(service.id) or ()
     ):
-        return False
+        return []
     tasks = (task for _, task in sorted(snapshot.tasks_of(service.id).items()))
     return _release(tasks, lambda task: snapshot.template_of(task).stateful, context)
 
 
-def plan_slot(tasks: Iterable[Task], context: ReconcileContext) -> bool:
+def plan_slot(tasks: Iterable[Task], context: ReconcileContext) -> Step:
     """Like `plan`, for sole writers. After an eviction, nothing would show that they could not start."""
     return _release(tasks, lambda task: is_sole_writer(context.snapshot, task), context)
 
 
-def _release(tasks: Iterable[Task], would_block: Callable[[Task], bool], context: ReconcileContext) -> bool:
+def _release(tasks: Iterable[Task], would_block: Callable[[Task], bool], context: ReconcileContext) -> Step:
     prepared = [
         task
         for task in tasks
@@ -41,12 +44,4 @@ def _release(tasks: Iterable[Task], would_block: Callable[[Task], bool], context
         and is_on_down_node(context.snapshot, task)
         and would_block(task)
     ]
-    for task in prepared:
-        status = TaskStatus(
-            state=TaskState.SHUTDOWN,
-            timestamp=context.timestamp.wall,
-            message="node went down before the task was started",
-            container=task.status.container,
-        )
-        context.changes.append(TaskChange(id=task.id, desired_state=TaskState.SHUTDOWN, status=status))
-    return bool(prepared)
+    return stop(prepared, StopReason.NEVER_STARTED)

@@ -13,8 +13,16 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
+from manager.orchestrator.decisions import (
+    CreateReason,
+    Step,
+    StopReason,
+    WriteService,
+    stop,
+)
 from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.policies import get_rebalance_parallelism, is_updating
+from manager.orchestrator.starts.new_tasks import create
 from manager.queries.availability.serving import is_serving
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.services.lan import has_lan_address
@@ -24,17 +32,14 @@ from shoal_common.api.objects import Rebalance, Service, Task
 from shoal_common.api.states import TaskState
 
 
-def plan(service: Service, slots: Slots, context: ReconcileContext) -> bool:
-    """Start or advance a rebalance.
-
-    Returns True if the service was written, in which case it must not be written again in this pass.
-    """
+def plan(service: Service, slots: Slots, context: ReconcileContext) -> Step:
+    """Start or advance a rebalance. Any decision writes the service, so its update then waits a pass."""
     request = service.rebalance
     if request is None and service.id not in context.volatile.to_rebalance:
-        return False
+        return []
     is_exclusive = service.extensions.stateful or has_lan_address(context.snapshot, service)
     if is_exclusive or has_one_writer(context.snapshot, service, 1):
-        return False if request is None else _finish_rebalance(service, context)
+        return [] if request is None else _write(service, None)
     if request is None:
         return _maybe_start_rebalance(service, slots, context)
     has_new_node = (
@@ -43,10 +48,7 @@ def plan(service: Service, slots: Slots, context: ReconcileContext) -> bool:
     )
     if has_new_node and request.moves_left < context.count_slots(slots):
         # Reset the move budget, which did not account for the new node.
-        context.put_service(
-            replace(service, rebalance=replace(request, moves_left=context.count_slots(slots)))
-        )
-        return True
+        return _write(service, replace(request, moves_left=context.count_slots(slots)))
 
     # Cancel futile moves, even during an update.
     moving = {}
@@ -58,30 +60,27 @@ def plan(service: Service, slots: Slots, context: ReconcileContext) -> bool:
         replacement for slot, replacement in moving.items() if _is_move_futile(replacement, slots[slot])
     ]
     if futile:
-        for replacement in futile:
-            context.set_desired_state(replacement, TaskState.SHUTDOWN)
-        return _finish_rebalance(service, context)
+        return stop(futile, StopReason.MOVE_CANCELED) + _write(service, None)
 
     if is_updating(service):
-        return False
+        return []
     placed = {slot: tasks for slot, tasks in slots.items() if _is_placed(tasks, context)}
     if any(slot not in moving and not _is_steady(tasks, context) for slot, tasks in placed.items()):
-        return False  # wait until all tasks serve
+        return []  # wait until all tasks serve
     parallelism = min(request.parallelism - len(moving), request.moves_left)
     moves = _choose_moves(placed, moving, service, context, parallelism)
     if not moves:
-        return False if moving else _finish_rebalance(service, context)
+        return [] if moving else _write(service, None)
+    decisions: Step = []
     for slot, task in moves:
-        context.create_task(service, slot, TaskState.RUNNING, replaces=task.id)
-    context.put_service(
-        replace(service, rebalance=replace(request, moves_left=request.moves_left - len(moves)))
-    )
-    return True
+        decisions += create(
+            service, slot, TaskState.RUNNING, CreateReason.REBALANCE, context, replaces=task.id
+        )
+    return decisions + _write(service, replace(request, moves_left=request.moves_left - len(moves)))
 
 
-def _finish_rebalance(service: Service, context: ReconcileContext) -> bool:
-    context.put_service(replace(service, rebalance=None))
-    return True
+def _write(service: Service, request: Rebalance | None) -> Step:
+    return [WriteService(replace(service, rebalance=request))]
 
 
 def _is_placed(tasks: tuple[Task, ...], context: ReconcileContext) -> bool:
@@ -91,18 +90,15 @@ def _is_placed(tasks: tuple[Task, ...], context: ReconcileContext) -> bool:
     return False
 
 
-def _maybe_start_rebalance(service: Service, slots: Slots, context: ReconcileContext) -> bool:
+def _maybe_start_rebalance(service: Service, slots: Slots, context: ReconcileContext) -> Step:
     """Start an automatic rebalance if a node joined, the policy allows it and the spread may be uneven."""
     parallelism = get_rebalance_parallelism(context.snapshot, service)
     if not parallelism:
-        return False
+        return []
     is_steady = all(_is_steady(tasks, context) for tasks in slots.values())
     if is_steady and not _choose_moves(slots, {}, service, context, 1):
-        return False
-    context.put_service(
-        replace(service, rebalance=Rebalance(parallelism=parallelism, moves_left=context.count_slots(slots)))
-    )
-    return True
+        return []
+    return _write(service, Rebalance(parallelism=parallelism, moves_left=context.count_slots(slots)))
 
 
 def find_pending_replacement(tasks: tuple[Task, ...]) -> Task | None:

@@ -19,6 +19,10 @@ from math import inf
 from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext
+from manager.orchestrator.decisions import (
+    Step,
+    WriteService,
+)
 from manager.orchestrator.policies import is_paused
 from manager.orchestrator.releases import update_deadline, update_errors
 from manager.orchestrator.releases.outages import has_excuse, list_needed_nodes
@@ -86,8 +90,8 @@ class Judge:
         self._records = Recorder(context, state)
         self._excuses: dict[Hashable, bool] = {}
 
-    def plan(self, service: Service) -> bool:
-        """Act on a release that stalls or fails. Return True if the service was modified."""
+    def plan(self, service: Service) -> Service | None:
+        """Decide on a release that stalls or fails. Return the modified service, or None."""
         return (
             update_deadline.plan(service, self._context)
             or update_errors.plan(service, self._context, self.state)
@@ -117,10 +121,10 @@ class Judge:
         return codes != {PATHS_FAILING} and bool(codes or not is_proven(service, verdict))
 
     # -- the updater's questions -----------------------------------------------------------------------------
-    def handle_failed_slots(self, service: Service) -> bool:
+    def handle_failed_slots(self, service: Service) -> Step | None:
         context, snapshot, action = self._context, self._snapshot, get_failure_action(service)
         if action == "continue":
-            return False
+            return None
         progress = context.volatile.get_update_progress(service)
         task_id = min(progress.failed.values())
         failure = UpdateFailure(UpdateCode.TASK_FAILED, task_id)
@@ -133,39 +137,38 @@ class Judge:
             if self._is_excused(service) or (was_ready and was_restored(snapshot, service)):
                 progress.reset_failures()
                 context.deferred.append(service.id)
-                return True
+                return []
             if was_ready:
                 progress.confirming_since = progress.confirming_since or self._now
                 # A node that has just reported a crash is up.
-                if self._has_heartbeats(
-                    service, progress.confirming_since, *(task.node_id for task in failed)
-                ):
-                    is_down = is_awaiting_release(snapshot, service)
-                    self._undo_or_hold(service, failure, reason, doubt="" if is_down else _IS_RESTARTING)
-                else:
+                reporters = (task.node_id for task in failed)
+                if not self._has_heartbeats(service, progress.confirming_since, *reporters):
                     context.requeue_at(self._now + RECHECK_INTERVAL, service.id)
-                return True
+                    return []
+                doubt = "" if is_awaiting_release(snapshot, service) else _IS_RESTARTING
+                judged = self._undo_or_hold(service, failure, reason, doubt=doubt)
+                return [WriteService(judged)] if judged else []
         was_tried = not failed or not all(task.was_rejected for task in failed)
-        context.put_service(fail_update(service, failure, reason, context, was_tried=was_tried))
-        return True
+        return [WriteService(fail_update(service, failure, reason, context, was_tried=was_tried))]
 
-    def fail_update(self, service: Service, failure: UpdateFailure, reason: str) -> None:
-        self._context.put_service(fail_update(service, failure, reason, self._context))
+    def fail_update(self, service: Service, failure: UpdateFailure, reason: str) -> Service:
+        return fail_update(service, failure, reason, self._context)
 
-    def complete(self, service: Service, status: UpdateStatus) -> bool:
+    def complete(self, service: Service, status: UpdateStatus) -> Service | None:
         if update_errors.is_awaiting_requests(service, self._context, self.state):
-            return False
+            return None
         check = update_errors.finish_check(service, self._context, self.state)
         if check is not None and check.skip_reason:
             status = replace(
                 status, message=f"{status.message}; error rate not evaluated: {check.skip_reason}"
             )
-        self._context.put_service(replace(service, error_check=check, update_status=status))
-        return True
+        return replace(service, error_check=check, update_status=status)
 
     # -- the decision ----------------------------------------------------------------------------------------
-    def _undo_or_hold(self, service: Service, failure: UpdateFailure, reason: str, *, doubt: str) -> bool:
-        """Decide about a release that has been ready. Return True if the service was modified.
+    def _undo_or_hold(
+        self, service: Service, failure: UpdateFailure, reason: str, *, doubt: str
+    ) -> Service | None:
+        """Decide about a release that has been ready. Return the modified service, or None if it stays held.
 
         `doubt` is the reason not to start the previous version again, unless the user asked for that.
         """
@@ -173,10 +176,8 @@ class Judge:
         since = held.at if held else (probation.first_incident or self._context.timestamp).wall
         obstacle = predict_hold(self._snapshot, service) or self._find_doubt(service, since, doubt)
         if not obstacle:
-            self.fail_update(service, failure, reason)
-        elif held is None:
-            self._context.put_service(hold(service, failure, reason, obstacle, self._context, since=since))
-        return not obstacle or held is None
+            return self.fail_update(service, failure, reason)
+        return None if held else hold(service, failure, reason, obstacle, self._context, since=since)
 
     def _find_doubt(self, service: Service, since: int, doubt_without_reserve: str) -> str:
         """Return why a rollback that nobody asked for could make things worse, or ""."""
@@ -226,10 +227,10 @@ class Judge:
         return all(self._context.has_heartbeat(node, since) for node in nodes)
 
     # -- probation -------------------------------------------------------------------------------------------
-    def _plan_probation(self, service: Service) -> bool:
+    def _plan_probation(self, service: Service) -> Service | None:
         """Observe the service's version, record the verdict, and act on a failure."""
         if service.job_status is not None:
-            return False
+            return None
         revision = find_open_revision(self._snapshot, service)
         is_own = self._rolls_itself_back(service, revision)
         probation = self._get_probation(service, revision, is_own=is_own)
@@ -264,8 +265,8 @@ class Judge:
             judged, reason = replace(service, verdict=verdict), f"because {failure.message}"
             doubt = _MAY_HAVE_ANSWERED if probation.may_have_answered else ""
             doubt = doubt if probation.is_down else _IS_RESTARTING
-            if self._undo_or_hold(judged, UpdateFailure(failure.code), reason, doubt=doubt):
-                return True
+            if decided := self._undo_or_hold(judged, UpdateFailure(failure.code), reason, doubt=doubt):
+                return decided
         return self._records.store(service, verdict)
 
     def _awaits_responses(self, service: Service, probation: Probation) -> bool:
@@ -281,12 +282,11 @@ class Judge:
             and not find_reserve(self._snapshot, service.id)
         )
 
-    def _resume(self, service: Service, held: RollbackDecision) -> bool:
+    def _resume(self, service: Service, held: RollbackDecision) -> Service:
         """End the hold of a release that has recovered."""
         status = UpdateStatus(state=UpdateState.UPDATING, message="update in progress")
         decision = replace(held, outcome=RollbackOutcome.RECOVERED)
-        self._context.put_service(replace(service, update_status=status, rollback_decision=decision))
-        return True
+        return replace(service, update_status=status, rollback_decision=decision)
 
     def _rolls_itself_back(self, service: Service, revision: Revision | None) -> bool:
         status = service.update_status

@@ -20,21 +20,17 @@ from shoal_common.api.services.progress import ProgressCode
 from shoal_common.api.update_codes import UpdateFailure
 
 
-def plan(service: Service, context: ReconcileContext) -> bool:
-    """Return True if the service was modified."""
+def plan(service: Service, context: ReconcileContext) -> Service | None:
+    """Return the modified service, or None."""
     snapshot = context.snapshot
     if passed := checks.finish_trial(snapshot, service) or checks.confirm_check(snapshot, service):
-        context.put_service(passed)
-        return True
+        return passed
     failure = checks.find_trial_failure(snapshot, service)
     if failure is None or (prepared := prepare_rollback(snapshot, service)) is None:
-        return False
+        return None
     task, error = failure
     reason = f"because no task passed the new readiness check: {error.removeprefix('readiness: ')}"
-    context.put_service(
-        fail_update(prepared, UpdateFailure(ProgressCode.CHECK_FAILED, task.id), reason, context)
-    )
-    return True
+    return fail_update(prepared, UpdateFailure(ProgressCode.CHECK_FAILED, task.id), reason, context)
 
 
 def prepare_rollback(snapshot: Snapshot, service: Service) -> Service | None:

@@ -37,35 +37,32 @@ def format_timeout(seconds: float) -> str:
 
 
 # -- stalled updates -----------------------------------------------------------------------------------------
-def plan(service: Service, context: ReconcileContext) -> bool:
-    """Fail an update that is past its deadline. Return True if the service was modified."""
+def plan(service: Service, context: ReconcileContext) -> Service | None:
+    """Fail an update that is past its deadline. Return the modified service, or None."""
     status, snapshot = service.update_status, context.snapshot
     if status is None or status.state is not UpdateState.UPDATING or get_failure_action(service) != ROLLBACK:
-        return False
+        return None
     timeout = get_progress_timeout(snapshot, service)
     expires_at = _track_progress(service, context) + timeout
     if context.timestamp.monotonic < expires_at:
         # Round to whole seconds so that every pass sets the same timer.
         context.requeue_at(int(expires_at) + 1, service.id)
-        return False
+        return None
 
     job = get_pre_start_job(snapshot, service)
     if job is not None and has_running_job(snapshot, job):
         # A rollback would stop the hook, possibly in the middle of a database migration.
         reason = f"because {job.spec.name} is still running after {round(timeout / 60)} minutes"
-        updated = pause(service, UpdateFailure(UpdateCode.PRE_START_TIMEOUT), reason)
-    else:
-        task = _find_stalled_task(service, context)
-        cause = _explain_stall(service, task, context)
-        updated = fail_update(
-            service,
-            UpdateFailure(UpdateCode.PROGRESS_DEADLINE_EXCEEDED, task.id if task else ""),
-            f"because it made no progress for {format_timeout(timeout)}: {cause}",
-            context,
-            was_tried=bool(context.volatile.get_update_progress(service).started_at),
-        )
-    context.put_service(updated)
-    return True
+        return pause(service, UpdateFailure(UpdateCode.PRE_START_TIMEOUT), reason)
+    task = _find_stalled_task(service, context)
+    cause = _explain_stall(service, task, context)
+    return fail_update(
+        service,
+        UpdateFailure(UpdateCode.PROGRESS_DEADLINE_EXCEEDED, task.id if task else ""),
+        f"because it made no progress for {format_timeout(timeout)}: {cause}",
+        context,
+        was_tried=bool(context.volatile.get_update_progress(service).started_at),
+    )
 
 
 def _track_progress(service: Service, context: ReconcileContext) -> float:

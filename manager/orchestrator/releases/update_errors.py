@@ -45,16 +45,13 @@ MIN_REQUESTS = 30
 """An update that saw fewer requests is reported as not evaluated."""
 
 
-def plan(service: Service, context: ReconcileContext, state: ReleaseState) -> bool:
-    """Fail an update that has raised the HTTP error rate. Return True if the service was modified."""
+def plan(service: Service, context: ReconcileContext, state: ReleaseState) -> Service | None:
+    """Fail an update that has raised the HTTP error rate. Return the modified service, or None."""
     if (check := _plan_check(service, context, state)) != service.error_check:
-        context.put_service(replace(service, error_check=check))
-        return True
+        return replace(service, error_check=check)
     if reason := _explain_failure(service, context, state):
-        context.put_service(
-            fail_update(service, UpdateFailure(UpdateCode.ERROR_RATE_EXCEEDED), reason, context)
-        )
-    return bool(reason)
+        return fail_update(service, UpdateFailure(UpdateCode.ERROR_RATE_EXCEEDED), reason, context)
+    return None
 
 
 def _plan_check(service: Service, context: ReconcileContext, state: ReleaseState) -> ErrorCheck | None:

@@ -1,7 +1,7 @@
 """Start conditions of stateful replicas: at most one task per identity, and ordered start. Pure.
 
 A replica's new task may be prepared at any time, but starts only when `StartGate` allows it. The two places
-that let a task start, `ReconcileContext.create_task` and `slots._start_if_due`, both ask the gate, so the
+that let a task start, `new_tasks.create` and `slots._start_if_due`, both ask the gate, so the
 rule does not depend on why the task is replaced. `manager.queries.availability.identity` defines who holds an
 identity.
 

@@ -8,6 +8,10 @@ That time doesn't count against the progress deadline. Drains and rollbacks don'
 from collections.abc import Callable
 
 from manager.orchestrator.context import ReconcileContext, filter_desired
+from manager.orchestrator.decisions import (
+    Wait,
+    WaitReason,
+)
 from manager.orchestrator.drift import is_node_down
 from manager.orchestrator.policies import is_paused, is_updating
 from manager.orchestrator.volatile_state import ClientWait
@@ -50,14 +54,20 @@ def should_wait(old: Task, service: Service, context: ReconcileContext) -> bool:
         return is_marked_away(node) or not context.has_heartbeat(node.id, wait.update_seen_at)
 
     key = (service.id, old.template_version)
-    if key not in context.has_absent_client:
-        context.has_absent_client[key] = bool(_list_client_nodes(context.snapshot, service, old, is_away))
-    if not context.has_absent_client[key] or get_serving(context.snapshot, old) is Serving.NONE:
+    if key not in context.absent_clients:
+        context.absent_clients[key] = _list_client_nodes(context.snapshot, service, old, is_away)
+    if not context.absent_clients[key] or get_serving(context.snapshot, old) is Serving.NONE:
         return False
     if wait.since is None:
         wait.since = now
     context.requeue_at(now + RECHECK_INTERVAL, service.id)
     return True
+
+
+def describe_wait(old: Task, context: ReconcileContext) -> Wait:
+    name = min(node.called for node in context.absent_clients[old.service_id, old.template_version])
+    detail = f"keeping the previous task for clients on node {name}, which is not responding"
+    return Wait(old, WaitReason.CLIENTS, detail)
 
 
 def explain_client_wait(snapshot: Snapshot, service: Service) -> str:

@@ -11,9 +11,8 @@ An eviction's successor is an ordinary task that is held at READY. If the evicti
 it down as a duplicate, and if the old task exits, `slots` starts it, unless the task has finished its work.
 """
 
-import enum
-
 from manager.orchestrator.context import ReconcileContext, filter_desired
+from manager.orchestrator.decisions import CreateReason, Step, StopReason, Wait, WaitReason, stop
 from manager.orchestrator.drift import (
     EvictionReason,
     is_task_unschedulable,
@@ -21,9 +20,9 @@ from manager.orchestrator.drift import (
 )
 from manager.orchestrator.evictions import is_overdue, must_leave, should_move_start_first
 from manager.orchestrator.policies import allows_clean_exit, get_restart_policy
+from manager.orchestrator.starts.new_tasks import create
 from manager.orchestrator.volatile_state import HandoverWait
 from manager.queries.availability.disruption import (
-    assess_budget,
     decide_disruption,
     is_forced_drain,
     is_reported_ready,
@@ -45,35 +44,42 @@ RESCHEDULING_GRACE_PERIOD = 5.0
 """Seconds for the scheduler to place a successor that was unschedulable while the engine was unresponsive."""
 
 
-class Outcome(enum.Enum):
-    UNCHANGED = enum.auto()
-    CHANGED = enum.auto()
-    """The slot's tasks were modified, so an update must skip the slot in this pass."""
-
-
-def plan(slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> Outcome | None:
-    """Advance the slot's handover. Return None if it has none, so that the rules of `slots` apply."""
+def plan(slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> Step:
+    """Advance the slot's handover. Without one, there is no decision, and the rules of `slots` apply."""
     if needless := _find_needless_successors(tasks, service, context):
-        for task in needless:
-            context.set_desired_state(task, TaskState.REMOVE)
-        return Outcome.CHANGED
-    if _stop_overdue_task(tasks, service, context):
-        return Outcome.CHANGED
+        return stop(needless, StopReason.WORK_DONE, remove=True)
+    if overdue := _find_overdue_task(tasks, service, context):
+        return stop([overdue], StopReason.DRAIN_DEADLINE)
     old = _find_outgoing_task(context.snapshot, tasks)
     if old is None or context.volatile.is_dry_run or context.must_release_volume(old):
-        return None
+        return []
     held = [task for task in filter_desired(tasks) if task is not old]
     successor = next((task for task in held if _can_succeed(task, service, context)), None)
-    checkpoint, reason = len(context.changes), context.get_eviction_reason(old, service)
+    reason = context.get_eviction_reason(old, service)
     if reason is EvictionReason.NODE_INELIGIBLE and _can_prepare_elsewhere(old, service, context):
-        _advance_eviction(slot, old, successor, service, context)
-    elif reason is not None or successor is None or not _hold_update(old, successor, service, context):
+        decisions = _advance_eviction(slot, old, successor, service, context)
+    elif reason is None and successor and _hold_update(old, successor, service, context):
+        decisions = [Wait(old, WaitReason.SUCCESSOR)]
+    else:
         context.volatile.handovers.pop(old.id, None)  # a wait for the budget doesn't use up the deadline
-        return None
-    for task in held:
-        if task is not successor:
-            context.set_desired_state(task, TaskState.SHUTDOWN)
-    return Outcome.CHANGED if len(context.changes) > checkpoint else Outcome.UNCHANGED
+        return []
+    if successor and not successor.state.is_terminal and _is_unstoppable(context.snapshot, old):
+        decisions.append(wait_for_stop(context.snapshot, successor, old))
+    return decisions + stop((task for task in held if task is not successor), StopReason.REPLACED)
+
+
+def wait_for_stop(snapshot: Snapshot, task: Task, old: Task) -> Wait:
+    """Return the wait of a task that starts only after `old` has stopped."""
+    if (
+        old.state is not TaskState.RUNNING
+        or not may_be_running(snapshot, old)
+        or not _is_unstoppable(snapshot, old)
+    ):
+        return Wait(task, WaitReason.PREDECESSOR, blocker=old)
+    node = snapshot.nodes[old.node_id]
+    subject = "node" if node.is_silent else "the container engine on"
+    detail = f"{WaitReason.PREDECESSOR.value}; {subject} {node.called} is not responding"
+    return Wait(task, WaitReason.ENGINE, detail, old)
 
 
 def _find_outgoing_task(snapshot: Snapshot, tasks: tuple[Task, ...]) -> Task | None:
@@ -124,12 +130,12 @@ def _hold_update(old: Task, successor: Task, service: Service, context: Reconcil
     if old.id not in recoveries or not is_task_unschedulable(successor):
         return False
     recovered_at = recoveries[old.id] = recoveries[old.id] or context.timestamp.monotonic
-    return _wait_until(recovered_at + RESCHEDULING_GRACE_PERIOD, slot_of(old), context)
+    return context.wait_until(recovered_at + RESCHEDULING_GRACE_PERIOD, slot_of(old))
 
 
 # -- evictions -----------------------------------------------------------------------------------------------
-def _stop_overdue_task(tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> bool:
-    """Stop an evicted task that has waited for its replacement until the deadline. Return True if one did.
+def _find_overdue_task(tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> Task | None:
+    """Return an evicted task that has waited for its replacement until the deadline.
 
     Under a disruption budget, a handover begins only when it is the task's turn, and has its own deadline.
     """
@@ -141,10 +147,9 @@ def _stop_overdue_task(tasks: tuple[Task, ...], service: Service, context: Recon
             continue
         if context.get_budget(service) is None or any(other.replaces == task.id for other in desired):
             if is_overdue(snapshot, task, context.timestamp.wall):
-                context.set_desired_state(task, TaskState.SHUTDOWN)
-                return True
+                return task
             context.requeue_at_deadline(task)
-    return False
+    return None
 
 
 def _can_prepare_elsewhere(old: Task, service: Service, context: ReconcileContext) -> bool:
@@ -159,18 +164,15 @@ def _can_prepare_elsewhere(old: Task, service: Service, context: ReconcileContex
 
 def is_within_budget(old: Task, service: Service, context: ReconcileContext) -> bool:
     """Forecast the decision of `budget`, which would remove a successor that was prepared out of turn."""
-    budget, ledger = context.get_budget(service), context.disruptions
-    if budget is None:
+    if (budget := context.get_budget(service)) is None:
         return True
-    if budget.main.id not in ledger.states:
-        ledger.states[budget.main.id] = assess_budget(context.snapshot, budget)
-    state = ledger.states[budget.main.id]
-    return decide_disruption(state, [old], planned=ledger.stops, is_eviction=True).is_allowed
+    state = context.get_budget_state(budget)
+    return decide_disruption(state, [old], planned=context.disruptions.stops, is_eviction=True).is_allowed
 
 
 def _advance_eviction(
     slot: Slot, old: Task, successor: Task | None, service: Service, context: ReconcileContext
-) -> None:
+) -> Step:
     """Prepare a successor, retrying after failures, and then stop the old task."""
     snapshot, now = context.snapshot, context.timestamp.monotonic
     node_version = snapshot.nodes[old.node_id].spec_version
@@ -182,25 +184,32 @@ def _advance_eviction(
         wait.since + (service.extensions.update_progress_deadline or DEFAULT_PROGRESS_DEADLINE) / SECOND
     )
 
+    decisions: Step = [Wait(old, WaitReason.HANDOVER)]
     if successor is None:
         last = max(snapshot.tasks_of_slot(*slot), key=lambda task: (task.created_at, task.id))
         rejections = last.quick_failures + 1 if last.was_rejected else 0
         # An eviction doesn't end a crash loop.
         crashes = min(old.quick_failures, context.volatile.count_quick_failures(old, context.timestamp))
-        context.create_task(
-            service, slot, TaskState.READY, restarts=old.restarts, quick_failures=rejections or crashes
+        decisions += create(
+            service,
+            slot,
+            TaskState.READY,
+            CreateReason.EVICTION,
+            context,
+            restarts=old.restarts,
+            quick_failures=rejections or crashes,
         )
         wait.failed_at = None
-    elif not _is_worth_waiting(snapshot, old, successor) or not _wait_until(deadline, slot, context):
-        context.set_desired_state(old, TaskState.SHUTDOWN)
-        return
+    elif not _is_worth_waiting(snapshot, old, successor):
+        return stop([old], StopReason.EVICTED)
+    elif not context.wait_until(deadline, slot):
+        return stop([old], StopReason.DRAIN_DEADLINE)
     elif successor.state.is_terminal:
         wait.failed_at = wait.failed_at or now
         delay = min(max(wait.failed_at - wait.since, MIN_RETRY_DELAY), MAX_RETRY_DELAY)
-        if not _wait_until(wait.failed_at + delay, slot, context):
-            context.set_desired_state(successor, TaskState.SHUTDOWN)
-    if context.get_budget(service) is not None:
-        context.disruptions.stops.append(old)  # so that the primary cannot overtake it
+        if not context.wait_until(wait.failed_at + delay, slot):
+            decisions += stop([successor], StopReason.EXITED)
+    return decisions
 
 
 def _is_worth_waiting(snapshot: Snapshot, old: Task, successor: Task) -> bool:
@@ -209,14 +218,6 @@ def _is_worth_waiting(snapshot: Snapshot, old: Task, successor: Task) -> bool:
     # A reboot ends the task even if the engine can't.
     is_stuck = _is_unstoppable(snapshot, old) and get_node_reboot(snapshot, old.node_id) is None
     return is_stuck or successor.state is not TaskState.READY or is_on_silent_node(snapshot, successor)
-
-
-def _wait_until(deadline: float, slot: Slot, context: ReconcileContext) -> bool:
-    """Set a timer for the slot and return True, unless the deadline has passed."""
-    if context.timestamp.monotonic >= deadline:
-        return False
-    context.requeue_at(deadline, slot)
-    return True
 
 
 # -- explanations --------------------------------------------------------------------------------------------

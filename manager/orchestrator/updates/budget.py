@@ -2,8 +2,8 @@
 
 The orchestrator is the only controller that stops tasks voluntarily, and it does so in two places:
 
-- `reconcile_within_budget` wraps `slots.reconcile_slot`, and discards its changes if they stop a task that
-  the budget protects. Updates, drains and evictions need no rules of their own.
+- `limit` accepts or refuses a slot's decisions together. Updates, drains and evictions need no rules of their
+  own.
 - `grant_volume_stops` starts the phase of a volume move or restore that stops its tasks.
 
 The change set is conditional on the tasks and nodes that were counted as available. If one of them fails
@@ -14,6 +14,18 @@ import enum
 from collections.abc import Collection, Iterator, Sequence
 
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
+from manager.orchestrator.decisions import (
+    TURN_WAITS,
+    Decision,
+    Keep,
+    Step,
+    Stop,
+    StopReason,
+    StopVolumeUsers,
+    Wait,
+    WaitReason,
+    stop,
+)
 from manager.orchestrator.drift import EvictionReason, get_placement_constraints, with_template
 from manager.orchestrator.policies import is_updating
 from manager.orchestrator.stops.handover import is_within_budget
@@ -23,10 +35,9 @@ from manager.orchestrator.stops.primary_order import (
     is_updated_too_early,
     observe_primary,
 )
-from manager.orchestrator.updates.kept_version import reconcile_versions
 from manager.queries.availability.disruption import (
     Budget,
-    BudgetState,
+    BudgetDecision,
     Condition,
     assess_budget,
     decide_disruption,
@@ -35,14 +46,13 @@ from manager.queries.availability.disruption import (
     is_reported_ready,
     is_running,
 )
-from manager.queries.availability.volume_stops import find_stop_requests, plan_stop_tasks
+from manager.queries.availability.volume_stops import find_stop_requests
 from manager.queries.storage.volumes import (
     get_pinned_volumes_with_sidecars,
     is_draining_volumes,
     stays_with_data,
 )
 from manager.store.indexes import Slot, slot_of
-from shoal_common.api.changes import Change, Expect, TaskChange
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task
@@ -52,11 +62,14 @@ CONFIRMATION_POLL_INTERVAL = 0.2
 """Seconds between checks for the heartbeats that a stop is waiting for."""
 
 
-class _Verdict(enum.Enum):
+class _Answer(enum.Enum):
+    """The answer to a request for stops. One that exceeds the budget gets the `BudgetDecision` instead."""
+
     ALLOWED = enum.auto()
     DELAYED = enum.auto()
     """Within the budget, but waiting briefly for heartbeats or for an election."""
-    REFUSED = enum.auto()
+    OUT_OF_ORDER = enum.auto()
+    """The primary is updated last."""
 
 
 def begin_service(service: Service, context: ReconcileContext) -> None:
@@ -74,53 +87,52 @@ def _resume_confirmation(requester: Id, context: ReconcileContext) -> None:
 
 
 # -- slots ---------------------------------------------------------------------------------------------------
-def reconcile_within_budget(
-    slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext
-) -> bool:
-    """Like `slots.reconcile_slot`, but leave the slot alone if the budget forbids stopping its task."""
-    budget = context.get_budget(service)
-    if budget is None:
-        return reconcile_versions(slot, tasks, service, context)
-    for task in filter(context.is_awaiting_turn, tasks):
-        if is_within_budget(task, service, context):
-            context.disruptions.stops.append(task)  # so that a replica on another node cannot overtake it
-    checkpoint = len(context.changes)
-    is_replaced = reconcile_versions(slot, tasks, service, context)
+def limit(
+    slot: Slot, tasks: tuple[Task, ...], wanted: Step, service: Service, context: ReconcileContext
+) -> Step:
+    """Return the slot's decisions, or waits in their place if the budget forbids a stop among them."""
+    if (budget := context.get_budget(service)) is None:
+        return wanted
+    snapshot, ledger = context.snapshot, context.disruptions
+    for wait in (decision for decision in wanted if isinstance(decision, Wait)):
+        if wait.reason is WaitReason.HANDOVER or (
+            wait.reason in TURN_WAITS and is_within_budget(wait.task, service, context)
+        ):
+            ledger.stops.append(wait.task)  # so that no other replica overtakes it
     stops = [
         task
-        for task in _iter_stopped(context.changes[checkpoint:], context)
+        for task in (decision.task for decision in wanted if isinstance(decision, Stop))
         if task.is_ready
         or is_budgeted_eviction(task, service, context)
         or is_irreplaceable(task, service, context)
     ]
     if not stops:
-        return is_replaced
-
+        return wanted
     evicted = [task for task in stops if context.get_eviction_reason(task, service) is not None]
-    if any(is_forced_drain(context.snapshot, task.node_id) for task in evicted):
-        context.disruptions.stops += stops
-        return is_replaced
+    if any(is_forced_drain(snapshot, task.node_id) for task in evicted):
+        ledger.stops += stops
+        return wanted
+
     prepared = [
         task for task in filter_desired(tasks) if task.desired_state <= TaskState.READY and not task.replaces
     ]
-    if prepared and not evicted and is_updated_too_early(slot, service, context):
-        verdict = _Verdict.REFUSED
-    else:
+    answer: _Answer | BudgetDecision = _Answer.OUT_OF_ORDER
+    if evicted or not prepared or not is_updated_too_early(slot, service, context):
         is_eviction = bool(evicted) or any(is_irreplaceable(task, service, context) for task in stops)
-        verdict = _request_stops(service.id, service, [budget], stops, context, is_eviction=is_eviction)
-    if verdict is _Verdict.ALLOWED:
-        return is_replaced
+        answer = _request_stops(service.id, service, [budget], stops, context, is_eviction=is_eviction)
+    if answer is _Answer.ALLOWED:
+        return wanted
 
-    context.discard_changes(checkpoint)
-    context.disruptions.held_slots.add(slot)
-    if verdict is _Verdict.REFUSED:
-        # The wait may be long. A prepared replacement would occupy the update's parallelism, which the fix
-        # for another replica may need, and would go ahead even if the update were paused in the meantime.
-        for task in prepared:
-            context.set_desired_state(
-                task, TaskState.SHUTDOWN if task.state.is_terminal else TaskState.REMOVE
-            )
-    return False
+    ledger.held_slots.add(slot)
+    reason, refusal = WaitReason.OTHER_REPLICAS, None
+    if isinstance(answer, BudgetDecision):
+        reason, refusal = WaitReason.EVICTION_BUDGET if evicted else WaitReason.UPDATE_BUDGET, answer
+    decisions: Step = [Wait(task, reason, refusal=refusal) for task in stops]
+    # The wait may be long. A prepared replacement would occupy the update's parallelism, which the fix for
+    # another replica may need, and would go ahead even if the update were paused in the meantime.
+    for task in () if answer is _Answer.DELAYED else prepared:
+        decisions += stop([task], StopReason.OUT_OF_TURN, remove=not task.state.is_terminal)
+    return decisions
 
 
 def is_contended(slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> bool:
@@ -170,12 +182,6 @@ def is_irreplaceable(task: Task, service: Service, context: ReconcileContext) ->
     return not is_eligible and not is_draining_volumes(node)
 
 
-def _iter_stopped(changes: Sequence[Change], context: ReconcileContext) -> Iterator[Task]:
-    for change in changes:
-        if isinstance(change, TaskChange) and change.desired_state in (TaskState.SHUTDOWN, TaskState.REMOVE):
-            yield context.snapshot.tasks[change.id]
-
-
 def _request_stops(
     requester: Id,
     service: Service,
@@ -184,7 +190,7 @@ def _request_stops(
     context: ReconcileContext,
     *,
     is_eviction: bool,
-) -> _Verdict:
+) -> _Answer | BudgetDecision:
     """Decide on stopping tasks now, and reserve their share of the budgets unless it is refused.
 
     A node that has just died still looks ready in the store. Its replica therefore counts only once the node
@@ -198,17 +204,17 @@ def _request_stops(
             own = assess_budget(context.snapshot, budget, {task.slot for task in stops})
             if not decide_disruption(own, stops, planned=ledger.stops).disrupted:
                 continue  # the other replicas don't matter, as in a start-first update
-        state = _get_state(budget, context)
+        state = context.get_budget_state(budget)
         decision = decide_disruption(state, stops, planned=ledger.stops, is_eviction=is_eviction)
         if not decision.is_allowed:
-            return _Verdict.REFUSED
+            return decision
         if decision.disrupted:
             affected.append(state)
     # A delayed stop keeps its reservation, so that the primary cannot overtake it.
     ledger.stops += stops
     if any(is_electing(state.budget.main, context) for state in affected):
         context.requeue_at(context.timestamp.monotonic + CONFIRMATION_POLL_INTERVAL, service.id)
-        return _Verdict.DELAYED
+        return _Answer.DELAYED
 
     since = ledger.confirming_since.get(requester, context.timestamp.monotonic)
     for state in affected:
@@ -220,16 +226,9 @@ def _request_stops(
         if not decision.is_allowed:
             context.volatile.confirming_since[requester] = since
             context.requeue_at(context.timestamp.monotonic + CONFIRMATION_POLL_INTERVAL, service.id)
-            return _Verdict.DELAYED
+            return _Answer.DELAYED
     ledger.spent.update(state.budget.main.id for state in affected)
-    return _Verdict.ALLOWED
-
-
-def _get_state(budget: Budget, context: ReconcileContext) -> BudgetState:
-    states = context.disruptions.states
-    if budget.main.id not in states:
-        states[budget.main.id] = assess_budget(context.snapshot, budget)
-    return states[budget.main.id]
+    return _Answer.ALLOWED
 
 
 # -- updates -------------------------------------------------------------------------------------------------
@@ -245,7 +244,7 @@ def is_blocked_externally(slot: Slot, service: Service, context: ReconcileContex
 class UpdateGate:
     """Admits outdated slots to an update, so that no replacement is prepared that could not take over.
 
-    This is only a forecast. `reconcile_within_budget` decides again when the old task is due to stop.
+    This is only a forecast. `limit` decides again when the old task is due to stop.
     """
 
     def __init__(
@@ -273,24 +272,29 @@ class UpdateGate:
             ):
                 self._reserved += tasks
 
-    def admit(self, slot: Slot, *, start_first: bool) -> bool:
-        if slot in self._context.disruptions.held_slots or (slot in self._primaries and self._has_other_work):
-            return False
-        tasks = self._slots[slot]
-        if self._is_electing and any(is_reported_ready(self._context.snapshot, task) for task in tasks):
-            return False
-        if self._budget is None or start_first:
-            return True
-        state = _get_state(self._budget, self._context)
-        is_eviction = any(is_irreplaceable(task, self._service, self._context) for task in tasks)
-        if not decide_disruption(state, tasks, planned=self._reserved, is_eviction=is_eviction).is_allowed:
-            return False
-        self._reserved += tasks
-        return True
+    def admit(self, slot: Slot, *, start_first: bool) -> list[Wait] | None:
+        """Return None if the slot is admitted, or else the waits of its tasks."""
+        context, tasks = self._context, self._slots[slot]
+        if budget := None if start_first else self._budget:
+            is_eviction = any(is_irreplaceable(task, self._service, context) for task in tasks)
+            state = context.get_budget_state(budget)
+            decision = decide_disruption(state, tasks, planned=self._reserved, is_eviction=is_eviction)
+            if not decision.is_allowed:
+                return [
+                    Wait(task, WaitReason.UPDATE_BUDGET, refusal=decision) for task in filter_desired(tasks)
+                ]
+        if (
+            slot in context.disruptions.held_slots
+            or (slot in self._primaries and self._has_other_work)
+            or (self._is_electing and any(is_reported_ready(context.snapshot, task) for task in tasks))
+        ):
+            return [Wait(task, WaitReason.OTHER_REPLICAS) for task in filter_desired(tasks)]
+        self._reserved += tasks if budget else ()
+        return None
 
 
 # -- end of a pass -------------------------------------------------------------------------------------------
-def grant_volume_stops(context: ReconcileContext) -> None:
+def grant_volume_stops(context: ReconcileContext) -> Iterator[StopVolumeUsers]:
     """Stop the tasks of the moves and restores that have asked for it, as far as the budgets allow."""
     snapshot = context.snapshot
     if not any(context.disruptions.budgets.values()):
@@ -307,22 +311,27 @@ def grant_volume_stops(context: ReconcileContext) -> None:
         if not budgets:
             continue  # the job's controller stops the tasks itself
         _resume_confirmation(request.job_id, context)
-        verdict = _request_stops(
+        answer = _request_stops(
             request.job_id, budgets[0].main, budgets, request.tasks, context, is_eviction=request.is_move
         )
-        if verdict is _Verdict.ALLOWED:
-            context.disruptions.volume_users += request.tasks
-            context.changes += plan_stop_tasks(request.volumes)
+        if answer is _Answer.ALLOWED:
+            yield StopVolumeUsers(request)
 
 
-def list_preconditions(context: ReconcileContext) -> list[Expect]:
-    """Return preconditions on the objects that this pass's budget decisions relied on."""
+def list_preconditions(
+    decisions: Sequence[Decision], context: ReconcileContext
+) -> dict[tuple[Kind, Id], int]:
+    """Return the versions of the objects that this pass's budget decisions relied on."""
     snapshot, ledger = context.snapshot, context.disruptions
     if not any(ledger.budgets.values()):
-        return []
+        return {}
+    stopped = [each.task for each in decisions if isinstance(each, Stop | Keep)]
+    stopped += (
+        task for each in decisions if isinstance(each, StopVolumeUsers) for task in each.request.tasks
+    )
     stopped = [
         task
-        for task in (*_iter_stopped(context.changes, context), *ledger.volume_users)
+        for task in stopped
         if task.desired_state is TaskState.RUNNING
         and not task.state.is_terminal
         and ledger.budgets.get(task.service_id)
@@ -341,4 +350,4 @@ def list_preconditions(context: ReconcileContext) -> list[Expect]:
         for name in get_pinned_volumes_with_sidecars(snapshot, task):
             if volume := snapshot.volumes.get(name):
                 versions[Kind.VOLUME, name] = volume.version
-    return [Expect(kind=kind, id=id_, base=version) for (kind, id_), version in sorted(versions.items())]
+    return versions

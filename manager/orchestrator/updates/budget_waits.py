@@ -11,7 +11,7 @@ from manager.orchestrator.stops.primary_order import find_primary_slots
 from manager.orchestrator.updates.budget import is_budgeted_eviction, is_irreplaceable
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.queries.availability.disruption import (
-    Decision,
+    BudgetDecision,
     assess_budget,
     decide_disruption,
     find_budget,
@@ -26,7 +26,7 @@ from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import TaskState
 
 
-def find_update_wait(snapshot: Snapshot, service: Service) -> Decision | None:
+def find_update_wait(snapshot: Snapshot, service: Service) -> BudgetDecision | None:
     """Return the refusal that keeps the service's update from replacing another replica, or None."""
     if not is_updating(service) or service.canaries is not None:
         return None
@@ -57,7 +57,7 @@ def find_update_wait(snapshot: Snapshot, service: Service) -> Decision | None:
     return refusal
 
 
-def find_eviction_waits(snapshot: Snapshot, service: Service) -> list[tuple[Task, Decision]]:
+def find_eviction_waits(snapshot: Snapshot, service: Service) -> list[tuple[Task, BudgetDecision]]:
     """Return the tasks that keep running on a drained or ineligible node because of the budget."""
     budget = find_budget(snapshot, service)
     if budget is None:

@@ -8,22 +8,33 @@ Promotion clears the service's canary state and starts a normal rolling update. 
 only need their old task stopped.
 """
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Generator, Iterator, Set
 
 from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
+from manager.orchestrator.decisions import (
+    CreateReason,
+    Step,
+    StopReason,
+    WriteService,
+    is_reshaping,
+    stop,
+)
 from manager.orchestrator.drift import (
     is_canary,
     is_task_unreachable,
     make_up_to_date_predicate,
-    with_template,
 )
-from manager.orchestrator.history import reap_tasks
 from manager.orchestrator.policies import get_canary_period, is_paused
 from manager.orchestrator.restarts import is_slot_occupied
 from manager.orchestrator.roles import split_tasks
-from manager.orchestrator.updates.budget import UpdateGate, reconcile_within_budget
+from manager.orchestrator.slot_plan import (
+    get_stable_service,
+    plan_canaries,
+)
+from manager.orchestrator.starts.new_tasks import create
+from manager.orchestrator.updates.budget import UpdateGate
 from manager.orchestrator.updates.update import UpdateJudge, exceeds_failure_ratio, replace_stop_first
 from manager.queries.availability.update_order import find_crowded_node
 from manager.queries.stacks.revisions import find_restorable_project
@@ -34,18 +45,14 @@ from manager.store.templates import build_task_template
 from shoal_common.api.errors import FailedPrecondition
 from shoal_common.api.objects import Service, Task, UpdateStatus
 from shoal_common.api.services.canaries import CanaryState, count_canaries, is_canary_enabled
-from shoal_common.api.specs import replica_count
 from shoal_common.api.stacks.deployments import format_rollback_command
 from shoal_common.api.states import TaskState, UpdateState
 from shoal_common.api.storage.sticky_paths import describe_volume
 
-ReconcileSlots = Callable[
-    [Service, dict[Slot, tuple[Task, ...]], ReconcileContext, Set[Slot]], tuple[Slots, Set[Slot]] | None
-]
-"""Mode-specific slot reconciler that returns the active slots.
-
-Either `modes.reconcile_replicated_slots` or `modes.reconcile_global_slots`.
-"""
+SlotSteps = Generator[Step, None, tuple[Slots, Set[Slot]] | None]
+"""Returns the active slots and those whose tasks change, or None if the service must wait a pass."""
+PlanSlots = Callable[[Service, dict[Slot, tuple[Task, ...]], ReconcileContext, Set[Slot]], SlotSteps]
+"""The planner of a mode's slots. See `modes`."""
 
 
 def update_canary_state(snapshot: Snapshot, before: Service, after: Service) -> Service:
@@ -96,12 +103,12 @@ def plan(
     by_slot: Slots,
     context: ReconcileContext,
     judge: UpdateJudge,
-    reconcile_slots: ReconcileSlots,
-) -> None:
+    plan_slots: PlanSlots,
+) -> Iterator[Step]:
     """Reconcile a service that is in the canary phase of an update."""
     stable_service = get_stable_service(context.snapshot, service)
     if stable_service is None:
-        _end_canary_phase(service, context)
+        yield _end_canary_phase(service)
         return
     stable_slots: dict[Slot, tuple[Task, ...]] = {}
     canary_slots: dict[Slot, tuple[Task, ...]] = {}
@@ -113,7 +120,7 @@ def plan(
             canary_slots[slot] = canaries
 
     # Reconcile stable tasks against the previous template.
-    result = reconcile_slots(
+    result = yield from plan_slots(
         stable_service,
         stable_slots,
         context,
@@ -125,7 +132,8 @@ def plan(
     # Reconcile canaries against the current template.
     replaced = set()
     for slot, tasks in canary_slots.items():
-        if reconcile_canary(slot, tasks, service, context, is_dropped=slot not in stable_slots):
+        yield (decisions := plan_canaries(slot, tasks, service, context, is_dropped=slot not in stable_slots))
+        if is_reshaping(decisions):
             replaced.add(slot)
 
     # Only the stable set determines the slots, so canaries never count as replicas.
@@ -133,10 +141,10 @@ def plan(
     if not active_slots or is_paused(service):
         return
     if _is_stable_set_up_to_date(active_slots, service, context):
-        _end_canary_phase(service, context)
+        yield _end_canary_phase(service)
     else:
         eligible = (slot for slot in active_slots if not is_excluded(slot, service, context))
-        _reconcile_canaries(
+        yield _scale_canaries(
             service, {slot: canary_slots.get(slot, ()) for slot in eligible}, replaced, context, judge
         )
 
@@ -144,36 +152,6 @@ def plan(
 def is_excluded(slot: Slot, service: Service, context: ReconcileContext) -> bool:
     """Return True for a global service's slot whose node would evict a canary at once."""
     return service.canaries is not None and not slot[1] and not context.is_node_eligible(slot[2], service)
-
-
-def reconcile_canary(
-    slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext, *, is_dropped: bool
-) -> bool:
-    """Reconcile a slot's canaries. Return True if one was replaced.
-
-    `is_dropped` is True if the stable set no longer has the slot, for example after a scale-down.
-    """
-    for task in tasks if is_dropped else ():
-        context.set_desired_state(task, TaskState.REMOVE)
-    checkpoint = len(context.changes)
-    if not is_dropped:
-        reconcile_within_budget(slot, tasks, service, context)
-    is_changed = len(context.changes) > checkpoint
-    reap_tasks(tasks, service, context)
-    return is_changed
-
-
-def get_stable_service(snapshot: Snapshot, service: Service) -> Service | None:
-    """Return the service with its stable template, or None if that template is no longer stored."""
-    assert service.canaries is not None
-    stable = with_template(snapshot, service, service.canaries.stable_version)
-    if stable is None:
-        return None
-    # A lower count may suit only the new version, so it waits for the promotion. Scaling sets both counts.
-    previous = service.previous_spec or service.spec
-    if service.extensions.autoscale is None and 0 < replica_count(service.spec) < replica_count(previous):
-        stable = replace(stable, spec=replace(stable.spec, mode=previous.mode))
-    return replace(stable, canaries=None)
 
 
 def _is_stable_set_up_to_date(active_slots: Slots, service: Service, context: ReconcileContext) -> bool:
@@ -186,17 +164,17 @@ def _is_stable_set_up_to_date(active_slots: Slots, service: Service, context: Re
     return True
 
 
-def _end_canary_phase(service: Service, context: ReconcileContext) -> None:
+def _end_canary_phase(service: Service) -> Step:
     """Fall back to a normal rolling update when there is no stable version to compare with."""
     status = service.update_status
     if service.canaries is not None and service.canaries.awaiting_promotion:
         status = None
-    context.put_service(replace(service, canaries=None, update_status=status))
+    return [WriteService(replace(service, canaries=None, update_status=status))]
 
 
-def _reconcile_canaries(
+def _scale_canaries(
     service: Service, canary_slots: Slots, replaced: Set[Slot], context: ReconcileContext, judge: UpdateJudge
-) -> None:
+) -> Step:
     """Scale the canaries to the requested count and update the service's status.
 
     `canary_slots` maps every active slot to its canaries, if any.
@@ -204,8 +182,9 @@ def _reconcile_canaries(
     # If no node accepts the new version, the update waits, so that it isn't promoted untested.
     desired_count = count_canaries(service.extensions.update_canary, context.count_slots(canary_slots) or 1)
     progress = context.volatile.get_update_progress(service)
-    if exceeds_failure_ratio(service, progress, desired_count) and judge.handle_failed_slots(service):
-        return
+    has_failed = exceeds_failure_ratio(service, progress, desired_count)
+    if has_failed and (verdict := judge.handle_failed_slots(service)) is not None:
+        return verdict
 
     # When scaling down, prefer to keep ready canaries.
     ready = {slot for slot, tasks in canary_slots.items() if _has_ready_canary(tasks, service, context)}
@@ -214,9 +193,10 @@ def _reconcile_canaries(
     ]
     with_canary.sort(key=lambda slot: slot not in ready)
     retained, surplus = with_canary[:desired_count], with_canary[desired_count:]
-    for slot in surplus:
-        for task in filter_desired(canary_slots[slot]):
-            context.set_desired_state(task, TaskState.SHUTDOWN)
+    decisions = stop(
+        (task for slot in surplus for task in canary_slots[slot] if task.is_desired),
+        StopReason.SURPLUS_CANARY,
+    )
     # The spec may have changed again during the canary phase. A canary may be its slot's only ready task.
     if outdated := [
         slot
@@ -225,17 +205,18 @@ def _reconcile_canaries(
     ]:
         gate = UpdateGate(service, canary_slots, outdated, context, busy=False)
         for slot in outdated:
-            if gate.admit(slot, start_first=False):
-                replace_stop_first(slot, canary_slots[slot], service, context)
+            waits = gate.admit(slot, start_first=False)
+            decisions += (
+                replace_stop_first(slot, canary_slots[slot], service, context) if waits is None else waits
+            )
 
     free_slots = sorted(canary_slots.keys() - with_canary)
     for slot in free_slots[: max(0, desired_count - context.count_slots(with_canary))]:
-        context.create_task(service, slot, TaskState.RUNNING)
+        decisions += create(service, slot, TaskState.RUNNING, CreateReason.CANARY, context)
     updated = _evaluate_canaries(
         service, context.count_slots(ready.intersection(retained)), desired_count, context
     )
-    if updated != service:
-        context.put_service(updated)
+    return decisions if updated == service else [*decisions, WriteService(updated)]
 
 
 def _has_ready_canary(tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> bool:

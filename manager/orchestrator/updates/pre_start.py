@@ -15,6 +15,11 @@ If a hook fails, the update's failure action (pause or rollback) applies before 
 from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext
+from manager.orchestrator.decisions import (
+    Require,
+    Step,
+    WriteService,
+)
 from manager.orchestrator.policies import UNSTARTED, is_paused
 from manager.orchestrator.restarts import is_task_final
 from manager.orchestrator.starts.dependencies import (
@@ -55,53 +60,47 @@ NOT_INHERITED = tuple(options_by_field(iter_uninherited_options(Inheritor.HOOK))
 """`Extensions` fields that hooks do not inherit from their service. All other fields are inherited."""
 
 
-def plan(service: Service, context: ReconcileContext, judge: UpdateJudge) -> bool:
-    """Start the service's next pre-start hook, or fail the update if a hook failed.
-
-    Returns True if the service was modified, in which case the caller must skip it for the rest of the pass.
-    """
+def plan(service: Service, context: ReconcileContext, judge: UpdateJudge) -> Step:
+    """Start the service's next pre-start hook, or fail the update if a hook failed."""
     if is_rolling_back(service):
-        _cancel_hook(service, context)
+        return _cancel_hook(service, context)
     if not service.extensions.pre_start or is_stopped(service.spec):
-        return False
+        return []
     if is_paused(service) or not has_pending_hooks(context.snapshot, service):
-        return False
+        return []
     # Dependencies come first: a migration needs its database.
     if find_blocking_dependency(context.snapshot, service) is not None:
-        return False
+        return []
     job = get_pre_start_job(context.snapshot, service)
     if job is None:
-        _start_hook(service, context.new_service(), 1, context)
-        return False
+        return _start_hook(service, Service(id=context.generate_id()), 1)
     return _advance_hooks(service, job, context, judge)
 
 
-def _advance_hooks(service: Service, job: Service, context: ReconcileContext, judge: UpdateJudge) -> bool:
-    """Start the next hook once the current one has exited. Return True if the service was modified."""
+def _advance_hooks(service: Service, job: Service, context: ReconcileContext, judge: UpdateJudge) -> Step:
+    """Start the next hook once the current one has exited."""
     run = job.hook_run
     if run is None or _may_be_running(job, context):
-        return False
+        return []
     hooks = service.extensions.pre_start
     # The service was updated while the hook was running.
     if run.version != service.template_version or run.hooks != hooks:
-        _start_hook(service, job, 1, context)
-        return False
+        return _start_hook(service, job, 1)
 
     task = _get_latest_task(job, context)
     if task is None or not is_task_final(task, context):
-        return False  # not scheduled yet
+        return []  # not scheduled yet
     if task.state is not TaskState.COMPLETE and not run.has_given_up:
-        context.put_service(replace(job, hook_run=replace(run, has_given_up=True)))
         failure = UpdateFailure(UpdateCode.PRE_START_FAILED, task.id)
-        judge.fail_update(service, failure, _format_failure(job, run, task))
-        return True
+        failed = judge.fail_update(service, failure, _format_failure(job, run, task))
+        return [WriteService(replace(job, hook_run=replace(run, has_given_up=True))), WriteService(failed)]
     if task.state is not TaskState.COMPLETE:
-        _start_hook(service, job, run.number, context)  # retry, because the user resumed the update
-    elif run.number < len(hooks):
-        _start_hook(service, job, run.number + 1, context)
-    else:
-        _complete_hooks(job, run, context)
-    return False
+        return _start_hook(service, job, run.number)  # retry, because the user resumed the update
+    return (
+        _start_hook(service, job, run.number + 1)
+        if run.number < len(hooks)
+        else _complete_hooks(job, run, context)
+    )
 
 
 # -- hook status ---------------------------------------------------------------------------------------------
@@ -131,7 +130,7 @@ def _format_failure(job: Service, run: HookRun, task: Task) -> str:
 
 
 # -- job transitions -----------------------------------------------------------------------------------------
-def _start_hook(service: Service, job: Service, number: int, context: ReconcileContext) -> None:
+def _start_hook(service: Service, job: Service, number: int) -> Step:
     """Start hook `number` (1-based), conditional on the service being unchanged."""
     hooks = service.extensions.pre_start
     run = HookRun(
@@ -146,22 +145,20 @@ def _start_hook(service: Service, job: Service, number: int, context: ReconcileC
     # A digest refers to a registry. For a tag, the node tries the registry if no node has the image.
     if "@" in hook.image and extensions.image_from in (FROM_NODES, FROM_NODES_AUTO):
         extensions = replace(extensions, image_from="")
-    context.expect_unchanged(service)
-    context.put_service(
-        replace(
-            job,
-            spec=_build_hook_spec(service, hook),
-            extensions=extensions,
-            registry_auth=format_logins({get_registry(image): get_saved_login(service, image)}, image),
-            confined=service.confined,
-            # Incrementing the iteration reruns the job.
-            job_status=JobStatus(job_iteration=job.job_iteration + 1),
-            hook_run=run,
-        )
+    job = replace(
+        job,
+        spec=_build_hook_spec(service, hook),
+        extensions=extensions,
+        registry_auth=format_logins({get_registry(image): get_saved_login(service, image)}, image),
+        confined=service.confined,
+        # Incrementing the iteration reruns the job.
+        job_status=JobStatus(job_iteration=job.job_iteration + 1),
+        hook_run=run,
     )
+    return [Require(service), WriteService(job)]
 
 
-def _complete_hooks(job: Service, run: HookRun, context: ReconcileContext) -> None:
+def _complete_hooks(job: Service, run: HookRun, context: ReconcileContext) -> Step:
     """Record that all hooks succeeded for this version.
 
     Also drops the job's network, secret and config references, so that those objects can be removed.
@@ -171,12 +168,11 @@ def _complete_hooks(job: Service, run: HookRun, context: ReconcileContext) -> No
         *(version for version in run.completed_versions if version in stored_versions),
         run.version,
     )
-    context.put_service(
-        replace(job, spec=_build_idle_spec(job), hook_run=replace(run, completed_versions=completed_versions))
-    )
+    run = replace(run, completed_versions=completed_versions)
+    return [WriteService(replace(job, spec=_build_idle_spec(job), hook_run=run))]
 
 
-def _cancel_hook(service: Service, context: ReconcileContext) -> None:
+def _cancel_hook(service: Service, context: ReconcileContext) -> Step:
     """Stop any running hook because the service is rolling back.
 
     Also drops the job's references to the new version's resources, even if the hook already failed.
@@ -188,10 +184,10 @@ def _cancel_hook(service: Service, context: ReconcileContext) -> None:
         or not job.hook_run.number
         or job.hook_run.version in job.hook_run.completed_versions
     ):
-        return
+        return []
     status = JobStatus(job_iteration=job.job_iteration + 1)
     run = replace(job.hook_run, version=0, number=0)
-    context.put_service(replace(job, spec=_build_idle_spec(job), job_status=status, hook_run=run))
+    return [WriteService(replace(job, spec=_build_idle_spec(job), job_status=status, hook_run=run))]
 
 
 def _build_idle_spec(job: Service) -> ServiceSpec:

@@ -72,7 +72,7 @@ class BudgetState(Struct, frozen=True, kw_only=True, gc=False):
     """True if no replica is ready, and none is kept down by a drain or move."""
 
 
-class Decision(Struct, frozen=True, kw_only=True, gc=False):
+class BudgetDecision(Struct, frozen=True, kw_only=True, gc=False):
     budget: Budget
     disrupted: tuple[int, ...] = ()
     """The slots that would become unavailable, or that an eviction would keep from recovering."""
@@ -101,7 +101,7 @@ def decide_disruption(
     planned: Collection[Task] = (),
     silent_nodes: Set[Id] = frozenset(),
     is_eviction: bool = False,
-) -> Decision:
+) -> BudgetDecision:
     """Decide whether the tasks in `stops` may be stopped together.
 
     `planned` are stops that were already allowed, but are not in the snapshot yet. `silent_nodes` are nodes
@@ -115,7 +115,7 @@ def decide_disruption(
     if is_eviction and not state.is_broken:
         disrupted |= _find_unready_slots(state, stops, stopped_ids)
     if not disrupted:
-        return Decision(budget=state.budget)
+        return BudgetDecision(budget=state.budget)
 
     unavailable = dict(state.unavailable)
     # If a sidecar is broken in every replica, waiting for it would also block the fix.
@@ -129,7 +129,7 @@ def decide_disruption(
                 slot=slot, reason="its node is not responding", condition=Condition.UNCONFIRMED
             )
     waits_for = tuple(unavailable[slot] for slot in sorted(unavailable.keys() - disrupted))
-    return Decision(budget=state.budget, disrupted=tuple(sorted(disrupted)), waits_for=waits_for)
+    return BudgetDecision(budget=state.budget, disrupted=tuple(sorted(disrupted)), waits_for=waits_for)
 
 
 def _find_disrupted_slots(state: BudgetState, stops: Iterable[Task], stopped_ids: Set[Id]) -> set[int]:
@@ -158,7 +158,7 @@ def _is_degraded(replica: UnavailableReplica | None) -> bool:
     return replica is not None and replica.condition is Condition.DEGRADED
 
 
-def describe_decision(decision: Decision) -> str:
+def describe_decision(decision: BudgetDecision) -> str:
     """Return why a disruption is not allowed, as a phrase that starts in lowercase."""
     name, limit = decision.budget.main.spec.name, decision.budget.limit
     rule = f"the disruption budget of {name} allows {format_count(limit, 'unavailable replica')}"

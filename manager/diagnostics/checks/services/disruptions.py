@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from manager.diagnostics.explain_budget import iter_budget_waits
 from manager.diagnostics.problem import Problem, Remediation
-from manager.queries.availability.disruption import Decision, find_budget
+from manager.queries.availability.disruption import BudgetDecision, find_budget
 from manager.queries.availability.volume_stops import find_stop_requests
 from manager.queries.storage.volumes import get_pinned_volumes_with_sidecars
 from manager.store.snapshot import Snapshot
@@ -51,7 +51,7 @@ def check_disruption_budgets(snapshot: Snapshot) -> Iterator[Problem]:
             )
 
 
-def _find_inactive_nodes(snapshot: Snapshot, decision: Decision) -> list[str]:
+def _find_inactive_nodes(snapshot: Snapshot, decision: BudgetDecision) -> list[str]:
     """Return the drained or paused nodes that keep the data of the replicas that an operation waits for."""
     volumes = (
         snapshot.volumes[name]
