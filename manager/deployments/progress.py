@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from manager.deployments.assessment import FAILED_STATES, Replica, assess_replicas, is_own_failure
 from manager.deployments.unopened_ports import find_unopened_ports
 from manager.jobs.states import get_active_run, get_effective_mode
+from manager.orchestrator import dry_run
 from manager.orchestrator.drift import (
     is_task_unschedulable,
 )
@@ -33,9 +34,6 @@ from manager.orchestrator.starts.dependencies import (
 )
 from manager.orchestrator.starts.peer_discovery import explain_discovery_deadlock, has_unhealthy_task
 from manager.orchestrator.starts.sidecars import explain_missing_sidecar_tasks
-from manager.orchestrator.stops.client_waits import explain_client_wait
-from manager.orchestrator.stops.handover import explain_engine_wait
-from manager.orchestrator.updates.budget_waits import find_update_wait
 from manager.orchestrator.versions.downgrades import explain_conversion
 from manager.orchestrator.versions.working_version import PROBATION_PERIOD, describe_exit
 from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
@@ -454,11 +452,11 @@ def _describe_pending(
     """Explain what the service is waiting for. Prefers an error to a task state, and that to a count."""
     if reason := get_wait_reason(snapshot, service) or explain_missing_sidecar_tasks(snapshot, service):
         return replace(progress, state=ProgressState.WAITING, message=reason)
-    if (wait := find_update_wait(snapshot, service)) and wait.is_external:
+    if (wait := dry_run.find_update_refusal(snapshot, service)) and wait.is_external:
         code, message = str(UpdateCode.DISRUPTION_BUDGET), describe_decision(wait)
         return replace(progress, state=ProgressState.WAITING, code=code, message=message)
-    if reason := explain_client_wait(snapshot, service):
-        return replace(progress, code=str(ProgressCode.AWAITING_CLIENTS), message=reason)
+    if clients := dry_run.find_client_wait(snapshot, service):
+        return replace(progress, code=str(ProgressCode.AWAITING_CLIENTS), message=clients.message)
     pending = [
         task
         for replica in replicas
@@ -466,7 +464,7 @@ def _describe_pending(
         if task.is_desired and not task.is_ready and task.state is not TaskState.COMPLETE
     ]
     for task in pending:
-        if reason := explain_engine_wait(snapshot, task):
+        if reason := dry_run.explain_engine_wait(snapshot, task):
             return replace(progress, message=reason, task_id=task.id)
         if task.status.err:
             code = ProgressCode.NO_ELIGIBLE_NODE if is_task_unschedulable(task) else ""

@@ -6,10 +6,11 @@ To a deployment, a replica is healthy while its old task serves. To the command 
 from msgspec.structs import replace
 
 from manager.deployments.progress import ServiceProgress, get_service_progress
+from manager.orchestrator import dry_run
 from manager.orchestrator.drift import is_task_unschedulable
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
 from manager.orchestrator.starts.dependencies import creation_order
-from manager.orchestrator.stops.handover import explain_engine_wait, find_predecessor
+from manager.orchestrator.stops.handover import find_predecessor
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task
@@ -56,7 +57,7 @@ def get_restart_progress(
     state = "running, not ready yet" if task.state is TaskState.RUNNING else task.state.api_name
     if task.state is TaskState.PREPARING:
         state = f"waiting for {snapshot.hostname_of(task.node_id)} to pull the image and create the container"
-    state = explain_engine_wait(snapshot, task) or state
+    state = dry_run.explain_engine_wait(snapshot, task) or state
     return replace(
         progress,
         state=ProgressState.PROGRESSING,

@@ -1,26 +1,27 @@
 """Dry run of a node drain. Pure.
 
-Runs the real orchestrator, allocator and scheduler in sequence on a snapshot in which the node is drained.
-Nothing is proposed to Raft. An actual drain may break ties between nodes differently, or be affected by
-concurrent changes.
+Runs the real orchestrator, allocator and scheduler in rounds on a snapshot in which the node is drained, with
+nodes that do at once what they are told. Nothing is proposed to Raft. An actual drain may break ties between
+nodes differently, or be affected by concurrent changes and by tasks that fail.
 """
 
 import enum
+from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import chain, count, groupby
+from functools import partial
+from itertools import chain, count
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from manager.allocator import plan as allocator
-from manager.diagnostics.explain_budget import explain_held_task
-from manager.orchestrator import plan as orchestrator
-from manager.orchestrator.context import ReconcileKey
+from manager.orchestrator import dry_run
 from manager.orchestrator.deadlines import get_progress_timeout, is_job
-from manager.orchestrator.evictions import JOB_WAIT, RESERVE_WAIT, Turns, should_move_start_first
+from manager.orchestrator.decisions import TURN_WAITS, Stop, Wait, WaitReason
+from manager.orchestrator.drift import is_node_down
+from manager.orchestrator.evictions import should_move_start_first
 from manager.orchestrator.releases.update_deadline import format_timeout
-from manager.orchestrator.stops.primary_order import ELECTION_TIMEOUT
-from manager.orchestrator.volatile_state import ClockReading, VolatileState
+from manager.orchestrator.starts.dependencies import get_wait_reason
 from manager.queries.availability.reserves import is_relied_on
 from manager.queries.services.sidecars import find_sidecars
 from manager.queries.storage.volumes import (
@@ -34,7 +35,7 @@ from manager.store.apply import apply_change_set
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate, plan_evacuation
-from shoal_common.api.changes import Change, ChangeSet, Put
+from shoal_common.api.changes import Change, ChangeSet, Put, TaskChange
 from shoal_common.api.errors import Internal
 from shoal_common.api.ids import Id
 from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
@@ -51,6 +52,13 @@ UNLIMITED = 1 << 62
 """Disables the per-pass limits, because a dry run does not block the leader's controllers."""
 FAR_FUTURE = 1 << 62
 """Creation time of simulated replacements, so that they sort after all existing tasks."""
+PAST_DEADLINES = FAR_FUTURE + FAR_FUTURE // 2
+_REPORTED_STATES = {
+    TaskState.READY: TaskState.READY,
+    TaskState.RUNNING: TaskState.RUNNING,
+    TaskState.COMPLETE: TaskState.RUNNING,
+}
+"""By desired state. Any other task stops."""
 
 
 class TaskOutcome(enum.StrEnum):
@@ -113,31 +121,34 @@ def preview_drain(
     tasks = [task for task in snapshot.tasks_on(node.id).values() if _is_active(task)]
     tasks = [task for task in tasks if not task.is_reserve or is_relied_on(snapshot, task)]
     tasks.sort(key=lambda task: (_format_task_name(snapshot, task), task.id))
-    after, waits, kept = _run_drain(_mark_node_drained(snapshot, node, order, force=force), tasks)
+    course = _Course(_mark_node_drained(snapshot, node, order, force=force), tasks)
+    after = course.snapshot
 
     moved = _predict_volume_moves(after, node.id, tasks) if moves_volumes else {}
-    stopped = {task_id for task_id, effect in moved.items() if effect.outcome is TaskOutcome.MOVES}
+    stopped = Counter(
+        effect.task.service_id
+        for effect in moved.values()
+        if effect.outcome is TaskOutcome.MOVES and _is_serving(snapshot, effect.task)
+    )
 
-    service_ids = {task.service_id for task in tasks if _is_serving(snapshot, task)}
-    services = [
-        snapshot.services[service_id] for service_id in service_ids if service_id in snapshot.services
-    ]
-    services.sort(key=lambda service: service.spec.name)
-    rejections = RejectionCache(after)
     if not order:
         order = PER_SERVICE if any(should_move_start_first(after, task) for task in tasks) else STOP_FIRST
-    effects = [
-        moved.get(task.id) or _predict_task_outcome(snapshot, after, task, rejections, waits[task.id])
-        for task in tasks
-    ]
-    kept |= {
-        one.task.id for one in effects if one.reason == RESERVE_WAIT and one.outcome is TaskOutcome.MOVES
-    }
+    effects = (moved.get(task.id) or course.predict_outcome(task) for task in tasks)
+    serving = {task.service_id for task in tasks if _is_serving(snapshot, task)}
+    services = sorted(
+        filter(None, map(snapshot.services.get, serving)), key=lambda service: service.spec.name
+    )
     return DrainPreview(
         order=order,
         tasks=tuple(replace(effect, interrupts_job=_interrupts_job(snapshot, effect)) for effect in effects),
         services=tuple(
-            _predict_service_availability(snapshot, after, service, stopped, kept)
+            DrainedService(
+                service=service,
+                running=_count_serving(snapshot, service.id),
+                min_running=min(
+                    course.least[service.id], _count_serving(after, service.id) - stopped[service.id]
+                ),
+            )
             for service in services
             if service.job_status is None
         ),
@@ -148,18 +159,22 @@ def preview_departures(snapshot: Snapshot, after: Snapshot, node_id: Id) -> Iter
     """Predict which tasks leave a node that `after` has changed or removed, and which pending ones arrive."""
     tasks = [task for task in snapshot.tasks.values() if task.node_id in ("", node_id) and _is_active(task)]
     tasks.sort(key=lambda task: (_format_task_name(snapshot, task), task.id))
-    slots, ids = sorted(set(map(slot_of, tasks))), (f"successor-{number:08}" for number in count(1))
-    for _ in range(2):
-        after = _schedule_replacements(_create_replacements(after, slots, ids), slots)
-    rejections = RejectionCache(after)
+    pending = sorted({slot_of(task) for task in tasks if not task.node_id})
+    course = _Course(
+        _schedule(after, pending), [task for task in tasks if task.node_id and task.id in after.tasks]
+    )
     for task in (task for task in tasks if task.id in after.tasks):
-        name, later = _format_task_name(snapshot, task), after.tasks[task.id]
-        is_replaced = any(other.id not in snapshot.tasks for other in after.tasks_of_slot(*slot_of(task)))
+        later = course.snapshot.tasks.get(task.id)
         if not task.node_id:
-            if later.node_id == node_id:
-                yield DrainedTask(task=task, name=name, outcome=TaskOutcome.MOVES, node_id=node_id)
-        elif is_replaced or not _is_active(later) or explain_held_task(after, later):
-            yield _predict_task_outcome(snapshot, after, task, rejections, "")
+            if later and later.node_id == node_id:
+                yield DrainedTask(
+                    task=task,
+                    name=_format_task_name(snapshot, task),
+                    outcome=TaskOutcome.MOVES,
+                    node_id=node_id,
+                )
+        elif not (later and _is_active(later)) or task.id in course.waits or course.find_replacement(task):
+            yield course.predict_outcome(task)
 
 
 # -- simulation ----------------------------------------------------------------------------------------------
@@ -174,53 +189,121 @@ def _mark_node_drained(snapshot: Snapshot, node: Node, order: str, *, force: boo
     return _apply_changes(snapshot, [Put(object=replace(node, spec=spec), base=node.version)])
 
 
-def _run_drain(snapshot: Snapshot, tasks: Sequence[Task]) -> tuple[Snapshot, dict[Id, str], set[Id]]:
-    """Evict the tasks in the order of their turns, because those that leave first get the room.
+class _Course:
+    """Plays the departure of some tasks, until nothing more happens in their slots."""
 
-    Returns the new snapshot, what each task waits for, and the tasks that wait for another replica.
-    """
-    turns, ids = Turns(snapshot, at=None), (f"successor-{number:08}" for number in count(1))
-    waits, kept = {task.id: turns.explain_wait(task) for task in tasks}, set[Id]()
+    def __init__(self, snapshot: Snapshot, tasks: Sequence[Task]) -> None:
+        self.snapshot = self._start = snapshot
+        self.waits: dict[Id, Wait] = {}
+        """The budget's refusal for each task, or else its first wait for its turn."""
+        self.least = {task.service_id: _count_serving(snapshot, task.service_id) for task in tasks}
+        """The lowest number of serving tasks of each service."""
+        self._slots = set(map(slot_of, tasks))
+        self._ids = (f"successor-{number:08}" for number in count(1))
+        for at in (0, PAST_DEADLINES):
+            while self._play_round(at):
+                pass
+        self._rejections = RejectionCache(self.snapshot)
 
-    def get_turn(task: Task) -> tuple[int, bool]:
-        """A task's dependents include those of its dependents."""
-        main = snapshot.tasks.get(task.main_task_id, task)
-        return len(turns.list_dependents(main)), turns.is_last_replica(main)
-
-    leaving = sorted((task for task in tasks if waits[task.id] != JOB_WAIT), key=get_turn)
-    for (_, is_last), group in groupby(leaving, key=get_turn):
-        due, now = [*group], Turns(snapshot, at=None)
-        kept |= {
-            task.id
-            for task in due
-            if is_last and now.is_last_replica(snapshot.tasks.get(task.main_task_id, task))
-        }
-        slots = sorted(set(map(slot_of, due)))
-        # A start-first task stops only once its replacement has turned out to have no room.
-        for _ in range(2):
-            snapshot = _schedule_replacements(_create_replacements(snapshot, slots, ids), slots)
-    return snapshot, waits, kept
-
-
-def _create_replacements(snapshot: Snapshot, slots: Sequence[Slot], ids: Iterator[Id]) -> Snapshot:
-    """Run the orchestrator, and return a snapshot with replacement tasks for `slots`."""
-    keys: Sequence[ReconcileKey] = slots
-    while keys:
-        volatile = VolatileState(leader_since=-ELECTION_TIMEOUT)
-        volatile.is_dry_run = True
-        # Each reconcile pass is bounded and returns the keys that it did not process.
-        plan = orchestrator.plan(
-            snapshot,
-            timestamp=ClockReading(monotonic=0),
-            volatile=volatile,
-            generate_id=ids.__next__,
-            keys=keys,
+    def _play_round(self, at: int) -> bool:
+        """Return True if anything has changed."""
+        before, finished = self.snapshot, set[Id]()
+        decisions, changes = dry_run.plan_slots(before, self._slots, at, self._ids.__next__)
+        for wait in (decision for decision in decisions if isinstance(decision, Wait)):
+            if wait.refusal:
+                # When it may stop depends on how the other replicas fare.
+                self.waits[wait.task.id] = wait
+                self._slots.discard(slot_of(wait.task))
+            elif wait.reason in TURN_WAITS:
+                self.waits.setdefault(wait.task.id, wait)
+                finished |= {wait.task.id} if wait.reason is WaitReason.JOB else set()
+        after = _schedule(_apply_changes(before, changes), sorted(self._slots))
+        for service_id in {decision.task.service_id for decision in decisions if isinstance(decision, Stop)}:
+            self.least[service_id] = min(self.least[service_id], _count_serving(after, service_id))
+        tasks = [task for slot in sorted(self._slots) for task in after.tasks_of_slot(*slot)]
+        self.snapshot = _apply_changes(
+            after, [*filter(None, (self._report(task, task.id in finished) for task in tasks))]
         )
-        snapshot, keys = _apply_changes(snapshot, plan.changes), plan.deferred
-    return snapshot
+        return any(before.tasks_of_slot(*slot) != self.snapshot.tasks_of_slot(*slot) for slot in self._slots)
+
+    def _report(self, task: Task, is_finished: bool) -> TaskChange | None:
+        """Return the status that the task's node would report next."""
+        old = self._start.tasks.get(task.id)
+        if (
+            old
+            and old.desired_state is task.desired_state is TaskState.RUNNING
+            and not (old.replaces or is_finished)
+        ):
+            return None  # it may be an update's task that never becomes ready
+        node = self._start.nodes.get(task.node_id)
+        if node is None or is_node_down(node) or task.state < TaskState.ASSIGNED or task.state.is_terminal:
+            return None
+        state = (
+            TaskState.COMPLETE
+            if is_finished
+            else _REPORTED_STATES.get(task.assigned_state, TaskState.SHUTDOWN)
+        )
+        status = replace(task.status, state=state, ready=state is TaskState.RUNNING, err="")
+        return TaskChange(id=task.id, status=status) if state > task.state else None
+
+    def find_replacement(self, task: Task) -> Task | None:
+        others = self.snapshot.tasks_of_slot(*slot_of(task))
+        candidates = (
+            other for other in others if other.id != task.id and other.is_reserve == task.is_reserve
+        )
+        return max(
+            filter(_is_active, candidates), key=lambda other: (other.created_at, other.id), default=None
+        )
+
+    def predict_outcome(self, task: Task) -> DrainedTask:
+        snapshot, wait = self._start, self.waits.get(task.id)
+        effect = partial(
+            DrainedTask,
+            task=task,
+            name=_format_task_name(snapshot, task),
+            reason=wait.message if wait else "",
+        )
+        later, replacement = self.snapshot.tasks.get(task.id), self.find_replacement(task)
+        is_still_active = later is not None and _is_active(later)
+        if wait and wait.reason is WaitReason.JOB:
+            timeout = get_progress_timeout(snapshot, snapshot.services[task.service_id])
+            reason = f"its deadline is {format_timeout(timeout)}" if task.state is TaskState.RUNNING else ""
+            return effect(outcome=TaskOutcome.FINISHES, reason=reason)
+        if wait and wait.refusal:
+            return effect(outcome=TaskOutcome.HELD)
+        if replacement is None and (main := snapshot.tasks.get(task.main_task_id)):
+            # A sidecar gets its next task once its main task has been placed.
+            return replace(self.predict_outcome(main), task=task, name=_format_task_name(snapshot, task))
+        if replacement is None and not (task.slot and is_still_active):
+            # The replacement of a blocked task gives way to a dependency that has no room.
+            service = self.snapshot.services.get(task.service_id)
+            reason = (
+                get_wait_reason(self.snapshot, service)
+                if service and task.slot and not task.is_reserve
+                else ""
+            )
+            return (
+                effect(outcome=TaskOutcome.WAITS, reason=reason)
+                if reason
+                else effect(outcome=TaskOutcome.ENDS)
+            )
+        if replacement is None:
+            names = ", ".join(get_pinned_volumes(snapshot, task))
+            return effect(
+                outcome=TaskOutcome.STAYS,
+                reason=f"pinned to this node by {f'volume {names}' if names else 'its data'}",
+            )
+        if replacement.node_id:
+            return effect(outcome=TaskOutcome.MOVES, node_id=replacement.node_id)
+        nodes = self._rejections.explain(replacement) if replacement.state is TaskState.PENDING else ()
+        return effect(
+            outcome=TaskOutcome.STAYS if is_still_active else TaskOutcome.WAITS,
+            reason=replacement.status.err or replacement.status.message,
+            nodes=tuple(sorted(nodes, key=lambda node: node.node_id == task.node_id)[:MAX_NODES_PER_TASK]),
+        )
 
 
-def _schedule_replacements(snapshot: Snapshot, slots: Sequence[Slot]) -> Snapshot:
+def _schedule(snapshot: Snapshot, slots: Sequence[Slot]) -> Snapshot:
     """Run the allocator and scheduler on the unassigned tasks in `slots`, and return the new snapshot."""
     tasks = chain(*(snapshot.tasks_of_slot(*slot) for slot in slots))
     pending_ids = tuple(task.id for task in tasks if task.state < TaskState.ASSIGNED)
@@ -245,46 +328,6 @@ def _apply_changes(snapshot: Snapshot, changes: Sequence[Change]) -> Snapshot:
 
 
 # -- results -------------------------------------------------------------------------------------------------
-def _predict_task_outcome(
-    snapshot: Snapshot, after: Snapshot, task: Task, rejections: RejectionCache, wait: str
-) -> DrainedTask:
-    """Determine a task's outcome by comparing its slot before and after the drain."""
-    name, is_still_active = _format_task_name(snapshot, task), _is_active(after.tasks[task.id])
-    if wait == JOB_WAIT:
-        timeout = get_progress_timeout(snapshot, snapshot.services[task.service_id])
-        reason = f"its deadline is {format_timeout(timeout)}" if task.state is TaskState.RUNNING else ""
-        return DrainedTask(task=task, name=name, outcome=TaskOutcome.FINISHES, reason=reason)
-    if reason := explain_held_task(after, after.tasks[task.id]):
-        return DrainedTask(task=task, name=name, outcome=TaskOutcome.HELD, reason=reason)
-    other_tasks = [
-        other
-        for other in after.tasks_of_slot(*slot_of(task))
-        if other.id != task.id and other.is_reserve == task.is_reserve
-    ]
-    replacements = sorted(filter(_is_active, other_tasks), key=lambda other: (other.created_at, other.id))
-    if not replacements:
-        # A task that keeps running without a replacement is pinned to a volume on this node.
-        if not task.slot or not is_still_active:
-            return DrainedTask(task=task, name=name, outcome=TaskOutcome.ENDS, reason=wait)
-        names = ", ".join(get_pinned_volumes(snapshot, task))
-        reason = f"pinned to this node by {f'volume {names}' if names else 'its data'}"
-        return DrainedTask(task=task, name=name, outcome=TaskOutcome.STAYS, reason=reason)
-    replacement = replacements[-1]
-    if replacement.node_id:
-        return DrainedTask(
-            task=task, name=name, outcome=TaskOutcome.MOVES, node_id=replacement.node_id, reason=wait
-        )
-    return DrainedTask(
-        task=task,
-        name=name,
-        outcome=TaskOutcome.STAYS if is_still_active else TaskOutcome.WAITS,
-        reason=replacement.status.err,
-        nodes=tuple(rejections.explain(replacement)[:MAX_NODES_PER_TASK])
-        if replacement.state is TaskState.PENDING
-        else (),
-    )
-
-
 def _interrupts_job(snapshot: Snapshot, effect: DrainedTask) -> bool:
     service = snapshot.services.get(effect.task.service_id)
     stops = effect.outcome in (TaskOutcome.MOVES, TaskOutcome.WAITS, TaskOutcome.ENDS)
@@ -319,16 +362,9 @@ def _predict_volume_moves(snapshot: Snapshot, node_id: Id, tasks: Sequence[Task]
     return effects
 
 
-def _predict_service_availability(
-    snapshot: Snapshot, after: Snapshot, service: Service, stopped: set[Id], kept: set[Id]
-) -> DrainedService:
-    serving = [task for task in snapshot.tasks_of(service.id).values() if _is_serving(snapshot, task)]
-    return DrainedService(
-        service=service,
-        running=len(serving),
-        min_running=sum(
-            task.id in kept or _is_active(after.tasks[task.id]) for task in serving if task.id not in stopped
-        ),
+def _count_serving(snapshot: Snapshot, service_id: Id) -> int:
+    return sum(
+        _is_serving(snapshot, task) for task in snapshot.select_tasks(service_id, lambda task: task.is_ready)
     )
 
 

@@ -4,15 +4,18 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
+from manager.orchestrator import dry_run
+from manager.orchestrator.decisions import TURN_WAITS, WaitReason
 from manager.orchestrator.drift import is_node_down, may_be_running
-from manager.orchestrator.evictions import Turns, should_move_start_first
+from manager.orchestrator.evictions import should_move_start_first
 from manager.orchestrator.starts.dependencies import get_wait_reason
-from manager.orchestrator.updates.budget_waits import find_eviction_waits, find_update_wait
 from manager.queries.availability.disruption import BudgetDecision, describe_decision, find_budget
 from manager.queries.availability.volume_stops import StopRequest, find_refusal
 from manager.queries.storage.volumes import is_awaiting_volume_move
+from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.errors import Details
+from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.states import Availability, TaskState
 from shoal_common.api.storage.sticky_paths import describe_volume
@@ -43,12 +46,18 @@ class BudgetWait(Struct, frozen=True, kw_only=True, gc=False):
 
 
 def iter_budget_waits(
-    snapshot: Snapshot, service: Service, requests: Sequence[StopRequest]
+    snapshot: Snapshot, service: Service, requests: Sequence[StopRequest], at: int = 0
 ) -> Iterator[BudgetWait]:
     """Yield the service's waiting operations. `requests` is the result of `find_stop_requests`."""
-    if decision := find_update_wait(snapshot, service):
-        yield _make_wait("update", f"update of {service.spec.name}", decision)
-    by_node = {task.node_id: decision for task, decision in find_eviction_waits(snapshot, service)}
+    # An update has one entry, and the evictions have one for each node.
+    by_node: dict[Id, BudgetDecision] = {}
+    for wait in dry_run.list_refusals(snapshot, service, at):
+        assert wait.refusal is not None
+        by_node.setdefault(
+            wait.task.node_id if wait.reason is WaitReason.EVICTION_BUDGET else "", wait.refusal
+        )
+    if update := by_node.pop("", None):
+        yield _make_wait("update", f"update of {service.spec.name}", update)
     for node_id, decision in by_node.items():
         node = snapshot.nodes[node_id]
         if node.spec.availability is Availability.DRAIN:
@@ -58,13 +67,13 @@ def iter_budget_waits(
             yield _make_wait("eviction", f"eviction from node {node.called}", decision)
     for request in requests:
         own_tasks = [task for task in request.tasks if task.service_id == service.id]
-        if decision := find_refusal(snapshot, own_tasks, is_move=request.is_move):
+        if refusal := find_refusal(snapshot, own_tasks, is_move=request.is_move):
             volume, override = request.volumes[0], ""
             if volume.move is not None:
                 target = snapshot.nodes[volume.move.target].called
                 override = str(Suggestion("volume move --force", volume.id, target))
             operation = "restore" if volume.move is None else "move"
-            yield _make_wait(operation, f"{operation} of {describe_volume(volume.id)}", decision, override)
+            yield _make_wait(operation, f"{operation} of {describe_volume(volume.id)}", refusal, override)
 
 
 def _make_wait(operation: str, subject: str, decision: BudgetDecision, override: str = "") -> BudgetWait:
@@ -72,18 +81,6 @@ def _make_wait(operation: str, subject: str, decision: BudgetDecision, override:
     name = decision.budget.main.spec.name
     override = override or str(Suggestion("service update --max-unavailable", needed, name))
     return BudgetWait(operation=operation, subject=subject, decision=decision, override=override)
-
-
-def explain_held_task(snapshot: Snapshot, task: Task) -> str:
-    """Return why a task keeps running on its drained node, if the reason is the budget."""
-    node, service = snapshot.nodes.get(task.node_id), snapshot.services.get(task.service_id)
-    if node is None or service is None or node.spec.availability is not Availability.DRAIN:
-        return ""
-    main = snapshot.tasks.get(task.main_task_id)
-    if main is not None:
-        return explain_held_task(snapshot, main)
-    waits = find_eviction_waits(snapshot, service)
-    return next((describe_decision(decision) for held, decision in waits if held.id == task.id), "")
 
 
 class PendingEviction(Struct, frozen=True, kw_only=True, gc=False):
@@ -114,23 +111,23 @@ def list_pending_evictions(snapshot: Snapshot, node: Node, at: int) -> list[Pend
     """
     if node.spec.availability is not Availability.DRAIN or is_node_down(node):
         return []
-    pending, turns = [], Turns(snapshot, at)
-    for task in snapshot.tasks_on(node.id).values():
-        service = snapshot.services.get(task.service_id)
-        if service is None:
+    tasks = [task for task in snapshot.tasks_on(node.id).values() if task.service_id in snapshot.services]
+    pending, waits = (
+        [],
+        dry_run.find_waits(snapshot, {slot_of(task) for task in tasks if not task.state.is_terminal}, at),
+    )
+    for task in tasks:
+        service, wait = snapshot.services[task.service_id], waits.get(task.main_task_id or task.id)
+        if wait and (wait.refusal or wait.reason in TURN_WAITS):
+            reason = wait.message
+        elif task.state is not TaskState.RUNNING or find_budget(snapshot, service) is None:
             continue
-        name, held = f"{service.spec.name}.{task.slot or node.id}", explain_held_task(snapshot, task)
-        if not held and (reason := turns.explain_wait(task)):
-            pending.append(PendingEviction(task=task, name=name, reason=reason, is_held=False))
+        elif not task.is_desired:
+            reason = "stopping"
+        elif should_move_start_first(snapshot, task) or is_awaiting_volume_move(snapshot, task):
             continue
-        if task.state is not TaskState.RUNNING or find_budget(snapshot, service) is None:
-            continue
-        if task.is_desired and (
-            should_move_start_first(snapshot, task) or is_awaiting_volume_move(snapshot, task)
-        ):
-            continue
-        reason = "stopping"
-        if task.is_desired:
-            reason = held or get_wait_reason(snapshot, service) or "checking the other replicas"
-        pending.append(PendingEviction(task=task, name=name, reason=reason, is_held=bool(held)))
+        else:
+            reason = get_wait_reason(snapshot, service) or WaitReason.OTHER_REPLICAS.value
+        name, is_held = f"{service.spec.name}.{task.slot or node.id}", bool(wait and wait.refusal)
+        pending.append(PendingEviction(task=task, name=name, reason=reason, is_held=is_held))
     return sorted(pending, key=lambda eviction: (not eviction.is_held, eviction.name))

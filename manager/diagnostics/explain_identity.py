@@ -4,9 +4,11 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from manager.controlapi.storage.rebuild import can_rebuild
-from manager.orchestrator.starts.identity import StartGate, count_ordered_replicas, count_startable_replicas
+from manager.orchestrator import dry_run
+from manager.orchestrator.starts.identity import count_ordered_replicas, count_startable_replicas
 from manager.queries.availability.identity import find_lost_holders, is_on_down_node
 from manager.queries.storage.volumes import format_node_name
+from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import replica_count
@@ -51,13 +53,12 @@ def explain_waiting_replicas(snapshot: Snapshot, service: Service) -> Iterator[t
             "without its data"
         )
         yield "replica_node_down", slot, f"{reason}. {fix if is_rebuildable else format_rebuild_delay(node)}"
-    gate = StartGate(snapshot, service)
     tasks = snapshot.tasks_of(service.id).values()
-    for slot in sorted({task.slot for task in tasks if task.desired_state is TaskState.READY}):
-        holder = gate.find_holder(slot)
-        if holder is not None and not holder.is_desired and not is_on_down_node(snapshot, holder):
+    prepared = {slot_of(task) for task in tasks if task.desired_state is TaskState.READY}
+    for wait in dry_run.find_waits(snapshot, prepared).values():
+        if (holder := wait.blocker) and not holder.is_desired and not is_on_down_node(snapshot, holder):
             node = format_node_name(snapshot, holder.node_id)
-            yield "replica_stopping", slot, f"waiting for its previous task to stop on {node}"
+            yield "replica_stopping", wait.task.slot, f"waiting for its previous task to stop on {node}"
     highest = count_startable_replicas(snapshot, service)
     if highest < count_ordered_replicas(snapshot, service):
         yield "replica_not_started", highest + 1, "waiting for a joining node, to avoid sharing a node"

@@ -32,14 +32,13 @@ from manager.diagnostics.explain_task import (
 from manager.image_updates.reasons import explain_image_updates
 from manager.jobs.messages import explain_schedule
 from manager.jobs.states import get_effective_mode
+from manager.orchestrator import dry_run
 from manager.orchestrator.drift import get_placement_constraints, is_node_schedulable, is_task_unreachable
 from manager.orchestrator.policies import is_updating
 from manager.orchestrator.secret_versions.usage import explain_version_status
 from manager.orchestrator.starts.dependencies import describe_missing_dependency, get_wait_reason
 from manager.orchestrator.starts.peer_discovery import explain_discovery_deadlock
 from manager.orchestrator.starts.sidecars import explain_missing_sidecar_tasks
-from manager.orchestrator.stops.client_waits import explain_client_wait
-from manager.orchestrator.updates.budget_waits import find_update_wait
 from manager.orchestrator.versions.downgrades import explain_conversion
 from manager.queries.availability.disruption import describe_decision, find_budget
 from manager.queries.availability.update_order import should_start_first
@@ -303,7 +302,7 @@ def _collect_service_causes(
         )
     if conversion := explain_conversion(snapshot, service):
         yield Cause("data_may_be_converted", "data", conversion)
-    yield from _explain_budget_waits(snapshot, service)
+    yield from _explain_budget_waits(snapshot, service, at)
     if (
         service_mode(service.spec) is Mode.REPLICATED
         and not replica_count(service.spec)
@@ -370,10 +369,10 @@ def _to_causes(code: str, messages: Iterable[str]) -> Iterator[Cause]:
     return (Cause(code, "", message) for message in messages)
 
 
-def _explain_budget_waits(snapshot: Snapshot, service: Service) -> Iterator[Cause]:
+def _explain_budget_waits(snapshot: Snapshot, service: Service, at: int) -> Iterator[Cause]:
     if find_budget(snapshot, service) is None:
         return
-    for wait in iter_budget_waits(snapshot, service, find_stop_requests(snapshot)):
+    for wait in iter_budget_waits(snapshot, service, find_stop_requests(snapshot), at):
         message = f"{wait.reason}. To continue now and risk an outage, run `{wait.override}`"
         yield Cause(UpdateCode.DISRUPTION_BUDGET, wait.subject, message, wait.details)
 
@@ -463,7 +462,10 @@ def _find_port_conflicts(snapshot: Snapshot, service: Service) -> Iterator[str]:
 # -- updates -------------------------------------------------------------------------------------------------
 def describe_update_status(snapshot: Snapshot, service: Service, *, at: int = 0) -> str:
     """Return the update's status message, with what the update is waiting for."""
-    message, wait = _describe_update_progress(snapshot, service, at), find_update_wait(snapshot, service)
+    message, wait = (
+        _describe_update_progress(snapshot, service, at),
+        dry_run.find_update_refusal(snapshot, service),
+    )
     return message if wait is None else f"{message}; {describe_decision(wait)}"
 
 
@@ -474,14 +476,10 @@ def _describe_update_progress(snapshot: Snapshot, service: Service, at: int) -> 
     # A paused update does not promote its canaries, even when promotion is due.
     if at and remaining > 0 and service.extensions.update_promote_after and is_updating(service):
         message += PROMOTION_COUNTDOWN + _format_rounded_duration(remaining)
+    wait = dry_run.find_client_wait(snapshot, service)
     return "; ".join(
         filter(
-            None,
-            (
-                message,
-                explain_insufficient_capacity(snapshot, service),
-                explain_client_wait(snapshot, service),
-            ),
+            None, (message, explain_insufficient_capacity(snapshot, service), wait.message if wait else "")
         )
     )
 

@@ -16,10 +16,10 @@ from manager.diagnostics.make_room import MAX_CANDIDATES, suggest_making_room
 from manager.diagnostics.problem import Remediation
 from manager.diagnostics.pull_failures import suggest_pull_fix
 from manager.jobs.states import get_effective_mode
-from manager.orchestrator import policies
+from manager.orchestrator import dry_run, policies
+from manager.orchestrator.decisions import Wait, WaitReason
 from manager.orchestrator.drift import is_node_down, is_task_unreachable
-from manager.orchestrator.starts.dependencies import creation_order, get_wait_reason
-from manager.orchestrator.stops.handover import explain_engine_wait
+from manager.orchestrator.starts.dependencies import creation_order
 from manager.orchestrator.versions.working_version import has_left_port_unserved, has_quit
 from manager.queries.availability.reserves import NEVER_RESTARTED, has_exited
 from manager.queries.nodes.isolation import is_isolated
@@ -72,9 +72,8 @@ def iter_task_reasons(snapshot: Snapshot, task: Task) -> Iterator[str]:
         yield f"shutdown requested, but still {task.state.api_name}{_format_node_suffix(node)}"
         return
 
-    delay = explain_blocked_start(snapshot, task) or _explain_start_delay(snapshot, task)
-    if delay:
-        yield delay
+    if wait := dry_run.find_start_wait(snapshot, task):
+        yield _describe_wait(wait)
     main_task = snapshot.tasks.get(task.main_task_id)
     if main_task is not None and task.state < TaskState.STARTING and main_task.state < TaskState.RUNNING:
         main_name = f"{snapshot.template_of(main_task).service_name}.{main_task.slot or main_task.node_id}"
@@ -191,32 +190,18 @@ def _format_node_suffix(node: Node | None) -> str:
 # -- start delays --------------------------------------------------------------------------------------------
 def explain_blocked_start(snapshot: Snapshot, task: Task) -> str:
     """Return the dependency, crash loop backoff or engine that blocks a task from starting, or ""."""
-    if task.state.is_terminal or task.desired_state is not TaskState.READY:
+    wait = dry_run.find_start_wait(snapshot, task)
+    if wait is None or wait.reason is WaitReason.PREDECESSOR:
         return ""
-    service = snapshot.services.get(task.service_id)
-    dependency_reason = "" if service is None else get_wait_reason(snapshot, service)
-    if dependency_reason:
-        return dependency_reason
     # Ordinary restart delays are too short to be worth reporting.
-    if task.start_after and task.quick_failures >= policies.CRASH_LOOP_THRESHOLD:
-        return _describe_start_time(task)
-    return explain_engine_wait(snapshot, task)
+    is_routine = wait.reason is WaitReason.START_DELAY and task.quick_failures < policies.CRASH_LOOP_THRESHOLD
+    return "" if is_routine else _describe_wait(wait)
 
 
-def _explain_start_delay(snapshot: Snapshot, task: Task) -> str:
-    """Describe a routine wait in READY: the restart delay, or a predecessor that is still stopping."""
-    if task.desired_state is not TaskState.READY:
-        return ""
-    if task.start_after:
-        return _describe_start_time(task)
-    stopping = []
-    for other in snapshot.tasks_of_slot(*slot_of(task)):
-        if other.assigned_state >= TaskState.SHUTDOWN and not other.state.is_terminal and other.id != task.id:
-            stopping.append(other)
-    return "waiting for the previous task to stop" if stopping else ""
-
-
-def _describe_start_time(task: Task) -> str:
+def _describe_wait(wait: Wait) -> str:
+    if wait.reason is not WaitReason.START_DELAY:
+        return wait.message
+    task = wait.task
     return f"{_describe_restart_delay(task)}: starts {_format_seconds(task.start_after)} after task creation"
 
 

@@ -26,9 +26,7 @@ def preview_reboot(snapshot: Snapshot, node: Node) -> RebootPreview:
         return RebootPreview()
     tasks = preview_drain(snapshot, replace(node, spec=build_drained_spec(node.spec)), force=True).tasks
     pinned = [one for one in tasks if one.outcome is not TaskOutcome.MOVES]
-    # A sidecar's replacement is created only once its main task has been placed.
     pinned_ids = {one.task.id for one in pinned}
-    pinned = [one for one in pinned if not one.task.main_task_id or one.task.main_task_id in pinned_ids]
     exceeded = []
     for budget in find_budgets(snapshot, (one.task for one in pinned)):
         ready = [one for one in tasks if one.task.service_id == budget.main.id and one.task.is_ready]

@@ -95,8 +95,8 @@ def find_shutdown_blocker(
         if not may_be_running(snapshot, task):
             continue
         service = snapshot.services.get(task.service_id)
-        if service is not None and (reason := turns.explain_wait(task)):
-            return f"{_format_slot(service, task.slot)} is {reason}"
+        if service is not None and (wait := turns.find_wait(task)):
+            return f"{_format_slot(service, task.slot)} is {wait.message}"
         if service is None or not task.is_desired:
             # A hung engine stops nothing, and is a good reason to reboot.
             if not node.description.engine_unavailable:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from manager.queries.availability.disruption import BudgetDecision
+from manager.queries.availability.disruption import BudgetDecision, describe_decision
 from manager.queries.availability.volume_stops import StopRequest
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import TaskState
@@ -125,7 +125,7 @@ class Wait(Struct, frozen=True, gc=False):
 
     @property
     def message(self) -> str:
-        return self.detail or self.reason.value
+        return describe_decision(self.refusal) if self.refusal else self.detail or self.reason.value
 
 
 class Reload(Struct, frozen=True, gc=False):

@@ -118,8 +118,9 @@ def must_wait_for_earlier_run(tasks: tuple[Task, ...], service: Service, context
 
 # -- versions ------------------------------------------------------------------------------------------------
 def get_stable_service(snapshot: Snapshot, service: Service) -> Service | None:
-    """Return the service with its stable template, or None if that template is no longer stored."""
-    assert service.canaries is not None
+    """Return the service with the template of its stable tasks, or None if that is no longer stored."""
+    if service.canaries is None:
+        return service
     stable = with_template(snapshot, service, service.canaries.stable_version)
     if stable is None:
         return None

@@ -199,7 +199,7 @@ class _Classifier:
 
     def __init__(self, service: Service, context: ReconcileContext) -> None:
         self._service = service
-        self._stable = (service.canaries and get_stable_service(context.snapshot, service)) or service
+        self._stable = get_stable_service(context.snapshot, service) or service
         self._is_job = get_effective_mode(service) in JOB_MODES
         self._can_update = not (self._is_job or service.canaries or is_paused(service))
         self._progress = context.volatile.get_update_progress(service)

@@ -140,7 +140,7 @@ def build_cluster_status(
         *(note for note in unpullable if note.ids[0] in snapshot.services),
         *check_replica_identity(snapshot, services),
         *check_lost_tasks(snapshot, services),
-        *check_disruption_budgets(snapshot),
+        *check_disruption_budgets(snapshot, services, at),
         *check_roles(snapshot, services, at),
         *unless_partial(check_volumes(snapshot)),
         *check_external_volumes(snapshot, services),

@@ -11,8 +11,10 @@ update waits for another service's pre-start hooks.
 
 from datetime import timedelta
 
+from manager.orchestrator import dry_run
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.deadlines import get_progress_timeout, has_running_job
+from manager.orchestrator.decisions import Step, Wait, WaitReason
 from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.releases.probation import MAX_CAUSE_LENGTH
 from manager.orchestrator.releases.rollback import fail_update
@@ -21,9 +23,6 @@ from manager.orchestrator.starts.dependencies import (
     get_pre_start_job,
     list_awaited_hook_owners,
 )
-from manager.orchestrator.stops.client_waits import explain_client_wait
-from manager.orchestrator.stops.handover import explain_engine_wait
-from manager.orchestrator.updates.budget_waits import find_update_wait
 from manager.orchestrator.updates.update import get_failure_action, pause
 from manager.queries.services.references import ROLLBACK
 from shoal_common.api.objects import Service, Task
@@ -65,6 +64,17 @@ def plan(service: Service, context: ReconcileContext) -> Service | None:
     )
 
 
+def note_waits(service: Service, decisions: Step, context: ReconcileContext) -> None:
+    """Suspend the deadline until the next pass if the update waits for clients, a node or a volume."""
+    is_held = any(
+        wait.reason is WaitReason.CLIENTS
+        or (wait.reason is WaitReason.UPDATE_BUDGET and wait.refusal and wait.refusal.is_external)
+        for wait in decisions
+        if isinstance(wait, Wait)
+    )
+    (context.volatile.held_updates.add if is_held else context.volatile.held_updates.discard)(service.id)
+
+
 def _track_progress(service: Service, context: ReconcileContext) -> float:
     """Record how far the update has come, and return the monotonic time at which it last advanced."""
     snapshot, progress = context.snapshot, context.volatile.get_update_progress(service)
@@ -74,7 +84,7 @@ def _track_progress(service: Service, context: ReconcileContext) -> float:
     # Replicas that did not fit before the update are no reason to undo it.
     surplus = context.count_tasks(filter(is_task_unschedulable, new)) if ready >= progress.peak_ready else 0
     is_rolled_out = ready > 0 and ready + surplus == context.count_tasks(tasks)
-    wait, job = find_update_wait(snapshot, service), get_pre_start_job(snapshot, service)
+    job = get_pre_start_job(snapshot, service)
     return context.volatile.track_update(
         service,
         context.timestamp,
@@ -86,9 +96,7 @@ def _track_progress(service: Service, context: ReconcileContext) -> float:
             len(progress.started_at),
             ready,
         ),
-        is_suspended=is_rolled_out
-        or (wait is not None and wait.is_external)
-        or bool(explain_client_wait(snapshot, service) or list_awaited_hook_owners(snapshot, service)),
+        is_suspended=is_rolled_out or bool(list_awaited_hook_owners(snapshot, service)),
     )
 
 
@@ -109,7 +117,7 @@ def _explain_stall(service: Service, task: Task | None, context: ReconcileContex
         return reason
     if task is None:
         return "no further task was updated"
-    if reason := explain_engine_wait(context.snapshot, task):
+    if reason := dry_run.explain_engine_wait(context.snapshot, task):
         return reason
     # A task's error can hold process output of any length.
     error = " ".join(task.status.err.split())[:MAX_CAUSE_LENGTH]

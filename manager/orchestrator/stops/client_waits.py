@@ -7,7 +7,7 @@ That time doesn't count against the progress deadline. Drains and rollbacks don'
 
 from collections.abc import Callable
 
-from manager.orchestrator.context import ReconcileContext, filter_desired
+from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import (
     Wait,
     WaitReason,
@@ -15,7 +15,7 @@ from manager.orchestrator.decisions import (
 from manager.orchestrator.drift import is_node_down
 from manager.orchestrator.policies import is_paused, is_updating
 from manager.orchestrator.volatile_state import ClientWait
-from manager.queries.availability.serving import Serving, get_serving, is_serving
+from manager.queries.availability.serving import Serving, get_serving
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.nodes.silence import is_marked_away
 from manager.queries.stacks.revisions import was_restored
@@ -68,18 +68,6 @@ def describe_wait(old: Task, context: ReconcileContext) -> Wait:
     name = min(node.called for node in context.absent_clients[old.service_id, old.template_version])
     detail = f"keeping the previous task for clients on node {name}, which is not responding"
     return Wait(old, WaitReason.CLIENTS, detail)
-
-
-def explain_client_wait(snapshot: Snapshot, service: Service) -> str:
-    """Name a restarting or silent node for which the update keeps an old task, or return ""."""
-    for slot in snapshot.indexes.shared_slots.get(service.id) or () if _may_wait(service) else ():
-        tasks = filter_desired(snapshot.tasks_of_slot(*slot))
-        old = [task for task in tasks if task.template_version != service.template_version]
-        if old and any(is_serving(snapshot, task) for task in tasks if task not in old):
-            nodes = _list_client_nodes(snapshot, service, old[0], is_marked_away)
-            name = min((node.called for node in nodes), default="")
-            return name and f"keeping the previous task for clients on node {name}, which is not responding"
-    return ""
 
 
 def _may_wait(service: Service) -> bool:

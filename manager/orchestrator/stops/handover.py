@@ -51,7 +51,7 @@ def plan(slot: Slot, tasks: tuple[Task, ...], service: Service, context: Reconci
     if overdue := _find_overdue_task(tasks, service, context):
         return stop([overdue], StopReason.DRAIN_DEADLINE)
     old = _find_outgoing_task(context.snapshot, tasks)
-    if old is None or context.volatile.is_dry_run or context.must_release_volume(old):
+    if old is None or context.must_release_volume(old):
         return []
     held = [task for task in filter_desired(tasks) if task is not old]
     successor = next((task for task in held if _can_succeed(task, service, context)), None)
@@ -140,7 +140,7 @@ def _find_overdue_task(tasks: tuple[Task, ...], service: Service, context: Recon
     Under a disruption budget, a handover begins only when it is the task's turn, and has its own deadline.
     """
     snapshot, desired = context.snapshot, filter_desired(tasks)
-    for task in desired if len(desired) > 1 and not context.volatile.is_dry_run else ():
+    for task in desired if len(desired) > 1 else ():
         if task.state is not TaskState.RUNNING or task.main_task_id or not must_leave(snapshot, task):
             continue
         if context.get_eviction_reason(task, service) is None:
@@ -226,19 +226,3 @@ def find_predecessor(snapshot: Snapshot, task: Task) -> Task | None:
     if task.desired_state is not TaskState.READY:
         return None
     return _find_outgoing_task(snapshot, snapshot.tasks_of_slot(*slot_of(task)))
-
-
-def explain_engine_wait(snapshot: Snapshot, task: Task) -> str:
-    """Name the unresponsive engine or node that must stop the task's predecessor, or return ""."""
-    if task.desired_state is not TaskState.READY or task.state.is_terminal:
-        return ""
-    for old in snapshot.tasks_of_slot(*slot_of(task)):
-        if (
-            old.state is TaskState.RUNNING
-            and may_be_running(snapshot, old)
-            and _is_unstoppable(snapshot, old)
-        ):
-            node = snapshot.nodes[old.node_id]
-            subject = "node" if node.is_silent else "the container engine on"
-            return f"waiting for the previous task to stop; {subject} {node.called} is not responding"
-    return ""

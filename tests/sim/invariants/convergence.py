@@ -3,7 +3,7 @@
 from itertools import chain
 from pathlib import Path
 
-from manager.orchestrator.updates.budget_waits import find_update_wait
+from manager.orchestrator.dry_run import find_update_refusal
 from manager.queries.storage.volumes import get_pinned_volumes, get_pinned_volumes_with_sidecars
 from manager.store.templates import build_task_template
 from shoal_common.api.services.hooks import pre_start_job_name
@@ -120,7 +120,7 @@ def _is_suspended(world, deployment):
     for service in list_services(snapshot):
         if _awaits_user(service):
             return True
-        wait = service.id in deployment.services.values() and find_update_wait(snapshot, service)
+        wait = service.id in deployment.services.values() and find_update_refusal(snapshot, service)
         if wait and wait.is_external and find_obstacle(world, service):
             return True
     return False

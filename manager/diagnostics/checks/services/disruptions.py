@@ -1,6 +1,6 @@
 """Health check for operations that are waiting for a disruption budget. No I/O."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from manager.diagnostics.explain_budget import iter_budget_waits
 from manager.diagnostics.problem import Problem, Remediation
@@ -8,22 +8,23 @@ from manager.queries.availability.disruption import BudgetDecision, find_budget
 from manager.queries.availability.volume_stops import find_stop_requests
 from manager.queries.storage.volumes import get_pinned_volumes_with_sidecars
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
 from shoal_common.api.states import Availability, Kind
 from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion
 
 
-def check_disruption_budgets(snapshot: Snapshot) -> Iterator[Problem]:
+def check_disruption_budgets(snapshot: Snapshot, selected: Iterable[Service], at: int) -> Iterator[Problem]:
     """Yield an entry for each waiting operation.
 
     Waiting for a replica to start is routine, so it is only a note. A replica that fails to start is reported
     by another check.
     """
-    services = [service for service in snapshot.services.values() if find_budget(snapshot, service)]
+    services = [service for service in selected if find_budget(snapshot, service)]
     requests = find_stop_requests(snapshot) if services else []
     for service in sorted(services, key=lambda service: service.spec.name):
         name = service.spec.name
-        for wait in iter_budget_waits(snapshot, service, requests):
+        for wait in iter_budget_waits(snapshot, service, requests, at):
             is_routine = not wait.decision.is_external
             if is_routine and wait.operation == "update":
                 continue

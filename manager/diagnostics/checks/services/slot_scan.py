@@ -13,10 +13,10 @@ from manager.diagnostics.explain_task import (
     find_stranded_data,
     is_missing_generic_resources,
 )
+from manager.orchestrator import dry_run
 from manager.orchestrator.deadlines import get_progress_timeout
 from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_updating
 from manager.orchestrator.starts.dependencies import creation_order
-from manager.orchestrator.stops.handover import explain_engine_wait
 from manager.orchestrator.versions.working_version import has_crashed, takes_traffic
 from manager.queries.storage.volumes import get_pinned_volumes, is_volume_blocked
 from manager.store.indexes import Slot, slot_of
@@ -195,8 +195,10 @@ def _classify_slot(snapshot: Snapshot, tasks: Sequence[Task], issues: TaskIssues
 
 
 def _is_slow_to_start(snapshot: Snapshot, task: Task, now: int) -> bool:
-    threshold = READINESS_GRACE_PERIOD if explain_engine_wait(snapshot, task) else SLOW_START_THRESHOLD
-    return task.state < TaskState.RUNNING and now - task.created_at > threshold
+    age = now - task.created_at
+    if task.state >= TaskState.RUNNING or age <= READINESS_GRACE_PERIOD:
+        return False
+    return age > SLOW_START_THRESHOLD or bool(dry_run.explain_engine_wait(snapshot, task))
 
 
 def _is_waiting_for_volume(snapshot: Snapshot, task: Task) -> bool:

@@ -17,7 +17,7 @@ from manager.diagnostics.explain_service import (
     explain_task_state,
 )
 from manager.diagnostics.node_change import list_left_data, preview_removal, preview_update
-from manager.orchestrator.evictions import JOB_WAIT
+from manager.orchestrator.decisions import WaitReason
 from manager.queries.storage.volume_data import list_local_data
 from manager.scheduler.explain import NodeRejection
 from manager.store.snapshot import Snapshot
@@ -132,7 +132,7 @@ class ExplanationsResource:
                     "ServiceID": eviction.task.service_id,
                     "State": eviction.task.state.api_name,
                     "Held": eviction.is_held,
-                    "Job": eviction.reason == JOB_WAIT,
+                    "Job": eviction.reason == WaitReason.JOB.value,
                     "Reason": eviction.reason,
                     "Stuck": node.description.engine_unavailable and not eviction.task.is_desired,
                 }

@@ -7,8 +7,8 @@ import msgspec
 
 from manager.allocator.capacity import get_address_usage
 from manager.diagnostics.explain_service import describe_update_status
+from manager.orchestrator import dry_run
 from manager.orchestrator.drift import is_task_unreachable, list_equivalent_versions
-from manager.orchestrator.updates.budget_waits import find_update_wait
 from manager.queries.services.builds import describe_build_commit
 from manager.queries.services.rollback_decisions import get_hold
 from manager.store.snapshot import Snapshot
@@ -189,7 +189,7 @@ def service_to_json(
                 add_swap_fields(result[key]["TaskTemplate"], options.run)
     if service.update_status is not None:
         code = get_update_code(service)
-        if code == service.update_status.state and find_update_wait(snapshot, service):
+        if code == service.update_status.state and dry_run.find_update_refusal(snapshot, service):
             code = UpdateCode.DISRUPTION_BUDGET
         result["UpdateStatus"] = _update_status_to_json(
             service.update_status, code, describe_update_status(snapshot, service, at=at)

@@ -11,7 +11,7 @@ from manager.diagnostics.explain_service import explain_task_state
 from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.service_endpoints import task_to_backend
 from manager.maintenance.workloads import list_displaced_slots
-from manager.orchestrator.evictions import RESERVE_WAIT
+from manager.orchestrator.decisions import WaitReason
 from manager.queries.availability.reserves import NEVER_RESTARTED, find_reserve, list_reserves
 from manager.queries.services.rollback_decisions import get_hold
 from manager.web.traffic import TrafficHistory
@@ -226,7 +226,9 @@ async def test_held_reserve_serves_until_its_successor_is_ready(rig):
     await rig.change_leader()
     await sleep(30)
     node, at = rig.snapshot.nodes[old.node_id], rig.clock.wall()
-    assert [one.reason for one in list_pending_evictions(rig.snapshot, node, at)] == [RESERVE_WAIT]
+    assert [one.reason for one in list_pending_evictions(rig.snapshot, node, at)] == [
+        WaitReason.RESERVE.value
+    ]
     assert list_displaced_slots(rig.snapshot, node) == {old.service_id: (old.slot,)}
     rig.held.remove("v1")
     for _ in range(100):

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.diagnostics.explain_budget import iter_budget_waits, list_pending_evictions
+from manager.orchestrator.dry_run import find_update_refusal, list_refusals
 from manager.orchestrator.stops.primary_order import ELECTION_TIMEOUT
-from manager.orchestrator.updates.budget_waits import find_eviction_waits, find_update_wait
 from manager.queries.availability.disruption import (
     assess_budget,
     decide_disruption,
@@ -35,7 +35,7 @@ ALL_AT_ONCE = UpdateConfig(parallelism=0)
 
 
 def update_wait(world):
-    return find_update_wait(world.now, world.now.services["s1"])
+    return find_update_refusal(world.now, world.now.services["s1"])
 
 
 # -- updates -------------------------------------------------------------------------------------------------
@@ -187,10 +187,10 @@ def test_three_drains_proceed_in_turn_with_the_primary_last():
     for node_id in nodes.values():
         world.drain(node_id)
     world.wait(3)
-    waits = find_eviction_waits(world.now, world.now.services["s1"])
-    assert [(task.slot, [one.slot for one in decision.waits_for]) for task, decision in waits] == [
-        (1, [2]),
+    waits = list_refusals(world.now, world.now.services["s1"])
+    assert [(wait.task.slot, [one.slot for one in wait.refusal.waits_for]) for wait in waits] == [
         (3, [2]),
+        (1, [2]),
     ]
     for stopped in ([2], [2, 3], [2, 3, 1]):
         assert world.stopped == stopped
@@ -371,7 +371,7 @@ def test_update_keeps_an_unready_replica_whose_replacement_could_not_start(obsta
         world.change_node(task.node_id, availability=Availability(obstacle))
     world.set_image("b")
     assert is_kept(world, task)
-    assert "db.1" in describe_decision(find_update_wait(world.now, world.now.services["s1"]))
+    assert "db.1" in describe_decision(find_update_refusal(world.now, world.now.services["s1"]))
 
     world.change_node(task.node_id, availability=Availability.ACTIVE, db="yes")
     assert not is_kept(world, task)
