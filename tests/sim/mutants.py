@@ -58,6 +58,14 @@ MUTANTS = {
         "reserve",
         "failure-action",
     ),
+    # Drains.
+    "preview-ignores-stops": Mutant(
+        "manager.diagnostics.drain:preview_drain",
+        "course.least[service.id]",
+        "999",
+        "drain-preview",
+        "create_service",
+    ),
     # Consensus and the store.
     "acknowledge-before-sync": Mutant(
         "manager.raft.writer:LoopWriter.persist",

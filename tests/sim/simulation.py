@@ -8,6 +8,7 @@ from shoal_common.api.errors import ShoalError
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.consensus.linearizability import check_linearizability
 from tests.sim.invariants.convergence import explain_divergence, find_leak, get_bound
+from tests.sim.invariants.drains import check_drain
 from tests.sim.invariants.failover import FailoverChecker
 from tests.sim.invariants.reports import explain_disagreement
 from tests.sim.invariants.status import StatusChecker
@@ -61,6 +62,7 @@ async def _run(world, steps):
     for volume in world.snapshot.volumes.values():
         world.ledger.check_primary(volume)
     await _check_history(world)
+    await check_drain(world)
     await _remove_services(world)
     await _wait_until(world, "no-leak", lambda: find_leak(world))
     if status.rejected_remedies:
