@@ -38,6 +38,8 @@ from manager.diagnostics.problem import (
     format_name_list,
 )
 from manager.jobs.states import get_effective_mode
+from manager.orchestrator import dry_run
+from manager.orchestrator.decisions import WaitReason
 from manager.orchestrator.drift import get_placement_constraints, make_up_to_date_predicate
 from manager.orchestrator.policies import NONE, get_restart_policy, is_paused, is_updating
 from manager.orchestrator.releases.rollback import iter_rollback_blockers
@@ -202,10 +204,16 @@ def _crash_loop_problem(snapshot: Snapshot, service: Service, issues: TaskIssues
         seconds = (successor.created_at + successor.start_after - now) // SECOND
         if seconds > 0:
             context.append(f"retrying in {seconds} s")
+    title = _format_title(snapshot, service, failed, "is failing repeatedly", "are failing repeatedly")
+    waits = dry_run.find_waits(snapshot, [slot_of(successor)]).values()
+    old = next((wait.task for wait in waits if wait.reason is WaitReason.HANDOVER), None)
+    old = old or snapshot.tasks.get(successor.replaces)
+    if old is not None and old.is_desired:
+        title += f", so the task on {format_node_name(snapshot, old.node_id)} cannot move"
     return _make_problem(
         service,
         "failing",
-        _format_title(snapshot, service, failed, "is failing repeatedly", "are failing repeatedly"),
+        title,
         describe_task_exit(snapshot, last) if last.state.is_terminal else successor.status.err,
         context="; ".join(context),
         # Prefer a rollback to reading logs: the last update is the likely cause, and reverting it helps

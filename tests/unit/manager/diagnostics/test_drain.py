@@ -1,9 +1,11 @@
 """What a drain is said to move is what it moves, and nothing has changed for the asking."""
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from manager.diagnostics.checks.status import build_cluster_status
 from manager.diagnostics.drain import DrainPreview, TaskOutcome, preview_drain
 from shoal_common.api.changes import Put
 from shoal_common.api.labels import DRAIN_ORDER
@@ -143,3 +145,26 @@ def test_it_comes_as_it_was_said(wishes, order: str) -> None:
         ]
         assert [other.node_id for other in slot] == [one.node_id]
         assert (task.state is TaskState.RUNNING) == (one.outcome is TaskOutcome.STAYS)
+
+
+@pytest.mark.parametrize("history", [1, 5])
+@pytest.mark.parametrize("order", ["start-first", "stop-first"])
+def test_move_whose_replacements_are_rejected_is_a_problem_until_one_starts(order, history):
+    world = World(2, history=history)
+    world.create(web(update_config=UpdateConfig(order=order)))
+    world.settle()
+    [old] = world.running()
+    world.script = lambda task: runs(task) if task.id == old.id else TaskState.REJECTED
+    world.change_node(old.node_id, availability=Availability.DRAIN)
+    world.wait(12)
+    for _ in range(20):
+        [problem] = build_cluster_status(world.now, at=world.at.wall).problems
+        assert problem.code == "crash_loop"
+        assert f"{old.node_id} cannot move" in problem.title
+        assert world.running() == [old]
+        world.wait(5, step=5)
+
+    world.script = runs
+    world.wait(300, step=5)
+    assert [task.node_id for task in world.running()] == ["n2"]
+    assert not build_cluster_status(world.now, at=world.at.wall).problems
