@@ -30,7 +30,7 @@ from bench.report import Measurement, print_results, save_results
 from integration.chaos.checkpoints import measure_daemon
 from integration.chaos.growth import INTERVALS, LIMITS
 from integration.chaos.memory_daemon import IMAGE
-from manager.orchestrator.versions.working_version import PROBATION_PERIOD
+from manager.queries.lifecycle.working_version import PROBATION_PERIOD
 from node_agent.process.memory import RELEASE_INTERVAL
 from shoal.deploy.manifest import Policies
 from shoal.deploy.plan import ApplyRequest

@@ -16,7 +16,7 @@ import pytest
 from integration.apps.rig import Rig, boot_node, kill_node, start_rig
 from integration.rollouts.judge import ROLLBACK_SECONDS
 from integration.rollouts.observer import Observer
-from manager.orchestrator.versions.working_version import PROBATION_PERIOD
+from manager.queries.lifecycle.working_version import PROBATION_PERIOD
 from testkit.commands import output
 from testkit.forked_cli import shoal
 from testkit.registry import REGISTRY

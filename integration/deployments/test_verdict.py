@@ -11,7 +11,7 @@ import pytest
 
 from integration.conftest import IMAGE
 from integration.deployments.test_request_errors import start_cluster
-from manager.orchestrator.versions.working_version import PROBATION_PERIOD
+from manager.queries.lifecycle.working_version import PROBATION_PERIOD
 from testkit.api_client import filtered
 from testkit.assertions import fails_with
 from testkit.commands import CommandFailed

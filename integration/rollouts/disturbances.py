@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from integration.rollouts.sites import BASE, CONTROL, Site, Topology, run_on_all
-from manager.orchestrator.versions.working_version import PROBATION_PERIOD
+from manager.queries.lifecycle.working_version import PROBATION_PERIOD
 from testkit.cluster_rig import Cluster
 from testkit.commands import CommandFailed
 from testkit.waits import wait_until

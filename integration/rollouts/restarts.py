@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from integration.rollouts.entry_points import FILE, NO_ERROR_LIMIT, SUCCESS, EntryPoint, ServiceUpdate
 from integration.rollouts.releases import Version
-from manager.orchestrator.versions.working_version import PROBATION_PERIOD
+from manager.queries.lifecycle.working_version import PROBATION_PERIOD
 from testkit.restic_repository import make_repository
 from testkit.waits import scale_for_load, wait_until
 

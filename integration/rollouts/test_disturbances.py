@@ -25,7 +25,7 @@ from integration.rollouts.sites import (
     start_cluster,
     visit,
 )
-from manager.orchestrator.versions.working_version import PROBATION_PERIOD
+from manager.queries.lifecycle.working_version import PROBATION_PERIOD
 from testkit.cluster_rig import Cluster
 from testkit.engine_choice import skip_without_dockerd
 from testkit.netlab import Host, engine_skip_reason

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD
+from manager.releases.facts import CONFIRMATION_PERIOD
 from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Daemon
 from testkit.restic_repository import make_repository

@@ -13,9 +13,9 @@ from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from manager.controlapi.stacks.rollback_images import CheckImages, check_no_images
 from manager.deployments.auto_rollback import find_protected_release
-from manager.orchestrator.releases.outages import has_data
-from manager.orchestrator.versions.downgrades import find_downgrades
+from manager.queries.lifecycle.downgrades import find_downgrades
 from manager.queries.stacks.revisions import require_revision
+from manager.releases.outages import has_data
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store

@@ -7,18 +7,18 @@ whether a replica is missing. Only Docker's `ServiceStatus` counts tasks instead
 from msgspec import Struct
 
 from manager.jobs.states import get_effective_mode
-from manager.orchestrator.drift import (
+from manager.orchestrator.modes import get_job_size
+from manager.queries.lifecycle.dependencies import creation_order
+from manager.queries.lifecycle.drift import (
     get_placement_constraints,
     is_node_down,
     is_task_unreachable,
     is_task_unschedulable,
     make_up_to_date_predicate,
 )
-from manager.orchestrator.modes import get_job_size
-from manager.orchestrator.policies import allows_clean_exit, get_restart_policy
-from manager.orchestrator.starts.dependencies import creation_order
-from manager.orchestrator.starts.sidecars import get_sidecar_template
-from manager.orchestrator.versions.working_version import has_left_port_unserved, has_quit, is_routine_exit
+from manager.queries.lifecycle.policies import allows_clean_exit, get_restart_policy
+from manager.queries.lifecycle.sidecar_slots import get_sidecar_template
+from manager.queries.lifecycle.working_version import has_left_port_unserved, has_quit, is_routine_exit
 from manager.queries.nodes.messages import Message
 from manager.queries.services.sidecars import find_main_service, is_orphaned_sidecar
 from manager.store.indexes import Slot, slot_of

@@ -6,14 +6,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manager.deployments.probation import end_probation
-from manager.orchestrator.releases.scope import (
-    find_origin,
-    list_later_changes,
-    strip_automatic_changes,
-)
-from manager.orchestrator.versions.downgrades import find_downgrades
+from manager.queries.lifecycle.downgrades import find_downgrades
 from manager.queries.services.verdicts import list_failures
 from manager.queries.stacks.revisions import is_blamed, list_releases, unpack_content
+from manager.releases.scope import find_origin, list_later_changes, strip_automatic_changes
 from manager.store.snapshot import Snapshot
 from manager.web.access_rules import explain_lost_access
 from shoal_common.api.changes import Change, Put

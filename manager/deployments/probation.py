@@ -21,10 +21,10 @@ from manager.deployments.progress import get_service_progress
 from manager.orchestrator.releases.probation import RECHECK_INTERVAL
 from manager.orchestrator.releases.record import is_under_review
 from manager.orchestrator.releases.requests import rank_failure
-from manager.orchestrator.releases.scope import find_origin, list_later_changes, was_modified
 from manager.orchestrator.releases.state import ReleaseState
 from manager.queries.services.rollback_decisions import get_hold, has_followed
 from manager.queries.services.verdicts import compute_version
+from manager.releases.scope import find_origin, list_later_changes, was_modified
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.ids import Id

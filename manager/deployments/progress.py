@@ -14,32 +14,29 @@ from manager.deployments.assessment import FAILED_STATES, Replica, assess_replic
 from manager.deployments.unopened_ports import find_unopened_ports
 from manager.jobs.states import get_active_run, get_effective_mode
 from manager.orchestrator import dry_run
-from manager.orchestrator.drift import (
-    is_task_unschedulable,
-)
-from manager.orchestrator.policies import (
-    CRASH_LOOP_THRESHOLD,
-    is_checking_errors,
-    is_paused,
-    is_updating,
-)
 from manager.orchestrator.releases.new_checks import prepare_rollback
 from manager.orchestrator.releases.rollback import can_roll_back
-from manager.orchestrator.releases.scope import is_repeating_late_failure
-from manager.orchestrator.starts.dependencies import (
+from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
+from manager.queries.availability.disruption import describe_decision
+from manager.queries.availability.readiness_checks import find_trial_failure, get_trial_result, has_trial
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.lifecycle.dependencies import (
     count_completions,
     creation_order,
     get_pre_start_job,
     get_wait_reason,
 )
-from manager.orchestrator.starts.peer_discovery import explain_discovery_deadlock, has_unhealthy_task
-from manager.orchestrator.starts.sidecars import explain_missing_sidecar_tasks
-from manager.orchestrator.versions.downgrades import explain_conversion
-from manager.orchestrator.versions.working_version import PROBATION_PERIOD, describe_exit
-from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
-from manager.queries.availability.disruption import describe_decision
-from manager.queries.availability.readiness_checks import find_trial_failure, get_trial_result, has_trial
-from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.lifecycle.downgrades import explain_conversion
+from manager.queries.lifecycle.drift import is_task_unschedulable
+from manager.queries.lifecycle.peer_discovery import explain_discovery_deadlock, has_unhealthy_task
+from manager.queries.lifecycle.policies import (
+    CRASH_LOOP_THRESHOLD,
+    is_checking_errors,
+    is_paused,
+    is_updating,
+)
+from manager.queries.lifecycle.sidecar_slots import explain_missing_sidecar_tasks
+from manager.queries.lifecycle.working_version import PROBATION_PERIOD, describe_exit
 from manager.queries.nodes.messages import Message
 from manager.queries.services.first_health_check import describe_health_wait
 from manager.queries.services.rollback_decisions import get_hold, get_undone_decision
@@ -47,6 +44,7 @@ from manager.queries.services.secret_versions import with_latest_versions
 from manager.queries.services.sidecars import is_orphaned_sidecar
 from manager.queries.services.stopped import is_stopped
 from manager.queries.storage.file_deliveries import is_awaiting_files, iter_tree_mounts
+from manager.releases.scope import is_repeating_late_failure
 from manager.store.snapshot import Snapshot
 from manager.web.version_rules import is_access_deferred
 from shoal_common.api.ids import Id

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from manager.deployments.progress import ServiceProgress, get_service_progress
 from manager.orchestrator import dry_run
-from manager.orchestrator.drift import is_task_unschedulable
-from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD
-from manager.orchestrator.starts.dependencies import creation_order
 from manager.orchestrator.stops.handover import find_predecessor
+from manager.queries.lifecycle.dependencies import creation_order
+from manager.queries.lifecycle.drift import is_task_unschedulable
+from manager.queries.lifecycle.policies import CRASH_LOOP_THRESHOLD
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task

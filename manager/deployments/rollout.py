@@ -4,13 +4,13 @@ from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
-from manager.orchestrator.drift import (
+from manager.queries.lifecycle.drift import (
     has_equivalent_template,
     is_equivalent_ignoring_files,
     is_same_version,
     satisfies_placement,
 )
-from manager.orchestrator.policies import is_updating
+from manager.queries.lifecycle.policies import is_updating
 from manager.queries.services.secret_versions import get_hot_reload_option, with_latest_versions
 from manager.queries.services.sidecars import find_sidecars
 from manager.queries.stacks.revisions import is_revisioned

@@ -10,8 +10,9 @@ or readiness check while it listens nowhere else, such as a worker with a debugg
 the image's health check, so it applies the second exception (`PortMismatch.never_opened`).
 """
 
+from manager.queries.services.sites import get_allocated_routes
 from manager.store.snapshot import Snapshot
-from manager.web.routes import get_allocated_routes, list_target_ports
+from manager.web.routes import list_target_ports
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.values import Value

@@ -16,13 +16,12 @@ from msgspec.structs import replace
 
 from manager.allocator import plan as allocator
 from manager.orchestrator import dry_run
-from manager.orchestrator.deadlines import get_progress_timeout, is_job
 from manager.orchestrator.decisions import TURN_WAITS, Stop, Wait, WaitReason
-from manager.orchestrator.drift import is_node_down
-from manager.orchestrator.evictions import should_move_start_first
-from manager.orchestrator.releases.update_deadline import format_timeout
-from manager.orchestrator.starts.dependencies import get_wait_reason
 from manager.queries.availability.reserves import is_relied_on
+from manager.queries.lifecycle.deadlines import format_timeout, get_progress_timeout, is_job
+from manager.queries.lifecycle.dependencies import get_wait_reason
+from manager.queries.lifecycle.drift import is_node_down
+from manager.queries.lifecycle.evictions import should_move_start_first
 from manager.queries.services.sidecars import find_sidecars
 from manager.queries.storage.volumes import (
     get_movable_volumes,

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from manager.controlapi.storage.rebuild import can_rebuild
 from manager.orchestrator import dry_run
-from manager.orchestrator.starts.identity import count_ordered_replicas, count_startable_replicas
 from manager.queries.availability.identity import find_lost_holders, is_on_down_node
+from manager.queries.lifecycle.replica_starts import count_ordered_replicas, count_startable_replicas
 from manager.queries.storage.volumes import format_node_name
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot

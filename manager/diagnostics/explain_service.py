@@ -33,18 +33,22 @@ from manager.image_updates.reasons import explain_image_updates
 from manager.jobs.messages import explain_schedule
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator import dry_run
-from manager.orchestrator.drift import get_placement_constraints, is_node_schedulable, is_task_unreachable
-from manager.orchestrator.policies import is_updating
-from manager.orchestrator.secret_versions.usage import explain_version_status
-from manager.orchestrator.starts.dependencies import describe_missing_dependency, get_wait_reason
-from manager.orchestrator.starts.peer_discovery import explain_discovery_deadlock
-from manager.orchestrator.starts.sidecars import explain_missing_sidecar_tasks
-from manager.orchestrator.versions.downgrades import explain_conversion
 from manager.queries.availability.disruption import describe_decision, find_budget
 from manager.queries.availability.update_order import should_start_first
 from manager.queries.availability.volume_stops import find_stop_requests
+from manager.queries.lifecycle.dependencies import describe_missing_dependency, get_wait_reason
+from manager.queries.lifecycle.downgrades import explain_conversion
+from manager.queries.lifecycle.drift import (
+    get_placement_constraints,
+    is_node_schedulable,
+    is_task_unreachable,
+)
+from manager.queries.lifecycle.peer_discovery import explain_discovery_deadlock
+from manager.queries.lifecycle.policies import is_updating
+from manager.queries.lifecycle.sidecar_slots import explain_missing_sidecar_tasks
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.nodes.messages import Message
+from manager.queries.services.sites import get_allocated_routes
 from manager.scheduler.explain import (
     NodeRejection,
     RejectionCache,
@@ -54,6 +58,7 @@ from manager.scheduler.explain import (
     lacks_generic_resources,
 )
 from manager.secrets.secret_consumers import get_current_secret_error, iter_service_consumers
+from manager.secrets.version_usage import explain_version_status
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from manager.web import auth_checks
@@ -65,7 +70,6 @@ from manager.web.routes import (
     find_ingress_port_conflict,
     find_route_conflicts,
     format_route_removal_hint,
-    get_allocated_routes,
     get_requested_web,
     get_traefik_routes,
     group_failed_ingress_nodes,

@@ -16,12 +16,13 @@ from manager.diagnostics.make_room import MAX_CANDIDATES, suggest_making_room
 from manager.diagnostics.problem import Remediation
 from manager.diagnostics.pull_failures import suggest_pull_fix
 from manager.jobs.states import get_effective_mode
-from manager.orchestrator import dry_run, policies
+from manager.orchestrator import dry_run
 from manager.orchestrator.decisions import Wait, WaitReason
-from manager.orchestrator.drift import is_node_down, is_task_unreachable
-from manager.orchestrator.starts.dependencies import creation_order
-from manager.orchestrator.versions.working_version import has_left_port_unserved, has_quit
 from manager.queries.availability.reserves import NEVER_RESTARTED, has_exited
+from manager.queries.lifecycle import policies
+from manager.queries.lifecycle.dependencies import creation_order
+from manager.queries.lifecycle.drift import is_node_down, is_task_unreachable
+from manager.queries.lifecycle.working_version import has_left_port_unserved, has_quit
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.nodes.messages import Message
 from manager.queries.services.first_health_check import describe_health_wait

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from manager.diagnostics.problem import Remediation
-from manager.orchestrator.drift import has_exclusive_storage
+from manager.queries.lifecycle.drift import has_exclusive_storage
 from manager.queries.services.sidecars import find_sidecars
 from manager.scheduler.explain import find_data_node_id
 from manager.scheduler.feasibility_cache import is_schedulable

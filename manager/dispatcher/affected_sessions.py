@@ -15,9 +15,9 @@ from manager.dispatcher.service_endpoints import expects_task, is_expected, task
 from manager.dispatcher.shared_addresses import find_address_sharers
 from manager.queries.nodes.peers import build_peer
 from manager.queries.services.secret_versions import get_hot_reload_option
+from manager.queries.services.sites import get_allocated_routes
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Changes, Snapshot
-from manager.web.routes import get_allocated_routes
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import Backend
 from shoal_common.api.network.port_mismatch import EXPOSE_LABEL

@@ -2,8 +2,8 @@
 
 from manager.queries.availability.update_order import get_update_config
 from manager.queries.services.sidecars import find_sidecars
+from manager.queries.services.sites import get_allocated_routes
 from manager.store.snapshot import Snapshot
-from manager.web.routes import get_allocated_routes
 from shoal_common.api.network.port_mismatch import PortHistory
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.sidecars import NETWORK, parse_main_service

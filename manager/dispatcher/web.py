@@ -6,6 +6,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from manager.queries.nodes import peers
+from manager.queries.services.sites import get_allocated_routes
 from manager.secrets.secret_consumers import get_usable_secret_data
 from manager.secrets.web_secrets import get_allowed_auth_digests, parse_basic_auth, parse_certificate_bundle
 from manager.store.service_keys import ServiceKey
@@ -50,7 +51,7 @@ def build_ingress_config(snapshot: Snapshot) -> WebProxyConfig | None:
     """Return the settings shared by all proxies, or None if no service or console has a hostname."""
     routes_by_service = {}
     for service in snapshot.find_services(ServiceKey.WEB):
-        routes = web_routes.get_allocated_routes(service)
+        routes = get_allocated_routes(service)
         if routes:
             routes_by_service[service.id] = routes
     console = web_routes.get_console_hostname(snapshot)

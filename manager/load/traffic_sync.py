@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from manager.load.collector import SYNC_TIMEOUT
+from manager.queries.services.sites import get_allocated_routes
 from manager.store.service_keys import ServiceKey
 from manager.store.store import Store
-from manager.web.routes import get_allocated_routes
 from manager.web.traffic import SAMPLE_SECONDS, TrafficHistory
 from shoal_common.aio.clock import Clock, align_interval
 from shoal_common.api.contracts import LoadHistory, TrafficRequest

@@ -8,15 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from manager.orchestrator.drift import (
-    get_placement_constraints,
-    has_exclusive_storage,
-    is_task_unschedulable,
-    may_be_running,
-)
-from manager.orchestrator.evictions import Turns
-from manager.orchestrator.policies import get_rebalance_parallelism
-from manager.orchestrator.starts.dependencies import get_wait_reason
+from manager.orchestrator.turns import Turns
 from manager.queries.availability.disruption import (
     Budget,
     assess_budget,
@@ -27,6 +19,14 @@ from manager.queries.availability.disruption import (
     is_reported_ready,
 )
 from manager.queries.availability.reserves import can_answer, is_relied_on
+from manager.queries.lifecycle.dependencies import get_wait_reason
+from manager.queries.lifecycle.drift import (
+    get_placement_constraints,
+    has_exclusive_storage,
+    is_task_unschedulable,
+    may_be_running,
+)
+from manager.queries.lifecycle.policies import get_rebalance_parallelism
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Put
 from shoal_common.api.constraints import matches_constraints

@@ -10,10 +10,10 @@ from itertools import chain
 
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
 from manager.orchestrator.context import FeasibilityCheck, HeartbeatCheck, ReconcileKey
-from manager.orchestrator.drift import is_node_schedulable
 from manager.orchestrator.plan import find_affected_keys, list_service_keys, plan
 from manager.orchestrator.releases.state import ReleaseState
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
+from manager.queries.lifecycle.drift import is_node_schedulable
 from manager.store.snapshot import Snapshot
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.time_slicing import Steps, iter_batches

@@ -14,7 +14,6 @@ from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Decision, Wait, WaitReason
 from manager.orchestrator.encoding import encode
 from manager.orchestrator.moves import lost_replicas
-from manager.orchestrator.policies import is_updating
 from manager.orchestrator.restarts import is_slot_occupied
 from manager.orchestrator.roles import split_tasks
 from manager.orchestrator.slot_plan import get_fallback_service, get_stable_service, plan_slot
@@ -25,6 +24,7 @@ from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.queries.availability.disruption import BudgetDecision, find_budget
 from manager.queries.availability.reserves import list_reserves
 from manager.queries.availability.update_order import should_start_first
+from manager.queries.lifecycle.policies import is_updating
 from manager.queries.nodes.silence import is_marked_away
 from manager.queries.storage.volumes import may_be_pinned
 from manager.store.indexes import Slot, slot_of

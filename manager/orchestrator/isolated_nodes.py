@@ -8,8 +8,8 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
-from manager.orchestrator.drift import may_hold_data
 from manager.queries.availability.lost_tasks import forbids_retry
+from manager.queries.lifecycle.drift import may_hold_data
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.storage.volumes import (
     get_pinned_volumes_with_sidecars,

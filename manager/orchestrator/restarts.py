@@ -2,7 +2,9 @@
 
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.policies import (
+from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
+from manager.queries.availability.lost_tasks import forbids_retry
+from manager.queries.lifecycle.policies import (
     ANY,
     CRASH_LOOP_THRESHOLD,
     NONE,
@@ -13,11 +15,7 @@ from manager.orchestrator.policies import (
     get_restart_delay,
     get_restart_policy,
 )
-from manager.orchestrator.versions.working_version import (
-    has_crashed,
-)
-from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
-from manager.queries.availability.lost_tasks import forbids_retry
+from manager.queries.lifecycle.working_version import has_crashed
 from manager.queries.services.replicas import get_project_id
 from manager.queries.services.sidecars import is_orphaned_sidecar, is_started_one_off
 from manager.queries.storage.volumes import is_bound_to_primary

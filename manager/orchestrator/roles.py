@@ -7,21 +7,15 @@ beside it. Canaries share a slot with stable tasks, and each of the two sets has
 import enum
 
 from manager.orchestrator.context import ReconcileContext, filter_desired
-from manager.orchestrator.drift import (
-    EvictionReason,
-    is_canary,
-    is_task_unschedulable,
-)
-from manager.orchestrator.evictions import should_move_start_first
 from manager.orchestrator.moves import extra_copies
-from manager.orchestrator.policies import (
-    get_restart_policy,
-)
 from manager.orchestrator.restarts import is_awaiting_retry, should_restart
-from manager.orchestrator.starts.dependencies import was_started
 from manager.orchestrator.stops import client_waits
 from manager.queries.availability.serving import Serving, get_serving, is_serving
 from manager.queries.availability.update_order import should_start_first
+from manager.queries.lifecycle.dependencies import was_started
+from manager.queries.lifecycle.drift import EvictionReason, is_canary, is_task_unschedulable
+from manager.queries.lifecycle.evictions import should_move_start_first
+from manager.queries.lifecycle.policies import get_restart_policy
 from manager.queries.services.sidecars import is_orphaned_sidecar
 from manager.queries.storage.volumes import stays_with_data
 from manager.store.indexes import Slot

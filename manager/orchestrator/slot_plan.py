@@ -14,17 +14,17 @@ from manager.orchestrator.decisions import (
     WaitReason,
     stop,
 )
-from manager.orchestrator.drift import may_be_running, with_template
 from manager.orchestrator.history import find_revert_source, tidy_slot
-from manager.orchestrator.policies import is_paused
+from manager.orchestrator.new_tasks import create
 from manager.orchestrator.roles import split_tasks
 from manager.orchestrator.slots import decide_slot
-from manager.orchestrator.starts.dependencies import creation_order
-from manager.orchestrator.starts.new_tasks import create
 from manager.orchestrator.updates import budget
 from manager.orchestrator.updates.kept_version import decide_versions
-from manager.orchestrator.versions.downgrades import has_newer_data
-from manager.orchestrator.versions.working_version import find_previous_version, is_working
+from manager.queries.lifecycle.dependencies import creation_order
+from manager.queries.lifecycle.downgrades import has_newer_data
+from manager.queries.lifecycle.drift import may_be_running, with_template
+from manager.queries.lifecycle.policies import is_paused
+from manager.queries.lifecycle.working_version import find_previous_version, is_working
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service, Task

@@ -18,15 +18,13 @@ from math import inf
 from msgspec.structs import replace
 
 from manager.jobs.states import get_effective_mode
-from manager.orchestrator import modes
+from manager.orchestrator import canaries, modes
 from manager.orchestrator.context import MAX_VISITS_PER_PASS, ReconcileContext, filter_desired
 from manager.orchestrator.decisions import (
     drop_waits,
     is_reshaping,
 )
-from manager.orchestrator.drift import is_node_schedulable, is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.moves import rebalance
-from manager.orchestrator.policies import is_paused, is_updating
 from manager.orchestrator.restarts import is_slot_occupied
 from manager.orchestrator.roles import split_tasks
 from manager.orchestrator.slot_plan import (
@@ -37,13 +35,15 @@ from manager.orchestrator.slot_plan import (
     plan_slot,
 )
 from manager.orchestrator.slot_table import SlotClass, SlotTable
-from manager.orchestrator.starts.sidecars import find_main_task, get_sidecar_template
 from manager.orchestrator.stops.scale_down import get_replica_serving
-from manager.orchestrator.updates import budget, canaries, update
-from manager.orchestrator.versions.working_version import is_working
+from manager.orchestrator.updates import budget, update
 from manager.queries.availability.disruption import get_main_service
 from manager.queries.availability.serving import get_serving
 from manager.queries.availability.update_order import get_update_config, should_start_first
+from manager.queries.lifecycle.drift import is_node_schedulable, is_task_unreachable, is_task_unschedulable
+from manager.queries.lifecycle.policies import is_paused, is_updating
+from manager.queries.lifecycle.sidecar_slots import find_main_task, get_sidecar_template
+from manager.queries.lifecycle.working_version import is_working
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.nodes.silence import is_on_silent_node
 from manager.queries.services.sidecars import find_sidecars

@@ -9,18 +9,12 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
+from manager.queries.services.sites import get_allocated_routes, get_allocated_site
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.access_rules import explain_lost_access
 from manager.web.port_moves import replaces_tasks
-from manager.web.routes import (
-    get_allocated_routes,
-    get_allocated_site,
-    get_console_hostname,
-    get_requested_web,
-    route_key,
-    should_use_traefik_labels,
-)
+from manager.web.routes import get_console_hostname, get_requested_web, route_key, should_use_traefik_labels
 from shoal_common.api.ingress.web import WebLogin, WebRoute, WebSite, find_forward_auth_port, is_subpath
 from shoal_common.api.objects import DeployedService, Service
 from shoal_common.api.states import Kind

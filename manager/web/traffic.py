@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from manager.web.routes import get_allocated_routes
+from manager.queries.services.sites import get_allocated_routes
 from shoal_common.api.ids import Id
 from shoal_common.api.ingress.traffic import (
     NodeTraffic,

@@ -458,7 +458,7 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     peer_count: int = 0
     """For a stateful task, the service's replica count when the task was created."""
     port_history: PortHistory | None = None
-    """Shoal extension: see `manager.orchestrator.starts.port_history`."""
+    """Shoal extension: see `manager.orchestrator.port_history`."""
     affinity_index: int = 0
     """Distinguishes tasks that share a slot, such as a canary and its predecessor, for session affinity."""
     stands_in_for: Id = ""

@@ -18,12 +18,12 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from manager.queries.services.sites import get_allocated_routes
 from manager.queries.storage.volume_stacks import get_volume_stacks
 from manager.secrets.secret_consumers import list_cluster_secrets
 from manager.store.indexes import IndexDraft
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from manager.store.tables import Map
-from manager.web.routes import get_allocated_routes
 from shoal_common.api.access.root_ca import RootCA
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL, ClusterSpec

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from manager.allocator.context import list_swarm_attachments
-from manager.orchestrator.starts.identity import list_candidate_nodes
+from manager.queries.lifecycle.replica_starts import list_candidate_nodes
 from manager.store.indexes import get_published_ports
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot

@@ -29,13 +29,13 @@ from manager.controlapi.stacks.rollback_files import plan_tree_updates
 from manager.deployments.auto_rollback import find_protected_release, list_later_trees
 from manager.deployments.migrations import list_one_shot_services, list_skipped_jobs, should_migrate
 from manager.deployments.probation import end_probation
-from manager.orchestrator.releases.scope import list_later_changes
-from manager.orchestrator.starts.dependencies import find_all_dependencies
-from manager.orchestrator.versions.downgrades import find_downgrades
+from manager.queries.lifecycle.dependencies import find_all_dependencies
+from manager.queries.lifecycle.downgrades import find_downgrades
 from manager.queries.services.references import PREDEFINED_NETWORKS
 from manager.queries.services.secret_versions import get_file_references, warn_old_secrets, with_data_versions
 from manager.queries.services.stopped import is_stopped
 from manager.queries.stacks.revisions import RevisionContent, list_releases, require_revision, unpack_content
+from manager.releases.scope import list_later_changes
 from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.secret_history import get_version_data
 from manager.store.snapshot import Snapshot

@@ -22,8 +22,8 @@ from manager.controlapi.stacks.variable_states import (
     list_rolled_back_keys,
     list_updates,
 )
-from manager.orchestrator.drift import is_same_release
-from manager.orchestrator.starts.dependencies import count_completions
+from manager.queries.lifecycle.dependencies import count_completions
+from manager.queries.lifecycle.drift import is_same_release
 from manager.queries.services.rollback_decisions import get_hold
 from manager.queries.services.secret_versions import get_hot_reload_option
 from manager.queries.services.stopped import is_stopped

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from manager.access.teams.variables import get_environment
 from manager.controlapi.stacks.revisions import list_stack_services, with_network_names
-from manager.orchestrator.drift import has_equivalent_template
-from manager.orchestrator.policies import is_paused
 from manager.queries.availability.reserves import is_answering
+from manager.queries.lifecycle.drift import has_equivalent_template
+from manager.queries.lifecycle.policies import is_paused
 from manager.queries.services.secret_versions import (
     get_file_references,
     list_held_back_files,

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import combinations
 from typing import NamedTuple
 
-from manager.orchestrator.drift import get_placement_constraints
+from manager.queries.lifecycle.drift import get_placement_constraints
 from manager.queries.services.stopped import is_stopped
 from manager.queries.stacks.declared_services import list_declared_services
 from manager.store.snapshot import Snapshot

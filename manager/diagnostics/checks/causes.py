@@ -18,11 +18,11 @@ from manager.diagnostics.checks.stacks.deployments import (
 )
 from manager.diagnostics.checks.stacks.rollbacks import explain_rollbacks
 from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation
-from manager.orchestrator.policies import is_paused
-from manager.orchestrator.releases.scope import was_modified
-from manager.orchestrator.starts.peer_discovery import explain_discovery_deadlock
 from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.lifecycle.peer_discovery import explain_discovery_deadlock
+from manager.queries.lifecycle.policies import is_paused
 from manager.queries.stacks.revisions import find_project
+from manager.releases.scope import was_modified
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service

@@ -9,7 +9,7 @@ it has in the whole status. The exception is `MAX_SCHEDULING_ANALYSES`, which th
 from collections.abc import Collection, Hashable, Iterator
 from functools import cache
 
-from manager.orchestrator.drift import get_placement_constraints
+from manager.queries.lifecycle.drift import get_placement_constraints
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service

@@ -20,12 +20,12 @@ from manager.orchestrator.decisions import (
     StopReason,
     stop,
 )
-from manager.orchestrator.policies import is_updating
-from manager.orchestrator.starts.new_tasks import create
+from manager.orchestrator.new_tasks import create
 from manager.queries.availability.lost_tasks import forbids_retry
 from manager.queries.availability.serving import is_serving
 from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
 from manager.queries.availability.update_order import should_start_first
+from manager.queries.lifecycle.policies import is_updating
 from manager.queries.nodes.silence import is_on_silent_node
 from manager.queries.services.sidecars import find_sidecars
 from manager.queries.storage.volumes import has_local_volumes

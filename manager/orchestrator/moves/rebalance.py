@@ -20,10 +20,10 @@ from manager.orchestrator.decisions import (
     WriteService,
     stop,
 )
-from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
-from manager.orchestrator.policies import get_rebalance_parallelism, is_updating
-from manager.orchestrator.starts.new_tasks import create
+from manager.orchestrator.new_tasks import create
 from manager.queries.availability.serving import is_serving
+from manager.queries.lifecycle.drift import is_task_unreachable, is_task_unschedulable
+from manager.queries.lifecycle.policies import get_rebalance_parallelism, is_updating
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.services.lan import has_lan_address
 from manager.queries.storage.volumes import has_one_writer, stays_with_data

@@ -23,11 +23,8 @@ from manager.orchestrator.decisions import (
     Step,
     WriteService,
 )
-from manager.orchestrator.policies import is_paused
 from manager.orchestrator.releases import update_deadline, update_errors
-from manager.orchestrator.releases.outages import has_excuse, list_needed_nodes
 from manager.orchestrator.releases.probation import (
-    CONFIRMATION_PERIOD,
     MAX_PROBATION,
     RECHECK_INTERVAL,
     Probation,
@@ -36,33 +33,26 @@ from manager.orchestrator.releases.probation import (
     observe,
 )
 from manager.orchestrator.releases.record import Recorder
-from manager.orchestrator.releases.rollback import (
-    can_roll_back,
-    fail_update,
-    find_obstacle,
-    hold,
-    predict_hold,
-)
-from manager.orchestrator.releases.scope import (
-    find_open_revision,
-    is_rollback_requested,
-    list_jobs,
-    list_other_changes,
-)
+from manager.orchestrator.releases.rollback import can_roll_back, fail_update, hold
 from manager.orchestrator.releases.state import ReleaseState
 from manager.orchestrator.updates.update import get_failure_action
-from manager.orchestrator.versions.working_version import (
+from manager.queries.availability.reserves import find_reserve, is_lost
+from manager.queries.availability.update_order import get_update_config, is_rolling_back
+from manager.queries.lifecycle.policies import is_paused
+from manager.queries.lifecycle.working_version import (
     PROBATION_PERIOD,
     has_crashed,
     is_awaiting_release,
     is_rolled_out,
 )
-from manager.queries.availability.reserves import find_reserve, is_lost
-from manager.queries.availability.update_order import get_update_config, is_rolling_back
 from manager.queries.services.references import ROLLBACK
 from manager.queries.services.rollback_decisions import get_decision, get_hold
 from manager.queries.services.verdicts import is_proven, list_failures
 from manager.queries.stacks.revisions import was_restored
+from manager.releases.facts import CONFIRMATION_PERIOD
+from manager.releases.obstacles import find_obstacle, predict_hold
+from manager.releases.outages import has_excuse, list_needed_nodes
+from manager.releases.scope import find_open_revision, is_rollback_requested, list_jobs, list_other_changes
 from manager.web.traffic import REPORT_DELAY, SAMPLE_SECONDS
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, UpdateStatus

@@ -8,12 +8,13 @@ action. Otherwise it keeps running, and the update continues if it passes after 
 from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.policies import is_paused, is_updating
-from manager.orchestrator.releases.rollback import fail_update, find_obstacle
+from manager.orchestrator.releases.rollback import fail_update
 from manager.orchestrator.updates.update import get_failure_action
 from manager.queries.availability import readiness_checks as checks
 from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.lifecycle.policies import is_paused, is_updating
 from manager.queries.services.references import ROLLBACK
+from manager.releases.obstacles import find_obstacle
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
 from shoal_common.api.services.progress import ProgressCode

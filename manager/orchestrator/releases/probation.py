@@ -9,9 +9,14 @@ from math import inf
 from msgspec import Struct
 from msgspec.structs import replace
 
-from manager.orchestrator.drift import has_equivalent_template, is_task_unreachable, make_up_to_date_predicate
-from manager.orchestrator.starts.dependencies import creation_order
-from manager.orchestrator.versions.working_version import (
+from manager.orchestrator.volatile_state import ClockReading
+from manager.queries.lifecycle.dependencies import creation_order
+from manager.queries.lifecycle.drift import (
+    has_equivalent_template,
+    is_task_unreachable,
+    make_up_to_date_predicate,
+)
+from manager.queries.lifecycle.working_version import (
     PROBATION_PERIOD,
     describe_exit,
     has_crashed,
@@ -20,8 +25,8 @@ from manager.orchestrator.versions.working_version import (
     is_routine_exit,
     serves_visitors,
 )
-from manager.orchestrator.volatile_state import ClockReading
 from manager.queries.nodes.messages import Message
+from manager.releases.facts import CONFIRMATION_PERIOD
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import PROPAGATION_DELAY
@@ -35,8 +40,7 @@ from shoal_common.api.update_codes import UpdateCode
 
 MAX_PROBATION = 300.0
 """Seconds up to which incidents extend a probation."""
-CONFIRMATION_PERIOD = 20.0
-"""Seconds that a failure must last. It outlasts the restart of a database that Shoal doesn't run."""
+
 RECHECK_INTERVAL = 1.0
 """Seconds between observations of a service that is in trouble."""
 MAX_CAUSE_LENGTH = 500

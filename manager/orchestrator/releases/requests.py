@@ -6,13 +6,10 @@ An excuse changes the failure's code to `SITE_DOWN`, but the version fails all t
 Times are Unix seconds.
 """
 
-from math import inf
-
 from msgspec import Struct
 
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.drift import is_task_unreachable
-from manager.orchestrator.releases.facts import (
+from manager.releases.facts import (
     MIN_SUCCESSES,
     MIN_SUSPICIOUS_ERRORS,
     SLOW_START_PERIOD,
@@ -20,17 +17,20 @@ from manager.orchestrator.releases.facts import (
     Fact,
     Finding,
     assess_site,
+    broke_known_paths,
     drop_maintenance,
     find_downtime,
+    find_first_attempt,
+    get_drain_time,
     get_ready_time,
     is_site,
     list_sites,
 )
-from manager.orchestrator.releases.outages import has_excuse, list_needed_nodes
-from manager.orchestrator.releases.scope import find_origin, may_await_backend, may_be_upgrading_data
+from manager.releases.outages import has_excuse, list_needed_nodes
+from manager.releases.scope import find_origin, may_await_backend, may_be_upgrading_data
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
-from shoal_common.api.ingress.traffic import RequestCounts, sum_counts
+from shoal_common.api.ingress.traffic import sum_counts
 from shoal_common.api.objects import Service
 from shoal_common.api.services.verdicts import Failure, Severity
 from shoal_common.api.specs import SECOND
@@ -39,10 +39,9 @@ from shoal_common.api.stacks.deployments import (
     REQUESTS_FAILING,
     SITE_DOWN,
     Deployment,
-    DeploymentState,
     revision_id,
 )
-from shoal_common.api.states import TaskState, UpdateState
+from shoal_common.api.states import UpdateState
 
 CHECK_INTERVAL = 2.0
 
@@ -201,41 +200,6 @@ class _Case:
     def _build_failure(self, code: str, severity: Severity, text: str) -> Failure:
         message = f"after the rollout, {text}"
         return Failure(code=code, message=message, severity=severity, site=self._site.spec.name)
-
-
-def broke_known_paths(counts: RequestCounts, began_at: float, took_over_at: float = inf) -> bool:
-    """Return True if the paths worked until a release began, and not after its predecessor was gone."""
-    paths = counts.known_paths.values()
-    earlier = sum(path.errors for path in paths if 0 < path.failing_since < began_at)
-    return 2 * earlier < counts.known_errors and all(path.worked_at < took_over_at for path in paths)
-
-
-def find_first_attempt(snapshot: Snapshot, deployment: Deployment) -> Deployment:
-    """Return the earliest of the unsuccessful releases that this one was meant to fix, or else itself."""
-    revision = snapshot.revisions.get(deployment.id)
-    restored = 0 if revision is None else revision.options.rollback_to
-    target = snapshot.deployments.get(revision_id(deployment.stack, restored))
-    if target is not None and target.state is DeploymentState.SUCCESSFUL:
-        return deployment  # if that version fails too, the cause lies elsewhere
-    while (previous := snapshot.deployments.get(revision_id(deployment.stack, deployment.number - 1))) and (
-        previous.code == REQUESTS_FAILING
-        or (previous.state is DeploymentState.SUPERSEDED and previous.code != SITE_DOWN)
-    ):
-        deployment = previous
-    return deployment
-
-
-def get_drain_time(snapshot: Snapshot, service: Service, released_at: int) -> float:
-    """Return the time until which the replaced tasks could respond on their open connections, or 0."""
-    times = (
-        inf if task.state is TaskState.RUNNING else task.state_since / SECOND
-        for task in snapshot.tasks_of(service.id).values()
-        if task.created_at < released_at
-        and not (
-            task.is_desired or task.is_reserve or task.was_reserve or is_task_unreachable(snapshot, task)
-        )
-    )
-    return max(times, default=0.0)
 
 
 def _list_changed(snapshot: Snapshot, deployment: Deployment) -> list[Service]:

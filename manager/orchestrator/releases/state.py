@@ -1,8 +1,8 @@
 """What the leader has observed of releases. A new leader starts again, which only delays a verdict."""
 
-from manager.orchestrator.policies import is_updating
 from manager.orchestrator.releases.probation import Probation
 from manager.orchestrator.releases.requests import RequestWatch
+from manager.queries.lifecycle.policies import is_updating
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TRAFFIC_RETENTION, TrafficHistory
 from shoal_common.api.ids import Id

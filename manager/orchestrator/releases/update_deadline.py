@@ -9,33 +9,21 @@ or a volume operation, because a rollback would have to wait as well, during `cl
 update waits for another service's pre-start hooks.
 """
 
-from datetime import timedelta
-
 from manager.orchestrator import dry_run
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.deadlines import get_progress_timeout, has_running_job
 from manager.orchestrator.decisions import Step, Wait, WaitReason
-from manager.orchestrator.drift import is_task_unreachable, is_task_unschedulable
 from manager.orchestrator.releases.probation import MAX_CAUSE_LENGTH
 from manager.orchestrator.releases.rollback import fail_update
-from manager.orchestrator.starts.dependencies import (
-    creation_order,
-    get_pre_start_job,
-    list_awaited_hook_owners,
-)
 from manager.orchestrator.updates.update import get_failure_action, pause
+from manager.queries.lifecycle.deadlines import format_timeout, get_progress_timeout, has_running_job
+from manager.queries.lifecycle.dependencies import creation_order, get_pre_start_job, list_awaited_hook_owners
+from manager.queries.lifecycle.drift import is_task_unreachable, is_task_unschedulable
 from manager.queries.services.references import ROLLBACK
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import UpdateState
 from shoal_common.api.update_codes import UpdateCode, UpdateFailure
-from shoal_common.text.humanize import humanize_duration
 
 
-def format_timeout(seconds: float) -> str:
-    return humanize_duration(timedelta(seconds=seconds)).lower()
-
-
-# -- stalled updates -----------------------------------------------------------------------------------------
 def plan(service: Service, context: ReconcileContext) -> Service | None:
     """Fail an update that is past its deadline. Return the modified service, or None."""
     status, snapshot = service.update_status, context.snapshot

@@ -15,14 +15,14 @@ from math import inf
 from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.drift import is_task_unreachable
-from manager.orchestrator.policies import MIN_ERROR_MONITOR_PERIOD, is_checking_errors
-from manager.orchestrator.releases.error_rate import Observation, find_regression, select_baseline
 from manager.orchestrator.releases.rollback import fail_update
 from manager.orchestrator.releases.state import ReleaseState
-from manager.orchestrator.versions.working_version import find_previous_version
 from manager.queries.availability.update_order import is_rolling_back
-from manager.web.routes import get_allocated_site
+from manager.queries.lifecycle.drift import is_task_unreachable
+from manager.queries.lifecycle.policies import MIN_ERROR_MONITOR_PERIOD, is_checking_errors
+from manager.queries.lifecycle.working_version import find_previous_version
+from manager.queries.services.sites import get_allocated_site
+from manager.releases.error_rate import Observation, find_regression, select_baseline
 from manager.web.traffic import (
     MIN_ERRORS,
     PROPAGATION_DELAY,

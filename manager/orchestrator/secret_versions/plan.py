@@ -10,8 +10,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from manager.orchestrator.updates.canaries import update_canary_state
-from manager.orchestrator.versions.working_version import with_rollback_target
+from manager.orchestrator.canaries import update_canary_state
+from manager.queries.lifecycle.working_version import with_rollback_target
 from manager.queries.services.secret_versions import (
     get_file_references,
     resolve_file_reference,

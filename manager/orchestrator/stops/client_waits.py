@@ -12,11 +12,11 @@ from manager.orchestrator.decisions import (
     Wait,
     WaitReason,
 )
-from manager.orchestrator.drift import is_node_down
-from manager.orchestrator.policies import is_paused, is_updating
 from manager.orchestrator.volatile_state import ClientWait
 from manager.queries.availability.serving import Serving, get_serving
 from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.lifecycle.drift import is_node_down
+from manager.queries.lifecycle.policies import is_paused, is_updating
 from manager.queries.nodes.silence import is_marked_away
 from manager.queries.stacks.revisions import was_restored
 from manager.store.snapshot import Snapshot

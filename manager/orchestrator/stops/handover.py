@@ -13,14 +13,7 @@ it down as a duplicate, and if the old task exits, `slots` starts it, unless the
 
 from manager.orchestrator.context import ReconcileContext, filter_desired
 from manager.orchestrator.decisions import CreateReason, Step, StopReason, Wait, WaitReason, stop
-from manager.orchestrator.drift import (
-    EvictionReason,
-    is_task_unschedulable,
-    may_be_running,
-)
-from manager.orchestrator.evictions import is_overdue, must_leave, should_move_start_first
-from manager.orchestrator.policies import allows_clean_exit, get_restart_policy
-from manager.orchestrator.starts.new_tasks import create
+from manager.orchestrator.new_tasks import create
 from manager.orchestrator.volatile_state import HandoverWait
 from manager.queries.availability.disruption import (
     decide_disruption,
@@ -28,6 +21,9 @@ from manager.queries.availability.disruption import (
     is_reported_ready,
 )
 from manager.queries.availability.update_order import should_start_first
+from manager.queries.lifecycle.drift import EvictionReason, is_task_unschedulable, may_be_running
+from manager.queries.lifecycle.evictions import is_overdue, must_leave, should_move_start_first
+from manager.queries.lifecycle.policies import allows_clean_exit, get_restart_policy
 from manager.queries.nodes.maintenance import get_node_reboot
 from manager.queries.nodes.silence import is_on_silent_node
 from manager.queries.storage.volumes import stays_with_data

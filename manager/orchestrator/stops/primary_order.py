@@ -7,9 +7,9 @@ follow the roles of their main service.
 from collections.abc import Iterable, Set
 
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.drift import is_canary
 from manager.queries.availability.disruption import get_main_service, is_reported_ready
 from manager.queries.availability.roles import list_primaries
+from manager.queries.lifecycle.drift import is_canary
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service

@@ -8,9 +8,9 @@ disruption budget has its own, stricter rule.
 from collections.abc import Set
 
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
-from manager.orchestrator.drift import is_task_unschedulable
 from manager.queries.availability.serving import is_serving
 from manager.queries.availability.update_order import get_update_config, should_start_first
+from manager.queries.lifecycle.drift import is_task_unschedulable
 from manager.store.indexes import Slot
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import TaskState, UpdateState

@@ -26,8 +26,6 @@ from manager.orchestrator.decisions import (
     WaitReason,
     stop,
 )
-from manager.orchestrator.drift import EvictionReason, get_placement_constraints, with_template
-from manager.orchestrator.policies import is_updating
 from manager.orchestrator.stops.handover import is_within_budget
 from manager.orchestrator.stops.primary_order import (
     find_primary_slots,
@@ -47,6 +45,8 @@ from manager.queries.availability.disruption import (
     is_running,
 )
 from manager.queries.availability.volume_stops import find_stop_requests
+from manager.queries.lifecycle.drift import EvictionReason, get_placement_constraints, with_template
+from manager.queries.lifecycle.policies import is_updating
 from manager.queries.storage.volumes import (
     get_pinned_volumes_with_sidecars,
     is_draining_volumes,

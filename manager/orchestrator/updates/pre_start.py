@@ -20,16 +20,16 @@ from manager.orchestrator.decisions import (
     Step,
     WriteService,
 )
-from manager.orchestrator.policies import UNSTARTED, is_paused
 from manager.orchestrator.restarts import is_task_final
-from manager.orchestrator.starts.dependencies import (
+from manager.orchestrator.updates.update import UpdateJudge
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.lifecycle.dependencies import (
     creation_order,
     find_blocking_dependency,
     get_pre_start_job,
     has_pending_hooks,
 )
-from manager.orchestrator.updates.update import UpdateJudge
-from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.lifecycle.policies import UNSTARTED, is_paused
 from manager.queries.services.stopped import is_stopped
 from manager.queries.storage.volumes import resolve_volume_name
 from manager.store.templates import NO_EXTENSIONS, build_task_template

@@ -14,17 +14,18 @@ from typing import Any
 from msgspec.structs import replace
 
 from manager.deployments.images import list_current_images
-from manager.orchestrator.drift import is_task_unschedulable
-from manager.orchestrator.starts.dependencies import (
+from manager.queries.availability.disruption import get_main_service
+from manager.queries.backups.backup_policies import get_restore_command
+from manager.queries.backups.service_backups import assign_recorded_backups, list_placed_volumes
+from manager.queries.lifecycle.dependencies import (
     find_all_dependencies,
     get_pre_start_job,
     get_wait_reason,
     should_release_resources,
 )
-from manager.queries.availability.disruption import get_main_service
-from manager.queries.backups.backup_policies import get_restore_command
-from manager.queries.backups.service_backups import assign_recorded_backups, list_placed_volumes
+from manager.queries.lifecycle.drift import is_task_unschedulable
 from manager.queries.services.sidecars import find_sidecars
+from manager.queries.services.sites import get_allocated_routes
 from manager.queries.storage.volumes import VolumeUsers, service_mounts_volume
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import check_node_filters
@@ -32,7 +33,7 @@ from manager.scheduler.plan import schedule_tasks
 from manager.scheduler.requirements import build_requirements
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import Snapshot
-from manager.web.routes import get_allocated_routes, get_console_hostname, list_ingress_nodes
+from manager.web.routes import get_console_hostname, list_ingress_nodes
 from shoal_common.api.changes import Change, ChangeSet, Put
 from shoal_common.api.external_addresses import list_public_addresses
 from shoal_common.api.ids import Id, IdGenerator

@@ -16,11 +16,11 @@ from manager.controlapi.control import admit
 from manager.controlapi.storage.cluster_backups import configure_repository
 from manager.deployments.images import list_node_local_images
 from manager.jobs.states import finish_run, get_active_run
-from manager.orchestrator.drift import has_equivalent_template
-from manager.orchestrator.policies import is_paused
-from manager.orchestrator.starts.dependencies import count_completions, has_pending_hooks
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.backups.service_backups import assign_recorded_backups
+from manager.queries.lifecycle.dependencies import count_completions, has_pending_hooks
+from manager.queries.lifecycle.drift import has_equivalent_template
+from manager.queries.lifecycle.policies import is_paused
 from manager.queries.storage.volume_stacks import record_volume_stacks
 from manager.queries.storage.volumes import without_replica
 from manager.store.apply import apply_change_set

@@ -24,7 +24,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manager.controlapi.storage import volume_moves as moves_admission
-from manager.orchestrator.evictions import Turns
+from manager.orchestrator.turns import Turns
 from manager.queries.availability.disruption import find_budgets
 from manager.queries.availability.volume_stops import is_forced_move
 from manager.queries.storage.fencing import is_exit_pending

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from manager.loops.commit import commit_with_retry
 from manager.loops.leader_loop import Proposal
+from manager.queries.services.sites import get_allocated_routes
 from manager.secrets.secret_consumers import get_usable_secret_data
 from manager.store.proposer import Proposer
 from manager.store.service_keys import ServiceKey
@@ -60,7 +61,6 @@ from manager.web.certificates.plan import (
     with_issued_chain,
 )
 from manager.web.certificates.preflight import PreflightCheck, ValidationBlocked
-from manager.web.routes import get_allocated_routes
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.stall_detector import StallDetector
 from shoal_common.api.changes import Put, Remove

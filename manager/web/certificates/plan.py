@@ -10,10 +10,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
 
+from manager.queries.services.sites import get_allocated_site
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.acme import RenewalWindow
-from manager.web.routes import get_allocated_site, get_console_hostname
+from manager.web.routes import get_console_hostname
 from shoal_common.api.ingress.certificates import (
     AcmeFailure,
     AcmeFailureKind,

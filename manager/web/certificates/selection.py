@@ -8,6 +8,7 @@ import enum
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from manager.queries.services.sites import get_allocated_site
 from manager.secrets.secret_consumers import get_usable_secret_data
 from manager.secrets.web_secrets import (
     CertificateValidity,
@@ -17,7 +18,7 @@ from manager.secrets.web_secrets import (
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.certificates.messages import format_date
-from manager.web.routes import get_allocated_site, iter_claimed_routes
+from manager.web.routes import iter_claimed_routes
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Certificate, Secret, Service

@@ -13,11 +13,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from manager.queries.services.sites import get_allocated_routes
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.dns_records import nodes
 from manager.web.dns_records.records import ADDRESS_TYPES, ALIAS_TYPES, Answers, Record, RecordChange
-from manager.web.routes import get_allocated_routes, get_console_hostname
+from manager.web.routes import get_console_hostname
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.ids import Id
 from shoal_common.api.ingress.dns_failover import (

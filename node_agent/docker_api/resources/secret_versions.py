@@ -4,7 +4,7 @@ Docker's update endpoint can only change labels. With `renew=true` in addition t
 change the data.
 """
 
-from manager.orchestrator.secret_versions.usage import list_version_usage
+from manager.secrets.version_usage import list_version_usage
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiRequest, parse_int64
 from node_agent.docker_api.resources.views.views import Json

@@ -1,7 +1,7 @@
 """Invariants of stack deployments, checked after every log entry against what users requested."""
 
 from manager.deployments.auto_rollback import choose_rollback
-from manager.orchestrator.drift import is_task_unreachable
+from manager.queries.lifecycle.drift import is_task_unreachable
 from shoal_common.api.commands import (
     DeployStack,
     RemoveService,

@@ -5,7 +5,7 @@ that it replaces.
 """
 
 from manager.dispatcher.service_endpoints import task_to_backend
-from manager.orchestrator.drift import has_equivalent_template
+from manager.queries.lifecycle.drift import has_equivalent_template
 from manager.queries.services.rollback_decisions import get_hold
 from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY
 from shoal_common.api.states import Kind, TaskState

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from manager.diagnostics.checks.services.roles import NO_PRIMARY_GRACE_PERIOD
 from manager.dispatcher.service_endpoints import build_service_endpoint
-from manager.orchestrator.starts.dependencies import get_wait_reason
+from manager.queries.lifecycle.dependencies import get_wait_reason
 from node_agent.docker_api.resources.views.task_views import task_to_brief_json, task_to_json
 from shoal.cli.views.role_column import add_role_column
 from shoal.cli.views.task_table import LISTING

@@ -8,20 +8,22 @@ from msgspec.structs import replace
 from manager.diagnostics.checks.services.services import suggest_rollback
 from manager.diagnostics.checks.stacks.deployments import suggest_stack_rollback
 from manager.diagnostics.problem import Problem, Remediation
-from manager.orchestrator.policies import is_updating, was_checked_for_errors
-from manager.orchestrator.releases.error_rate import Observation, select_baseline
-from manager.orchestrator.releases.facts import Reports, drop_maintenance, find_downtime
-from manager.orchestrator.releases.requests import (
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.lifecycle.dependencies import find_all_dependencies
+from manager.queries.lifecycle.policies import is_updating, was_checked_for_errors
+from manager.queries.lifecycle.working_version import is_rolled_out
+from manager.queries.services.sites import get_allocated_routes
+from manager.queries.storage.volumes import get_pinned_volumes
+from manager.releases.error_rate import Observation, select_baseline
+from manager.releases.facts import (
+    Reports,
     broke_known_paths,
+    drop_maintenance,
+    find_downtime,
     find_first_attempt,
     get_drain_time,
 )
-from manager.orchestrator.starts.dependencies import find_all_dependencies
-from manager.orchestrator.versions.working_version import is_rolled_out
-from manager.queries.availability.update_order import is_rolling_back
-from manager.queries.storage.volumes import get_pinned_volumes
 from manager.store.snapshot import Snapshot
-from manager.web.routes import get_allocated_routes
 from manager.web.traffic import (
     MIN_ABANDONED,
     MIN_ERRORS,

@@ -4,12 +4,12 @@ from collections.abc import Iterator, Sequence
 
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.queries.nodes.messages import Message
+from manager.queries.services.sites import get_allocated_routes
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.auth_checks import find_auth_errors
 from manager.web.routes import (
     find_ingress_port_conflict,
-    get_allocated_routes,
     get_console_hostname,
     get_traefik_routes,
     group_failed_ingress_nodes,

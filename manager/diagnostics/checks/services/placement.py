@@ -5,7 +5,7 @@ from itertools import chain
 from operator import attrgetter
 
 from manager.diagnostics.problem import Remediation, RemediationAction
-from manager.orchestrator.drift import get_placement_constraints, is_node_down
+from manager.queries.lifecycle.drift import get_placement_constraints, is_node_down
 from manager.queries.storage.volumes import VolumeUsers, format_node_name, get_movable_volumes
 from manager.scheduler.explain import NodeRejection, find_bind_mount_node
 from manager.scheduler.feasibility_cache import is_schedulable

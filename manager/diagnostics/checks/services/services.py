@@ -40,16 +40,16 @@ from manager.diagnostics.problem import (
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator import dry_run
 from manager.orchestrator.decisions import WaitReason
-from manager.orchestrator.drift import get_placement_constraints, make_up_to_date_predicate
-from manager.orchestrator.policies import NONE, get_restart_policy, is_paused, is_updating
-from manager.orchestrator.releases.rollback import iter_rollback_blockers
-from manager.orchestrator.starts.dependencies import creation_order, get_failed_pre_start_job, get_wait_reason
-from manager.orchestrator.updates.canaries import count_ready_canaries, format_canary_status
 from manager.queries.availability.readiness_checks import find_trial_failure, has_trial
+from manager.queries.lifecycle.canaries import count_ready_canaries, format_canary_status
+from manager.queries.lifecycle.dependencies import creation_order, get_failed_pre_start_job, get_wait_reason
+from manager.queries.lifecycle.drift import get_placement_constraints, make_up_to_date_predicate
+from manager.queries.lifecycle.policies import NONE, get_restart_policy, is_paused, is_updating
 from manager.queries.nodes.messages import Message
 from manager.queries.services.secret_versions import describe_old_secrets
 from manager.queries.stacks.revisions import find_restorable_project, has_failed
 from manager.queries.storage.volumes import format_node_name
+from manager.releases.obstacles import iter_rollback_blockers
 from manager.scheduler.explain import NodeRejection, explain_rejections
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot

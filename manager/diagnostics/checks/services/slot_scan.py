@@ -14,10 +14,10 @@ from manager.diagnostics.explain_task import (
     is_missing_generic_resources,
 )
 from manager.orchestrator import dry_run
-from manager.orchestrator.deadlines import get_progress_timeout
-from manager.orchestrator.policies import CRASH_LOOP_THRESHOLD, is_updating
-from manager.orchestrator.starts.dependencies import creation_order
-from manager.orchestrator.versions.working_version import has_crashed, takes_traffic
+from manager.queries.lifecycle.deadlines import get_progress_timeout
+from manager.queries.lifecycle.dependencies import creation_order
+from manager.queries.lifecycle.policies import CRASH_LOOP_THRESHOLD, is_updating
+from manager.queries.lifecycle.working_version import has_crashed, takes_traffic
 from manager.queries.storage.volumes import get_pinned_volumes, is_volume_blocked
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot

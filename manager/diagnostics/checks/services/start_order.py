@@ -14,14 +14,14 @@ from manager.diagnostics.checks.services.slot_scan import SLOW_START_THRESHOLD
 from manager.diagnostics.node_removal import suggest_removal
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.jobs.states import get_active_run
-from manager.orchestrator.policies import is_updating
-from manager.orchestrator.starts.dependencies import (
+from manager.queries.lifecycle.dependencies import (
     Blocker,
     find_blocker,
     get_failed_pre_start_job,
     should_release_resources,
 )
-from manager.orchestrator.starts.sidecars import explain_missing_sidecar_tasks, get_sidecar_template
+from manager.queries.lifecycle.policies import is_updating
+from manager.queries.lifecycle.sidecar_slots import explain_missing_sidecar_tasks, get_sidecar_template
 from manager.queries.services.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service

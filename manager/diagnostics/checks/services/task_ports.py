@@ -6,8 +6,9 @@ from manager.diagnostics.checks.services.services import is_in_project
 from manager.diagnostics.checks.services.slot_scan import SLOW_START_THRESHOLD, SlotScan, has_closed_port
 from manager.diagnostics.explain_task import explain_ipv6_mismatch
 from manager.diagnostics.problem import Problem, Remediation
+from manager.queries.services.sites import get_allocated_routes
 from manager.store.snapshot import Snapshot
-from manager.web.routes import get_allocated_routes, list_target_ports
+from manager.web.routes import list_target_ports
 from shoal_common.api.network.port_mismatch import PortMismatch
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import Kind

@@ -14,14 +14,14 @@ from manager.diagnostics.admission import is_admitted
 from manager.diagnostics.checks.services.services import suggest_rollback
 from manager.diagnostics.checks.stacks.deployments import suggest_stack_rollback, suggest_why
 from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation, format_name_list
-from manager.orchestrator.releases.scope import list_jobs
-from manager.orchestrator.starts.dependencies import creation_order
-from manager.orchestrator.versions.downgrades import explain_conversion, find_downgrades
-from manager.orchestrator.versions.working_version import describe_exit, takes_traffic
 from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.lifecycle.dependencies import creation_order
+from manager.queries.lifecycle.downgrades import explain_conversion, find_downgrades
+from manager.queries.lifecycle.working_version import describe_exit, takes_traffic
 from manager.queries.services.rollback_decisions import get_hold, has_followed
 from manager.queries.services.secret_versions import describe_old_secrets
 from manager.queries.stacks.revisions import find_rollback_cause, find_service_revision, has_failed, is_blamed
+from manager.releases.scope import list_jobs
 from manager.store.snapshot import Snapshot
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.ids import Id

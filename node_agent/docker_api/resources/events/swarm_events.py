@@ -13,7 +13,7 @@ from typing import Any
 
 from manager.deployments.assessment import is_own_failure
 from manager.diagnostics.explain_task import summarize_task_state
-from manager.orchestrator.secret_versions.usage import describe_version_changes
+from manager.secrets.version_usage import describe_version_changes
 from manager.store.snapshot import Changes, Snapshot
 from node_agent.docker_api.resources.events.event_merge import Actor, Event, LogPosition
 from node_agent.docker_api.resources.views.run_views import new_run_error, run_transitions

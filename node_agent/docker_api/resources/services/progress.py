@@ -8,11 +8,11 @@ from manager.deployments.restart_progress import get_restart_progress
 from manager.diagnostics.checks.stacks.rollbacks import describe_held_services
 from manager.diagnostics.explain_service import describe_update_status
 from manager.jobs.states import get_effective_mode
-from manager.orchestrator.deadlines import get_progress_timeout
-from manager.orchestrator.drift import is_task_unschedulable
 from manager.orchestrator.modes import get_job_size
-from manager.orchestrator.policies import get_verification_period
 from manager.orchestrator.updates.update import get_failure_action
+from manager.queries.lifecycle.deadlines import get_progress_timeout
+from manager.queries.lifecycle.drift import is_task_unschedulable
+from manager.queries.lifecycle.policies import get_verification_period
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
 from node_agent.docker_api.http.routing import Route

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import msgspec
 
-from manager.orchestrator.drift import make_up_to_date_predicate
-from manager.orchestrator.secret_versions.usage import get_versions_by_name
+from manager.queries.lifecycle.drift import make_up_to_date_predicate
 from manager.queries.services.secret_versions import warn_old_secrets
 from manager.queries.stacks.revisions import find_service_revision
+from manager.secrets.version_usage import get_versions_by_name
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, parse_int64
 from node_agent.docker_api.http.routing import Route

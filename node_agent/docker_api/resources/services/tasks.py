@@ -8,7 +8,7 @@ import heapq
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 
-from manager.orchestrator.drift import make_up_to_date_predicate
+from manager.queries.lifecycle.drift import make_up_to_date_predicate
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.filters import Filters
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response

@@ -10,7 +10,10 @@ from manager.controlapi.stacks.revisions import (
 )
 from manager.deployments.auto_rollback import choose_rollback
 from manager.diagnostics.checks.stacks.rollbacks import list_ways_out
-from manager.orchestrator.releases.facts import (
+from manager.orchestrator.releases.rollback import can_roll_back
+from manager.queries.lifecycle.working_version import PROBATION_PERIOD
+from manager.releases.facts import (
+    CONFIRMATION_PERIOD,
     Fact,
     Finding,
     assess_site,
@@ -20,10 +23,8 @@ from manager.orchestrator.releases.facts import (
     has_earlier_maintenance,
     list_sites,
 )
-from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD
-from manager.orchestrator.releases.rollback import can_roll_back, predict_hold
-from manager.orchestrator.releases.scope import is_rollback_requested
-from manager.orchestrator.versions.working_version import PROBATION_PERIOD
+from manager.releases.obstacles import predict_hold
+from manager.releases.scope import is_rollback_requested
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import PROPAGATION_DELAY, TrafficHistory
 from shoal_common.api.ingress.traffic import RequestCounts

@@ -11,8 +11,8 @@ from functools import partial
 import msgspec
 
 from manager.diagnostics.explain_task import explain_blocked_start
-from manager.orchestrator.drift import is_canary
 from manager.queries.availability.roles import get_role
+from manager.queries.lifecycle.drift import is_canary
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.resources.views.swap_fields import add_swap_fields
 from node_agent.docker_api.resources.views.views import (

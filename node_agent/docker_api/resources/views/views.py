@@ -8,7 +8,7 @@ import msgspec
 from manager.allocator.capacity import get_address_usage
 from manager.diagnostics.explain_service import describe_update_status
 from manager.orchestrator import dry_run
-from manager.orchestrator.drift import is_task_unreachable, list_equivalent_versions
+from manager.queries.lifecycle.drift import is_task_unreachable, list_equivalent_versions
 from manager.queries.services.builds import describe_build_commit
 from manager.queries.services.rollback_decisions import get_hold
 from manager.store.snapshot import Snapshot

@@ -5,7 +5,7 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
-from manager.orchestrator.starts.dependencies import get_wait_reason
+from manager.queries.lifecycle.dependencies import get_wait_reason
 from shoal_common.api.commands import RollbackStack
 from shoal_common.api.services.extensions import Dependency
 from shoal_common.api.services.hooks import Hook

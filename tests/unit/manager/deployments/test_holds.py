@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from manager.deployments.progress import get_service_progress
 from manager.diagnostics.checks.stacks.rollbacks import list_ways_out
 from manager.orchestrator.releases import probation
-from manager.orchestrator.starts.dependencies import COMPLETED, HEALTHY
 from manager.queries.availability.reserves import find_reserve, is_answering
+from manager.queries.lifecycle.dependencies import COMPLETED, HEALTHY
 from manager.queries.services.rollback_decisions import get_hold
 from node_agent.docker_api.resources.stacks.stack_revisions import revision_to_json
 from shoal_common.api.changes import TaskChange

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from manager.controlapi.stacks.revisions import find_pending_drift
 from manager.controlapi.stacks.rollback import find_rollback_target
-from manager.orchestrator.releases.facts import Fact, assess_site
 from manager.queries.services.verdicts import is_proven
+from manager.releases.facts import Fact, assess_site
 from manager.web.traffic import TrafficHistory
 from node_agent.docker_api.resources.views.revision_outcomes import (
     assess_revision,

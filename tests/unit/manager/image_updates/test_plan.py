@@ -8,8 +8,8 @@ from manager.diagnostics.notify.plan import find_completed_updates
 from manager.image_updates import plan
 from manager.image_updates.reasons import explain_image_updates
 from manager.image_updates.selection import Selection, required_platforms
-from manager.orchestrator.deadlines import AUTO_UPDATE_DEADLINE, HOOK_DEADLINE
 from manager.orchestrator.volatile_state import VolatileState
+from manager.queries.lifecycle.deadlines import AUTO_UPDATE_DEADLINE, HOOK_DEADLINE
 from manager.queries.services.image_versions import get_spec_image
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec

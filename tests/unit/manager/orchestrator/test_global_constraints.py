@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from manager.orchestrator.updates.canaries import update_canary_state
+from manager.orchestrator.canaries import update_canary_state
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import UpdateStatus
 from shoal_common.api.services.extensions import Extensions

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from manager.jobs.states import sync_schedule
 from manager.orchestrator.schedules import collect_exit_codes
-from manager.orchestrator.starts.dependencies import count_completions
+from manager.queries.lifecycle.dependencies import count_completions
 from shoal_common.api.changes import Put
 from shoal_common.api.labels import DRAIN_FORCE
 from shoal_common.api.objects import JobStatus, Service, Task

@@ -9,10 +9,10 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from manager.orchestrator.canaries import update_canary_state
 from manager.orchestrator.context import ReconcileKey
 from manager.orchestrator.plan import ReconcileResult, plan
 from manager.orchestrator.slot_table import SlotTables
-from manager.orchestrator.updates.canaries import update_canary_state
 from manager.orchestrator.volatile_state import VolatileState
 from manager.scheduler.explain import explain_permanent_rejections
 from manager.store.snapshot import EMPTY_SNAPSHOT

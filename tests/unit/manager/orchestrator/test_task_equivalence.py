@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from manager.orchestrator.drift import list_equivalent_versions, make_up_to_date_predicate
+from manager.queries.lifecycle.drift import list_equivalent_versions, make_up_to_date_predicate
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import (
     BindOptions,

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.orchestrator.secret_versions.plan import plan_version_gc
-from manager.orchestrator.secret_versions.usage import list_version_usage
 from manager.secrets.secret_consumers import get_usable_secret_data, iter_secret_consumers
+from manager.secrets.version_usage import list_version_usage
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from shoal_common.api.changes import ChangeSet, Put

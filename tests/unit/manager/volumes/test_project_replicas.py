@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from manager.diagnostics.checks.storage.image_volumes import check_image_volumes
 from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.service_endpoints import build_service_endpoint
-from manager.orchestrator.updates.canaries import update_canary_state
+from manager.orchestrator.canaries import update_canary_state
 from manager.queries.availability.update_order import find_stop_first_path
 from manager.queries.services.replicas import adopt_hostnames, get_replica_mounts
 from manager.queries.storage.volumes import VolumeUsers

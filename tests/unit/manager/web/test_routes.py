@@ -18,10 +18,10 @@ from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.endpoint_cache import EndpointCache
 from manager.dispatcher.endpoints import build_full_update, build_incremental_update
 from manager.loops.leader_loop import StoreDelta
+from manager.queries.services.sites import get_allocated_routes
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import EMPTY_SNAPSHOT, UNCHANGED, Snapshot
 from manager.web.certificates.plan import find_managed_names
-from manager.web.routes import get_allocated_routes
 from shoal_common.api.access.accounts import Password
 from shoal_common.api.access.teams import PutMember, PutPassword, PutTeam, Team, TeamRole
 from shoal_common.api.changes import Change, ChangeSet, PruneDataVersions, Put, Remove

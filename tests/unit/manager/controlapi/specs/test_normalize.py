@@ -5,7 +5,7 @@ import pytest
 
 from manager.controlapi.control import admit
 from manager.controlapi.specs.normalize import canonicalize_task_spec, normalize_service_spec
-from manager.orchestrator.drift import make_up_to_date_predicate
+from manager.queries.lifecycle.drift import make_up_to_date_predicate
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.changes import Change, Put

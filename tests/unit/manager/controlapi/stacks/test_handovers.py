@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from manager.allocator.plan import plan
 from manager.controlapi.control import admit
-from manager.web.routes import get_allocated_routes
+from manager.queries.services.sites import get_allocated_routes
 from shoal_common.api.commands import DeployStack, UpdateService
 from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.ingress.web import WebRoute

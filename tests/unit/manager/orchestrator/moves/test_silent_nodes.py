@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from manager.dispatcher.service_endpoints import task_to_backend
 from manager.orchestrator.plan import plan
-from manager.orchestrator.releases.outages import has_excuse
 from manager.queries.availability.disruption import assess_budget, find_budget
+from manager.releases.outages import has_excuse
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import NodeStatus
 from shoal_common.api.services.extensions import Extensions, Readiness

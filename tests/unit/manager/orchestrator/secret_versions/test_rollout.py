@@ -6,12 +6,8 @@ from msgspec.structs import replace
 from manager.controlapi.control import admit
 from manager.deployments.progress import get_service_progress
 from manager.orchestrator.secret_versions.plan import plan_version_gc, plan_version_rollout
-from manager.orchestrator.secret_versions.usage import (
-    explain_version_status,
-    get_task_versions,
-    list_version_usage,
-)
 from manager.queries.services.secret_versions import get_file_references
+from manager.secrets.version_usage import explain_version_status, get_task_versions, list_version_usage
 from manager.store.secret_history import get_version_data
 from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.commands import (

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from manager.orchestrator.starts.dependencies import get_wait_reason
+from manager.queries.lifecycle.dependencies import get_wait_reason
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import JobStatus, Stack
 from shoal_common.api.reports import ContainerStatus

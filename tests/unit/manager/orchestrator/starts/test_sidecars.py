@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from manager.orchestrator.starts.sidecars import explain_missing_sidecar_tasks
+from manager.queries.lifecycle.sidecar_slots import explain_missing_sidecar_tasks
 from shoal_common.api.changes import Put
 from shoal_common.api.objects import Volume
 from shoal_common.api.services.extensions import Dependency, Extensions

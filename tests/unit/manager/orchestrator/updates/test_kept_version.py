@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from manager.orchestrator.versions.working_version import with_rollback_target
 from manager.orchestrator.volatile_state import VolatileState
 from manager.queries.availability.serving import is_serving
+from manager.queries.lifecycle.working_version import with_rollback_target
 from manager.store.snapshot import EMPTY_SNAPSHOT
 from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.objects import UpdateStatus

@@ -5,8 +5,8 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from manager.orchestrator.starts.dependencies import get_wait_reason
 from manager.orchestrator.volatile_state import VolatileState
+from manager.queries.lifecycle.dependencies import get_wait_reason
 from manager.store.indexes import get_spec_references
 from shoal_common.api.objects import Service, Task, UpdateStatus
 from shoal_common.api.services.extensions import Dependency, Extensions

@@ -12,9 +12,9 @@ from manager.dispatcher.affected_sessions import find_affected_objects
 from manager.dispatcher.endpoint_cache import EndpointCache
 from manager.dispatcher.endpoints import build_full_update, build_incremental_update
 from manager.loops.leader_loop import StoreDelta
+from manager.orchestrator.canaries import update_canary_state
 from manager.orchestrator.controller import Orchestrator
 from manager.orchestrator.releases.probation import SLOTS_PER_SCAN, Probation, Release, observe
-from manager.orchestrator.updates.canaries import update_canary_state
 from manager.orchestrator.volatile_state import ClockReading
 from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.objects import JobStatus, Task, UpdateStatus

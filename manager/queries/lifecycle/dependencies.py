@@ -25,16 +25,16 @@ from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
-from manager.orchestrator.drift import (
+from manager.queries.availability.disruption import get_main_service
+from manager.queries.availability.roles import get_primary
+from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.lifecycle.drift import (
     has_equivalent_template,
     is_same_version,
     is_task_unreachable,
     is_task_unschedulable,
 )
-from manager.orchestrator.policies import is_paused
-from manager.queries.availability.disruption import get_main_service
-from manager.queries.availability.roles import get_primary
-from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.lifecycle.policies import is_paused
 from manager.queries.services.builds import get_build, has_gone_back_without, has_same_build
 from manager.queries.services.replicas import get_project_id
 from manager.queries.services.sidecars import find_sidecars

@@ -3,15 +3,17 @@
 Deployments, service updates, drains and waiting clients all use `get_progress_timeout`.
 """
 
-from manager.orchestrator.policies import get_canary_period
-from manager.orchestrator.starts.dependencies import (
+from datetime import timedelta
+
+from manager.queries.availability.update_order import get_update_config
+from manager.queries.lifecycle.dependencies import (
     COMPLETED,
     find_all_dependencies,
     get_pre_start_job,
     get_wait_reason,
     list_awaited_hook_owners,
 )
-from manager.queries.availability.update_order import get_update_config
+from manager.queries.lifecycle.policies import get_canary_period
 from manager.queries.services.image_versions import is_automatic_update
 from manager.store.snapshot import Snapshot
 from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT
@@ -19,6 +21,7 @@ from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND
 from shoal_common.api.stacks.deployments import DEFAULT_PROGRESS_DEADLINE
 from shoal_common.api.states import TaskState
+from shoal_common.text.humanize import humanize_duration
 
 AUTO_UPDATE_DEADLINE = 30 * 60.0
 """Seconds in which an automatic image update must start a task, which may need a long pull."""
@@ -79,3 +82,7 @@ def is_job(snapshot: Snapshot, service: Service) -> bool:
         for dependent in snapshot.dependents_of(service.spec.name)
         for dependency in snapshot.services[dependent].extensions.depends_on
     )
+
+
+def format_timeout(seconds: float) -> str:
+    return humanize_duration(timedelta(seconds=seconds)).lower()

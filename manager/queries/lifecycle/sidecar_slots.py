@@ -8,7 +8,7 @@ because it shares that task's network. See `shoal_common.api.services.sidecars`.
 from collections.abc import Iterator
 from itertools import count
 
-from manager.orchestrator.drift import is_node_schedulable
+from manager.queries.lifecycle.drift import is_node_schedulable
 from manager.queries.services.sidecars import find_main_service, find_main_slots, find_main_tasks
 from manager.queries.storage.volumes import is_awaiting_volume_move
 from manager.store.indexes import Slot

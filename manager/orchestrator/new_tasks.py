@@ -2,8 +2,8 @@
 
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Create, CreateReason, Step
-from manager.orchestrator.policies import is_successor
-from manager.orchestrator.starts.sidecars import find_main_task, get_sidecar_template
+from manager.queries.lifecycle.policies import is_successor
+from manager.queries.lifecycle.sidecar_slots import find_main_task, get_sidecar_template
 from manager.queries.services.replicas import choose_replica_hostname
 from manager.store.indexes import Slot
 from shoal_common.api.ids import Id

@@ -4,13 +4,13 @@ Unset fields fall back to Docker's defaults. During a rollback, the rollback con
 config.
 """
 
-from manager.orchestrator.drift import has_equivalent_template
 from manager.queries.availability.update_order import get_update_config, is_rolling_back
+from manager.queries.lifecycle.drift import has_equivalent_template
 from manager.queries.services.image_versions import is_automatic_update
+from manager.queries.services.sites import get_allocated_routes
 from manager.queries.services.template_equivalence import DEFAULT_RESTART_DELAY
 from manager.store.indexes import Slot
 from manager.store.snapshot import Snapshot
-from manager.web.routes import get_allocated_routes
 from shoal_common.api.cluster_spec import REBALANCE_LABEL
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import SECOND, Mode, RestartPolicy, TaskSpec, service_mode

@@ -6,9 +6,9 @@ predecessors listened on it. Each new task stores that knowledge, which thereby 
 
 from collections.abc import Callable, Hashable, Sequence
 
-from manager.orchestrator.drift import list_equivalent_versions
-from manager.orchestrator.starts.dependencies import creation_order
 from manager.queries.availability.update_order import get_update_config, is_rolling_back
+from manager.queries.lifecycle.dependencies import creation_order
+from manager.queries.lifecycle.drift import list_equivalent_versions
 from manager.store.cohorts import get_cohort_key
 from manager.store.snapshot import Snapshot
 from manager.web.port_moves import find_task_moves

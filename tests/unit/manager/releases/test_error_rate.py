@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from manager.orchestrator.releases.error_rate import Observation, find_regression, select_baseline
+from manager.releases.error_rate import Observation, find_regression, select_baseline
 from shoal_common.api.ingress.traffic import RequestCounts
 
 LIMIT = 0.05

@@ -2,16 +2,16 @@
 
 from msgspec.structs import replace
 
-from manager.orchestrator.releases.outages import has_data
-from manager.orchestrator.starts.dependencies import HEALTHY, find_all_dependencies
-from manager.orchestrator.versions.downgrades import explain_downgrade
 from manager.queries.availability.readiness_checks import has_check
+from manager.queries.lifecycle.dependencies import HEALTHY, find_all_dependencies
+from manager.queries.lifecycle.downgrades import explain_downgrade
 from manager.queries.services.builds import has_new_build, has_same_build
 from manager.queries.services.image_versions import is_automatic_update
 from manager.queries.services.references import ROLLBACK
 from manager.queries.services.secret_versions import get_file_references, with_data_versions
 from manager.queries.services.verdicts import list_failures
 from manager.queries.stacks.revisions import find_service_revision, is_revisioned, unpack_content
+from manager.releases.outages import has_data
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import PastSpec, Service
 from shoal_common.api.services.extensions import Extensions

@@ -7,30 +7,30 @@ still the last working one.
 
 from msgspec.structs import replace
 
-from manager.orchestrator.drift import (
+from manager.queries.availability.readiness_checks import has_trial
+from manager.queries.availability.serving import is_serving
+from manager.queries.lifecycle.drift import (
     has_equivalent_template,
     is_task_unreachable,
     make_up_to_date_predicate,
     satisfies_placement,
     with_template,
 )
-from manager.orchestrator.policies import (
+from manager.queries.lifecycle.policies import (
     allows_clean_exit,
     get_restart_policy,
     is_checking_errors,
     is_paused,
     is_updating,
 )
-from manager.queries.availability.readiness_checks import has_trial
-from manager.queries.availability.serving import is_serving
 from manager.queries.services.rollback_decisions import get_hold
 from manager.queries.services.sidecars import is_orphaned_sidecar
+from manager.queries.services.sites import get_allocated_routes
 from manager.queries.services.stopped import is_stopped
 from manager.queries.services.verdicts import is_proven, list_failures
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
-from manager.web.routes import get_allocated_routes
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY, ENDED_UNSTARTED
 from shoal_common.api.specs import SECOND

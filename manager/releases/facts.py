@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from manager.orchestrator.releases.probation import CONFIRMATION_PERIOD
+from manager.queries.lifecycle.drift import is_task_unreachable
 from manager.queries.nodes.silence import is_marked_away
+from manager.queries.services.sites import get_allocated_routes
 from manager.store.snapshot import Snapshot
-from manager.web.routes import get_allocated_routes
 from manager.web.traffic import (
     MIN_ERRORS,
     PROPAGATION_DELAY,
@@ -30,10 +30,19 @@ from shoal_common.api.ingress.traffic import RequestCounts, TrafficSample, sum_c
 from shoal_common.api.objects import Service
 from shoal_common.api.services.verdicts import Failure
 from shoal_common.api.specs import SECOND
-from shoal_common.api.stacks.deployments import DEFAULT_PROGRESS_DEADLINE, Deployment
-from shoal_common.api.states import Kind
+from shoal_common.api.stacks.deployments import (
+    DEFAULT_PROGRESS_DEADLINE,
+    REQUESTS_FAILING,
+    SITE_DOWN,
+    Deployment,
+    DeploymentState,
+    revision_id,
+)
+from shoal_common.api.states import Kind, TaskState
 from shoal_common.text.percentages import RATE_OFF
 
+CONFIRMATION_PERIOD = 20.0
+"""Seconds that a failure must last. It outlasts the restart of a database that Shoal doesn't run."""
 NEARLY_ALL = 0.9
 MIN_SUSPICIOUS_ERRORS = 3
 MIN_SUCCESSES = 10
@@ -245,3 +254,38 @@ def get_ready_time(snapshot: Snapshot, deployment: Deployment) -> float:
     # A change such as a reloaded config replaces no task.
     is_replaced = deployment.created_at < ready_at < deployment.finished_at
     return (ready_at if is_replaced else deployment.finished_at) / SECOND + PROPAGATION_DELAY
+
+
+def broke_known_paths(counts: RequestCounts, began_at: float, took_over_at: float = inf) -> bool:
+    """Return True if the paths worked until a release began, and not after its predecessor was gone."""
+    paths = counts.known_paths.values()
+    earlier = sum(path.errors for path in paths if 0 < path.failing_since < began_at)
+    return 2 * earlier < counts.known_errors and all(path.worked_at < took_over_at for path in paths)
+
+
+def find_first_attempt(snapshot: Snapshot, deployment: Deployment) -> Deployment:
+    """Return the earliest of the unsuccessful releases that this one was meant to fix, or else itself."""
+    revision = snapshot.revisions.get(deployment.id)
+    restored = 0 if revision is None else revision.options.rollback_to
+    target = snapshot.deployments.get(revision_id(deployment.stack, restored))
+    if target is not None and target.state is DeploymentState.SUCCESSFUL:
+        return deployment  # if that version fails too, the cause lies elsewhere
+    while (previous := snapshot.deployments.get(revision_id(deployment.stack, deployment.number - 1))) and (
+        previous.code == REQUESTS_FAILING
+        or (previous.state is DeploymentState.SUPERSEDED and previous.code != SITE_DOWN)
+    ):
+        deployment = previous
+    return deployment
+
+
+def get_drain_time(snapshot: Snapshot, service: Service, released_at: int) -> float:
+    """Return the time until which the replaced tasks could respond on their open connections, or 0."""
+    times = (
+        inf if task.state is TaskState.RUNNING else task.state_since / SECOND
+        for task in snapshot.tasks_of(service.id).values()
+        if task.created_at < released_at
+        and not (
+            task.is_desired or task.is_reserve or task.was_reserve or is_task_unreachable(snapshot, task)
+        )
+    )
+    return max(times, default=0.0)

@@ -11,19 +11,19 @@ tells the user so.
 from collections.abc import Sequence
 from itertools import takewhile
 
-from manager.orchestrator.starts.dependencies import creation_order
-from manager.orchestrator.versions.working_version import (
+from manager.queries.availability.readiness_checks import has_check
+from manager.queries.lifecycle.dependencies import creation_order
+from manager.queries.lifecycle.working_version import (
     PROBATION_PERIOD,
     describe_exit,
     has_crashed,
     is_recovering,
 )
-from manager.queries.availability.readiness_checks import has_check
 from manager.queries.services.builds import get_build, has_same_build
+from manager.queries.services.sites import get_allocated_routes
 from manager.queries.stacks.revisions import is_blamed, unpack_content
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
-from manager.web.routes import get_allocated_routes
 from shoal_common.api.images.images import has_build_tag
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY, format_task_error

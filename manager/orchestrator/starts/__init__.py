@@ -1,1 +1,0 @@
-"""What a task waits for before it starts, or before it counts as ready."""

@@ -1,1 +1,0 @@
-"""Which earlier version a service can go back to, and with how many replicas."""

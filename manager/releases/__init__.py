@@ -1,0 +1,1 @@
+"""The evidence on a release, and what a rollback would involve. The orchestrator's judge acts on it."""
