@@ -182,4 +182,4 @@ def drop_waits(decisions: Iterable[Decision]) -> Step:
 
 def is_reshaping(decisions: Iterable[Decision]) -> bool:
     """Return True if a task is created, started or stopped, so that an update must skip its slot."""
-    return any(isinstance(decision, Create | Start | Stop) for decision in decisions)
+    return any(isinstance(decision, (Create, Start, Stop)) for decision in decisions)

@@ -33,14 +33,14 @@ def encode(decisions: Sequence[Decision], context: ReconcileContext) -> list[Cha
     changes: list[Change] = [Expect(kind=kind, id=id_, base=base) for (kind, id_), base in preconditions]
     guarded: set[Id] = set()
     for decision in decisions:
-        if isinstance(decision, Create | Reload | Require | WriteService):
+        if isinstance(decision, (Create, Reload, Require, WriteService)):
             service = decision.service
             if service.id not in guarded and not isinstance(decision, WriteService):
                 changes.append(Expect(kind=Kind.SERVICE, id=service.id, base=service.version))
             guarded.add(service.id)
         changes += _encode(decision, context)
     # A change set that modifies a task twice is rejected, and this mark can wait for the next pass.
-    changed = {each.task.id for each in decisions if isinstance(each, Start | Stop | Keep | Reload)}
+    changed = {each.task.id for each in decisions if isinstance(each, (Start, Stop, Keep, Reload))}
     return changes + [
         Put(object=replace(each.task, has_recovered=True), base=each.task.version)
         for each in decisions

@@ -70,10 +70,7 @@ def plan_canaries(
 def _decide_within_budget(
     slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext
 ) -> Step:
-    wanted = [
-        *filter(None, map(context.find_turn_wait, tasks)),
-        *decide_versions(slot, tasks, service, context),
-    ]
+    wanted = context.list_turn_waits(tasks, service) + decide_versions(slot, tasks, service, context)
     return budget.limit(slot, tasks, wanted, service, context)
 
 
@@ -82,7 +79,7 @@ def plan_job_slot(slot: Slot, tasks: tuple[Task, ...], service: Service, context
     current = filter_current_run(tasks, service)
     unfinished = [task for task in tasks if not task.state.is_terminal]
     decisions = stop((task for task in unfinished if task not in current), StopReason.EARLIER_RUN)
-    decisions += filter(None, map(context.find_turn_wait, current))
+    decisions += context.list_turn_waits(current, service)
     if is_slot_completed(current):
         decisions += stop((task for task in unfinished if task in current), StopReason.WORK_DONE)
     elif (

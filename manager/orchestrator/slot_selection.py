@@ -225,7 +225,7 @@ class _Classifier:
             self._is_steady(tasks),
         )
         # A dry run must not ask for the budget, because the answer depends on the slots that asked before.
-        is_contended = any(map(context.find_turn_wait, tasks)) or (
+        is_contended = bool(context.list_turn_waits(tasks, service)) or (
             self._has_budget and not self._is_job and budget.is_contended(slot, tasks, service, context)
         )
         decisions = [] if is_contended else plan_slot(slot, service, context, table.fallback)

@@ -54,7 +54,7 @@ class Turns:
     def find_wait(self, task: Task) -> Wait | None:
         """Return what a task that must leave its node is waiting for, or None if it is its turn."""
         snapshot = self._snapshot
-        main = snapshot.tasks.get(task.main_task_id, task)
+        main = snapshot.tasks.get(task.main_task_id, task) if task.main_task_id else task
         if not self._may_wait(main):
             return None
         if main.is_reserve:
@@ -71,12 +71,10 @@ class Turns:
         return Wait(task, WaitReason.REPLICA) if self._is_last_replica(main) else None
 
     def _may_wait(self, task: Task) -> bool:
-        is_started = TaskState.STARTING <= task.state <= TaskState.RUNNING
-        is_wanted = task.is_desired or is_relied_on(self._snapshot, task)
         return (
-            is_started
-            and is_wanted
+            TaskState.STARTING <= task.state <= TaskState.RUNNING
             and must_leave(self._snapshot, task)
+            and (task.is_desired or is_relied_on(self._snapshot, task))
             and get_time_left(self._snapshot, task, self._at) > 0
         )
 
