@@ -14,12 +14,7 @@ from manager.store.snapshot import Snapshot
 from manager.web.access_rules import explain_lost_access
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.objects import Service
-from shoal_common.api.stacks.deployments import (
-    REQUESTS_FAILING,
-    Deployment,
-    DeploymentState,
-    Revision,
-)
+from shoal_common.api.stacks.deployments import REQUESTS_FAILING, Deployment, DeploymentState, Revision
 
 ROLLBACK_FAILED = "rollback_failed"
 """Code of a failed deployment whose automatic rollback was rejected."""

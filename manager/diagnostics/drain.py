@@ -23,11 +23,7 @@ from manager.queries.lifecycle.dependencies import get_wait_reason
 from manager.queries.lifecycle.drift import is_node_down
 from manager.queries.lifecycle.evictions import should_move_start_first
 from manager.queries.services.sidecars import find_sidecars
-from manager.queries.storage.volumes import (
-    get_movable_volumes,
-    get_pinned_volumes,
-    is_awaiting_volume_move,
-)
+from manager.queries.storage.volumes import get_movable_volumes, get_pinned_volumes, is_awaiting_volume_move
 from manager.scheduler import plan as scheduler
 from manager.scheduler.explain import NodeRejection, RejectionCache
 from manager.store.apply import apply_change_set

@@ -6,14 +6,7 @@ from msgspec.structs import replace
 
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
-from manager.orchestrator.decisions import (
-    CreateReason,
-    Step,
-    StopReason,
-    Wait,
-    WaitReason,
-    stop,
-)
+from manager.orchestrator.decisions import CreateReason, Step, StopReason, Wait, WaitReason, stop
 from manager.orchestrator.history import find_revert_source, tidy_slot
 from manager.orchestrator.new_tasks import create
 from manager.orchestrator.roles import split_tasks

@@ -20,10 +20,7 @@ from msgspec.structs import replace
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator import canaries, modes
 from manager.orchestrator.context import MAX_VISITS_PER_PASS, ReconcileContext, filter_desired
-from manager.orchestrator.decisions import (
-    drop_waits,
-    is_reshaping,
-)
+from manager.orchestrator.decisions import drop_waits, is_reshaping
 from manager.orchestrator.moves import rebalance
 from manager.orchestrator.restarts import is_slot_occupied
 from manager.orchestrator.roles import split_tasks

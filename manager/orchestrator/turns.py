@@ -9,19 +9,12 @@ tasks that can make progress without it, which rules out a deadlock.
 
 from collections.abc import Collection
 
-from manager.orchestrator.decisions import (
-    Wait,
-    WaitReason,
-)
+from manager.orchestrator.decisions import Wait, WaitReason
 from manager.queries.availability.disruption import find_budget, is_forced_drain
 from manager.queries.availability.reserves import is_relied_on
 from manager.queries.availability.serving import is_serving
 from manager.queries.lifecycle.deadlines import is_job
-from manager.queries.lifecycle.drift import (
-    is_task_unreachable,
-    is_task_unschedulable,
-    may_be_running,
-)
+from manager.queries.lifecycle.drift import is_task_unreachable, is_task_unschedulable, may_be_running
 from manager.queries.lifecycle.evictions import (
     find_dependent_services,
     get_owner,

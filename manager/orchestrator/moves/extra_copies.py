@@ -14,12 +14,7 @@ from math import inf
 
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext, filter_desired
-from manager.orchestrator.decisions import (
-    CreateReason,
-    Step,
-    StopReason,
-    stop,
-)
+from manager.orchestrator.decisions import CreateReason, Step, StopReason, stop
 from manager.orchestrator.new_tasks import create
 from manager.queries.availability.lost_tasks import forbids_retry
 from manager.queries.availability.serving import is_serving

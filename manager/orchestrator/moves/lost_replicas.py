@@ -7,11 +7,7 @@ lease does not prove otherwise: the host may have lost its watchdog together wit
 from collections.abc import Callable, Iterable
 
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.decisions import (
-    Step,
-    StopReason,
-    stop,
-)
+from manager.orchestrator.decisions import Step, StopReason, stop
 from manager.queries.availability.identity import is_on_down_node
 from manager.queries.availability.lost_tasks import is_sole_writer
 from shoal_common.api.objects import Service, Task

@@ -13,13 +13,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
-from manager.orchestrator.decisions import (
-    CreateReason,
-    Step,
-    StopReason,
-    WriteService,
-    stop,
-)
+from manager.orchestrator.decisions import CreateReason, Step, StopReason, WriteService, stop
 from manager.orchestrator.new_tasks import create
 from manager.queries.availability.serving import is_serving
 from manager.queries.lifecycle.drift import is_task_unreachable, is_task_unschedulable

@@ -19,10 +19,7 @@ from math import inf
 from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.decisions import (
-    Step,
-    WriteService,
-)
+from manager.orchestrator.decisions import Step, WriteService
 from manager.orchestrator.releases import update_deadline, update_errors
 from manager.orchestrator.releases.probation import (
     MAX_PROBATION,

@@ -8,10 +8,7 @@ That time doesn't count against the progress deadline. Drains and rollbacks don'
 from collections.abc import Callable
 
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.decisions import (
-    Wait,
-    WaitReason,
-)
+from manager.orchestrator.decisions import Wait, WaitReason
 from manager.orchestrator.volatile_state import ClientWait
 from manager.queries.availability.serving import Serving, get_serving
 from manager.queries.availability.update_order import is_rolling_back

@@ -15,11 +15,7 @@ from manager.orchestrator.context import ReconcileContext, filter_desired
 from manager.orchestrator.decisions import CreateReason, Step, StopReason, Wait, WaitReason, stop
 from manager.orchestrator.new_tasks import create
 from manager.orchestrator.volatile_state import HandoverWait
-from manager.queries.availability.disruption import (
-    decide_disruption,
-    is_forced_drain,
-    is_reported_ready,
-)
+from manager.queries.availability.disruption import decide_disruption, is_forced_drain, is_reported_ready
 from manager.queries.availability.update_order import should_start_first
 from manager.queries.lifecycle.drift import EvictionReason, is_task_unschedulable, may_be_running
 from manager.queries.lifecycle.evictions import is_overdue, must_leave, should_move_start_first

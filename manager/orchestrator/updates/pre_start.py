@@ -15,11 +15,7 @@ If a hook fails, the update's failure action (pause or rollback) applies before 
 from msgspec.structs import replace
 
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.decisions import (
-    Require,
-    Step,
-    WriteService,
-)
+from manager.orchestrator.decisions import Require, Step, WriteService
 from manager.orchestrator.restarts import is_task_final
 from manager.orchestrator.updates.update import UpdateJudge
 from manager.queries.availability.update_order import is_rolling_back

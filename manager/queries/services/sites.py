@@ -1,9 +1,6 @@
 """The site and routes that the allocator has assigned to a service. Pure."""
 
-from shoal_common.api.ingress.web import (
-    WebRoute,
-    WebSite,
-)
+from shoal_common.api.ingress.web import WebRoute, WebSite
 from shoal_common.api.objects import Service
 
 

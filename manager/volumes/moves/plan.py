@@ -39,9 +39,7 @@ from manager.queries.storage.volumes import (
     with_current_template,
     without_replica_on,
 )
-from manager.queries.storage.volumes import (
-    abort_move as abort_volume_move,
-)
+from manager.queries.storage.volumes import abort_move as abort_volume_move
 from manager.scheduler import plan as scheduler
 from manager.scheduler.explain import explain_rejections
 from manager.store.apply import apply_change_set

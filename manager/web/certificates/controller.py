@@ -41,11 +41,7 @@ from manager.web.certificates.acme import (
 )
 from manager.web.certificates.challenge_records import ChallengeRecords, IsServed
 from manager.web.certificates.dns_lookups import challenge_record_name, is_record_served
-from manager.web.certificates.dns_updates import (
-    ChallengeZone,
-    DnsProvider,
-    DnsUpdateDenied,
-)
+from manager.web.certificates.dns_updates import ChallengeZone, DnsProvider, DnsUpdateDenied
 from manager.web.certificates.messages import explain_failure
 from manager.web.certificates.pauses import PauseWatcher
 from manager.web.certificates.plan import (

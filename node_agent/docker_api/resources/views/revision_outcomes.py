@@ -4,10 +4,7 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import Any, NamedTuple
 
-from manager.controlapi.stacks.revisions import (
-    find_last_successful,
-    find_live_revision,
-)
+from manager.controlapi.stacks.revisions import find_last_successful, find_live_revision
 from manager.deployments.auto_rollback import choose_rollback
 from manager.diagnostics.checks.stacks.rollbacks import list_ways_out
 from manager.orchestrator.releases.rollback import can_roll_back
