@@ -5,7 +5,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from manager.diagnostics.checks.status import build_cluster_status
 from manager.diagnostics.drain import DrainPreview, TaskOutcome, preview_drain
 from shoal_common.api.changes import Put
 from shoal_common.api.labels import DRAIN_ORDER
@@ -19,6 +18,7 @@ from shoal_common.api.specs import (
     UpdateConfig,
 )
 from shoal_common.api.states import Availability, TaskState
+from tests.remedies.admission import status
 from tests.unit.manager.assertions import assert_wording
 from tests.unit.manager.orchestrator.conftest import World, runs, web
 
@@ -158,7 +158,7 @@ def test_move_whose_replacements_are_rejected_is_a_problem_until_one_starts(orde
     world.change_node(old.node_id, availability=Availability.DRAIN)
     world.wait(12)
     for _ in range(20):
-        [problem] = build_cluster_status(world.now, at=world.at.wall).problems
+        [problem] = status(world.now, at=world.at.wall).problems
         assert problem.code == "crash_loop"
         assert f"{old.node_id} cannot move" in problem.title
         assert world.running() == [old]
@@ -167,4 +167,4 @@ def test_move_whose_replacements_are_rejected_is_a_problem_until_one_starts(orde
     world.script = runs
     world.wait(300, step=5)
     assert [task.node_id for task in world.running()] == ["n2"]
-    assert not build_cluster_status(world.now, at=world.at.wall).problems
+    assert not status(world.now, at=world.at.wall).problems
