@@ -94,7 +94,11 @@ class Api(StackRig):
             routes = [route for handler in handlers for route in handler.routes()]
             server = ApiServer(routes, None, reserved_paths=None)
             async with background(partial(server.run, [bind_unix(str(self.socket), group=None, mode=0o600)])):
-                return await asyncio.to_thread(client)
+                result = await asyncio.to_thread(client)
+                # asyncio leaks a socket that it is still accepting when the server closes.
+                for _ in range(5):
+                    await asyncio.sleep(0)
+                return result
 
         return asyncio.run(serve())
 
