@@ -28,7 +28,8 @@ from manager.queries.nodes.messages import Message
 from manager.queries.services.first_health_check import describe_health_wait
 from manager.queries.storage.default_pins import find_own_copy
 from manager.queries.storage.volumes import format_node_name, is_same_host
-from manager.scheduler.explain import lacks_generic_resources
+from manager.scheduler.data_directories import DataDirectories
+from manager.scheduler.explain import find_data_node_id, lacks_generic_resources
 from manager.scheduler.volume_affinity import VolumeAffinityResolver, format_primary_node, must_wait_for
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
@@ -287,6 +288,8 @@ def suggest_volume_recovery(snapshot: Snapshot, task: Task) -> Iterator[str]:
     """Yield recovery options for a task that is pending because of a volume's node affinity."""
     if task.state is not TaskState.PENDING or not task.status.err:
         return
+    if find_data_node_id(snapshot, task) in DataDirectories(snapshot).find_occupied(task):
+        return  # another replica's server would follow the volume
     affinity = VolumeAffinityResolver(snapshot)
     placement = affinity.resolve(task)
     # After a cluster recovery, the recorded primary node may not have the latest data, so the user must

@@ -347,6 +347,8 @@ def test_a_second_server_waits_instead_of_opening_the_same_directory(mount, repl
     world.change(postgres(mount, replicas=2))
     assert (world.alive(), first.slot) == ([first], 1)
     assert mentions(max(task.status.err for task in world.wanted()), "replica 1", mount.source)
+    explained = of_service(world.now, world.now.services[first.service_id]).tasks
+    assert not [reason for task in explained for reason in task.reasons if "volume move" in reason]
     world.change(postgres(mount, replicas=2, image="postgres:15.1"))
     assert ([task.slot for task in world.alive()], world.images()) == ([1], ["postgres:15.1"])
     world.add_node("n2")
