@@ -191,7 +191,7 @@ class _Course:
         self.snapshot = self._start = snapshot
         self.waits: dict[Id, Wait] = {}
         """The budget's refusal for each task, or else its first wait for its turn."""
-        self.least = {task.service_id: _count_serving(snapshot, task.service_id) for task in tasks}
+        self.least = {key: _count_serving(snapshot, key) for key in {task.service_id for task in tasks}}
         """The lowest number of serving tasks of each service."""
         self._slots = set(map(slot_of, tasks))
         self._ids = (f"successor-{number:08}" for number in count(1))

@@ -23,6 +23,7 @@ other.
 
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from manager.queries.availability.disruption import get_main_service
@@ -182,10 +183,11 @@ def should_release_resources(snapshot: Snapshot, service: Service) -> bool:
 
 def _is_unschedulable(snapshot: Snapshot, service: Service) -> bool:
     """Return True if the scheduler could not place any of the service's tasks."""
-    reachable = [
-        task for task in _list_desired_tasks(snapshot, service) if not is_task_unreachable(snapshot, task)
-    ]
-    return bool(reachable) and all(map(is_task_unschedulable, reachable))
+    desired = snapshot.select_tasks(service.id, lambda task: task.is_desired)
+    reachable = (task for task in desired if not is_task_unreachable(snapshot, task))
+    # This stops at the first task that has been placed.
+    first = next(reachable, None)
+    return first is not None and all(map(is_task_unschedulable, chain([first], reachable)))
 
 
 def _list_desired_tasks(snapshot: Snapshot, service: Service) -> list[Task]:

@@ -1,5 +1,7 @@
 """What a drain is said to move is what it moves, and nothing has changed for the asking."""
 
+from collections import Counter
+
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -8,6 +10,7 @@ from msgspec.structs import replace
 from manager.diagnostics.drain import DrainPreview, TaskOutcome, preview_drain
 from shoal_common.api.changes import Put
 from shoal_common.api.labels import DRAIN_ORDER
+from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import (
     SECOND,
     GlobalMode,
@@ -168,3 +171,11 @@ def test_move_whose_replacements_are_rejected_is_a_problem_until_one_starts(orde
     world.wait(300, step=5)
     assert [task.node_id for task in world.running()] == ["n2"]
     assert not status(world.now, at=world.at.wall).problems
+
+
+def test_preview_of_a_large_service_with_a_budget_ends():
+    world = World(20)
+    world.create(web(replicas=400), extensions=Extensions(max_unavailable=1))
+    world.settle()
+    found = Counter(outcome for outcome, _ in outcomes(asked(world)).values())
+    assert found == {TaskOutcome.MOVES: 1, TaskOutcome.HELD: 19}
