@@ -73,6 +73,20 @@ def test_visitors_lose_no_request_if_all_replicas_must_leave(
     assert [visit for visit in visits if visit.failed] == []
 
 
+def test_status_reports_a_drain_whose_replacements_keep_failing(manager, on_w1):
+    check = ("--health-cmd", "wget -qO- 127.0.0.1", "--health-interval", "1s", "--health-start-period", "1m")
+    flags = ("--hostname", "{{.Node.Hostname}}", "--update-order", "start-first", "--restart-delay", "0s")
+    on_w1("web", f"[ $(hostname) = w1 ] || exit 1; {SERVER.format(0)}", *flags, *check)
+    wait_until_running(manager, "web", 1, "w1")
+    manager.shoal("node", "update", "--label-add", "tier=app", "w2")
+    manager.shoal("node", "update", "--availability", "drain", "w1")
+    wait_until(
+        lambda: b"the task on w1 cannot move" in shoal("-H", manager.url, "status").stdout,
+        what="status reports the move",
+    )
+    assert manager.shoal("exec", "web", "wget", "-qO-", "127.0.0.1").split() == ["w1"]
+
+
 def test_drain_stops_dependents_first_and_lets_a_job_finish(
     cluster: Cluster, manager: Daemon, on_w1: Callable[..., None]
 ) -> None:

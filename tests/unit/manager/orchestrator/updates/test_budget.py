@@ -23,7 +23,7 @@ from shoal_common.api.changes import ChangeSet
 from shoal_common.api.commands import PauseUpdate, UpdateNode
 from shoal_common.api.labels import DRAIN_FORCE
 from shoal_common.api.services.extensions import Extensions, Readiness
-from shoal_common.api.specs import START_FIRST, Placement, UpdateConfig
+from shoal_common.api.specs import SECOND, START_FIRST, Placement, UpdateConfig
 from shoal_common.api.states import Availability, TaskState
 from tests.unit.manager.orchestrator.conftest import runs, web
 from tests.unit.manager.orchestrator.updates.budget_world import STATEFUL, BudgetWorld
@@ -65,6 +65,22 @@ def test_update_waits_while_a_node_is_down_and_names_the_replica():
     world.wait(10)
     assert world.images() == ["b"] * 3
     assert update_wait(world) is None
+
+
+def test_update_has_no_deadline_while_a_down_node_uses_up_the_budget():
+    extensions = replace(STATEFUL, update_progress_deadline=20 * SECOND)
+    config = UpdateConfig(failure_action="rollback")
+    world = BudgetWorld().deploy(extensions, volumes=True, update_config=config)
+    node = world.node(2)
+    world.fail_node(node)
+    world.set_image("b")
+    world.wait(300, step=5)
+    assert world.status()[0] == "updating"
+
+    world.unready.add("b")
+    world.recover_node(node)
+    world.wait(60)
+    assert world.now.services["s1"].update_status.code == "progress_deadline_exceeded"
 
 
 def test_fix_rolls_out_although_no_replica_is_ready():
