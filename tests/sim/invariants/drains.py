@@ -5,12 +5,15 @@ from collections import Counter
 
 from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.store.indexes import slot_of
+from shoal_common.api.specs import SECOND
+from shoal_common.api.stacks.deployments import DEFAULT_PROGRESS_DEADLINE
 from shoal_common.api.states import Availability
 from tests.sim.invariants.convergence import explain_outage, find_obstacle, list_services
 from tests.sim.invariants.violation import Violation
 from tests.sim.operations import update_node
 
-TIMEOUT = 180.0
+TIMEOUT = DEFAULT_PROGRESS_DEADLINE / SECOND + 180
+"""A task waits until its deadline for a dependent that a disruption budget holds."""
 STABLE_SECONDS = 3.0
 """An outcome such as `stays` holds from the start, so it must also last."""
 
@@ -26,7 +29,12 @@ async def check_drain(world):
         for node in before.nodes.values()
         if node.spec.availability is Availability.ACTIVE and load[node.id]
     ]
-    if not nodes or world.settings.only_blips:
+    # A node can still be silent when the services have converged.
+    if (
+        not nodes
+        or world.settings.only_blips
+        or not all(node.is_responsive for node in before.nodes.values())
+    ):
         return
     node = max(nodes, key=lambda node: (load[node.id], node.id))
     preview = preview_drain(before, node)
