@@ -48,6 +48,7 @@ from manager.queries.lifecycle.policies import is_updating
 from manager.queries.lifecycle.sidecar_slots import explain_missing_sidecar_tasks
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.nodes.messages import Message
+from manager.queries.nodes.silence import is_on_silent_node
 from manager.queries.services.sites import get_allocated_routes
 from manager.scheduler.explain import (
     NodeRejection,
@@ -225,7 +226,9 @@ def _select_problem_tasks(
             mismatch.closed or mismatch.one_network or explain_ipv6_mismatch(snapshot, task)
         )
         fails_trial = task.status.trial is not None and bool(task.status.trial.error)
-        is_cut_off = not task.state.is_terminal and is_isolated(snapshot.nodes.get(task.node_id))
+        is_cut_off = not task.state.is_terminal and (
+            is_isolated(snapshot.nodes.get(task.node_id)) or is_on_silent_node(snapshot, task)
+        )
         if task.is_desired and (refuses_connections or fails_trial or is_cut_off or not is_healthy):
             problem_tasks[task.id] = task
     last_failures = {slot_of(task): task for task in tasks if task.state in _FAILED_STATES}

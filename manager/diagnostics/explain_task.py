@@ -112,7 +112,7 @@ def _describe_overlap(snapshot: Snapshot, task: Task) -> Iterator[str]:
     elif not task.is_ready:
         for old in snapshot.tasks_of_slot(*slot_of(task)):
             if old.is_desired and old.is_ready and not is_task_unreachable(snapshot, old):
-                yield f"task {old.id[:12]}{_format_node_suffix(snapshot.nodes[old.node_id])} is still serving"
+                yield f"task {old.id[:12]} is still serving{_format_node_suffix(snapshot.nodes[old.node_id])}"
 
 
 def summarize_task_state(snapshot: Snapshot, task: Task) -> str:

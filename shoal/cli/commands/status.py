@@ -42,14 +42,11 @@ def format_status(report: Json, now: datetime, width: int = 0) -> Iterator[str]:
     """
     problems, notes = report.get("Troubles") or [], report.get("Notes") or []
     unavailable = report.get("UnavailableServices") or []
-    if unavailable and not problems:
-        names = ", ".join(unavailable[:MAX_SERVICE_NAMES]) + (
-            ", ..." if unavailable[MAX_SERVICE_NAMES:] else ""
-        )
-        verb = "has" if len(unavailable) == 1 else "have"
-        yield from wrap_words(
-            f"{format_count(len(unavailable), 'service')} {verb} no ready tasks: {names}", width, indent=2
-        )
+    unconfirmed = [name for note in notes for name in note.get("Details", {}).get("unconfirmed_services", ())]
+    if (affected := unavailable or unconfirmed) and not problems:
+        names = ", ".join(affected[:MAX_SERVICE_NAMES]) + (", ..." if affected[MAX_SERVICE_NAMES:] else "")
+        state = f"{'has' if len(affected) == 1 else 'have'} no ready tasks" if unavailable else "may be down"
+        yield from wrap_words(f"{format_count(len(affected), 'service')} {state}: {names}", width, indent=2)
     elif not problems:
         yield (
             f"Cluster is healthy: {_format_field_count(report, 'Nodes', 'node')}, "

@@ -6,6 +6,7 @@ from operator import attrgetter
 
 from manager.diagnostics.problem import Remediation, RemediationAction
 from manager.queries.lifecycle.drift import get_placement_constraints, is_node_down
+from manager.queries.storage.external_volumes import is_on_shared_storage
 from manager.queries.storage.volumes import VolumeUsers, format_node_name, get_movable_volumes
 from manager.scheduler.explain import NodeRejection, find_bind_mount_node
 from manager.scheduler.feasibility_cache import is_schedulable
@@ -62,6 +63,13 @@ def suggest_placement_fix(
         )
     if matching and all(is_schedulable(node) for node in matching):
         return None  # the node with the data is healthy, but full
+    if not data_node and _has_only_shared_data(snapshot, service):
+        return Remediation(
+            code="explain_service",
+            text="Recover a node that satisfies the constraints, or allow another with the shared storage",
+            command=Suggestion("service why", name),
+            details={"services": [name], "goal": "recover_node"},
+        )
     if data_node:
         remediation = suggest_node_labels(
             snapshot, service, f"{data_node}, which stores the service's data,", data_node
@@ -177,6 +185,15 @@ def suggest_node_labels(
 def has_node_local_data(spec: ServiceSpec) -> bool:
     """Return True if the service's tasks store data that is only available on their node."""
     return any(map(_is_node_local, spec.task_template.container.mounts))
+
+
+def _has_only_shared_data(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if the service's nodes have reported that its host paths and volumes are on shares."""
+    tasks = snapshot.tasks_of(service.id).values()
+    return all(
+        any(is_on_shared_storage(snapshot, task, task.node_id, mount) for task in tasks)
+        for mount in filter(_is_node_local, service.spec.task_template.container.mounts)
+    )
 
 
 def _is_node_local(mount: Mount) -> bool:

@@ -1,5 +1,7 @@
 """A database with one replica starts neither on an empty volume nor beside its predecessor, without a label."""
 
+from datetime import UTC, datetime
+
 import pytest
 from msgspec.structs import replace
 
@@ -11,6 +13,7 @@ from manager.store.store import Store
 from manager.store.templates import build_task_template
 from manager.volumes.default_pins import find_unclaimed_data, plan_pins
 from manager.volumes.shared_storage import SharedStorageController, plan_release
+from shoal.cli.commands.status import format_status
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put, TaskChange
@@ -30,7 +33,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.states import Availability, NodeState, TaskState
 from shoal_common.api.storage.volumes import STICKY_LABEL, VolumeOwner
-from testkit.assertions import raises_code
+from testkit.assertions import mentions, raises_code
 from testkit.fakes.memory_proposer import MemoryProposer
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.orchestrator.conftest import runs, web
@@ -420,3 +423,28 @@ async def test_the_controller_pins_local_paths_and_releases_a_writer_only_if_its
 def test_replicas_are_told_if_each_node_has_its_own_copy(world, mount, has_copies):
     (warning,) = admit(world.now, CreateService(id="s1", spec=postgres(mount, replicas=2))).warnings
     assert ("each node has its own copy" in warning) == has_copies
+
+
+def test_reports_name_a_database_whose_only_task_is_on_a_silent_node(world):
+    task = world.deploy(postgres(SHARED["nfs"]))
+    world.allows_overlap = True
+    world.deploy(web(replicas=3), "s2")
+    node = world.now.nodes[task.node_id]
+    world.do(Put(object=replace(node, status=replace(node.status, silent_since=1)), base=node.version))
+    [note] = (note for note in status(world.now, at=world.at.wall).notes if note.code == "node_silent")
+    assert note.details["unconfirmed_services"] == ["db"]
+    [explained] = of_service(world.now, world.now.services["s1"]).tasks
+    assert mentions(explained.reasons[0], node.called, "not responding")
+
+    report = {"Notes": [{"Title": note.title, "Reason": note.reason, "Details": note.details}]}
+    assert next(format_status(report, datetime.now(UTC))) == "1 service may be down: db"
+
+
+def test_constraint_that_blocks_a_failover_is_not_blamed_on_local_data(world):
+    mount = SHARED["host path"]
+    task = world.deploy(postgres(mount, placement=Placement(constraints=("node.hostname==n1",))))
+    world.change_node("n1", state=NodeState.DOWN)
+    world.report(task.id, TaskState.ORPHANED, shares={mount.source: "/nfs"})
+    world.wait(10)
+    [pending] = (problem for problem in status(world.now, at=world.at.wall).problems if "db" in problem.title)
+    assert mentions(pending.remediation.text, "constraints", "shared storage")
