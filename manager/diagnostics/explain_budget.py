@@ -112,10 +112,8 @@ def list_pending_evictions(snapshot: Snapshot, node: Node, at: int) -> list[Pend
     if node.spec.availability is not Availability.DRAIN or is_node_down(node):
         return []
     tasks = [task for task in snapshot.tasks_on(node.id).values() if task.service_id in snapshot.services]
-    pending, waits = (
-        [],
-        dry_run.find_waits(snapshot, {slot_of(task) for task in tasks if not task.state.is_terminal}, at),
-    )
+    waits = dry_run.find_waits(snapshot, {slot_of(task) for task in tasks if not task.state.is_terminal}, at)
+    pending = []
     for task in tasks:
         service, wait = snapshot.services[task.service_id], waits.get(task.main_task_id or task.id)
         if wait and (wait.refusal or wait.reason in TURN_WAITS):

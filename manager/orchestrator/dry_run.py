@@ -19,6 +19,7 @@ from manager.orchestrator.roles import split_tasks
 from manager.orchestrator.slot_plan import get_fallback_service, get_stable_service, plan_slot
 from manager.orchestrator.stops import client_waits
 from manager.orchestrator.stops.drain_turns import sort_for_stopping
+from manager.orchestrator.stops.primary_order import sort_primary_last
 from manager.orchestrator.updates import reserves, update
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.queries.availability.disruption import BudgetDecision, find_budget
@@ -97,6 +98,8 @@ def list_refusals(snapshot: Snapshot, service: Service, at: int = 0) -> list[Wai
         by_slot = {slot: snapshot.tasks_of_slot(*slot) for slot in slots}
         active = {slot: tasks for slot, tasks in by_slot.items() if is_slot_occupied(tasks, context)}
         rollout = update.classify_slots(service, active, set(), context)
+        # The slots that serve least come first, so the answer for the first one stands for the others.
+        rollout.outdated = [*sort_primary_last(snapshot, service, rollout.outdated)][:1]
         decisions += update.update_slots(service, active, rollout, context)
     return [decision for decision in decisions if isinstance(decision, Wait) and decision.refusal]
 

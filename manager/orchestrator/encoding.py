@@ -92,6 +92,6 @@ def _encode(decision: Decision, context: ReconcileContext) -> Iterator[Change]:
         case StopVolumeUsers(request):
             yield from plan_stop_tasks(request.volumes)
         case Wait() | Require() | Tidy():
-            pass
+            pass  # `encode` writes preconditions and the marks of recovery
         case _:
             assert_never(decision)

@@ -6,11 +6,12 @@ from msgspec.structs import replace
 
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
-from manager.orchestrator.decisions import CreateReason, Step, StopReason, Wait, WaitReason, stop
+from manager.orchestrator.decisions import CreateReason, Step, StopReason, stop
 from manager.orchestrator.history import find_revert_source, tidy_slot
 from manager.orchestrator.new_tasks import create
 from manager.orchestrator.roles import split_tasks
 from manager.orchestrator.slots import decide_slot
+from manager.orchestrator.stops.handover import wait_for_stop
 from manager.orchestrator.updates import budget
 from manager.orchestrator.updates.kept_version import decide_versions
 from manager.queries.lifecycle.dependencies import creation_order
@@ -78,9 +79,9 @@ def plan_job_slot(slot: Slot, tasks: tuple[Task, ...], service: Service, context
     elif (
         current
         and current[0].desired_state is TaskState.READY
-        and must_wait_for_earlier_run(tasks, service, context)
+        and (earlier := find_earlier_run(tasks, service, context))
     ):
-        decisions.append(Wait(current[0], WaitReason.PREDECESSOR))
+        decisions.append(wait_for_stop(context.snapshot, current[0], earlier))
     elif current:
         decisions += decide_slot(slot, current, service, context, target_state=TaskState.COMPLETE)
     return decisions + tidy_slot(tasks, service, context)
@@ -95,15 +96,15 @@ def is_slot_completed(tasks: tuple[Task, ...]) -> bool:
     return any(task.state is TaskState.COMPLETE for task in filter_desired(tasks))
 
 
-def must_wait_for_earlier_run(tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> bool:
-    """Return True if a task from an earlier iteration must stop before the slot starts a new one.
+def find_earlier_run(tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> Task | None:
+    """Return a task of an earlier iteration that must stop before the slot starts a new one.
 
     Applies to jobs with tracked runs and to pre-start hooks. Other jobs may overlap, as in Docker.
     """
     if service.runs is None and service.hook_run is None:
-        return False
-    iteration = service.job_iteration
-    return any(task.job_iteration != iteration and may_be_running(context.snapshot, task) for task in tasks)
+        return None
+    earlier = (task for task in tasks if task.job_iteration != service.job_iteration)
+    return next((task for task in earlier if may_be_running(context.snapshot, task)), None)
 
 
 # -- versions ------------------------------------------------------------------------------------------------

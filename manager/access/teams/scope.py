@@ -380,6 +380,7 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
         indexes=indexes.finish(),
         # Filtered snapshots have no change history and are diffed in full.
         history_from=snapshot.version,
+        is_filtered=True,
     )
 
 

@@ -4,9 +4,9 @@ A stalled update is failed only if its failure action is `rollback`, as it is fo
 other update may still finish.
 
 The deadline resets whenever a new task starts or becomes ready, or a pre-start hook exits, so it does not
-limit the total duration of a large update. It is suspended while the disruption budget is used up by a node
-or a volume operation, because a rollback would have to wait as well, during `client_waits`, and while the
-update waits for another service's pre-start hooks.
+limit the total duration of a large update. It is suspended while no slot is in progress because a node or a
+volume operation uses up the disruption budget, since a rollback would have to wait as well. The same applies
+during `client_waits`, and while the update waits for another service's pre-start hooks.
 """
 
 from manager.orchestrator import dry_run
@@ -14,11 +14,13 @@ from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Step, Wait, WaitReason
 from manager.orchestrator.releases.probation import MAX_CAUSE_LENGTH
 from manager.orchestrator.releases.rollback import fail_update
+from manager.orchestrator.updates.budget import is_blocked_externally
 from manager.orchestrator.updates.update import get_failure_action, pause
 from manager.queries.lifecycle.deadlines import format_timeout, get_progress_timeout, has_running_job
 from manager.queries.lifecycle.dependencies import creation_order, get_pre_start_job, list_awaited_hook_owners
 from manager.queries.lifecycle.drift import is_task_unreachable, is_task_unschedulable
 from manager.queries.services.references import ROLLBACK
+from manager.store.indexes import slot_of
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import UpdateState
 from shoal_common.api.update_codes import UpdateCode, UpdateFailure
@@ -89,7 +91,7 @@ def _track_progress(service: Service, context: ReconcileContext) -> float:
 
 
 def _find_stalled_task(service: Service, context: ReconcileContext) -> Task | None:
-    """Return the latest new task that is not ready, preferably one that reports an error."""
+    """Return the latest new task that is not ready, preferably one with an error of its own."""
     tasks = (
         task
         for task in context.snapshot.tasks_of(service.id).values()
@@ -97,7 +99,15 @@ def _find_stalled_task(service: Service, context: ReconcileContext) -> Task | No
         and not task.is_ready
         and (task.is_desired or task.updated_at > service.update_started_at)
     )
-    return max(tasks, key=lambda task: (bool(task.status.err), creation_order(task)), default=None)
+
+    def rank(task: Task) -> tuple[object, ...]:
+        return (
+            not is_blocked_externally(slot_of(task), service, context),
+            bool(task.status.err),
+            creation_order(task),
+        )
+
+    return max(tasks, key=rank, default=None)
 
 
 def _explain_stall(service: Service, task: Task | None, context: ReconcileContext) -> str:

@@ -13,6 +13,8 @@ before the commit, the stop is decided again.
 import enum
 from collections.abc import Collection, Iterator, Sequence
 
+from msgspec.structs import replace
+
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.decisions import (
     TURN_WAITS,
@@ -45,7 +47,12 @@ from manager.queries.availability.disruption import (
     is_running,
 )
 from manager.queries.availability.volume_stops import find_stop_requests
-from manager.queries.lifecycle.drift import EvictionReason, get_placement_constraints, with_template
+from manager.queries.lifecycle.drift import (
+    EvictionReason,
+    get_placement_constraints,
+    violates_constraints,
+    with_template,
+)
 from manager.queries.lifecycle.policies import is_updating
 from manager.queries.storage.volumes import (
     get_pinned_volumes_with_sidecars,
@@ -53,7 +60,6 @@ from manager.queries.storage.volumes import (
     stays_with_data,
 )
 from manager.store.indexes import Slot, slot_of
-from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import Availability, Kind, TaskState
@@ -176,10 +182,11 @@ def is_irreplaceable(task: Task, service: Service, context: ReconcileContext) ->
     if not is_running(snapshot, task) or not stays_with_data(snapshot, service, task.slot):
         return False
     node = snapshot.nodes[task.node_id]
-    is_eligible = node.spec.availability is Availability.ACTIVE and matches_constraints(
-        get_placement_constraints(service.spec.task_template.placement), node
+    constraints = get_placement_constraints(service.spec.task_template.placement)
+    is_excluded = node.spec.availability is not Availability.ACTIVE or violates_constraints(
+        snapshot, constraints, node
     )
-    return not is_eligible and not is_draining_volumes(node)
+    return is_excluded and not is_draining_volumes(node)
 
 
 def _request_stops(
@@ -259,6 +266,7 @@ class UpdateGate:
         """`busy` is True if the update has slots in progress."""
         self._service = service
         self._slots = slots
+        self._is_busy = busy
         self._context = context
         self._budget = context.get_budget(service)
         self._primaries = find_primary_slots(context.snapshot, service)
@@ -280,6 +288,10 @@ class UpdateGate:
             state = context.get_budget_state(budget)
             decision = decide_disruption(state, tasks, planned=self._reserved, is_eviction=is_eviction)
             if not decision.is_allowed:
+                if self._is_busy:
+                    # The slots in progress are the update's own work, so its deadline must keep running.
+                    own = tuple(replace(replica, is_external=False) for replica in decision.waits_for)
+                    decision = replace(decision, waits_for=own)
                 return [
                     Wait(task, WaitReason.UPDATE_BUDGET, refusal=decision) for task in filter_desired(tasks)
                 ]
@@ -290,6 +302,7 @@ class UpdateGate:
         ):
             return [Wait(task, WaitReason.OTHER_REPLICAS) for task in filter_desired(tasks)]
         self._reserved += tasks if budget else ()
+        self._is_busy = True
         return None
 
 

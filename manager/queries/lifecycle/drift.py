@@ -49,9 +49,14 @@ def get_eviction_reason(
     node = snapshot.nodes.get(task.node_id)
     if node is None or is_node_down(node):
         return EvictionReason.NODE_LOST
-    if node.spec.availability is Availability.DRAIN or not matches_constraints(constraints, node):
+    if node.spec.availability is Availability.DRAIN or violates_constraints(snapshot, constraints, node):
         return EvictionReason.NODE_INELIGIBLE
     return None
+
+
+def violates_constraints(snapshot: Snapshot, constraints: Iterable[Constraint], node: Node) -> bool:
+    """Return True if the node is known not to satisfy the constraints."""
+    return not (snapshot.is_filtered or matches_constraints(constraints, node))
 
 
 def is_node_down(node: Node) -> bool:

@@ -6,6 +6,7 @@
 import pytest
 from msgspec.structs import replace
 
+from manager.access.teams.scope import Scope, filter_snapshot
 from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.diagnostics.explain_budget import iter_budget_waits, list_pending_evictions
 from manager.orchestrator.dry_run import find_update_refusal, list_refusals
@@ -19,11 +20,12 @@ from manager.queries.availability.disruption import (
 from manager.queries.availability.roles import get_primary
 from manager.queries.availability.volume_stops import find_stop_requests
 from manager.store.apply import apply_change_set
-from shoal_common.api.changes import ChangeSet
+from shoal_common.api.access.teams import Team
+from shoal_common.api.changes import ChangeSet, Put
 from shoal_common.api.commands import PauseUpdate, UpdateNode
 from shoal_common.api.labels import DRAIN_FORCE
 from shoal_common.api.services.extensions import Extensions, Readiness
-from shoal_common.api.specs import SECOND, START_FIRST, Placement, UpdateConfig
+from shoal_common.api.specs import SECOND, STACK_LABEL, START_FIRST, Placement, UpdateConfig
 from shoal_common.api.states import Availability, TaskState
 from tests.unit.manager.orchestrator.conftest import runs, web
 from tests.unit.manager.orchestrator.updates.budget_world import STATEFUL, BudgetWorld
@@ -81,6 +83,30 @@ def test_update_has_no_deadline_while_a_down_node_uses_up_the_budget():
     world.recover_node(node)
     world.wait(60)
     assert world.now.services["s1"].update_status.code == "progress_deadline_exceeded"
+
+
+@pytest.mark.parametrize("parallelism", [0, 1, 2])
+def test_update_that_a_hung_engine_holds_fails_at_its_deadline(parallelism):
+    extensions = replace(STATEFUL, update_progress_deadline=20 * SECOND)
+    config = UpdateConfig(failure_action="rollback", parallelism=parallelism)
+    world = BudgetWorld().deploy(extensions, volumes=True, update_config=config)
+    node = world.now.nodes[world.node(1)]
+    description = replace(node.description, engine_unavailable=True)
+    world.do(Put(object=replace(node, description=description), base=node.version))
+    world.script = lambda task: None if task.node_id == node.id else runs(task)
+    world.set_image("b")
+    world.wait(120, step=5)
+    assert world.status()[0].startswith("rollback")
+
+
+def test_member_sees_no_eviction_although_node_labels_are_hidden():
+    world = BudgetWorld()
+    for node_id in world.now.nodes:
+        world.change_node(node_id, zone="a")
+    world.deploy(placement=Placement(constraints=("node.labels.zone==a",)), labels={STACK_LABEL: "shop"})
+    team = Team(name="shop", stacks=("shop",))
+    view = filter_snapshot(world.now, Scope("ann", view_teams=(team,)))
+    assert list_refusals(view, view.services["s1"]) == []
 
 
 def test_fix_rolls_out_although_no_replica_is_ready():
