@@ -3,14 +3,16 @@
 The file is a series of length-prefixed records, each with the events since the previous one. Events repeat
 labels and error messages from the Raft log, so the records are encrypted with its key. The file is rewritten
 from memory when it has doubled, which bounds its size. Appends are not synced: after a power failure, a torn
-record is dropped, and its events are derived again while Raft replays its log.
+record is dropped, and its events are derived again while Raft replays its log. The file's modification time
+is renewed even without events, so that the next start can tell when the manager went down.
 """
 
 import asyncio
 import logging
+import os
 import zlib
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -47,7 +49,8 @@ class EventJournal:
     @asynccontextmanager
     async def record(self, store: Store, supervisor: Supervisor) -> AsyncIterator[None]:
         """Restore the history, and record the store's events for the duration of the block."""
-        self._events.restore(await asyncio.to_thread(self._read), now=self._clock.wall())
+        parts, stopped_at = await asyncio.to_thread(self._read)
+        self._events.restore(parts, stopped_at=stopped_at, now=self._clock.wall())
         try:
             async with supervisor.start(
                 Auxiliary(
@@ -70,15 +73,16 @@ class EventJournal:
         """Write the new events. After a failure, the next call writes all of them."""
         should_rewrite = self._size >= self._max_size
         saved, sequence = self._events.export(0 if should_rewrite else self._saved_sequence)
-        if (sequence, saved.index) == (self._saved_sequence, self._saved_index):
-            return
-        try:
-            await asyncio.to_thread(self._rewrite if should_rewrite else self._append, saved)
-        except OSError as error:
-            self._max_size = 0
-            log.warning("cannot save the event history: %s", error)
-        else:
-            self._saved_sequence, self._saved_index = sequence, saved.index
+        if (sequence, saved.index) != (self._saved_sequence, self._saved_index):
+            try:
+                await asyncio.to_thread(self._rewrite if should_rewrite else self._append, saved)
+            except OSError as error:
+                self._max_size = 0
+                log.warning("cannot save the event history: %s", error)
+            else:
+                self._saved_sequence, self._saved_index = sequence, saved.index
+        with suppress(OSError):  # the next write reports a broken disk
+            await asyncio.to_thread(os.utime, self._path, ns=(self._clock.wall(),) * 2)
 
     def _rewrite(self, saved: SavedEvents) -> None:
         record = self._encode(saved, 0)
@@ -95,11 +99,11 @@ class EventJournal:
         record = self._cipher.encrypt(_RECORD_KIND, (offset, 0, 0), zlib.compress(content, 1))
         return len(record).to_bytes(_LENGTH_SIZE) + record
 
-    def _read(self) -> list[SavedEvents]:
-        """Return the records before the first unreadable one."""
-        parts, offset = list[SavedEvents](), 0
+    def _read(self) -> tuple[list[SavedEvents], int]:
+        """Return the records before the first unreadable one, and the time of the last `save`."""
+        parts, offset, saved_at = list[SavedEvents](), 0, 0
         try:
-            content = self._path.read_bytes()
+            content, saved_at = self._path.read_bytes(), self._path.stat().st_mtime_ns
             while offset < len(content):
                 start = offset + _LENGTH_SIZE
                 end = start + int.from_bytes(content[offset:start])
@@ -110,7 +114,7 @@ class EventJournal:
             pass
         except (OSError, DecryptionError, msgspec.MsgspecError) as error:
             log.warning("ignoring the event history in %s from byte %d: %r", self._path, offset, error)
-        return parts
+        return parts, saved_at
 
 
 def _limit_size(event: Event) -> Event:

@@ -72,7 +72,7 @@ class ScriptedDaemon:
             case ["status"]:
                 return {"Leader": True, "Troubles": self.swarm.troubles}
             case ["timeline"]:
-                return {"Manager": "m1", "Entries": [], "Missing": [], "Restarts": []}
+                return {"Manager": "m1", "Entries": [], "Missing": []}
             case ["usage"]:
                 return {"Nodes": [], "Tasks": []}
             case ["stacks"]:

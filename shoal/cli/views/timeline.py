@@ -46,9 +46,6 @@ def format_timeline(timeline: Json, width: int = 0) -> Iterator[str]:
         f"Some {gap['Records']} before {_format_date(gap['Before'])} are missing"
         for gap in timeline["Missing"]
     ]
-    if restarts := timeline["Restarts"]:
-        times = ", ".join(map(_format_date, restarts))
-        gaps.append(f"Manager {timeline['Manager']} recorded no problems while it was down, before {times}")
     if gaps:
         yield ""
     for gap in gaps:

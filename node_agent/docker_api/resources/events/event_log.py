@@ -29,7 +29,7 @@ MAX_EVENTS = 1_000
 MAX_TASK_EVENTS = 4_000
 """Task events have a separate buffer, so that their volume does not evict other events."""
 MAX_PROBLEM_EVENTS = 2_000
-MAX_RESTARTS = 10
+MAX_OUTAGES = 50
 _OTHER = "other"
 _FOUNDING_PERIOD = 60 * SECOND
 """A history that starts this soon after the cluster was created counts as complete."""
@@ -65,7 +65,7 @@ class SavedEvents(Struct, frozen=True, kw_only=True):
     """Time of the newest evicted or missed event, by buffer."""
     incidents_missing_until: int | None = None
     """See `IncidentArchive.missing_until`. Releases before 2.0 had no archive."""
-    restarts: tuple[int, ...] = ()
+    outages: tuple[tuple[int, int], ...] = ()
 
 
 class EventLog:
@@ -81,8 +81,8 @@ class EventLog:
         self._evicted = EvictionMark(0, 0)
         self._restored_sequence = 0
         self.archive = IncidentArchive()
-        self.restarts: tuple[int, ...] = ()
-        """The latest times at which this manager resumed recording."""
+        self.outages: tuple[tuple[int, int], ...] = ()
+        """The start and end of the latest periods in which this manager was down."""
         self.index = 0
         """Store index up to which the log is complete."""
 
@@ -214,19 +214,18 @@ class EventLog:
             started_at=self._started_at,
             missing_until=dict(self._missing_until),
             incidents_missing_until=self.archive.missing_until,
-            restarts=self.restarts,
+            outages=self.outages,
         )
         return saved, self._last_sequence.value
 
-    def restore(self, parts: Sequence[SavedEvents], *, now: int) -> None:
+    def restore(self, parts: Sequence[SavedEvents], *, stopped_at: int, now: int) -> None:
         """Replace the log's contents with consecutive results of `export`."""
         last = parts[-1] if parts else SavedEvents(started_at=now)
         self._position, self._started_at = LogPosition(last.index, last.changed_at), last.started_at
         self._missing_until = dict(last.missing_until)
-        self.archive, self.restarts = (
-            IncidentArchive(),
-            (*last.restarts, now)[-MAX_RESTARTS:] if parts else (),
-        )
+        self.archive, self.outages = IncidentArchive(), last.outages
+        if last.incidents_missing_until is not None:  # releases before 2.0 didn't record when they stopped
+            self.outages = (*last.outages, (min(stopped_at, now), now))[-MAX_OUTAGES:]
         # The events of earlier releases don't tell crashes from other ends of tasks.
         self.archive.missing_until = (
             last.changed_at if last.incidents_missing_until is None else last.incidents_missing_until

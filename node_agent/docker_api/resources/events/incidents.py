@@ -9,7 +9,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable
 
 from node_agent.docker_api.resources.events.event_merge import Event
-from shoal_common.api.services.exit_reasons import ENDED_OUT_OF_MEMORY
+from shoal_common.api.services.exit_reasons import ENDED_OUT_OF_MEMORY, NODE_DISCONNECTED
 from shoal_common.api.services.schedules import RunState
 from shoal_common.api.states import Availability, Kind, NodeState, UpdateState
 
@@ -29,6 +29,7 @@ class EntryKind(enum.StrEnum):
     JOB = "job"
     CRASH = "crash"
     MEMORY = "memory"
+    TASK = "task"
 
 
 def classify(event: Event) -> EntryKind | None:
@@ -47,6 +48,8 @@ def classify(event: Event) -> EntryKind | None:
         return None
     if get("failure") == ENDED_OUT_OF_MEMORY or get("oomkills.new"):
         return EntryKind.MEMORY
+    if get("state.new") and get("reason") == NODE_DISCONNECTED:
+        return EntryKind.TASK
     if not get("failure") or get("run"):  # a run has its own event when it has no attempts left
         return None
     return EntryKind.JOB if get("jobiteration") else EntryKind.CRASH

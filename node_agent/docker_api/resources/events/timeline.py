@@ -59,6 +59,7 @@ class Entry(Struct, frozen=True, kw_only=True):
 def build_timeline(
     snapshot: Snapshot,
     events: Sequence[Event],
+    outages: Iterable[Entry],
     *,
     since: int,
     now: int,
@@ -92,10 +93,12 @@ def build_timeline(
         and not _is_in_failed_revision(snapshot, event)
     ]
     entries = [
+        *outages,
         *(entry for revision in revisions for entry in _describe_revision(snapshot, revision, redact)),
         *_describe_nodes(by_kind.pop(EntryKind.NODE, ()), {item.version: item for item in changes}, now),
         *map(_describe_change, changes),
         *_describe_problems(by_kind.pop(EntryKind.PROBLEM, ()), now),
+        *(_describe_task(snapshot, event) for event in by_kind.pop(EntryKind.TASK, ())),
         *(_describe_failure(kind, event) for kind, found in by_kind.items() if kind for event in found),
     ]
     drains = {entry.at for entry in entries if entry.kind is EntryKind.NODE and entry.author}
@@ -109,6 +112,13 @@ def build_timeline(
         return is_named or entry.kind is EntryKind.NODE
 
     return _fold(sorted(filter(is_selected, entries), key=lambda entry: (entry.at, not entry.is_failure)))
+
+
+def describe_outages(manager: str, outages: Iterable[tuple[int, int]]) -> Iterator[Entry]:
+    """A manager's own outages have no events, unless other managers kept a quorum and noticed them."""
+    text, reason = f"Manager {manager} was down", "problems during that time are not listed"
+    for start, end in outages:
+        yield Entry(at=start, kind=EntryKind.NODE, text=text, reason=reason, duration=end - start)
 
 
 def _is_in_failed_revision(snapshot: Snapshot, event: Event) -> bool:
@@ -203,6 +213,14 @@ def _start_entry(kind: EntryKind, event: Event, text: str) -> Entry:
         names=(get_object_name(event),),
         stacks=[*filter(None, attributes.get(STACK_LABEL, "").split(","))],
     )
+
+
+def _describe_task(snapshot: Snapshot, event: Event) -> Entry:
+    name, get = get_object_name(event), event.actor.attributes.get
+    entry = _start_entry(EntryKind.TASK, event, f"A task of {name} was stopped on {get('node')}")
+    # The node could report the stop only once it had reconnected.
+    task = snapshot.tasks.get(event.actor.id)
+    return replace(entry, at=min(entry.at, task.status.timestamp)) if task else entry
 
 
 def _describe_failure(kind: EntryKind, event: Event) -> Entry:

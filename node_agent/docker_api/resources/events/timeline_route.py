@@ -9,7 +9,7 @@ from node_agent.docker_api.http.timestamps import parse_timestamp
 from node_agent.docker_api.resources.events.event_log import EventLog
 from node_agent.docker_api.resources.events.event_merge import Event
 from node_agent.docker_api.resources.events.incidents import PROBLEM
-from node_agent.docker_api.resources.events.timeline import Entry, build_timeline
+from node_agent.docker_api.resources.events.timeline import Entry, build_timeline, describe_outages
 from node_agent.docker_api.resources.interfaces import Swarm
 from shoal_common.aio.clock import Clock
 from shoal_common.api.specs import SECOND, STACK_LABEL
@@ -43,9 +43,11 @@ class TimelineHandlers:
         snapshot = self._swarm.local_snapshot() or await self._swarm.read()
         full = self._unfiltered.local_snapshot() or snapshot
         stack, service = query.get("stack"), query.get("service")
+        manager = full.hostname_of(self._unfiltered.node_id)
         entries = build_timeline(
             snapshot,
             [*filter(None, map(self._filter_event, self._log.list_incidents()))],
+            describe_outages(manager, self._log.outages),
             since=since,
             now=now,
             stack=stack,
@@ -60,10 +62,9 @@ class TimelineHandlers:
         return json_response(
             {
                 "Since": format_rfc3339(max(since, 0)),
-                "Manager": full.hostname_of(self._unfiltered.node_id),
+                "Manager": manager,
                 "Entries": [*map(_entry_to_json, entries)],
                 "Missing": missing,
-                "Restarts": [format_rfc3339(at) for at in self._log.restarts if at > since],
             }
         )
 

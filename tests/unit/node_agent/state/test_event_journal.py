@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from manager.raft.encryption import RecordCipher
 from manager.store.store import Store
-from node_agent.docker_api.resources.events.event_log import MAX_EVENTS, EventLog
+from node_agent.docker_api.resources.events.event_log import MAX_EVENTS, EventLog, SavedEvents
 from node_agent.state.event_journal import EventJournal
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.loop_supervisor import Supervisor
@@ -19,9 +19,9 @@ from tests.unit.node_agent.docker_api.resources.events.test_event_log import cha
 
 
 @asynccontextmanager
-async def recording(path, store, key=bytes(32)):
+async def recording(path, store, key=bytes(32), clock=None):
     events = EventLog()
-    journal = EventJournal(events, path / "events", RecordCipher(key, "c"), ManualClock(wall=SECOND))
+    journal = EventJournal(events, path / "events", RecordCipher(key, "c"), clock or ManualClock(wall=SECOND))
     async with journal.record(store, Supervisor(ManualClock(), Random(0))):
         await settle(store)
         yield events, journal
@@ -55,6 +55,25 @@ async def test_missed_changes_are_reported_after_every_restart(tmp_path):
     for _ in range(2):
         async with recording(tmp_path, store) as (events, _):
             assert (list_names(events), events.get_complete_since(())) == (["a"], 2 * SECOND)
+
+
+async def test_outage_starts_at_the_last_save_even_if_that_had_no_events(tmp_path):
+    clock = ManualClock(wall=SECOND)
+    async with recording(tmp_path, store := Store(), clock=clock) as (events, journal):
+        await create(store, "a")
+        await journal.save()
+        await clock.advance(3)
+        assert events.outages == ()
+    for second in (60, 90):
+        async with recording(tmp_path, store, clock=ManualClock(wall=second * SECOND)) as (events, _):
+            pass
+    assert events.outages == ((4 * SECOND, 60 * SECOND), (60 * SECOND, 90 * SECOND))
+
+
+def test_idle_time_before_an_upgrade_is_no_outage():
+    events = EventLog()
+    events.restore([SavedEvents(incidents_missing_until=None)], stopped_at=SECOND, now=9000 * SECOND)
+    assert events.outages == ()
 
 
 async def test_torn_record_loses_only_its_own_events(tmp_path):

@@ -284,7 +284,6 @@ TIMELINE = {
     "Manager": EVIL,
     "Entries": [{"At": _AT, "Text": EVIL, "Reason": EVIL, "By": EVIL, "IsFailure": True, "Count": 1}],
     "Missing": [{"Records": EVIL, "Before": _AT}],
-    "Restarts": [_AT],
 }
 
 

@@ -26,7 +26,6 @@ import { lasting, plain } from "../words.js";
  * @property {string} Manager
  * @property {Entry[]} Entries
  * @property {{Records: string, Before: string}[]} Missing
- * @property {string[]} Restarts
  *
  * @typedef {Entry & {position: number, text: string}} Row
  */
@@ -80,13 +79,8 @@ const COLUMNS = [
 ];
 
 /** @param {Timeline} timeline */
-function listGaps({ Manager, Missing, Restarts }) {
-  const gaps = Missing.map((gap) => `Some ${gap.Records} before ${formatTime(gap.Before)} are missing.`);
-  if (Restarts.length) {
-    const times = Restarts.map(formatTime).join(" and ");
-    gaps.push(`Manager ${Manager} recorded no problems while it was down, before ${times}.`);
-  }
-  return gaps;
+function listGaps({ Missing }) {
+  return Missing.map((gap) => `Some ${gap.Records} before ${formatTime(gap.Before)} are missing.`);
 }
 
 /**

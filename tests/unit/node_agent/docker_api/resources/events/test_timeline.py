@@ -10,12 +10,18 @@ from node_agent.docker_api.resources.events.event_log import MAX_TASK_EVENTS, Ev
 from node_agent.docker_api.resources.events.event_merge import Actor, Event
 from node_agent.docker_api.resources.events.incidents import MAX_ARCHIVED_PER_OBJECT, SERVICE_NAME
 from node_agent.docker_api.resources.events.problem_events import plan_problem_events
+from node_agent.docker_api.resources.events.swarm_events import derive_events
 from node_agent.docker_api.resources.events.timeline_route import TimelineHandlers
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal.cli.views.timeline import format_timeline
-from shoal_common.api.specs import SECOND, STACK_LABEL
+from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.objects import Node, NodeDescription, Service, Task, TaskStatus
+from shoal_common.api.services.exit_reasons import ENDED_BY_NODE, NODE_DISCONNECTED
+from shoal_common.api.specs import SECOND, STACK_LABEL, ServiceSpec
+from shoal_common.api.states import TaskState
 from testkit.assertions import mentions
-from tests.unit.node_agent.docker_api.teams.test_status import Swarm
+from testkit.snapshots import apply_changes, new_cluster, snapshot_with
+from tests.unit.node_agent.docker_api.teams.test_status import TEAMS, Swarm
 
 NOW = 100_000
 
@@ -43,8 +49,9 @@ def record(*events):
     return log
 
 
-async def fetch(log, query="since=1", user=""):
+async def fetch(log, query="since=1", user="", snapshot=None):
     swarm, options = LocalSwarm(), {}
+    swarm.now = snapshot or swarm.now
     if user:
         member = TeamSwarm(swarm, get_user_scope(swarm.now.cluster, user))
         swarm, options = member, {"unfiltered": swarm, "filter_event": member.filter_event}
@@ -60,7 +67,7 @@ async def test_a_crash_loop_evicts_only_its_own_crashes_even_across_a_restart():
     loop = [crash("bank_web", 20 + number) for number in range(2 * MAX_TASK_EVENTS)]
     log = record(crash("shop_web", 10, failure="out_of_memory"), *loop)
     restarted = EventLog()
-    restarted.restore([log.export(0)[0]], now=NOW * SECOND)
+    restarted.restore([log.export(0)[0]], stopped_at=0, now=0)
     for timeline in (await fetch(log), await fetch(restarted)):
         assert summarize(timeline) == [
             ("memory", 1, None),
@@ -114,3 +121,51 @@ async def test_a_node_is_lost_until_it_returns_or_is_removed():
         (50, False),
         (NOW - 12, True),
     ]
+
+
+class Story:
+    """Two nodes, and a database of each of two teams on the second. Changes to the store are recorded."""
+
+    def __init__(self):
+        self.log = EventLog()
+        self.now = snapshot_with(
+            new_cluster(teams=TEAMS),
+            *(Node(id=f"n{n}", description=NodeDescription(hostname=f"node{n}")) for n in (1, 2)),
+            *(
+                Service(id=name, spec=ServiceSpec(name=name, labels={STACK_LABEL: name[:4]}))
+                for name in ("shop_db", "bank_db")
+            ),
+        )
+        self.start(5, "first", "n2")
+
+    def apply(self, second, *changes):
+        before, self.now = self.now, apply_changes(self.now, *changes, at=second * SECOND)
+        self.log.add_problem_events(derive_events(before, self.now))
+
+    def start(self, second, name, node, ready=True):
+        for service in self.now.services.values():
+            fields = {"service_id": service.id, "template_version": service.template_version}
+            self.apply(second, Put(object=Task(id=service.id + name, slot=1, node_id=node, **fields)))
+        self.report(second, name, state=TaskState.RUNNING, ready=ready)
+
+    def report(self, second, name, **status):
+        ids = [service + name for service in self.now.services]
+        self.apply(second, *(TaskChange(id=task_id, status=TaskStatus(**status)) for task_id in ids))
+
+    async def read(self, query="since=1", user=""):
+        entries = (await fetch(self.log, query, user, self.now))["Entries"]
+        return [(entry["At"][14:19], entry["Text"], entry.get("Seconds")) for entry in entries]
+
+
+async def test_an_outage_of_the_only_manager_is_listed_with_the_tasks_that_it_stopped():
+    story = Story()
+    story.log.restore([story.log.export(0)[0]], stopped_at=60 * SECOND, now=111 * SECOND)
+    stop = {"state": TaskState.FAILED, "err": NODE_DISCONNECTED, "end_cause": ENDED_BY_NODE}
+    story.report(115, "first", timestamp=75 * SECOND, **stop)
+    story.apply(116, TaskChange(id="shop_dbfirst", desired_state=TaskState.SHUTDOWN))
+    expected = [
+        ("01:00", "Manager node1 was down", 51),
+        ("01:15", "A task of shop_db was stopped on node2", None),
+    ]
+    assert await story.read(user="eve") == await story.read("since=1&stack=shop") == expected
+    assert await story.read("since=120") == []
