@@ -1,9 +1,12 @@
 """The timeline of `shoal status --since`: events, revisions and the audit log in one list. Pure.
 
-Entries with the same subject and cause are folded into the first one, which counts them.
+Entries with the same subject and cause are folded into the first one of their incident, which counts them.
 """
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import reduce
+from itertools import pairwise
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -32,6 +35,10 @@ _UPDATE_TEXTS: Mapping[str, str] = {
     UpdateState.ROLLBACK_PAUSED: "The rollback of {} was paused",
 }
 _MAX_NAMES = 5
+_INCIDENT_PAUSE = 300 * SECOND
+"""An occurrence after such a pause starts another incident."""
+_MAX_INCIDENTS = 5
+"""For one subject and cause. Beyond it, only longer pauses count, so that an hourly failure stays short."""
 
 
 class Entry(Struct, frozen=True, kw_only=True):
@@ -111,7 +118,7 @@ def build_timeline(
         is_named = (not stack or stack in entry.stacks) and (not service or service in entry.names)
         return is_named or entry.kind is EntryKind.NODE
 
-    return _fold(sorted(filter(is_selected, entries), key=lambda entry: (entry.at, not entry.is_failure)))
+    return sorted(_fold(sorted(filter(is_selected, entries), key=_get_order)), key=_get_order)
 
 
 def describe_outages(manager: str, outages: Iterable[tuple[int, int]]) -> Iterator[Entry]:
@@ -130,23 +137,41 @@ def _is_in_failed_revision(snapshot: Snapshot, event: Event) -> bool:
     )
 
 
-def _fold(entries: Iterable[Entry]) -> list[Entry]:
-    folded: dict[Hashable, Entry] = {}
+def _get_order(entry: Entry) -> tuple[int, bool]:
+    return entry.at, not entry.is_failure
+
+
+def _fold(entries: Sequence[Entry]) -> Iterator[Entry]:
+    actions = [entry.at for entry in entries if entry.author]
+    repeated: dict[Hashable, list[Entry]] = {}
     for entry in entries:
         key = entry.kind, entry.fold_key or (entry.text, entry.reason, entry.author)
-        if (first := folded.get(key)) is None:
-            folded[key] = entry
-            continue
-        worst = entry if entry.reading > first.reading else first
-        folded[key] = replace(
-            worst,
-            at=first.at,
-            last_at=entry.at,
-            count=first.count + entry.count,
-            duration=None if entry.duration is None else entry.duration + (first.duration or 0),
-            is_ongoing=entry.is_ongoing,
-        )
-    return [*folded.values()]
+        repeated.setdefault(key, []).append(entry)
+    for group in repeated.values():
+        pauses = [_measure_pause(first, second, actions) for first, second in pairwise(group)]
+        limit = _INCIDENT_PAUSE
+        while sum(pause >= limit for pause in pauses) >= _MAX_INCIDENTS:
+            limit *= 2
+        starts = [index for index, pause in enumerate(pauses, 1) if pause >= limit]
+        yield from (reduce(_merge, group[start:end]) for start, end in pairwise([0, *starts, len(group)]))
+
+
+def _measure_pause(first: Entry, second: Entry, actions: Sequence[int]) -> int:
+    """Someone's action between two occurrences separates them like a pause, because it may be a cause."""
+    pause = second.at - first.at - (first.duration or 0)
+    has_action = bisect_right(actions, first.at) < bisect_left(actions, second.at)
+    return max(pause, _INCIDENT_PAUSE) if has_action else pause
+
+
+def _merge(first: Entry, entry: Entry) -> Entry:
+    return replace(
+        entry if entry.reading > first.reading else first,
+        at=first.at,
+        last_at=entry.at,
+        count=first.count + entry.count,
+        duration=None if entry.duration is None else entry.duration + (first.duration or 0),
+        is_ongoing=entry.is_ongoing,
+    )
 
 
 # -- records in the store ------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from node_agent.docker_api.resources.events.swarm_events import derive_events
 from node_agent.docker_api.resources.events.timeline_route import TimelineHandlers
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal.cli.views.timeline import format_timeline
-from shoal_common.api.changes import Put, TaskChange
+from shoal_common.api.changes import AuditEntry, Put, TaskChange
 from shoal_common.api.objects import Node, NodeDescription, Service, Task, TaskStatus
 from shoal_common.api.services.exit_reasons import ENDED_BY_NODE, NODE_DISCONNECTED
 from shoal_common.api.specs import SECOND, STACK_LABEL, ServiceSpec
@@ -169,3 +169,27 @@ async def test_an_outage_of_the_only_manager_is_listed_with_the_tasks_that_it_st
     ]
     assert await story.read(user="eve") == await story.read("since=1&stack=shop") == expected
     assert await story.read("since=120") == []
+
+
+def lose_node(log, *seconds):
+    for second in seconds:
+        down = make_event("node", second, {"name": "a", "state.old": "ready", "state.new": "down"})
+        back = make_event("node", second + 30, {"name": "a", "state.old": "down", "state.new": "ready"})
+        log.add_problem_events([down, back])
+
+
+async def test_a_pause_or_a_change_separates_incidents():
+    story = Story()
+    lose_node(story.log, 60, 120, 600, 720)
+    story.apply(660, AuditEntry(actor="ann", action="service update shop_db replicas=2"))
+    assert await story.read() == [
+        ("01:00", "Node a was lost", 60),
+        ("10:00", "Node a was lost", 30),
+        ("11:00", "service update shop_db replicas=2", None),
+        ("12:00", "Node a was lost", 30),
+    ]
+
+
+async def test_a_node_that_flaps_all_night_has_one_entry_and_a_later_loss_another():
+    lose_node(log := EventLog(), *range(600, 30_600, 600), 60_000)
+    assert summarize(await fetch(log)) == [("node", 50, 1500), ("node", 1, 30)]
