@@ -48,7 +48,7 @@ def classify(event: Event) -> EntryKind | None:
         return None
     if get("failure") == ENDED_OUT_OF_MEMORY or get("oomkills.new"):
         return EntryKind.MEMORY
-    if get("state.new") and get("reason") == NODE_DISCONNECTED:
+    if get("failoverfrom") or (get("state.new") and get("reason") == NODE_DISCONNECTED):
         return EntryKind.TASK
     if not get("failure") or get("run"):  # a run has its own event when it has no attempts left
         return None

@@ -20,8 +20,9 @@ from node_agent.docker_api.resources.views.run_views import new_run_error, run_t
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Network, Node, Object, Service, Task
 from shoal_common.api.reports import get_reported_role
+from shoal_common.api.services.exit_reasons import NODE_DISCONNECTED
 from shoal_common.api.specs import SECOND, STACK_LABEL, replica_count
-from shoal_common.api.states import Kind, UpdateState
+from shoal_common.api.states import Kind, TaskState, UpdateState
 from shoal_common.api.update_codes import get_update_failure
 
 SWARM_LABEL_PREFIX = "com.docker.swarm."
@@ -152,8 +153,22 @@ def _task_event(
         attributes["reason"] = reason
     if "state.new" in differences and is_own_failure(snapshot, after):
         attributes["failure"] = after.end_cause
+    if "ready.new" in differences and (origin := _find_failover_origin(snapshot, after)):
+        attributes["failoverfrom"] = snapshot.get_node_name(origin)
     action = "create" if before is None else "update"
     return _build_event(Kind.TASK, action, task_id, attributes | differences, position)
+
+
+def _find_failover_origin(snapshot: Snapshot, task: Task) -> Id:
+    """If a task is first ready, in place of one that ended with a lost node, return that node."""
+    if task.was_ready or not task.is_ready:
+        return ""
+    served = (
+        old for old in snapshot.tasks_of_slot(task.service_id, task.slot, task.node_id) if old.was_ready
+    )
+    previous = max(served, key=lambda old: old.created_at, default=task)
+    is_lost = previous.state is TaskState.ORPHANED or previous.status.err == NODE_DISCONNECTED
+    return previous.node_id if is_lost and previous.node_id != task.node_id else ""
 
 
 def _task_state_attributes(task: Task | None) -> Mapping[str, str]:

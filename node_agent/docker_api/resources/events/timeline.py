@@ -242,6 +242,9 @@ def _start_entry(kind: EntryKind, event: Event, text: str) -> Entry:
 
 def _describe_task(snapshot: Snapshot, event: Event) -> Entry:
     name, get = get_object_name(event), event.actor.attributes.get
+    if origin := get("failoverfrom"):
+        entry = _start_entry(EntryKind.TASK, event, f"{name} moved to {get('node')}")
+        return replace(entry, reason=f"the replacement for its task on {origin} is ready", is_failure=False)
     entry = _start_entry(EntryKind.TASK, event, f"A task of {name} was stopped on {get('node')}")
     # The node could report the stop only once it had reconnected.
     task = snapshot.tasks.get(event.actor.id)

@@ -193,3 +193,16 @@ async def test_a_pause_or_a_change_separates_incidents():
 async def test_a_node_that_flaps_all_night_has_one_entry_and_a_later_loss_another():
     lose_node(log := EventLog(), *range(600, 30_600, 600), 60_000)
     assert summarize(await fetch(log)) == [("node", 50, 1500), ("node", 1, 30)]
+
+
+async def test_a_failover_is_listed_once_when_its_task_is_ready():
+    story = Story()
+    story.report(30, "first", state=TaskState.ORPHANED)
+    story.start(31, "failed", "n1", ready=False)
+    story.report(32, "failed", state=TaskState.SHUTDOWN)
+    story.start(33, "second", "n1", ready=False)
+    for second, ready in ((52, True), (400, False), (800, True)):
+        story.report(second, "second", state=TaskState.RUNNING, ready=ready)
+    story.report(900, "second", state=TaskState.SHUTDOWN)
+    story.start(901, "planned", "n2")
+    assert await story.read(user="eve") == [("00:52", "shop_db moved to node1", None)]
