@@ -7,6 +7,8 @@ store.
 from collections.abc import Sequence
 from typing import assert_never
 
+from msgspec.structs import replace
+
 from manager.access.teams.scope import get_object_stack, get_teams, infer_stack, resolve_stack
 from manager.controlapi.setting_changes import (
     describe_node_changes,
@@ -39,15 +41,18 @@ from shoal_common.api.access.teams import (
 )
 from shoal_common.api.changes import AuditEntry, Change, Put
 from shoal_common.api.commands import (
+    UNCHANGED,
     AsUser,
     ObjectRef,
     UnattributedCommand,
     UpdateCluster,
+    UpdateConfigObject,
     UpdateNode,
+    UpdateSecret,
     UpdateService,
 )
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Config, Network, Node, Secret, Service, Volume
+from shoal_common.api.objects import Config, Network, Node, Object, Secret, Service, Volume
 from shoal_common.api.specs import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from shoal_common.api.states import Kind
 
@@ -84,7 +89,18 @@ def build_audit_entry(
             words += describe_node_changes(snapshot.nodes[request.id].spec, updated.spec)
         elif isinstance(request, UpdateService) and isinstance(updated, Service) and updated.id == request.id:
             words += describe_service_changes(snapshot.services[request.id], updated)
+    if isinstance(request, UpdateService | UpdateSecret | UpdateConfigObject) and all(
+        _is_unchanged(snapshot, change.object) for change in changes if isinstance(change, Put)
+    ):
+        words.append(UNCHANGED)
     return AuditEntry(actor=actor, action=" ".join(words), stack=stack)
+
+
+def _is_unchanged(snapshot: Snapshot, written: Object) -> bool:
+    """`docker stack deploy` resubmits every object of the stack."""
+    if isinstance(written, Service) and (before := snapshot.services.get(written.id)):
+        return replace(written, history=before.history) == before  # the store maintains the history
+    return written in (snapshot.secrets.get(written.id), snapshot.configs.get(written.id))
 
 
 def _find_volume_stack(snapshot: Snapshot, name: str, changes: Sequence[Change]) -> str:

@@ -754,6 +754,8 @@ class ApplyVariables(_Command, frozen=True, kw_only=True, tag=82):
 
 
 VARIABLES_READ = "read the variables of"
+UNCHANGED = "(unchanged)"
+"""Ends the audit entry of an update that left its service, secret or config as it was."""
 
 
 class RecordVariablesRead(_Command, frozen=True, kw_only=True, tag=81):

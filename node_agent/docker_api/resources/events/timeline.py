@@ -15,7 +15,7 @@ from manager.store.snapshot import AuditRecord, Snapshot
 from node_agent.docker_api.resources.events.event_merge import Event
 from node_agent.docker_api.resources.events.incidents import EntryKind, classify, get_object_name
 from node_agent.docker_api.resources.views.revision_outcomes import get_outcome
-from shoal_common.api.commands import VARIABLES_READ
+from shoal_common.api.commands import UNCHANGED, VARIABLES_READ
 from shoal_common.api.services.schedules import RunState
 from shoal_common.api.specs import SECOND, STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentSource, DeploymentState, Revision, revision_id
@@ -88,6 +88,7 @@ def build_timeline(
         if record.at >= since
         and record.version not in deployed
         and not record.action.startswith(_NOT_CHANGES)
+        and record.action.split()[3:] != [UNCHANGED]  # not at the end of a value that a user chose
     ]
     by_kind: dict[EntryKind | None, list[Event]] = {}
     for event in events:

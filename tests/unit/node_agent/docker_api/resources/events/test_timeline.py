@@ -15,12 +15,14 @@ from node_agent.docker_api.resources.events.timeline_route import TimelineHandle
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal.cli.views.timeline import format_timeline
 from shoal_common.api.changes import AuditEntry, Put, TaskChange
+from shoal_common.api.commands import CreateSecret, UpdateSecret, UpdateService
 from shoal_common.api.objects import Node, NodeDescription, Service, Task, TaskStatus
 from shoal_common.api.services.exit_reasons import ENDED_BY_NODE, NODE_DISCONNECTED
-from shoal_common.api.specs import SECOND, STACK_LABEL, ServiceSpec
+from shoal_common.api.specs import SECOND, STACK_LABEL, SecretSpec, ServiceSpec
 from shoal_common.api.states import TaskState
 from testkit.assertions import mentions
 from testkit.snapshots import apply_changes, new_cluster, snapshot_with
+from tests.unit.manager.controlapi.stacks.stack_rig import StackRig, spec
 from tests.unit.node_agent.docker_api.teams.test_status import TEAMS, Swarm
 
 NOW = 100_000
@@ -206,3 +208,20 @@ async def test_a_failover_is_listed_once_when_its_task_is_ready():
     story.report(900, "second", state=TaskState.SHUTDOWN)
     story.start(901, "planned", "n2")
     assert await story.read(user="eve") == [("00:52", "shop_db moved to node1", None)]
+
+
+async def test_only_updates_that_change_something_are_listed():
+    rig = StackRig()
+    rig.deploy(spec("web"))
+    rig.run(CreateSecret(id="key", spec=SecretSpec(name="key", data=b"x")))
+    for labels, env in (({}, ()), ({"a": "b"}, ("A (unchanged)=1",)), ({"a": "b"}, ("A (unchanged)=1",))):
+        secret = SecretSpec(name="key", data=b"x", labels=labels)
+        rig.run(UpdateSecret(request_id=rig.generate_id(), id="key", version=rig.now.version, spec=secret))
+        target = {"id": rig.service("web").id, "version": rig.now.version}
+        rig.run(UpdateService(request_id=rig.generate_id(), spec=spec("web", env=env), **target))
+    entries = (await fetch(EventLog(), snapshot=rig.now))["Entries"]
+    assert [(entry["Text"], entry["Count"]) for entry in entries[2:]] == [
+        ("secret update key", 1),
+        ("service update shop_web changed=env.A (unchanged)", 1),
+    ]
+    assert len(rig.now.audit_log) == 8
