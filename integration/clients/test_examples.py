@@ -150,6 +150,7 @@ def test_deploy_and_roll_back(notes):
 def test_look_around(notes):
     assert "app.example.org" in notes(example("status", 1))
     assert not json.loads(notes(example("status", 2)))["Troubles"]
+    assert "was deployed" in notes(example("status", 3))
     assert "app.example.org" in notes(example("project status", 1))
     assert "app.example.org" in notes(example("project status", 2), cwd=notes.home)
     assert {"notes-web-1", "notes-db-1"} <= {*notes(example("project ps", 1)).split()}

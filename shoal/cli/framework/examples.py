@@ -42,6 +42,7 @@ EXAMPLES: Mapping[str, Mapping[str, str]] = {
     "status": {
         "Check the cluster, and the project in this directory": "shoal status",
         "Print the problems as JSON": "shoal status --format json",
+        "List what happened in the last 12 hours": "shoal status --since 12h",
     },
     "logs": {
         "Follow the logs of a service": "shoal logs -f web",

@@ -11,6 +11,8 @@ from itertools import pairwise
 from msgspec import Struct
 from msgspec.structs import replace
 
+from manager.queries.services.image_versions import get_spec_image
+from manager.queries.stacks.revisions import unpack_content
 from manager.store.snapshot import AuditRecord, Snapshot
 from node_agent.docker_api.resources.events.event_merge import Event
 from node_agent.docker_api.resources.events.incidents import EntryKind, classify, get_object_name
@@ -21,6 +23,7 @@ from shoal_common.api.specs import SECOND, STACK_LABEL
 from shoal_common.api.stacks.deployments import DeploymentSource, DeploymentState, Revision, revision_id
 from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
 from shoal_common.text.humanize import format_names
+from shoal_common.text.images import without_digest
 
 _NOT_CHANGES = (
     *("sign in ", "sign out ", "record session activity", "confirm SSO account", VARIABLES_READ),
@@ -102,7 +105,7 @@ def build_timeline(
     ]
     entries = [
         *outages,
-        *(entry for revision in revisions for entry in _describe_revision(snapshot, revision, redact)),
+        *(entry for revision in revisions for entry in _describe_revision(snapshot, revision, since, redact)),
         *_describe_nodes(by_kind.pop(EntryKind.NODE, ()), {item.version: item for item in changes}, now),
         *map(_describe_change, changes),
         *_describe_problems(by_kind.pop(EntryKind.PROBLEM, ()), now),
@@ -177,11 +180,12 @@ def _merge(first: Entry, entry: Entry) -> Entry:
 
 # -- records in the store ------------------------------------------------------------------------------------
 def _describe_revision(
-    snapshot: Snapshot, revision: Revision, redact: Callable[[str], str]
+    snapshot: Snapshot, revision: Revision, since: int, redact: Callable[[str], str]
 ) -> Iterator[Entry]:
     summary, deployment = revision.summary, snapshot.deployments[revision.id]
     changed = {"created": summary.created, "updated": summary.updated, "removed": summary.removed}
-    details = [f"{verb} {format_names(names, _MAX_NAMES)}" for verb, names in changed.items() if names]
+    shown = changed | {"updated": _add_images(revision)} if revision.created_at >= since else changed
+    details = [f"{verb} {format_names(names, _MAX_NAMES)}" for verb, names in shown.items() if names]
     if commit := revision.origin.commit:
         details.append(f"commit {commit[:7]}")
     subject, target = f"Revision {revision.number} of {revision.stack}", revision.options.rollback_to
@@ -214,6 +218,15 @@ def _describe_revision(
             author="",
             is_failure=True,
         )
+
+
+def _add_images(revision: Revision) -> tuple[str, ...]:
+    """Return the updated services with their images. This unpacks the revision, which takes time."""
+    services = unpack_content(revision).services
+    images = {name: without_digest(get_spec_image(service.spec)) for name, service in services.items()}
+    return tuple(
+        f"{name} ({images[name]})" if images.get(name) else name for name in revision.summary.updated
+    )
 
 
 def _describe_change(record: AuditRecord) -> Entry:

@@ -225,3 +225,11 @@ async def test_only_updates_that_change_something_are_listed():
         ("service update shop_web changed=env.A (unchanged)", 1),
     ]
     assert len(rig.now.audit_log) == 8
+
+
+async def test_a_release_names_the_images_of_the_services_that_it_updated():
+    rig = StackRig()
+    rig.deploy(spec("web"), spec("db", "db:1"))
+    rig.deploy(spec("web", "app:2@sha256:" + "0" * 64), spec("db", "db:1"), text="v2")
+    entries = (await fetch(EventLog(), snapshot=rig.now))["Entries"]
+    assert entries[-1]["Reason"] == "updated shop_web (app:2)"
