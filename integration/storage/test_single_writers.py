@@ -208,6 +208,37 @@ def test_a_database_with_a_lease_fails_over_after_it_has_stopped(site):
 
 
 @pytest.mark.soak
+@pytest.mark.usefixtures("plugin")
+def test_the_timeline_tells_of_an_outage_of_the_only_manager_and_of_a_failover(site):
+    def read(*flags):
+        return site.manager.shoal("status", "--since", "1h", *flags)
+
+    (key := site.directory / "key").write_text("x")
+    idle = {"image": IMAGE, "secrets": ["key"], "deploy": {"replicas": 0}}
+    for _ in range(2):
+        site.deploy_file("stack", "idle", idle, secrets={"key": {"file": str(key)}})
+    site.deploy_database("service", "plugin", "--label", "io.shoal.on-disconnect=stop")
+    (service,) = site.ports
+    site.manager.kill()
+    killed_at = time.monotonic()
+    wait_until(lambda: not site.worker.running().strip(), what="the worker stops the task", seconds=120)
+    site.manager.start()
+    downtime = time.monotonic() - killed_at
+    assert site.count_rows(service) == 100
+    site.cut_off()
+    wait_until(lambda: "moved to" in read(), what="the failover is listed", seconds=120, every=1)
+
+    text = read()
+    story = ("m1 was down", f"{service} was stopped on w1", "w1 was lost", f"{service} moved to m1")
+    positions = [text.find(line) for line in story]
+    assert -1 not in positions, text
+    assert positions == sorted(positions), text
+    assert "update idle_" not in text
+    (outage,) = (item for item in json.loads(read("--format", "json"))["Entries"] if story[0] in item["Text"])
+    assert outage["Seconds"] == pytest.approx(downtime, abs=10)
+
+
+@pytest.mark.soak
 def test_work_that_may_not_be_retried_runs_once(site):
     (ledger := site.directory / "ledger").mkdir()
 
