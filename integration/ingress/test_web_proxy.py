@@ -4,6 +4,7 @@ when it or the daemon dies.
 
 import asyncio
 import hashlib
+import http.client
 import json
 import os
 import re
@@ -913,11 +914,14 @@ async def test_a_request_that_an_application_does_not_answer_fails_and_nobody_se
             client = socket.create_connection((host.address, 80), timeout=WAIT_TIMEOUT)
         with client:
             for request, code in (
-                (b"GET / HTTP/1.1\r\nHost: app", b"200"),
-                (b"POST / HTTP/1.1\r\nContent-Length: 0\r\nHost: chat", b"502"),
+                (b"GET / HTTP/1.1\r\nHost: app", 200),
+                (b"POST / HTTP/1.1\r\nContent-Length: 0\r\nHost: chat", 502),
             ):
                 client.sendall(request + b".example.org\r\n\r\n")
-                assert (await asyncio.to_thread(client.recv, 65536)).split()[1] == code
+                with http.client.HTTPResponse(client) as response:
+                    await asyncio.to_thread(response.begin)
+                    await asyncio.to_thread(response.read)
+                assert response.status == code
         assert len(asked) == 1
 
 
