@@ -99,7 +99,10 @@ def list_requests(stack: str, services: Sequence[Json]) -> dict[str, Request]:
         return {}
     requests: dict[str, Request] = {
         "revisions": (f"/shoal/stacks/{stack}/deployments", {}),
-        "tasks": ("/tasks", {"brief": True, **encode_filters({"label": [f"{NAMESPACE_LABEL}={stack}"]})}),
+        "tasks": (
+            "/tasks",
+            {"brief": True, "current": True, **encode_filters({"label": [f"{NAMESPACE_LABEL}={stack}"]})},
+        ),
         "nodes": ("/nodes", {}),
         "volumes": ("/shoal/volumes", {}),
     }

@@ -1,6 +1,7 @@
 """Task, node and update states. Task states only move forward, which `Task.advance` enforces."""
 
 import enum
+from functools import cached_property
 
 
 class TaskState(enum.IntEnum):
@@ -24,7 +25,7 @@ class TaskState(enum.IntEnum):
     REMOVE = 800
     ORPHANED = 832
 
-    @property
+    @cached_property
     def api_name(self) -> str:
         """The state's name in the Docker API."""
         return self.name.lower()

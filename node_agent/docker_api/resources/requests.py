@@ -7,6 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import cache, partial
+from operator import attrgetter
 from types import UnionType
 from typing import Any, TypeVar, Union, get_args, get_origin
 
@@ -256,8 +257,11 @@ def reject_future_version(version: int, current: int, subject: str) -> None:
         raise OutOfSequence(subject)
 
 
+CREATION_ORDER = attrgetter("created_at", "id")
+
+
 def sort_by_creation(objects: Iterable[Any]) -> list[Any]:
-    return sorted(objects, key=lambda row: (row.created_at, row.id))
+    return sorted(objects, key=CREATION_ORDER)
 
 
 def describe_requester(request: ApiRequest, snapshot: Snapshot, node_id: Id) -> str:

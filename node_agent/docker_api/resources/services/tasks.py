@@ -5,20 +5,23 @@ filters run only on those tasks.
 """
 
 import heapq
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
 from itertools import chain
 
 from manager.queries.lifecycle.drift import make_up_to_date_predicate
+from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.filters import Filters
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.docker_api.resources.lists import encode_list_response
-from node_agent.docker_api.resources.requests import resolve_object, sort_by_creation
+from node_agent.docker_api.resources.requests import CREATION_ORDER, resolve_object, sort_by_creation
 from node_agent.docker_api.resources.views import task_views
 from shoal_common.aio.time_slicing import Steps, iter_batches, run_with_pauses
 from shoal_common.api.errors import InvalidArgument, NotFound
+from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task
 from shoal_common.api.states import Kind
 
@@ -40,13 +43,14 @@ class TaskHandlers:
     async def list(self, request: ApiRequest) -> ApiResponse:
         """List the tasks that match Docker's filters, in creation order.
 
-        The Shoal extension `brief` omits their specs.
+        The Shoal extension `brief` omits their specs, and `current` the ended tasks that have a successor.
         """
         filters = request.query.get_filters(
             "id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"
         )
         snapshot = await self._swarm.read()
-        candidates = _candidates(filters, snapshot)
+        select = _iter_current_tasks if request.query.get_bool("current") else _iter_all_tasks
+        candidates = chain.from_iterable(select(snapshot, key) for key in _select_services(filters, snapshot))
         matches = _build_predicate(filters, snapshot, self._swarm.node_id) if filters else None
         tasks = await run_with_pauses(_filter_and_sort(candidates, matches))
         if request.query.get_bool("brief"):
@@ -71,21 +75,30 @@ def _filter_and_sort(tasks: Iterable[Task], matches: Callable[[Task], bool] | No
     for batch in iter_batches(tasks):
         runs.append(sort_by_creation(filter(matches, batch)))
         yield len(batch)
-    return heapq.merge(*runs, key=lambda task: (task.created_at, task.id))
+    return heapq.merge(*runs, key=CREATION_ORDER)
 
 
-def _candidates(filters: Filters, snapshot: Snapshot) -> Iterable[Task]:
-    """Return the tasks of the services that the `service` or `label` filter admits, or else all tasks."""
+def _select_services(filters: Filters, snapshot: Snapshot) -> Iterable[Id]:
+    """Return the services that the `service` or `label` filter admits, or else all that have tasks."""
     if "service" in filters:
-        services = {_resolve_filter_id(snapshot, Kind.SERVICE, name) for name in filters.get("service")}
-    elif "label" in filters:
+        return {_resolve_filter_id(snapshot, Kind.SERVICE, name) for name in filters.get("service")}
+    if "label" in filters:
         templates = snapshot.templates.items()
-        services = {
-            key for (key, _), template in templates if filters.matches_labels(template.service_labels)
-        }
-    else:
-        return snapshot.tasks.values()
-    return chain.from_iterable(snapshot.tasks_of(service_id).values() for service_id in services)
+        return {key for (key, _), template in templates if filters.matches_labels(template.service_labels)}
+    return snapshot.indexes.by_service
+
+
+def _iter_all_tasks(snapshot: Snapshot, service_id: Id) -> Iterable[Task]:
+    return snapshot.tasks_of(service_id).values()
+
+
+def _iter_current_tasks(snapshot: Snapshot, service_id: Id) -> Iterator[Task]:
+    """Omit the history of each slot that has an active task."""
+    live = [*snapshot.select_tasks(service_id, lambda task: not task.state.is_terminal)]
+    active = {slot_of(task) for task in live if task.is_desired}
+    yield from live
+    ended = snapshot.select_tasks(service_id, lambda task: task.state.is_terminal)
+    yield from (task for task in ended if slot_of(task) not in active)
 
 
 def _build_predicate(filters: Filters, snapshot: Snapshot, local_node_id: str) -> Callable[[Task], bool]:
@@ -109,18 +122,24 @@ def _build_predicate(filters: Filters, snapshot: Snapshot, local_node_id: str) -
         up_to_date_filter = filters.get_bool("_up-to-date", default=False)
     is_current = make_up_to_date_predicate(snapshot)
 
+    @cache
+    def matches_template(service_id: Id, version: int) -> bool:
+        template = snapshot.templates[service_id, version]
+        runtime = template.spec.runtime or "container"
+        return filters.matches_labels(template.service_labels) and filters.matches_exact("runtime", runtime)
+
+    def matches_name(task: Task) -> bool:
+        name = f"{snapshot.template_of(task).service_name}.{task.slot or task.node_id}.{task.id}"
+        return filters.matches_pattern("name", name)
+
     def matches(task: Task) -> bool:
-        template = snapshot.template_of(task)
         return (
-            filters.matches_prefix("id", task.id)
+            (not nodes or task.node_id in nodes)
             and (not states or task.desired_state.api_name in states)
-            and (not nodes or task.node_id in nodes)
-            and filters.matches_pattern(
-                "name", f"{template.service_name}.{task.slot or task.node_id}.{task.id}"
-            )
-            and filters.matches_labels(template.service_labels)
+            and filters.matches_prefix("id", task.id)
+            and ("name" not in filters or matches_name(task))
+            and matches_template(task.service_id, task.template_version)
             and (up_to_date_filter is None or is_current(task) is up_to_date_filter)
-            and filters.matches_exact("runtime", template.spec.runtime or "container")
         )
 
     return matches

@@ -327,23 +327,23 @@ def service_status_to_json(service: Service, snapshot: Snapshot) -> Json:
     As in Docker, a task that is about to stop still counts as running. A reserve never does.
     """
     is_job = service_mode(service.spec) in _JOB_MODES
-    tasks = list(snapshot.select_tasks(service.id, lambda task: not task.is_reserve and not task.was_reserve))
-    if is_job:  # count only the current run
-        tasks = [task for task in tasks if task.job_iteration == service.job_iteration]
-    running = sum(
-        task.state is TaskState.RUNNING and not is_task_unreachable(snapshot, task) for task in tasks
+
+    def is_counted(task: Task) -> bool:
+        is_earlier_run = is_job and task.job_iteration != service.job_iteration
+        return not (task.is_reserve or task.was_reserve or is_earlier_run)
+
+    cohorts = [(task, size) for task, size in snapshot.sample_tasks(service.id) if is_counted(task)]
+    running = snapshot.select_tasks(
+        service.id, lambda task: task.state is TaskState.RUNNING and is_counted(task)
     )
-    completed = 0
-    if is_job:
-        completed = sum(task.state is TaskState.COMPLETE for task in tasks)
     return {
-        "RunningTasks": running,
-        "DesiredTasks": _count_desired_tasks(service, tasks),
-        "CompletedTasks": completed,
+        "RunningTasks": sum(not is_task_unreachable(snapshot, task) for task in running),
+        "DesiredTasks": _count_desired_tasks(service, cohorts),
+        "CompletedTasks": sum(size for task, size in cohorts if is_job and task.state is TaskState.COMPLETE),
     }
 
 
-def _count_desired_tasks(service: Service, tasks: Sequence[Task]) -> int:
+def _count_desired_tasks(service: Service, cohorts: Sequence[tuple[Task, int]]) -> int:
     """Return the desired task count. For a job, this is the maximum concurrency."""
     mode = service.spec.mode
     if mode.replicated_job is not None:
@@ -354,10 +354,11 @@ def _count_desired_tasks(service: Service, tasks: Sequence[Task]) -> int:
             return 1
         return mode.replicated.replicas
     if mode.global_ is not None and service.runs is None:
-        return sum(task.desired_state is TaskState.RUNNING for task in tasks)
+        return sum(size for task, size in cohorts if task.desired_state is TaskState.RUNNING)
     return sum(
-        TaskState.RUNNING <= task.desired_state <= TaskState.COMPLETE and not task.state.is_terminal
-        for task in tasks
+        size
+        for task, size in cohorts
+        if TaskState.RUNNING <= task.desired_state <= TaskState.COMPLETE and not task.state.is_terminal
     )
 
 

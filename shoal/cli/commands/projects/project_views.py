@@ -483,7 +483,8 @@ def _ls(session: Session, parsed: ParsedArguments) -> None:
         name = names[service["ID"]] = str((service["Spec"].get("Labels") or {}).get(NAMESPACE_LABEL))
         # Include stopped projects, which have services but no tasks.
         projects.setdefault(name, Counter())
-    tasks = session.client.get("/tasks", {"brief": True, **encode_filters({"label": [NAMESPACE_LABEL]})})
+    query = {"brief": True, "current": True, **encode_filters({"label": [NAMESPACE_LABEL]})}
+    tasks = session.client.get("/tasks", query)
     for task in select_current_tasks(tasks, services, with_predecessors=True):
         state = str(task["Status"]["State"])
         projects[names[task["ServiceID"]]][_COMPOSE_STATES.get(state, state)] += 1
