@@ -158,7 +158,9 @@ def _has_completed(snapshot: Snapshot, service: Service, mode: Mode, replica: Re
 
 def is_failure(snapshot: Snapshot, task: Task) -> bool:
     """Return True if the task ended in a way that is worth reporting, whatever the cause."""
-    return task.state in FAILED_STATES or has_quit(snapshot, task) or has_left_port_unserved(snapshot, task)
+    if (state := task.status.state) is not TaskState.COMPLETE:
+        return state in FAILED_STATES
+    return has_quit(snapshot, task) or has_left_port_unserved(snapshot, task)
 
 
 def is_own_failure(snapshot: Snapshot, task: Task) -> bool:

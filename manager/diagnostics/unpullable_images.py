@@ -25,7 +25,7 @@ from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
-from shoal_common.api.objects import Node, Service
+from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.registry_logins import get_saved_login
 from shoal_common.api.specs import Mode, Placement, service_mode
 from shoal_common.api.states import Availability, Kind, TaskState
@@ -137,13 +137,15 @@ def _iter_candidates(snapshot: Snapshot) -> Iterator[_Candidate]:
 
 def _find_only_node(snapshot: Snapshot, service: Service) -> Id:
     """Return the only node that runs the service's image, or "" if there is none or the tasks cannot move."""
-    node_id, image = "", get_spec_image(service.spec)
-    for task in snapshot.tasks_of(service.id).values():
-        if task.state is TaskState.RUNNING and snapshot.template_of(task).spec.container.image == image:
-            if node_id not in ("", task.node_id) or is_bound_to_primary(snapshot, task):
+    tasks, image = list[Task](), get_spec_image(service.spec)
+    for task in snapshot.select_tasks(service.id, lambda task: task.state is TaskState.RUNNING):
+        if snapshot.template_of(task).spec.container.image == image:
+            if tasks and task.node_id != tasks[0].node_id:
                 return ""
-            node_id = task.node_id
-    return node_id
+            tasks.append(task)
+    return (
+        tasks[0].node_id if tasks and not any(is_bound_to_primary(snapshot, task) for task in tasks) else ""
+    )
 
 
 def _build_note(snapshot: Snapshot, candidate: _Candidate, error: str) -> Problem:

@@ -6,6 +6,7 @@ network. The proxy reaches other nodes over the routing mesh, which only WireGua
 
 from collections.abc import Iterable
 
+from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ingress.web import WebRoute
@@ -51,7 +52,7 @@ def list_sites_on_encrypted_networks(snapshot: Snapshot) -> list[Service]:
     """Return the served sites for which `find_bypasses` has a result, by name."""
     sites = (
         service
-        for service in snapshot.services.values()
+        for service in snapshot.find_services(ServiceKey.WEB)
         if service.endpoint is not None
         and service.endpoint.web is not None
         and find_bypasses(snapshot, service, service.endpoint.web.routes)
