@@ -4,25 +4,28 @@
 
 Each proxy runs in a network namespace without a route out, and forwards to an identical local backend. The
 cost is the CPU time of all proxy processes divided by wrk's request count. Shoal runs on the installed
-HAProxy and on HAProxy 3, with metrics and the request log. Traefik and nginx run without either. Failures are
-counted while tasks, hostnames and the leader change. Writes bench/results/web.json.
+HAProxy and on HAProxy 3, with metrics and the request log. Traefik and nginx run without either. Some workloads
+are repeated beside 1,000 other hostnames, each with its certificate. Failures are counted while tasks, hostnames
+and the leader change. Writes bench/results/web.json.
 """
 
 import argparse
 import asyncio
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
+from bench.engines import ComparedVersions
 from bench.report import Measurement, measure_interleaved, publish_partial_results, publish_results
 from shoal_common.api.ingress.web import (
     FORWARD_AUTH_COOKIE,
@@ -34,6 +37,7 @@ from shoal_common.api.ingress.web import (
     WebSite,
     encode_route_fail_closed,
 )
+from shoal_common.version import VERSION
 from testkit.certificates import self_signed
 from testkit.drain_rig import Drill
 from testkit.netlab import Host, Lab
@@ -43,10 +47,14 @@ from worker.data_plane.web.driver import PROXY_SOCKET, WebProxy, lookup_proxy_ow
 
 HOSTNAME, APP_PORT, HOSTNAME_COUNT = "app.example.org", 30001, 1000
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
-_NGINX_CONFIG = """worker_processes 1; pid {folder}/{name}.pid; error_log {folder}/{name}.log;
+_NGINX_CONFIG = """user root; worker_processes 1; pid {folder}/{name}.pid; error_log {folder}/{name}.log;
 events {{ worker_connections 4096; }}
 http {{ access_log off; keepalive_requests 1000000; {sites} }}"""
-_APP_CONFIG = f'server {{ listen 127.0.0.1:{APP_PORT}; location / {{ return 200 "hello"; }} }}'
+_APP_CONFIG = f"""server {{ listen 127.0.0.1:{APP_PORT}; location / {{ return 200 "hello"; }}
+location /download {{ alias FOLDER/large; sendfile on; }}
+location /upload {{ client_body_buffer_size 2m; proxy_pass http://127.0.0.1:{APP_PORT}/;
+proxy_pass_request_body off; proxy_set_header Content-Length ""; }} }}"""
+"""An upload is proxied, because nginx would otherwise respond before it has read the body."""
 _PROXY_CONFIG = f"""upstream app {{ server 127.0.0.1:{APP_PORT}; keepalive 64; }}
 ssl_certificate FOLDER/cert.pem; ssl_certificate_key FOLDER/cert.pem; ssl_ecdh_curve X25519:P-256; ssl_protocols TLSv1.2 TLSv1.3;
 server {{ listen 80; listen 443 ssl; server_name {HOSTNAME}; location / {{ proxy_pass http://app; proxy_http_version 1.1;
@@ -57,7 +65,8 @@ AUTH_HOSTNAME, ACCOUNTS_HOSTNAME, NO_REUSE_HOSTNAME = (
     f"{name}.example.org" for name in ("private", "accounts", "once")
 )
 _HOSTNAMES = HOSTNAME, AUTH_HOSTNAME, ACCOUNTS_HOSTNAME, NO_REUSE_HOSTNAME
-_POST_SCRIPT = 'wrk.method, wrk.body = "POST", string.rep("x", 500)\n'
+_POST_SCRIPT = 'wrk.method, wrk.body = "POST", string.rep("x", {size})\n'
+LARGE_BODY_SIZE = 1_000_000
 
 
 class Workload(NamedTuple):
@@ -66,6 +75,7 @@ class Workload(NamedTuple):
     flags: str = ""
     goal: str = ""
     """The ratio to Traefik."""
+    path: str = "/"
 
 
 WORKLOADS = {
@@ -76,10 +86,13 @@ WORKLOADS = {
     "forward auth": Workload(AUTH_HOSTNAME, ("Traefik",), goal="0.8"),
     "console accounts": Workload(ACCOUNTS_HOSTNAME, (), f"-H 'Cookie: {FORWARD_AUTH_COOKIE}=p'"),
     "new TLS connection": Workload(HOSTNAME, ("Traefik", "nginx"), "-H 'Connection: close'"),
+    "1 MB response": Workload(HOSTNAME, ("Traefik",), path="/download"),
+    "1 MB upload": Workload(HOSTNAME, ("Traefik",), "-s upload.lua", path="/upload"),
 }
+BESIDE_MANY_HOSTNAMES = ("GET", "new TLS connection", "1 MB response", "1 MB upload")
 
 
-def start_traefik(host: Host, directory: Path) -> int:
+def start_traefik(host: Host, directory: Path, others: Mapping[str, bytes]) -> int:
     """Start Traefik, which ends with its host, and return its PID."""
     backend, pem = f"http://127.0.0.1:{APP_PORT}", str(directory / "cert.pem")
     routers = {
@@ -87,6 +100,8 @@ def start_traefik(host: Host, directory: Path) -> int:
         "once": {"rule": f"Host(`{NO_REUSE_HOSTNAME}`)", "service": "once", "tls": {}},
         "private": {"rule": f"Host(`{AUTH_HOSTNAME}`)", "service": "app", "tls": {}, "middlewares": ["auth"]},
     }
+    for number, name in enumerate(others):
+        routers[f"other{number}"] = {"rule": f"Host(`{name}`)", "service": "app", "tls": {}}
     http = {
         "routers": routers,
         "services": {
@@ -98,7 +113,10 @@ def start_traefik(host: Host, directory: Path) -> int:
             "auth": {"forwardAuth": {"address": backend, "authResponseHeaders": ["Remote-User"]}}
         },
     }
-    tls = {"stores": {"default": {"defaultCertificate": {"certFile": pem, "keyFile": pem}}}}
+    tls = {
+        "stores": {"default": {"defaultCertificate": {"certFile": pem, "keyFile": pem}}},
+        "certificates": [{"certFile": text.decode(), "keyFile": text.decode()} for text in others.values()],
+    }
     (directory / "routes.yml").write_text(json.dumps({"http": http, "tls": tls}))
     process = host.start(
         str(_ENGINES / "traefik/bin/traefik"),
@@ -113,8 +131,14 @@ def start_traefik(host: Host, directory: Path) -> int:
     return process.pid
 
 
+def build_site(hostname: str) -> WebSite:
+    return WebSite(routes=(WebRoute(host=hostname, port=80),), ports={80: APP_PORT})
+
+
 @asynccontextmanager
-async def run_shoal(host: Host, directory: Path, certificate: bytes) -> AsyncIterator[tuple[WebProxy, int]]:
+async def run_shoal(
+    host: Host, directory: Path, certificate: bytes, others: Mapping[str, bytes]
+) -> AsyncIterator[tuple[WebProxy, int]]:
     """Run HTTP ingress with a route for each workload, and yield it with its PID."""
     routes = (
         WebRoute(host=HOSTNAME, port=80),
@@ -123,12 +147,16 @@ async def run_shoal(host: Host, directory: Path, certificate: bytes) -> AsyncIte
         WebRoute(host=ACCOUNTS_HOSTNAME, port=80, rules=WebRules(login=WebLogin(accounts=True))),
     )
     site = WebSite(service="app", routes=tuple(map(encode_route_fail_closed, routes)), ports={80: APP_PORT})
-    certificates = (WebCertificate(names=_HOSTNAMES, pem=certificate),)
+    certificates = (
+        WebCertificate(names=_HOSTNAMES, pem=certificate),
+        *(WebCertificate(names=(name,), pem=pem) for name, pem in others.items()),
+    )
     proxy = WebProxy(control=directory / PROXY_SOCKET, directory=directory / "web", namespace=host.namespace)
     await proxy.ensure_running()
     try:
         await proxy.configure(
-            [site], WebProxyConfig(certificates=certificates, console="console.example.org")
+            [site, *map(build_site, others)],
+            WebProxyConfig(certificates=certificates, console="console.example.org"),
         )
         async with await asyncio.start_unix_server(_serve_fake_auth, proxy.console_socket):
             if (owner := lookup_proxy_owner()) is not None:
@@ -144,6 +172,7 @@ async def run_shoal(host: Host, directory: Path, certificate: bytes) -> AsyncIte
 @contextmanager
 def run_nginx(host: Host, directory: Path, name: str, sites: str) -> Iterator[int]:
     """Run nginx and yield its PID."""
+    sites = sites.replace("FOLDER", str(directory))
     (directory / f"{name}.conf").write_text(_NGINX_CONFIG.format(folder=directory, name=name, sites=sites))
     process = host.start(
         "nginx", "-c", str(directory / f"{name}.conf"), "-g", "daemon off;", log=directory / f"{name}.out"
@@ -181,7 +210,7 @@ def measure_cpu_per_request(
     """Run wrk against `server`, and return the proxy's CPU microseconds per request."""
     (directory / "hosts").write_text(f"{server.address} {workload.hostname}\n")
     before = read_cpu_seconds(pid)
-    wrk = f"wrk -t1 -c50 -d{duration}s {workload.flags} https://{workload.hostname}/"
+    wrk = f"wrk -t1 -c50 -d{duration}s {workload.flags} https://{workload.hostname}{workload.path}"
     command = f"cd {directory} && mount --bind hosts /etc/hosts && exec {wrk}"
     output = client.run("unshare", "--mount", "sh", "-c", command)
     count = parse_wrk_output(output)
@@ -190,22 +219,30 @@ def measure_cpu_per_request(
     return (read_cpu_seconds(pid) - before) / count.requests * 1e6
 
 
-async def compare_proxies(duration: int, rounds: int) -> list[Measurement]:
+async def compare_proxies(duration: int, rounds: int, *, other_hostnames: int = 0) -> list[Measurement]:
+    names = (f"other{number}.example.org" for number in range(other_hostnames))
+    others = {name: self_signed(name) for name in names}
+    suffix = f" beside {other_hostnames} names" if others else ""
     ours = "installed HAProxy", "HAProxy 3"
     certificate, measurements = self_signed(HOSTNAME), list[Measurement]()
     async with AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="shoal-web-")))
         (directory / "cert.pem").write_bytes(certificate)
-        (directory / "post.lua").write_text(_POST_SCRIPT)
+        (directory / "post.lua").write_text(_POST_SCRIPT.format(size=500))
+        (directory / "upload.lua").write_text(_POST_SCRIPT.format(size=LARGE_BODY_SIZE))
+        (directory / "large").write_bytes(os.urandom(LARGE_BODY_SIZE))
         lab = stack.enter_context(Lab("benchweb"))
         client, hosts = lab.host("client", "10.97.2.1/24"), dict[str, Host]()
         for number, name in enumerate((*ours, "Traefik", "nginx"), 2):
             hosts[name] = lab.host(f"p{number}", f"10.97.2.{number}/24")
             stack.enter_context(run_nginx(hosts[name], directory, f"app{number}", _APP_CONFIG))
-        nginx = run_nginx(hosts["nginx"], directory, "proxy", _PROXY_CONFIG.replace("FOLDER", str(directory)))
-        pids = {"nginx": stack.enter_context(nginx), "Traefik": start_traefik(hosts["Traefik"], directory)}
+        nginx = run_nginx(hosts["nginx"], directory, "proxy", _PROXY_CONFIG)
+        pids = {
+            "nginx": stack.enter_context(nginx),
+            "Traefik": start_traefik(hosts["Traefik"], directory, others),
+        }
         installed, newer = (
-            run_shoal(hosts[name], directory / hosts[name].address, certificate) for name in ours
+            run_shoal(hosts[name], directory / hosts[name].address, certificate, others) for name in ours
         )
         proxy, pids[ours[0]] = await stack.enter_async_context(installed)
         with patch.dict(os.environ, PATH=f"{_ENGINES}/haproxy-3/bin:{os.environ['PATH']}"):
@@ -216,13 +253,14 @@ async def compare_proxies(duration: int, rounds: int) -> list[Measurement]:
                 client, directory, workload, hosts[name], pids[name], duration=duration
             )
 
-        for title, workload in WORKLOADS.items():
+        for title in BESIDE_MANY_HOSTNAMES if others else WORKLOADS:
+            workload = WORKLOADS[title]._replace(peers=("Traefik",)) if others else WORKLOADS[title]
             samples = await asyncio.to_thread(
                 measure_interleaved, (*ours, *workload.peers), {title: workload}, measure, rounds=rounds
             )
             measurements += (
                 Measurement(
-                    f"web.cpu {title}, {name}" + (f" against {peer}" if peer else ""),
+                    f"web.cpu {title}{suffix}, {name}" + (f" against {peer}" if peer else ""),
                     "µs/request",
                     samples[title, name],
                     samples.get((title, peer), ()),
@@ -231,12 +269,14 @@ async def compare_proxies(duration: int, rounds: int) -> list[Measurement]:
                 for peer in workload.peers or ("",)
                 for name in ours
             )
-        return [*measurements, *await measure_many_hostnames(proxy, pids[ours[0]], certificate)]
+        if not others:
+            measurements += await measure_many_hostnames(proxy, pids[ours[0]], certificate)
+        return measurements
 
 
 async def measure_many_hostnames(proxy: WebProxy, pid: int, certificate: bytes) -> list[Measurement]:
     names = [f"app{number}.example.org" for number in range(HOSTNAME_COUNT + 1)]
-    sites = [WebSite(routes=(WebRoute(host=name, port=80),), ports={80: APP_PORT}) for name in names]
+    sites = [*map(build_site, names)]
     config = WebProxyConfig(
         certificates=tuple(WebCertificate(names=(name,), pem=certificate) for name in names[:-1])
     )
@@ -305,6 +345,16 @@ def measure_disruptions(seconds: int) -> list[Measurement]:
     ]
 
 
+def fetch_versions() -> ComparedVersions:
+    def read(*command: str | Path) -> str:
+        output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+        return str(re.findall(r"\d+\.\d+\.\d+", output)[0])
+
+    ours = " and ".join(read(program, "-v") for program in ("haproxy", _ENGINES / "haproxy-3/bin/haproxy"))
+    traefik = read(_ENGINES / "traefik/bin/traefik", "version")
+    return ComparedVersions(f"Shoal {VERSION} on HAProxy {ours}", f"Traefik {traefik}")
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument(
@@ -326,10 +376,11 @@ def main() -> int:
         return 1
     subprocess.run((_ENGINES.parent / "packaging/engines.sh", "traefik", "haproxy-3"), check=True)
     measurements = asyncio.run(compare_proxies(args.seconds, args.rounds))
+    measurements += asyncio.run(compare_proxies(args.seconds, args.rounds, other_hostnames=HOSTNAME_COUNT))
     if args.changing:
-        publish_results("web", [*measurements, *measure_disruptions(args.changing)])
+        publish_results("web", [*measurements, *measure_disruptions(args.changing)], fetch_versions())
     else:
-        publish_partial_results("web", measurements)
+        publish_partial_results("web", measurements, fetch_versions())
     return 0
 
 

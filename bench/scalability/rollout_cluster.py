@@ -115,7 +115,7 @@ def rollout_cluster(source: Path, *, managers: int, nodes: int, heartbeat: str) 
     with (
         tempfile.TemporaryDirectory(prefix="rollouts-", ignore_cleanup_errors=True) as folder,
         Cluster(
-            f"roll{os.getpid()}", Path(folder), program=_build_program("probed_daemon.py"), source=source
+            f"roll{nodes}", Path(folder), program=_build_program("probed_daemon.py"), source=source
         ) as cluster,
     ):
         first, identities = cluster.bring_up(managers=managers, workers=0), f"{folder}/identities"

@@ -11,18 +11,34 @@ import logging
 import sys
 import time
 from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import cached_property
 from pathlib import Path
 
 import msgspec
 
-from shoal_common.api.assignment import AssignedTask, Assignments
+from node_agent.manager_client import make_stream_dialer
+from shoal_common.aio.byte_stream import ByteStream
+from shoal_common.aio.memory_stream import memory_stream_pair
+from shoal_common.api.assignment import AssignedTask, Assignments, OpenStreamRequest
+from shoal_common.api.errors import Unavailable
 from shoal_common.api.ids import Id
+from shoal_common.api.images.images import ImageOffer
 from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.states import TaskState
 from shoal_common.rpc import loop
 from shoal_common.rpc.identity import Identity
-from testkit.scale.scale_process import CONNECT_BATCH_SIZE, SessionStats, SimulatedNode, SimulatedTasks, rng
+from testkit.scale.scale_process import (
+    CONNECT_BATCH_SIZE,
+    SessionStats,
+    SimulatedNode,
+    SimulatedTasks,
+    clock,
+    rng,
+)
 from testkit.virtual_nodes import make_node_description
+from worker.engine_proxy import StreamRequestHandler
 from worker.reporter import StatusReporter
 
 
@@ -93,11 +109,44 @@ class SteppingTasks(SimulatedTasks):
             self._step(task)
 
 
+class AnsweringNode(SimulatedNode):
+    """Has every image, and refuses all other streams. Without an answer, commands would wait for it."""
+
+    @cached_property
+    def streams(self) -> StreamRequestHandler:
+        return StreamRequestHandler(
+            find_container=lambda _: None,
+            open_engine_api=_refuse,
+            open_image=_offer_image,
+            open_volume=_refuse,
+            open_port=_refuse,
+            open_stream=make_stream_dialer(self.pool),
+            clock=clock,
+        )
+
+    def on_stream_request(self, request: OpenStreamRequest) -> None:
+        self.streams.submit(request)
+
+
+@asynccontextmanager
+async def _offer_image(*_: object) -> AsyncIterator[ByteStream]:
+    ours, theirs = memory_stream_pair()
+    await ours.send(msgspec.json.encode(ImageOffer(id=f"sha256:{'0' * 64}")) + b"\n")
+    ours.close()
+    yield theirs
+
+
+@asynccontextmanager
+async def _refuse(*_: object) -> AsyncIterator[ByteStream]:
+    raise Unavailable("the node is simulated")
+    yield
+
+
 async def _serve(address: str, path: str) -> None:
-    stats, nodes, sessions = SessionStats(), [], []
+    stats, nodes, sessions = SessionStats(), [], list[asyncio.Task[None]]()
     for number, identity in enumerate(msgspec.msgpack.decode(Path(path).read_bytes(), type=list[Identity])):
         own_address = f"10.100.{number // 250}.{1 + number % 250}"
-        node = SimulatedNode(
+        node = AnsweringNode(
             make_node_description(number),
             address,
             identity,
@@ -106,7 +155,7 @@ async def _serve(address: str, path: str) -> None:
             own_address=own_address,
         )
         nodes.append(node)
-        sessions.append(asyncio.create_task(node.session.run()))
+        sessions += map(asyncio.create_task, (node.session.run(), node.streams.run()))
         if number % CONNECT_BATCH_SIZE == 0:
             await node.session.manager.wait_until(bool)
     # A full collection would pause every node at once.

@@ -143,8 +143,9 @@ class SimulatedNode:
         self._stats = stats
         reporter = StatusReporter(clock)
         self.tasks = tasks_factory(reporter, stats)
+        self.pool = ConnectionPool(lambda: identity)
         self.session = Session(
-            self.tasks, reporter, self, connect=make_session_dialer(ConnectionPool(lambda: identity)),
+            self.tasks, reporter, self, connect=make_session_dialer(self.pool),
             managers=[ManagerAddr(node_id="", addr=address)], description=WatchedValue(description),
             settings=SessionSettings(addr=own_address), clock=clock, rng=rng, get_usage=self._count_heartbeat,
         )  # fmt: skip
