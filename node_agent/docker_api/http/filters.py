@@ -77,7 +77,7 @@ class Filters:
     def matches_prefix(self, name: str, value: str) -> bool:
         """Return True if `value` starts with any of the filter's values. Docker matches IDs this way."""
         requested = self._values.get(name)
-        return requested is None or any(map(value.startswith, requested))
+        return requested is None or value.startswith(requested)
 
     def matches_pattern(self, name: str, value: str) -> bool:
         """Return True if any filter value matches as a substring or regex. Docker matches names this way."""
