@@ -63,7 +63,7 @@ COMMANDS = (
     "node update --dry-run --availability drain host-1",
 )
 PAGES = {
-    "/": "not being backed up",
+    "/": "",
     "/services": "app1_worker",
     "/services/app0_web": "app0_web.20",
     "/stacks/app0": "20/20 on",
@@ -74,8 +74,9 @@ PAGES = {
     "/events": "app1",
     "/audit": "app1",
 }
-"""The text that ends each page's measurement."""
-_SHOWN_AT_JS = """(text) => document.querySelector("main")?.textContent.includes(text) && performance.now()"""
+"""The text that ends each page's measurement. The map's ends with its tiles."""
+_SHOWN_AT_JS = """(text) =>
+  document.querySelector(text ? "main" : "#map .lane .tile")?.textContent.includes(text) && performance.now()"""
 
 
 def deploy(manager: Daemon, stack: str, revision: int, *, detach: bool) -> None:

@@ -88,6 +88,44 @@ def used_server() -> str:
     return tabulate("used_server", titles, peer="Empty server")
 
 
+def cluster_size() -> str:
+    results = read_results("cluster_size")
+    rows = (
+        (
+            f"Console: `{metric}`" if metric.startswith("/") else f"`{metric}`",
+            *(format_figure(result, field) for field in ("peer", "value")),
+        )
+        for metric, result in results.items()
+    )
+    table = format_table(("Command or page", "100 replicas", "5,000 replicas"), rows)
+    return f"{table}\n\n{describe_runs(results.values())}"
+
+
+def ingress() -> str:
+    results = read_results("web")
+    titles = {
+        "GET": "GET",
+        "POST": "POST of 500 bytes",
+        "new TLS connection": "GET on a new TLS connection",
+        "1 MB response": "Response of 1 MB",
+        "1 MB upload": "Upload of 1 MB",
+    }
+    titles |= {
+        f"{key} beside 1000 names": f"{titles[key]}, 1,000 hostnames" for key in titles if key != "POST"
+    }
+
+    def format_row(key: str) -> list[str]:
+        old, new = (
+            results[f"web.cpu {key}, {name} against Traefik"] for name in ("installed HAProxy", "HAProxy 3")
+        )
+        return [titles[key], *(f"{value:,.0f} µs" for value in (old["value"], new["value"], new["peer"]))]
+
+    table = format_table(
+        ("Request", "Shoal, HAProxy 2", "Shoal, HAProxy 3", "Traefik"), map(format_row, titles)
+    )
+    return f"{table}\n\n{describe_runs(results.values())}"
+
+
 def failover() -> str:
     titles = {
         "failover.leader_kill_s": "The leader is killed, until the next committed write",
