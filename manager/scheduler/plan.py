@@ -153,6 +153,8 @@ def schedule_tasks(
     )
     ordered = [make_group(snapshot, group_tasks) for group_tasks in groups.values()]
     if len(ordered) > 1 and any(group.is_restricted for group in ordered):
+        # Task IDs are random, so a preview could not tell which service they give the last room to.
+        ordered.sort(key=lambda group: group.tasks[0].service_id)
         ordered.sort(key=lambda group: (rank(group.tasks[0]), scheduling_pass.count_choices(group)))
     for group in ordered:
         scheduling_pass.schedule_group(group)
