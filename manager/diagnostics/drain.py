@@ -21,7 +21,7 @@ from manager.queries.availability.reserves import is_relied_on
 from manager.queries.lifecycle.deadlines import format_timeout, get_progress_timeout, is_job
 from manager.queries.lifecycle.dependencies import get_wait_reason
 from manager.queries.lifecycle.drift import is_node_down
-from manager.queries.lifecycle.evictions import should_move_start_first
+from manager.queries.lifecycle.evictions import get_time_left, should_move_start_first
 from manager.queries.services.sidecars import find_sidecars
 from manager.queries.storage.volumes import get_movable_volumes, get_pinned_volumes, is_awaiting_volume_move
 from manager.scheduler import plan as scheduler
@@ -195,10 +195,18 @@ class _Course:
         """The lowest number of serving tasks of each service."""
         self._slots = set(map(slot_of, tasks))
         self._ids = (f"successor-{number:08}" for number in count(1))
-        for at in (0, PAST_DEADLINES):
-            while self._play_round(at):
-                pass
+        self._play(0)
+        # The deadlines pass in their order, because a task that stops can keep a dependent from moving.
+        for time_left in sorted(
+            {get_time_left(snapshot, wait.task, FAR_FUTURE) for wait in self.waits.values()}
+        ):
+            self._play(FAR_FUTURE + time_left)
+        self._play(PAST_DEADLINES)
         self._rejections = RejectionCache(self.snapshot)
+
+    def _play(self, at: int) -> None:
+        while self._play_round(at):
+            pass
 
     def _play_round(self, at: int) -> bool:
         """Return True if anything has changed."""

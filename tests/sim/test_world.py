@@ -19,6 +19,9 @@ from tests.sim.shrink import shrink
 from tests.sim.simulation import simulate
 from tests.sim.steps import STEP_TYPES
 
+FINAL_DRAIN = " draining "
+"""Begins the check of the drain preview, which follows a script."""
+
 
 def run(*arguments, hash_seed="0"):
     """Return the output of the runner. With any other `hash_seed`, it starts again to fix the string hash."""
@@ -117,7 +120,9 @@ def test_a_canary_that_the_budget_protects_is_not_replaced_endlessly():
 
 @pytest.mark.slow
 def test_an_outdated_canary_beside_the_primary_is_replaced_once():
-    output = run("--replay=tests/sim/scripts/outdated-canary-of-primary.txt", "--trace")
+    output = run("--replay=tests/sim/scripts/outdated-canary-of-primary.txt", "--trace").partition(
+        FINAL_DRAIN
+    )[0]
     assert re.findall(r"Put db\.(\d)\..*desired ready", output) == ["2", "1"]
 
 
@@ -207,6 +212,9 @@ def test_status_names_the_services_that_wait_for_a_held_release():
         ("stopped-before-the-next-revision", "PendingRestart(service='shop_api'"),
         ("remedy-asks-before-scaling", "shoal service scale shop_db=1"),
         ("dependent-outlasts-drain", "volume web-data is on h2, which is drained"),
+        ("drain-deadlines-in-order", "('shop_api.1', 'stays')"),
+        ("drain-competes-for-room", "draining h1"),
+        ("restore-waits-for-sidecar", "not ready to load the dump"),
         ("replicas-share-sidecar-volume", "volume web-data is being moved to"),
     ],
 )
@@ -217,7 +225,7 @@ def test_checkers_accept_documented_behavior(script, evidence):
 
 @pytest.mark.slow
 def test_a_drained_task_serves_until_the_second_update_is_ready():
-    output = run("--replay=tests/sim/scripts/drain-between-updates.txt", "--trace")
+    output = run("--replay=tests/sim/scripts/drain-between-updates.txt", "--trace").partition(FINAL_DRAIN)[0]
     ready = re.findall(r"(web\.1\.\w+ v\d+ on h\d: running, desired )running", output)
     assert output.index(f"{ready[-1]}running") < output.index(f"{ready[0]}shutdown")
     assert ready[0] != ready[-1]

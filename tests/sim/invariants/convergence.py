@@ -278,11 +278,13 @@ def _is_unreachable(world, volume, active):
 
 
 def _is_volume_user_blocked(world, volume):
-    services = list_services(world.snapshot)
+    """A service's restore covers its sidecars' volumes too, and waits for all of their tasks."""
+    job = volume.restore or volume.move
     return any(
         find_obstacle(world, item) or _is_budget_used_by_sidecar(world, item)
-        for item in services
-        if volume in _get_volumes(world.snapshot, item)
+        for item in list_services(world.snapshot)
+        for other in _get_volumes(world.snapshot, item)
+        if other and (other_job := other.restore or other.move) and other_job.id == job.id
     )
 
 
