@@ -6,6 +6,7 @@ from manager.diagnostics.checks.status import build_cluster_status
 from shoal_common.api.states import Availability, Kind
 from tests.remedies.admission import assert_admitted
 from tests.remedies.commands import commands_in
+from tests.remedies.selections import assert_selections_agree
 from tests.sim.invariants.convergence import explain_outage, find_obstacle, list_services
 
 ADVISORY_PROBLEMS = {
@@ -51,12 +52,14 @@ class StatusChecker:
     def __init__(self, world):
         self._world = world
         self._checked_commands = set()
+        self._read_at = 0
         self.rejected_remedies = []
         """Reported at the end of the run, so that they do not hide a worse violation."""
 
     def _get_status(self):
         host = self._world.leader or self._world.hosts[0]
-        return build_cluster_status(self._world.snapshot, at=host.clock.wall())
+        self._read_at = host.clock.wall()
+        return build_cluster_status(self._world.snapshot, at=self._read_at)
 
     def explain_inaccuracy(self):
         """Return a difference between the status and the converged cluster, or an empty string."""
@@ -88,6 +91,7 @@ class StatusChecker:
         if self._world.leader is None:
             return
         status = self._get_status()
+        assert_selections_agree(self._world.snapshot, status, at=self._read_at)
         for problem in (*status.problems, *status.notes):
             texts, fix = [problem.reason, problem.context], problem.remediation
             # "Fix the error, then retry" recommends its command only for later.
