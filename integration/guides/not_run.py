@@ -10,7 +10,11 @@ NOT_RUN = (
     ("https.md", ["--traefik-labels"], "Needs a Traefik deployment; see extensions/test_http_ingress.py"),
     ("https.md", ["--web-address", "--web-trusted-proxies"], "Needs a load balancer"),
     ("dns.md", ["io.shoal.web-address"], "Needs a node behind NAT; see ingress/test_dns_failover.py"),
-    ("shared-storage.md", ["type=nfs", "forget-mount"], "Needs a NAS; see storage/test_data_table.py"),
+    (
+        "shared-storage.md",
+        ["type=nfs", "forget-mount", "active MANAGER"],
+        "Needs a NAS; see storage/test_data_table.py",
+    ),
     ("image-updates.md", ["aws ecr"], "Needs an AWS account"),
     (
         "install.md",
