@@ -19,6 +19,7 @@ from manager.queries.lifecycle.downgrades import has_newer_data
 from manager.queries.lifecycle.drift import may_be_running, with_template
 from manager.queries.lifecycle.policies import is_paused
 from manager.queries.lifecycle.working_version import find_previous_version, is_working
+from manager.queries.nodes.silence import is_on_silent_node
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service, Task
@@ -64,8 +65,21 @@ def plan_canaries(
 def _decide_within_budget(
     slot: Slot, tasks: tuple[Task, ...], service: Service, context: ReconcileContext
 ) -> Step:
+    if _is_settled(tasks, service, context):
+        return []
     wanted = context.list_turn_waits(tasks, service) + decide_versions(slot, tasks, service, context)
     return budget.limit(slot, tasks, wanted, service, context)
+
+
+def _is_settled(tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> bool:
+    """Fast path for the usual slot: one running task of the current version, which stays where it is."""
+    return (
+        len(tasks) == 1
+        and (task := tasks[0]).state is task.desired_state is TaskState.RUNNING
+        and task.template_version == service.template_version
+        and not is_on_silent_node(context.snapshot, task)
+        and not (context.get_eviction_reason(task, service) or context.get_node_drift(task, service))
+    )
 
 
 # -- jobs ----------------------------------------------------------------------------------------------------
