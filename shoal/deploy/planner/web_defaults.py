@@ -203,8 +203,6 @@ def _add_defaults(
         if not body["UpdateConfig"].get("FailureAction"):
             body["UpdateConfig"]["FailureAction"] = "rollback"
             applied.append(_ROLLS_BACK)
-        if not body["UpdateConfig"].get("Monitor"):  # Compose does not distinguish zero from unset
-            body["UpdateConfig"].pop("Monitor", None)
     if not any(key.startswith("readiness") for key in get_options(request)):
         applied.append("ready when its port accepts connections")
     if request.omits_restart:

@@ -278,7 +278,7 @@ def _convert_update_config(update_config: UpdateConfig) -> dict[str, Json]:
     return {
         "Parallelism": 1 if update_config.parallelism is None else update_config.parallelism,
         "Delay": to_nanoseconds(update_config.delay),
-        "Monitor": to_nanoseconds(update_config.monitor),
+        **omit_empty(Monitor=to_nanoseconds(update_config.monitor)),  # zero would turn off the monitoring
         "FailureAction": update_config.failure_action,
         "MaxFailureRatio": update_config.max_failure_ratio,
         "Order": update_config.order,
