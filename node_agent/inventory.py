@@ -3,6 +3,7 @@
 `Inventory` refreshes it every 30 seconds, and when the engine creates or removes a volume.
 """
 
+import asyncio
 import logging
 import os
 import re
@@ -147,6 +148,7 @@ class Inventory:
         self._host_volumes: Mapping[str, DriverConfig] = {}
         self._volume_stacks: Mapping[str, str] = {}
         self._named_volumes: Mapping[str, VolumeKind] | None = None
+        self._refreshing = asyncio.Lock()
         self._refresh_requests = WatchedValue(0)
         """Incremented to request an early refresh."""
         self._host_problems: tuple[str, ...] = ()
@@ -303,6 +305,12 @@ class Inventory:
     # -- engine polling --------------------------------------------------------------------------------------
     async def refresh(self) -> None:
         """Query the engine and update the description. Keeps the last values if the engine is unavailable."""
+        async with self._refreshing:  # an earlier listing must not replace a later one
+            await self._query_engine()
+        self.image_disk_usage.set(self.measure_image_disk())
+        self._publish()
+
+    async def _query_engine(self) -> None:
         try:
             self._info = await self._engine.info()
             host_volumes, volume_stacks = {}, {}
@@ -325,8 +333,6 @@ class Inventory:
                 self._lan = await read_lan_links(self._networks)
         except (EngineError, OSError) as error:
             log.debug("failed to refresh the node inventory: %s", error)
-        self.image_disk_usage.set(self.measure_image_disk())
-        self._publish()
 
     def _publish(self) -> None:
         description = self._describe()

@@ -67,7 +67,13 @@ class NodeApi:
         shoal_socket = config.socket_path if config.socket_rewrite else None
         names = ContainerNames(client, swarm.list_local_tasks, swarm.local_snapshot)
         rewriter = RequestRewriter(
-            client, mapper, clock, api_socket=shoal_socket, sticky_volumes=swarm.sticky_volumes, names=names
+            client,
+            mapper,
+            clock,
+            api_socket=shoal_socket,
+            sticky_volumes=swarm.sticky_volumes,
+            names=names,
+            report_volumes=dependencies.inventory.refresh,
         )
         self._builds = BuildMonitor(client, clock)
         self.system = SystemHandlers(product, client, swarm, hostname=config.hostname, builds=self._builds)

@@ -4,7 +4,7 @@ Mounts of the engine's socket are redirected to Shoal's, so that processes in th
 Network names are translated by `select_prunable_networks`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -88,7 +88,9 @@ class RequestRewriter:
         api_socket: str | None,
         sticky_volumes: StickyVolumeLookup = no_sticky_volumes,
         names: ContainerNames | None = None,
+        report_volumes: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        self._report_volumes = report_volumes
         self._names = names or ContainerNames(client)
         self._sticky_volumes = sticky_volumes
         self._client, self._mapper, self._clock, self._api_socket = client, mapper, clock, api_socket
@@ -150,10 +152,22 @@ class RequestRewriter:
         return EnginePassthrough(body=msgspec.json.encode(rewritten), transform_response=finish_create)
 
     async def create_volume(self, request: ApiRequest) -> Response:
-        """Create a volume. For a cluster volume, the engine would say that it isn't a swarm manager."""
-        if (await request.json(dict[str, Any])).get("ClusterVolumeSpec") is not None:
+        """Create a volume. One with a driver or options is reported to the managers before the response.
+
+        Otherwise, the client's next command could start a task on a node that lacks the volume, where the
+        engine would create a plain one.
+        """
+        volume = await request.json(dict[str, Any])
+        if volume.get("ClusterVolumeSpec") is not None:  # the engine would say that it isn't a swarm manager
             raise NotSupported(NO_CLUSTER_VOLUMES)
-        return EnginePassthrough()
+        is_plain = volume.get("Driver") in (None, "", "local") and not volume.get("DriverOpts")
+
+        async def report(reply: EngineResponse) -> ApiResponse:
+            if reply.ok and self._report_volumes is not None:
+                await self._report_volumes()
+            return to_api_response(reply)
+
+        return EnginePassthrough(transform_response=None if is_plain else report)
 
     async def update_volume(self, _: ApiRequest) -> Response:
         """Docker can update only cluster volumes."""
