@@ -92,10 +92,10 @@ def check_gitops_stacks(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _was_rolled_back_by_user(snapshot: Snapshot, stack: str, commit_id: str) -> bool:
-    """Return True if the current revision is a rollback from a successful deployment of the commit."""
+    """Return True if the current revision is a rollback from the commit, whose deployment didn't fail."""
     match snapshot.revisions_of(stack):
         case [*_, abandoned, current] if current.options.rollback_to:
-            has_succeeded = snapshot.deployments[abandoned.id].state is DeploymentState.SUCCESSFUL
-            return has_succeeded and abandoned.options.commit.id == commit_id != current.options.commit.id
+            has_failed = snapshot.deployments[abandoned.id].state is DeploymentState.FAILED
+            return not has_failed and abandoned.options.commit.id == commit_id != current.options.commit.id
         case _:
             return False

@@ -366,14 +366,14 @@ async def test_a_rolled_back_commit_is_marked_as_rejected(rig):
     assert mentions(sync.problem, "shop_app", "non-zero exit (1)")
 
 
-@pytest.mark.parametrize("case", ["v2", "crash"])
+@pytest.mark.parametrize("case", ["v2", "pulling", "crash"])
 @with_rig
 async def test_rolled_back_commit_is_a_problem_only_if_it_failed(rig, case):
     await deploy_commit(rig, "c1", service("app"))
     await sleep(10)
     await deploy_commit(rig, "c2", service("app", case))
     await sleep(60)
-    if case == "v2":
+    if case != "crash":
         await rig.execute(RollbackStack(request_id="r", name="shop"))
     assert rig.snapshot.stacks["shop"].gitops.rejected.id == "c2"
     assert bool(find_problems(rig, "stack_sync_failed")) == (case == "crash")
