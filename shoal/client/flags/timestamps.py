@@ -7,6 +7,7 @@ Accepts a date, an ISO timestamp, Unix time or a relative time: `2026-01-02T15:0
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from datetime import datetime, timedelta
 
 from shoal.client.errors import CliError
@@ -34,10 +35,10 @@ def parse_time_range(flags: Flags) -> dict[str, str]:
 
 def parse_since(flags: Flags) -> dict[str, str]:
     """Like `parse_time_range`, but leave an age to the manager, whose clock dates its records."""
-    try:
-        return {"since": f"{LONG_DURATION.parse(flags.text('since'))}s"}
-    except ValueError:
-        return parse_time_range(flags)
+    if not re.fullmatch(_UNIX_TIMESTAMP, text := flags.text("since")):
+        with suppress(ValueError):
+            return {"since": f"{LONG_DURATION.parse(text)}s"}
+    return parse_time_range(flags)
 
 
 def parse_timestamp(text: str, *, now: datetime | None = None) -> str:

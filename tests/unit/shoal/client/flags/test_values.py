@@ -317,3 +317,8 @@ def test_who_is_told_of_problems_is_added_changed_and_taken_away_one_by_one() ->
         assert spec["Labels"] == {"a": "b", **({"io.shoal.notify": label} if label else {})}
     with GOLDEN.raises(ValueError, "receiver: space in the URL"):
         parse_receiver("https://a.example/x y")
+
+
+@pytest.mark.parametrize(("text", "sent"), [("1735830240", "1735830240"), ("2h", "7200s")])
+def test_since_sends_an_age_as_a_duration_and_unix_time_unchanged(text, sent):
+    assert timestamps.parse_since(Flags({"since": text})) == {"since": sent}
