@@ -5,6 +5,7 @@ nothing.
 import asyncio
 import contextlib
 import os
+import re
 import socket
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -465,7 +466,9 @@ async def test_an_interface_of_the_operators_stays_whatever_it_begins_with(clust
 def rules_of(node: Node, task: Task) -> list[str]:
     """Ours in its namespace; the engine's are the engine's."""
     listing = ("nsenter", f"--net=/proc/{task.container.pid}/ns/net", "nft", "list", "table", "ip")
-    return [node.host.run(*listing, name) for name in ("shoal", "shoal_anchor")]
+    tables = (node.host.run(*listing, name) for name in ("shoal", "shoal_anchor"))
+    # The kernel fills `served` as the task connects, so its elements aren't rules.
+    return [re.sub(r"(set served \{[^{}]*?)\s*elements = \{[^}]*\}", r"\1", table) for table in tables]
 
 
 @pytest.mark.soak
