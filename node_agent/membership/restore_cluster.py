@@ -155,7 +155,7 @@ def inherit_network_settings(
         request = replace(
             request, default_addr_pool=cluster.default_addr_pool, subnet_size=cluster.subnet_size
         )
-    if choice := saved.settings.get(WIREGUARD_LABEL):
-        spec = replace(request.spec, labels={WIREGUARD_LABEL: choice, **request.spec.labels})
+    if saved.settings.get(WIREGUARD_LABEL) == "true":  # an opt-out was about the old hosts' network
+        spec = replace(request.spec, labels={WIREGUARD_LABEL: "true", **request.spec.labels})
         request = replace(request, spec=spec)
     return replace(request, data_path_port=request.data_path_port or cluster.data_path_port)

@@ -40,6 +40,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.ingress.certificates import WEB_ADDRESS_LABEL
 from shoal_common.api.ingress.dns_failover import DnsState
 from shoal_common.api.network.address_pools import ADDRESS_POOL_LABEL
+from shoal_common.api.network.wireguard import WIREGUARD_LABEL
 from shoal_common.api.objects import Cluster, Network, Node, Object, Service, Volume
 from shoal_common.api.operations.membership import RestoreRequest
 from shoal_common.api.services.replicas import RUN_OF
@@ -131,7 +132,7 @@ def build_restored_state(saved: SavedCluster, config: BootstrapConfig, *, now: i
 
 
 def _inherit_settings(cluster: Cluster, source: Cluster, access: RepositoryAccess) -> Cluster:
-    of_old_hosts = (WEB_ADDRESS_LABEL, ADDRESS_POOL_LABEL)
+    of_old_hosts = (WEB_ADDRESS_LABEL, ADDRESS_POOL_LABEL, WIREGUARD_LABEL)
     labels = {key: value for key, value in source.spec.labels.items() if key not in of_old_hosts}
     ca_config = replace(cluster.spec.ca_config, node_cert_expiry=source.spec.ca_config.node_cert_expiry)
     backups = source.backups

@@ -22,6 +22,7 @@ from manager.web.dns_records.plan import store_dns_state
 from node_agent.docker_api.resources.cluster.cluster_backups import restore_to_json
 from node_agent.docker_api.resources.views.views import service_to_json
 from node_agent.membership.init_cluster import build_initial_state
+from node_agent.membership.restore_cluster import inherit_network_settings
 from shoal.cli.commands.services.service_list import format_next_run
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import (
@@ -401,6 +402,17 @@ def test_node_with_the_same_hostname_gets_its_labels_before_the_data_is_placed()
     new = world.lose_all_hosts(3)
     assert (new.now.nodes["n12"].spec.labels, new.volume().restore.target) == ({"role": "n12"}, "n12")
     assert new.now.cluster_restore.node_labels == {"gone": {"role": "gone"}}
+
+
+def test_new_hosts_do_not_inherit_an_opt_out_of_wireguard():
+    world = World()
+    cluster, labels = world.now.cluster, {"io.shoal.wireguard": "false", "owner": "ops"}
+    world.do(Put(object=replace(cluster, spec=replace(cluster.spec, labels=labels)), base=cluster.version))
+    world.deploy(db(replicas=1))
+    new = world.lose_all_hosts(1)
+    assert new.now.settings["owner"] == "ops"
+    assert "io.shoal.wireguard" not in new.now.settings
+    assert inherit_network_settings(InitRequest(), world.now, ()).spec.labels == {}
 
 
 def test_only_the_database_runs_while_its_dump_is_loaded():
