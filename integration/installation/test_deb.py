@@ -6,7 +6,6 @@ It is installed for real, with dpkg, on a copy of this machine that exists only 
 import os
 import shutil
 import subprocess
-import sys
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
@@ -23,6 +22,7 @@ from testkit.releases import (
     PREVIOUS_RELEASE,
     RELEASES,
 )
+from testkit.runner.other_python import OLDEST_VERSION, SKIP_REASON, find_interpreter
 from testkit.ssh_host import SshHost
 from testkit.waits import wait_until
 
@@ -144,7 +144,11 @@ def build_previous_package(directory: Path) -> Path:
         run(("git", "-C", str(source), "checkout", RELEASES[PREVIOUS_RELEASE]))
     except CommandFailed:
         pytest.skip(f"the git history does not include release {PREVIOUS_RELEASE}")
-    build = (sys.executable, str(source / "packaging/deb/build.py"), "--compression", "none", _release())
+    python = find_interpreter(OLDEST_VERSION) or pytest.skip(SKIP_REASON.format(OLDEST_VERSION))
+    run((python, "-m", "venv", str(directory / "venv")))  # that release's script fails on newer versions
+    python = str(directory / "venv/bin/python")
+    run((python, "-m", "pip", "install", "--quiet", "packaging", str(source)), timeout=900)
+    build = (python, str(source / "packaging/deb/build.py"), "--compression", "none", _release())
     run(build, timeout=900, env={**os.environ, "PYTHONPATH": str(source)})
     return next(source.glob("dist/*.deb"))
 
