@@ -63,11 +63,12 @@ def request_restore(
     session: Session, client: Client, recovery: RecoveryFile, flags: Flags, *, nodes: int
 ) -> Json:
     """Start or resume the restore or, with --dry-run, print what it would bring back."""
+    init = swarm.build_init_request(flags)
     body = {
         "Recovery": msgspec.to_builtins(recovery),
         "Backup": flags.text("backup"),
         "Nodes": nodes,
-        "Init": swarm.build_init_request(flags),
+        "Init": init,
         **parse_skip_damaged(flags),
     }
     with announcing_repository_wait(session):
@@ -80,6 +81,8 @@ def request_restore(
     )
     if flags.is_enabled("dry-run"):
         _print_report(session, {**status, "Addresses": []}, flags)
+    else:
+        swarm.report_encryption(session, init, client.get("/swarm"))
     return status
 
 
