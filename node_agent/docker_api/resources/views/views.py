@@ -385,6 +385,7 @@ def node_to_json(
         "Tunnel",
         "VolumeStacks",
         "NamedVolumes",
+        "Lan",
     ):
         description.pop(field_name, None)
     for field_name in ("BootID", "RebootRequired", "RebootUnsupported", "RebootFailure", "Installation"):
