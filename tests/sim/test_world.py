@@ -214,7 +214,7 @@ def test_status_names_the_services_that_wait_for_a_held_release():
         ("dependent-outlasts-drain", "volume web-data is on h2, which is drained"),
         ("drain-deadlines-in-order", "('shop_api.1', 'stays')"),
         ("drain-competes-for-room", "draining h1"),
-        ("restore-waits-for-sidecar", "not ready to load the dump"),
+        ("restore-waits-for-sidecar", "restore of volume queue-wal finished: node h1 is drained"),
         ("replicas-share-sidecar-volume", "volume web-data is being moved to"),
     ],
 )
@@ -229,6 +229,21 @@ def test_a_drained_task_serves_until_the_second_update_is_ready():
     ready = re.findall(r"(web\.1\.\w+ v\d+ on h\d: running, desired )running", output)
     assert output.index(f"{ready[-1]}running") < output.index(f"{ready[0]}shutdown")
     assert ready[0] != ready[-1]
+
+
+def test_a_database_does_not_start_the_image_that_a_rollback_has_undone():
+    output = run("--replay=tests/sim/scripts/rollback-before-database-starts.txt", "--trace")
+    (_, undone, restored, *_) = re.findall(r"Put (shop_db\.1\.\w+) v\d+ on None: new", output)
+    before, _, after = output.partition("action='stack rollback")
+    assert re.search(rf"{undone} v\d+ on h\d: ready, desired ready", before)
+    assert not re.search(rf"{undone} on h\d starts", output)
+    assert re.search(rf"{restored} on h\d starts", after)
+
+
+def test_a_new_image_starts_on_data_only_while_its_service_is_unchanged():
+    output = run("--replay=tests/sim/scripts/stateful-database-is-held.txt", "--trace")
+    (_, new, *_) = re.findall(r"Put (shop_db\.1\.\w+) v\d+ on None: new", output)
+    assert re.search(rf"Expect\(kind=<Kind.SERVICE.*\n.*TaskChange {new} .*: ready, desired running", output)
 
 
 def test_drain_keeps_one_of_several_replicas():

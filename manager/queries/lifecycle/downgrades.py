@@ -116,6 +116,17 @@ def has_newer_data(snapshot: Snapshot, slot: Slot, version: Service) -> bool:
     return find_upgrading_task(snapshot, slot, version.spec, is_strict=not overlaps) is not None
 
 
+def find_earlier_build(snapshot: Snapshot, task: Task) -> str | None:
+    """Return the build that last ran on a prepared task's data, or None unless the task has another one."""
+    started = filter(_has_started, snapshot.tasks_of_slot(*slot_of(task)))
+    last = max(started, key=creation_order, default=None)
+    template = snapshot.template_of(task)
+    spec = ServiceSpec(name=template.service_name, task_template=template.spec)
+    if last is None or _has_image_of(snapshot, last, spec) or not _uses_data_of(snapshot, last, spec):
+        return None
+    return _get_build(snapshot, last)
+
+
 # -- after a downgrade ---------------------------------------------------------------------------------------
 def explain_conversion(snapshot: Snapshot, service: Service) -> str:
     """Return the likely cause and the ways out if a database fails after a return to its earlier image."""
