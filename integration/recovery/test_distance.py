@@ -62,7 +62,7 @@ def no_election(cluster):
 
     before = read_events()
     yield
-    assert read_events() == before
+    assert read_events() == before, "\n".join(daemon.tail(30) for daemon in cluster.daemons.values())
 
 
 @pytest.mark.parametrize("algorithm", ["cubic", "bbr"])
