@@ -5,7 +5,7 @@ from collections import Counter
 
 from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.store.indexes import slot_of
-from shoal_common.api.specs import SECOND
+from shoal_common.api.specs import SECOND, Reservations
 from shoal_common.api.stacks.deployments import DEFAULT_PROGRESS_DEADLINE
 from shoal_common.api.states import Availability
 from tests.sim.invariants.convergence import explain_outage, find_obstacle, list_services
@@ -35,6 +35,9 @@ async def check_drain(world):
         or world.settings.only_blips
         or not all(node.is_responsive for node in before.nodes.values())
     ):
+        return
+    # Each failure of a task frees its reservation, and no preview can tell who gets that room.
+    if any(_reserves_room(service) and find_obstacle(world, service) for service in list_services(before)):
         return
     node = max(nodes, key=lambda node: (load[node.id], node.id))
     preview = preview_drain(before, node)
@@ -71,6 +74,11 @@ def _is_undisturbed(world, service):
         or options.autoscale
         or options.auto_update
     )
+
+
+def _reserves_room(service):
+    resources = service.spec.task_template.resources
+    return resources is not None and resources.reservations not in (None, Reservations())
 
 
 def _observe(snapshot, task):
