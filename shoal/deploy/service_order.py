@@ -34,6 +34,23 @@ def get_dependencies(project: DeployedProject, name: str) -> dict[str, str]:
     }
 
 
+def plan_start_order(project: DeployedProject, names: Collection[str]) -> list[str]:
+    """Return the services in the order in which to request their start.
+
+    Dependencies come first, because one that is still stopped blocks nothing. Otherwise, pinned services come
+    first, because the scheduler places tasks as they arrive.
+    """
+    pinned_first = sorted(names, key=lambda name: _can_run_anywhere(project.services[name]["Spec"]))
+    ordered = with_dependencies(project, {name: project.services[name] for name in pinned_first})
+    return [name for name in ordered if name in names]
+
+
+def _can_run_anywhere(spec: Json) -> bool:
+    template = spec["TaskTemplate"]
+    is_pinned = (template.get("Placement") or {}).get("Constraints") or "Global" in (spec.get("Mode") or ())
+    return not (is_pinned or (template.get("ContainerSpec") or {}).get("Mounts"))
+
+
 def plan_stop_order(project: DeployedProject, names: Collection[str]) -> list[list[str]]:
     """Group services into batches, with dependents before their dependencies.
 

@@ -47,7 +47,7 @@ from shoal.deploy.deployed import (
 from shoal.deploy.planner.exited_services import filter_services_to_restart, has_exited
 from shoal.deploy.progress import Target, WaitOptions
 from shoal.deploy.project import lifecycle
-from shoal.deploy.service_order import plan_stop_order, with_dependencies
+from shoal.deploy.service_order import plan_start_order, plan_stop_order, with_dependencies
 from shoal_common.api.images.images import directory_image_tag
 from shoal_common.api.services.progress import RESTART_STABILITY_PERIOD
 from shoal_common.api.stacks.project_data import is_tree_volume
@@ -293,20 +293,13 @@ def _update_services(
     services = {name: project.services[name] for name in specs}
     session.print_line(f"{action} {', '.join(services)} in project {project.name}")
     session.out.flush()
-    for name, service in sorted(services.items(), key=lambda item: _can_run_anywhere(item[1]["Spec"])):
+    for name in plan_start_order(project, services):
         # `start` skips services that are already running.
-        if specs[name] != service["Spec"]:
-            lifecycle.update_service_spec(session, service, specs[name])
+        if specs[name] != services[name]["Spec"]:
+            lifecycle.update_service_spec(session, services[name], specs[name])
     yield
     targets = {name: Target.after(service) for name, service in services.items()}
     wait_until_running(session, project.name, targets, WaitOptions(project_period=RESTART_STABILITY_PERIOD))
-
-
-def _can_run_anywhere(spec: Json) -> bool:
-    """The scheduler places tasks as they arrive, so such a service must not start before a pinned one."""
-    template = spec["TaskTemplate"]
-    is_pinned = (template.get("Placement") or {}).get("Constraints") or "Global" in (spec.get("Mode") or ())
-    return not (is_pinned or (template.get("ContainerSpec") or {}).get("Mounts"))
 
 
 def _scale(session: Session, parsed: ParsedArguments) -> None:
