@@ -246,5 +246,9 @@ def test_a_new_image_starts_on_data_only_while_its_service_is_unchanged():
     assert re.search(rf"Expect\(kind=<Kind.SERVICE.*\n.*TaskChange {new} .*: ready, desired running", output)
 
 
+def test_an_update_during_a_wait_for_clients_runs_no_third_version():
+    assert "1 of 1 seeds passed" in run("--replay=tests/sim/scripts/update-during-client-wait.txt")
+
+
 def test_drain_keeps_one_of_several_replicas():
     assert "1 of 1 seeds passed" in run("--replay=tests/sim/scripts/drain-all-replicas.txt")
