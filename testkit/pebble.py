@@ -51,11 +51,13 @@ class Pebble:
         }
         (directory / "pebble.json").write_text(json.dumps({"pebble": settings}))
 
-    def start_dns(self) -> None:
+    def start_dns(self, *, serves_neighbors: bool = False) -> None:
+        """With `serves_neighbors`, each server also listens on its host's own address."""
         for host in self._resolvers:
-            server = claim_resolver_address(host)
+            addresses = (claim_resolver_address(host), *([host.address] if serves_neighbors else ()))
+            listen = ",".join(f"{address}:53" for address in addresses)
             flags = ("-http01", "", "-https01", "", "-tlsalpn01", "", "-defaultIPv4", "", "-defaultIPv6", "")
-            command = ("pebble-challtestsrv", "-dns01", f"{server}:53", "-management", _MANAGEMENT, *flags)
+            command = ("pebble-challtestsrv", "-dns01", listen, "-management", _MANAGEMENT, *flags)
             self._dns_servers.append(host.start(*command, log=self._directory / "dns.log"))
         for host in self._resolvers:
             wait_until(
@@ -123,12 +125,14 @@ class Pebble:
 
 
 @contextmanager
-def pebble(host: Host, resolvers: Sequence[Host], directory: Path) -> Iterator[Pebble]:
+def pebble(
+    host: Host, resolvers: Sequence[Host], directory: Path, *, serves_neighbors: bool = False
+) -> Iterator[Pebble]:
     if shutil.which("pebble") is None:
         pytest.skip("needs pebble (apt-get install pebble)")
     server = Pebble(host, resolvers, directory)
     try:
-        server.start_dns()
+        server.start_dns(serves_neighbors=serves_neighbors)
         server.start()
         yield server
     finally:

@@ -62,6 +62,12 @@ ufw allow 22/tcp && ufw --force enable
 END
 """
 """cloud-init reads only local files, and enables the firewall only after something has begun to wait for it."""
+USE_TEST_DNS = f"""\
+device=$(ip -o route get {LAPTOP} | cut -d' ' -f3)
+resolvectl dns "$device" {LAPTOP}
+resolvectl domain "$device" '~{HOSTNAME.partition(".")[2]}'
+resolvectl default-route "$device" false
+"""
 DOCKERFILE = """\
 FROM scratch
 ADD root.tar /
@@ -167,14 +173,14 @@ def create_site(suite: str, directory: Path) -> Iterator[Site]:
         with step("install the client"):
             venv, _ = install_client(directory)
             shoal = Laptop(lab.host("laptop", f"{LAPTOP}/28"), directory, venv, hosts["one"].key)
-        ca = stack.enter_context(pebble(shoal.host, (), directory / "ca"))
+        ca = stack.enter_context(pebble(shoal.host, (), directory / "ca", serves_neighbors=True))
         ca.point(HOSTNAME, NODES["one"])
         with step("boot"):
             run_parallel(StockDebian.power_on, hosts.values())
             if "two" in hosts:
                 hosts["two"].wait_for_boot()
         for name, host in hosts.items():
-            host.run(f"echo {NODES['one']} {HOSTNAME} >>/etc/hosts")
+            host.run(USE_TEST_DNS)
             shoal.trust(NODES[name], host_key=host.run("cat /etc/ssh/ssh_host_ed25519_key.pub") + "\n")
         try:
             yield Site(shoal, ca, hosts)
