@@ -5,6 +5,7 @@ import http.client
 import json
 import os
 import re
+import signal
 import socket
 import ssl
 import subprocess
@@ -608,4 +609,18 @@ async def test_replaced_process_exits_and_its_successor_gets_the_lanes(proxy, tm
     assert await proxy.ensure_running()
     await proxy.update_lanes(services)
     assert f" {APP} " in await proxy._send_command("show map lanes")
+    await asyncio.to_thread(wait_until, lambda: not os.path.exists(f"/proc/{previous}/exe"), what="it exits")
+
+
+async def test_no_command_reaches_a_replaced_process_that_is_slow_to_stop(proxy, tmp_path, monkeypatch):
+    previous, start = await proxy._query_pid(), proxy._process.start
+
+    def start_and_signal_late(command, **options):
+        start(command[: command.index("-sf")], **options)
+        asyncio.get_running_loop().call_later(2, os.kill, previous, signal.SIGUSR1)
+
+    monkeypatch.setattr(proxy._process, "start", start_and_signal_late)
+    (tmp_path / "web" / "haproxy.cfg").write_text("# of an earlier version")
+    assert await proxy.ensure_running()
+    assert previous not in {await proxy._query_pid() for _ in range(100)}
     await asyncio.to_thread(wait_until, lambda: not os.path.exists(f"/proc/{previous}/exe"), what="it exits")

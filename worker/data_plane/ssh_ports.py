@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from shoal_common.api.reports import SSH_PROGRAMS
+from shoal_common.system.descriptors import list_open_sockets
 from shoal_common.system.fsync import fsync_paths
 from worker.data_plane.kernel.connections import BoundSocket, iter_tcp_listeners
 from worker.data_plane.plan.published_ports import SshListener
@@ -58,9 +59,7 @@ def _select_ssh_listeners(listeners: frozenset[tuple[int, BoundSocket]]) -> froz
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with suppress(OSError):  # The process exited, or belongs to another user.
             if _is_ssh_server(pid) and os.readlink(f"/proc/{pid}/ns/net") == namespace:
-                for descriptor in os.listdir(f"/proc/{pid}/fd"):
-                    with suppress(OSError):
-                        descriptors.add(os.readlink(f"/proc/{pid}/fd/{descriptor}"))
+                descriptors |= list_open_sockets(pid)
     return frozenset(
         ("" if bound.address in ("0.0.0.0", "::") else bound.address, port)
         for port, bound in listeners

@@ -21,6 +21,7 @@ from pathlib import Path
 from shoal_common.aio.detached_process import DetachedProcess
 from shoal_common.api.ingress.web import HAPROXY_INSTALL_COMMAND, HAPROXY_TOO_OLD, WebProxyConfig, WebSite
 from shoal_common.kernel.netns import build_nsenter_prefix, enter_netns
+from shoal_common.system.descriptors import list_open_sockets
 from shoal_common.system.replaced_code import list_replaced_libraries
 from worker.data_plane.kernel.connections import list_bound_sockets
 from worker.data_plane.kernel.port_reservations import describe_socket_owners
@@ -141,6 +142,15 @@ def _count_processes(config_file: Path) -> int:
     return count
 
 
+async def _wait_for_handover(previous_pid: int, pid: int) -> None:
+    """Wait until a replaced process has closed its listeners. Until then, either may get a command."""
+    inherited = list_open_sockets(pid)
+    with suppress(TimeoutError):  # A process that hangs accepts no connections.
+        async with asyncio.timeout(_COMMAND_TIMEOUT):
+            while not inherited.isdisjoint(list_open_sockets(previous_pid)):  # noqa: ASYNC110 - polls another process
+                await asyncio.sleep(0.02)
+
+
 class WebProxy:
     """Driver for a node's HAProxy process. Not safe for concurrent use."""
 
@@ -230,7 +240,9 @@ class WebProxy:
         self._channel.close()
         if pid:
             await self._drain_keep_alive_connections(executable)
-        self._process.watch(await self._start(executable, config_text, ca_bundle, previous_pid=pid))
+        successor = await self._start(executable, config_text, ca_bundle, previous_pid=pid)
+        self._process.watch(successor)
+        await _wait_for_handover(pid, successor)
         return True
 
     async def stop(self) -> None:
