@@ -6,6 +6,7 @@ and the baseline swarm use the same version.
 
 import argparse
 import os
+import re
 import subprocess
 from pathlib import Path
 from typing import NamedTuple
@@ -45,3 +46,9 @@ def fetch_version_label(daemon: HasSocket | Path) -> str:
         if component["Name"] == "Shoal"
     ]
     return f"{ours[0]} on {docker}" if ours else f"{docker} in swarm mode"
+
+
+def format_compose_label(version: str) -> str:
+    """Return a label for the output of `compose version --short`, which is "dev" for the unpacked Compose."""
+    (pinned,) = re.findall(r"docker-compose=([\d.]+)", (ROOT / "packaging" / "engines.sh").read_text())
+    return f"Compose {version.strip().replace('dev', pinned)}"

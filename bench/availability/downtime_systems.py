@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from bench.availability import downtime_app
 from bench.availability.downtime_visitor import HOSTNAME
 from bench.docker_swarm import DockerSwarm
-from bench.engines import ROOT, fetch_version_label
+from bench.engines import ROOT, fetch_version_label, format_compose_label
 from testkit import api_client
 from testkit.cluster_rig import Cluster
 from testkit.images import add_busybox, python_archive, shared_libraries
@@ -287,7 +287,7 @@ class Compose(BehindTraefik):
             "run", "-d", "--network=edge", "--publish=80:80", "--restart=always", TRAEFIK_IMAGE
         )
         docker = fetch_version_label(self._engine).removesuffix(" in swarm mode")
-        return f"Compose {self._compose('version', '--short')} on {docker}"
+        return f"{format_compose_label(self._compose('version', '--short'))} on {docker}"
 
     def _compose(self, *arguments: str) -> str:
         return self._run(COMPOSE, "-H", f"unix://{self._engine.socket}", "-p", PROJECT, *arguments)

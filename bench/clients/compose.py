@@ -20,7 +20,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.engines import ComparedVersions, add_engine_option, fetch_version_label, use_engine
+from bench.engines import (
+    ComparedVersions,
+    add_engine_option,
+    fetch_version_label,
+    format_compose_label,
+    use_engine,
+)
 from bench.report import Measurement, publish_partial_results, wait_for_idle_cpu
 from testkit.cluster_rig import Cluster
 from testkit.images import busybox_archive, import_small_images
@@ -174,7 +180,7 @@ def main() -> None:
         version = subprocess.run(
             (args.compose, "version", "--short"), capture_output=True, text=True, check=True
         )
-        versions = ComparedVersions(fetch_version_label(node), f"Compose {version.stdout.strip()}")
+        versions = ComparedVersions(fetch_version_label(node), format_compose_label(version.stdout))
     publish_partial_results(
         "compose",
         [

@@ -19,7 +19,13 @@ from collections import defaultdict
 from pathlib import Path
 
 from bench.clients.compose import BUNDLED_COMPOSE, ComposeTool
-from bench.engines import ComparedVersions, add_engine_option, fetch_version_label, use_engine
+from bench.engines import (
+    ComparedVersions,
+    add_engine_option,
+    fetch_version_label,
+    format_compose_label,
+    use_engine,
+)
 from bench.report import Measurement, publish_results, wait_for_idle_cpu
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import run
@@ -106,8 +112,8 @@ def main() -> None:
         for tool in tools:
             tool.run(files[tool.name], "up", "-d")
         run_series(is_shared=True)
-        version = run((str(BUNDLED_COMPOSE), "version", "--short")).strip()
-        versions = ComparedVersions(fetch_version_label(node), f"Compose {version}")
+        version = run((str(BUNDLED_COMPOSE), "version", "--short"))
+        versions = ComparedVersions(fetch_version_label(node), format_compose_label(version))
     measurements = [
         Measurement(
             metric,

@@ -33,7 +33,13 @@ from typing import Any, NamedTuple
 from bench.clients.compose import BUNDLED_COMPOSE, EARLIER_RELEASES, OTHER_IMAGES
 from bench.clients.laptop import BUILDX_PLUGINS, count_sent_bytes
 from bench.docker_swarm import DockerSwarm
-from bench.engines import ComparedVersions, add_engine_option, fetch_version_label, use_engine
+from bench.engines import (
+    ComparedVersions,
+    add_engine_option,
+    fetch_version_label,
+    format_compose_label,
+    use_engine,
+)
 from bench.peers import REGISTRY_PORT, serve_plain_registry, time_until
 from bench.report import Measurement, publish_partial_results, wait_for_idle_cpu
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
@@ -187,7 +193,7 @@ def measure_one_node(cluster: Cluster, rounds: int) -> Result:
     compose = Contestant(theirs, node.address, lambda _: theirs.run(*up, DOCKER_HOST=node.engine_url))
     ours = enter_shoal(node, Application(cluster.folder / "ours", 8080).write())
     shoal_times, compose_times = time_pairs(cluster, (ours, compose), rounds)
-    version = run((str(BUNDLED_COMPOSE), "version", "--short")).strip()
+    version = run((str(BUNDLED_COMPOSE), "version", "--short"))
     return (
         [
             Measurement(
@@ -195,7 +201,7 @@ def measure_one_node(cluster: Cluster, rounds: int) -> Result:
             ),
             Measurement("one node, until the command ends", "s", shoal_times.ended, compose_times.ended),
         ],
-        ComparedVersions(fetch_version_label(node), f"Compose {version}"),
+        ComparedVersions(fetch_version_label(node), format_compose_label(version)),
     )
 
 
