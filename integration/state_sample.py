@@ -90,6 +90,7 @@ def main() -> None:
         add_level_15_objects(first, folder)
         add_level_16_objects(first, folder)
         add_level_17_objects(first, folder)
+        add_level_19_objects(cluster, first, folder)
         first.shoal("cluster", "snapshot", "save", str(target / "snapshot"))
         for daemon in cluster.daemons.values():
             daemon.stop()
@@ -366,6 +367,38 @@ def add_level_17_objects(first: Daemon, directory: Path) -> None:
         what="the release is held",
         seconds=180,
     )
+
+
+def add_level_19_objects(cluster: Cluster, first: Daemon, directory: Path) -> None:
+    """Add default pins, a stale copy, an external volume, a kill for memory, a LAN and an exempt Git sync."""
+    create = ("service", "create", "--no-resolve-image", "--stop-grace-period", "0s")
+    archive = busybox_archive(directory)
+    for daemon in cluster.daemons.values():
+        daemon.import_image("localhost/postgres", archive, "ENV PATH=/bin", 'CMD ["sleep", "100000"]')
+    replicas = ("--replicas", "2", "--replicas-max-per-node", "1", "--mount", "source=rows,target=/data")
+    first.shoal(*create, "--name", "rows", *replicas, "localhost/postgres")
+    first.shoal(*create, "--name", "diary", "--mount", "source=diary,target=/data", IMAGE, "sleep", "100000")
+    (task,) = first.tasks("diary")
+    first.shoal("volume", "move", "diary", "m2" if task["NodeID"] == first.get("/nodes/m1")["ID"] else "m1")
+    (directory / "disk").mkdir()
+    options = ("--opt", "type=none", "--opt", "o=bind", "--opt", f"device={directory / 'disk'}")
+    first.docker("volume", "create", *options, "uploads")
+    hungry = ("--limit-memory", "16M", IMAGE, "sh", "-c", "sleep 2; tail /dev/zero; sleep 100000")
+    first.shoal(*create, "--name", "hungry", "--mount", "source=uploads,target=/data", *hungry)
+    lan = ("--subnet", "192.168.77.0/24", "--ip-range", "192.168.77.48/28", "--opt", "parent=eth0")
+    first.docker("network", "create", "--config-only", *lan, "wired")
+    macvlan = ("--driver", "macvlan", "--scope", "swarm", "--config-from", "wired")
+    first.docker("network", "create", *macvlan, "office")
+    first.shoal(*create, "--name", "printer", "--network", "office", IMAGE, "sleep", "100000")
+    (directory / "tools").mkdir()
+    checkout = Repository(directory / "tools")
+    checkout.push(
+        "First release", compose__yaml=f"services: {{app: {{image: {IMAGE}, command: sleep 100000}}}}"
+    )
+    with serve_repository(checkout, host=first.host):
+        first.shoal(
+            "up", "--detach", "-p", "tools", "--unrestricted", "--git", f"{checkout.url}#main:compose.yaml"
+        )
 
 
 def unpack(sample: Path, node: str, into: Path) -> Path:
