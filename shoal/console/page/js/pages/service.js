@@ -214,7 +214,7 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
     const { state, serve, wanted, text } = standing;
     const isUpdating = ["updates", "paused", "held"].includes(state);
     const tone = TONES[isUpdating && state !== "held" && serve === wanted ? "serves" : state];
-    const shownTone = tone === "success" && problems.exist() ? "neutral" : tone;
+    const shownTone = tone === "success" && (state === "paused" || problems.exist()) ? "neutral" : tone;
     renew(stands, [standing, shownTone], () => badge(shownTone, text));
     renew(rollout, state, () => isUpdating && badge(TONES[state], STANDINGS[state]));
     const image = imageOf(service.Spec);
