@@ -37,6 +37,7 @@ from bench.peers import (
 from bench.report import Measurement, publish_partial_results, wait_for_idle_cpu
 from bench.tasks.converge import measure_task_replacement
 from bench.tasks.rolling_update import measure_rolling_update
+from shoal_common.version import VERSION
 from testkit.cluster_rig import Cluster
 from testkit.commands import run
 from testkit.containerd_rig import IMAGE, Containerd, isolated_containerd, load_image
@@ -108,7 +109,7 @@ def start_deployments(directory: Path) -> Iterator[tuple[Deployment, Deployment,
             daemon.socket,
             f"sha256:{image}",
             (),
-            f"Shoal on containerd {'.'.join(map(str, containerd.version))}",
+            f"Shoal {VERSION} on containerd {'.'.join(map(str, containerd.version))}",
         )
         baseline = SystemUnderTest(
             "docker",
