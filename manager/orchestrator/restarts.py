@@ -118,7 +118,9 @@ def compute_restart_delay(
     policy = get_restart_policy(service.spec.task_template, service)
     is_late = (task.status.uptime or 0) >= QUICK_FAILURE_WINDOW * SECOND
     is_project = get_project_id(context.snapshot, context.snapshot.template_of(task))
-    if policy.delay is None and is_project and is_late and has_crashed(context.snapshot, task):
+    # A node can report `docker restart` as a stop, if it looks before the container has started again.
+    is_unplanned = task.was_stopped_by_operator or has_crashed(context.snapshot, task)
+    if policy.delay is None and is_project and is_late and is_unplanned:
         return PROJECT_RESTART_DELAY
     backoff = compute_backoff_delay(policy, service.extensions.restart_backoff, quick_failures - other_nodes)
     return max(get_restart_delay(policy), backoff)

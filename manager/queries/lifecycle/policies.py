@@ -26,7 +26,7 @@ CRASH_LOOP_THRESHOLD = 3
 """Consecutive quick failures before restart backoff applies."""
 DEFAULT_MAX_BACKOFF = 300 * SECOND
 PROJECT_RESTART_DELAY = SECOND // 10
-"""Docker's delay, for a project's container that crashes after it has run for a while.
+"""Docker's delay, for a project's container that crashes or is stopped after it has run for a while.
 
 An earlier crash keeps the default, because many applications exit until their database answers.
 """

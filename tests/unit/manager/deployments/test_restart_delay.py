@@ -4,7 +4,9 @@ from asyncio import sleep
 
 import pytest
 
+from shoal_common.api.services.exit_reasons import ENDED_BY_OPERATOR
 from shoal_common.api.specs import SECOND, RestartPolicy
+from shoal_common.api.states import TaskState
 from tests.unit.manager.deployments.rig import service, with_rig
 
 CASES = {
@@ -26,3 +28,14 @@ async def test_time_until_the_restart(rig, case):
     ended_at = rig.clock.monotonic()
     await rig.store.latest.wait_until(lambda _: bool(rig.serving("app")))
     assert expected <= rig.clock.monotonic() - ended_at < expected + 0.5
+
+
+@pytest.mark.parametrize("case", [TaskState.COMPLETE, TaskState.FAILED])
+@with_rig
+async def test_restart_that_looks_like_a_stop_adds_no_delay(rig, case):
+    await rig.deploy(service("app", restart=RestartPolicy()), is_project=True)
+    await sleep(12)
+    await rig.report("app", case, err="", end_cause=ENDED_BY_OPERATOR, uptime=12 * SECOND)
+    assert not rig.serving("app")
+    await sleep(0.6)
+    assert rig.serving("app")
