@@ -98,7 +98,7 @@ def test_the_command_to_join_with_is_there_to_copy(page: Page) -> None:
 def test_nodes_are_found_and_their_labels_stay_text(page: Page, made_up: FakeSwarmConsole) -> None:
     made_up.shoal("node", "update", "--label-add", f"{HOSTILE}=\u202egnp.exe", "w2")
     expect(page.get_by_role("table", name="Nodes")).to_contain_text(HOSTILE)
-    page.get_by_label("Search nodes").fill("img")
+    page.get_by_label("Search nodes").fill("<img")  # a random ID can contain "img"
     expect(table_rows(page, "Nodes")).to_have_count(1)
     page.keyboard.press("Enter")
     expect(table_rows(page, "Labels")).to_contain_text(f"{HOSTILE}\\u202egnp.exe")

@@ -28,6 +28,7 @@ from shoal_common.rpc.session_dialer import MAX_CONSECUTIVE_RESETS, SessionDiale
 from testkit.assertions import mentions, raises_code
 from testkit.ports import free_manager_address
 from testkit.waits import WAIT_TIMEOUT
+from tests.unit.shoal_common.rpc import test_framed_transport
 from tests.unit.shoal_common.rpc.test_framed_transport import identity, root
 
 Requests = AsyncIterator[FromNode]
@@ -37,6 +38,8 @@ BOTH = pytest.mark.parametrize("way", ["lane", "gRPC"])
 HELLO = Hello(description=NodeDescription(hostname="w1"))
 WELCOME = Welcome(session="s", heartbeat_ms=1000, managers=(), role=Role.WORKER)
 MIB = 2**20
+
+allow_slow_handshake = test_framed_transport.allow_slow_handshake  # tests of the timeout itself undo it
 
 
 async def count(requests: Requests) -> AsyncIterator[ToNode]:
@@ -359,8 +362,9 @@ async def _one(message: object) -> AsyncIterator[object]:
     await asyncio.Event().wait()
 
 
-async def test_a_busy_manager_is_waited_for_and_not_asked_twice() -> None:
+async def test_a_busy_manager_is_waited_for_and_not_asked_twice(monkeypatch) -> None:
     """While a thousand nodes connect, gRPC would only cost it a second handshake."""
+    monkeypatch.undo()
     leader = Leader()
     async with leader.serving_grpc(), leader.remote() as remote:
         bootstrap = await leader.listening()
@@ -373,7 +377,8 @@ async def test_a_busy_manager_is_waited_for_and_not_asked_twice() -> None:
     assert leader.ways == {"lane"}
 
 
-async def test_a_firewall_before_the_lanes_leaves_grpc() -> None:
+async def test_a_firewall_before_the_lanes_leaves_grpc(monkeypatch) -> None:
+    monkeypatch.undo()
     leader = Leader()
     # A full queue of new connections drops packets, as a firewall does.
     with ExitStack() as open_sockets:
