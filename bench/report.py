@@ -15,13 +15,11 @@ import tempfile
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from bench.engines import ComparedVersions
 from shoal_common.version import VERSION
 
-Result = TypeVar("Result")
-Workload = TypeVar("Workload")
 Samples = dict[tuple[str, str], list[float]]
 """Per-round values, keyed by (metric, variant)."""
 RESULTS = Path(__file__).resolve().parent / "results"
@@ -158,7 +156,7 @@ def read_cpu_ticks() -> tuple[int, int]:
     return sum(fields[:8]), fields[3] + fields[4]
 
 
-def measure_interleaved(
+def measure_interleaved[Workload](
     variants: Sequence[str],
     workloads: Mapping[str, Workload],
     run: Callable[[Workload, str], float],
@@ -186,7 +184,7 @@ def parse_wrk_rate(output: str) -> float:
     return float(output.partition("Requests/sec:")[2].split()[0])
 
 
-def run_benchmark_cli(
+def run_benchmark_cli[Result](
     name: str,
     description: str,
     tools: Mapping[str, str],

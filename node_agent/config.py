@@ -218,7 +218,7 @@ def detect_log_format(file: str | None, flags: Mapping[str, object]) -> str:
     """Determine the log format on a best-effort basis, for reporting an invalid configuration."""
     try:
         keys = msgspec.json.decode(Path(file or DEFAULT_CONFIG_FILE).read_bytes(), type=dict[str, object])
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         keys = {}
     if "json" in (flags.get("log_format"), keys.get("log-format")):
         return "json"

@@ -344,7 +344,7 @@ class Inventory:
         """Make `run` refresh immediately, after a change in the engine."""
         self._refresh_requests.set(self._refresh_requests.value + 1)
 
-    async def watch_volumes(self, watch_changes: Callable[[], AsyncGenerator[None, None]]) -> None:
+    async def watch_volumes(self, watch_changes: Callable[[], AsyncGenerator[None]]) -> None:
         """Refresh when a volume is created or removed, because that decides who may mount it and where, and
         when a plugin is enabled or disabled. Never returns.
         """

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal_common.aio.supervise import cancel_and_wait
 from shoal_common.api.assignment import (
@@ -30,9 +30,6 @@ from shoal_common.api.errors import Fenced, ShoalError, Unavailable
 from shoal_common.rpc.client import KEEPALIVE_TIMEOUT, RpcClient, RpcError
 from shoal_common.rpc.pool import ConnectionPool
 from worker.message_stream import MessageStream, make_stream_opener
-
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
 
 _MAX_ATTEMPTS = 5
 _CONNECT_TIMEOUT = 1.0
@@ -113,7 +110,7 @@ def make_console_dialer(
 
 
 # -- leader discovery ----------------------------------------------------------------------------------------
-async def call_leader(
+async def call_leader[RequestT, ResponseT](
     pool: ConnectionPool,
     managers: Sequence[ManagerAddr],
     method: Callable[[Any, Caller, RequestT], Awaitable[ResponseT]],
@@ -127,7 +124,7 @@ async def call_leader(
     )
 
 
-async def follow_leader_redirects(
+async def follow_leader_redirects[ResponseT](
     managers: Sequence[ManagerAddr], call: Callable[[str], Awaitable[ResponseT]]
 ) -> ResponseT:
     """Try each manager in turn, following redirects to the leader.

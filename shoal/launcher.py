@@ -11,9 +11,8 @@ import sys
 
 def run_client() -> None:
     _search_pythonpath_last()
-    if sys.version_info >= (3, 15):
-        sys.set_lazy_imports_filter(_prepare_lazy_import)
-        sys.set_lazy_imports("all")  # a command uses about half of the modules that it imports
+    sys.set_lazy_imports_filter(_prepare_lazy_import)
+    sys.set_lazy_imports("all")  # a command uses about half of the modules that it imports
     gc.disable()  # the imports leave no garbage, and `main` enables it again
     from shoal.cli.main import main  # noqa: PLC0415 - needs the reordered path
 

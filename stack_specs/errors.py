@@ -4,9 +4,7 @@ Most modules have no file context and raise `FieldError`. The loader looks up th
 converts it to `StackError`.
 """
 
-from typing import TypeAlias
-
-KeyPath: TypeAlias = tuple[str | int, ...]
+KeyPath = tuple[str | int, ...]
 """Path from the document root to a value, such as ("services", "web", "ports", 0)."""
 
 

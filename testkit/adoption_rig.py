@@ -58,7 +58,7 @@ class AdoptionLab:
         self._network = network
         self.engines: dict[str, NamedEngine] = {}
 
-    def __enter__(self) -> "AdoptionLab":
+    def __enter__(self) -> AdoptionLab:
         self.lab.create()
         try:
             with engine_start_lock():

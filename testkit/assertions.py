@@ -18,7 +18,6 @@ from testkit.commands import CommandFailed
 
 GOLDEN_DIR = Path(__file__).parent.parent / "tests" / "golden"
 
-E = TypeVar("E", bound=ShoalError)
 X = TypeVar("X", bound=BaseException)
 
 
@@ -30,7 +29,9 @@ def assert_code(error: object, code: str, /, **details: object) -> None:
 
 
 @contextmanager
-def raises_code(cls: type[E], code: str, /, **details: object) -> Iterator[pytest.ExceptionInfo[E]]:
+def raises_code[E: ShoalError](
+    cls: type[E], code: str, /, **details: object
+) -> Iterator[pytest.ExceptionInfo[E]]:
     """Like `pytest.raises`, but match on the error's code and details."""
     with pytest.raises(cls) as caught:
         yield caught

@@ -88,7 +88,7 @@ class Daemon:
     # -- lifecycle -------------------------------------------------------------------------------------------
     def start(
         self, *flags: str, wait: bool = True, activated: socket.socket | None = None, without: str = ""
-    ) -> "Daemon":
+    ) -> Daemon:
         """Start the daemon.
 
         `activated` is a listening socket to pass by systemd socket activation. `without` is a capability to
@@ -432,7 +432,7 @@ class Cluster:
         self.daemons: dict[str, Daemon] = {}
         self._network = network
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Cluster:
         self.lab.create()
         return self
 

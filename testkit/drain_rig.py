@@ -113,7 +113,7 @@ class Drill:
         self._update_count = 0
         self.dead: set[str] = set()
 
-    def __enter__(self) -> "Drill":
+    def __enter__(self) -> Drill:
         self.cluster.__enter__()
         try:
             archive = python_archive(self._directory, SERVER)

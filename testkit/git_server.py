@@ -35,7 +35,7 @@ class Repository:
             ("git", *args), cwd=self.tree, env=environment, capture_output=True, text=True, check=True
         ).stdout.strip()
 
-    def add_submodule(self, path: str, other: "Repository", url: str = "") -> None:
+    def add_submodule(self, path: str, other: Repository, url: str = "") -> None:
         self.git("-c", "protocol.file.allow=always", "submodule", "add", str(other.bare), path)
         self.git("config", "--file=.gitmodules", f"submodule.{path}.url", url or f"../{other.bare.name}")
 

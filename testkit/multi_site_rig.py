@@ -28,7 +28,7 @@ class MultiSiteRig:
         """NAT routers, keyed by the name of the host behind each."""
         self.daemons: dict[str, Daemon] = {}
 
-    def __enter__(self) -> "MultiSiteRig":
+    def __enter__(self) -> MultiSiteRig:
         self.internet.create()
         return self
 

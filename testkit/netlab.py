@@ -21,7 +21,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -38,8 +38,6 @@ from testkit.waits import wait_until
 from worker.data_plane.kernel import tap
 from worker.engines.private_containerd import PrivateContainerd, host_has_containerd
 
-T = TypeVar("T")
-R = TypeVar("R")
 IMAGE = "shoal-lab"
 """Name of the busybox-only image created by `Engine.import_image`."""
 
@@ -67,7 +65,7 @@ def _run(*command: str) -> str:
     return result.stdout
 
 
-def run_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+def run_parallel[T, R](function: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Apply a function to the items in parallel threads, and return the results in order.
 
     If any call fails, the first error is raised once the running calls have finished.
@@ -99,7 +97,7 @@ class Lab:
         self.hosts: dict[str, Host] = {}
         self._links: dict[str, SlowLink] = {}
 
-    def __enter__(self) -> "Lab":
+    def __enter__(self) -> Lab:
         self.create()
         return self
 
@@ -125,7 +123,7 @@ class Lab:
         ):
             self._nft(command)
 
-    def host(self, name: str, address: str) -> "Host":
+    def host(self, name: str, address: str) -> Host:
         """Add a host. `address` is in CIDR notation."""
         host = Host(f"{self._prefix}-{name}", address)
         _run("ip", "netns", "add", host.name)
@@ -281,7 +279,7 @@ class Host:
         wait_until(containerd.socket.exists, what="containerd listens")
         return process
 
-    def engine(self, directory: Path) -> "Engine":
+    def engine(self, directory: Path) -> Engine:
         """Start and return an isolated dockerd on this host."""
         skip_without_dockerd()
         engine = Engine(self, directory)

@@ -27,7 +27,7 @@ class PacketCapture:
         self._thread = threading.Thread(target=self._record, name="wiretap")
         self.frames: list[bytes] = []
 
-    def __enter__(self) -> "PacketCapture":
+    def __enter__(self) -> PacketCapture:
         self._thread.start()
         return self
 

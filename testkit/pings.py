@@ -33,7 +33,7 @@ class Pings:
         self._stop_event = threading.Event()
         self._thread = threading.Thread(target=self._run)
 
-    def __enter__(self) -> "Pings":
+    def __enter__(self) -> Pings:
         self._thread.start()
         return self
 

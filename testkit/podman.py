@@ -67,7 +67,7 @@ class Podman:
         self.address = f"unix://{self.socket}"
         self._service: subprocess.Popen[bytes] | None = None
 
-    def __enter__(self) -> "Podman":
+    def __enter__(self) -> Podman:
         self._configure()
         return self
 

@@ -91,7 +91,7 @@ class Postgres:
             seconds=300,
         )
 
-    def client(self, program: str, *arguments: str) -> "subprocess.Popen[str]":
+    def client(self, program: str, *arguments: str) -> subprocess.Popen[str]:
         command = self._host.command(
             str(HOME / "bin" / program), "-h", next(self._addresses), "-U", "postgres", *arguments
         )

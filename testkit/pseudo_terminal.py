@@ -35,7 +35,7 @@ class Terminal:
         self.shown = ""
         self._search_offset = 0
 
-    def __enter__(self) -> "Terminal":
+    def __enter__(self) -> Terminal:
         return self
 
     def __exit__(
@@ -51,7 +51,7 @@ class Terminal:
         """Whether terminal echo is on. A process in raw mode turns it off."""
         return bool(termios.tcgetattr(self._slave_fd)[3] & termios.ECHO)
 
-    def until(self, text: str) -> "Terminal":
+    def until(self, text: str) -> Terminal:
         """Wait until `text` appears in the output after the previous match."""
         deadline = time.monotonic() + TERMINAL_TIMEOUT
         while (index := self.shown.find(text, self._search_offset)) < 0:
@@ -62,7 +62,7 @@ class Terminal:
         self._search_offset = index + len(text)
         return self
 
-    def type(self, text: str) -> "Terminal":
+    def type(self, text: str) -> Terminal:
         os.write(self._master_fd, text.encode())
         return self
 

@@ -60,7 +60,7 @@ class Clients:
         self.response_times: list[float] = []
         """Monotonic timestamps of all successful responses."""
 
-    def __enter__(self) -> "Clients":
+    def __enter__(self) -> Clients:
         for thread in self._threads:
             thread.start()
         return self
@@ -162,7 +162,7 @@ class Clients:
         """Send a request. Returns None if the outcome is indeterminate."""
         try:
             response = send_request(manager, method, path, body, timeout=TIMEOUT)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         if response.status >= 500 and response.code != "out_of_sequence":
             self.refusals.append(f"{manager.name}: {response.status} {response.message}")

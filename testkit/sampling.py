@@ -9,15 +9,13 @@ import os
 from collections import Counter
 from collections.abc import Collection, Iterable
 from random import Random
-from typing import TypeVar
 
 import pytest
 
-Value = TypeVar("Value")
 SEED = int(os.environ.get("SHOAL_TEST_SEED") or 1)
 
 
-def nightly_except(values: Iterable[Value], before_release: Collection[Value]) -> list[object]:
+def nightly_except[Value](values: Iterable[Value], before_release: Collection[Value]) -> list[object]:
     """Return the parameters of a test. Those that are not in `before_release` are marked `nightly`."""
     return [
         pytest.param(value, marks=() if value in before_release else pytest.mark.nightly) for value in values

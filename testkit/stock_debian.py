@@ -291,7 +291,7 @@ class StockDebian:
         try:
             noise = "-e module=grpc -e ']:     '"  # thread stacks are indented
             return self.run(f"journalctl --no-pager {units} | grep -v {noise} | tail -n 200", timeout=60)
-        except (CommandFailed, subprocess.SubprocessError):
+        except CommandFailed, subprocess.SubprocessError:
             return self.console()[-3000:] if self._console.exists() else ""
 
     def kill(self) -> None:

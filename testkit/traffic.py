@@ -74,7 +74,7 @@ class Traffic:
         self._thread = threading.Thread(target=self._run, name="traffic", daemon=True)
         self.samples: list[Sample] = []
 
-    def __enter__(self) -> "Traffic":
+    def __enter__(self) -> Traffic:
         self._thread.start()
         return self
 
@@ -108,7 +108,7 @@ class Traffic:
             for address, kind, keep_alive in self._workers:
                 group.create_task(self._run_client(address, kind, keep_alive=keep_alive))
 
-    async def _run_client(self, address: str, kind: type["_Client"], *, keep_alive: bool) -> None:
+    async def _run_client(self, address: str, kind: type[_Client], *, keep_alive: bool) -> None:
         client, count = kind(address, self._port, self._headers), 0
         while not self._stop.is_set() and address not in self._excluded:
             count += 1

@@ -63,7 +63,7 @@ class Wrk:
         ]
         self._processes: list[tuple[bool, subprocess.Popen[str]]] = []
 
-    def __enter__(self) -> "Wrk":
+    def __enter__(self) -> Wrk:
         for keep_alive, command in self._commands:
             process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

@@ -5,7 +5,6 @@ mismatch, the node opens a new session, which starts with a complete message.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -13,8 +12,6 @@ from shoal_common.api.assignment import AssignedConfig, AssignedSecret, Assigned
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import OverlayNetwork
 from shoal_common.api.values import Value
-
-T = TypeVar("T")
 
 
 class AssignmentVersionMismatch(Exception):
@@ -107,6 +104,6 @@ def _merge_parts(current: AssignmentSet, parts: tuple[Assignments, ...], *, vers
     )
 
 
-def _discard_ids(table: dict[Id, T], ids: Iterable[Id]) -> None:
+def _discard_ids[T](table: dict[Id, T], ids: Iterable[Id]) -> None:
     for object_id in ids:
         table.pop(object_id, None)

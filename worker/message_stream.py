@@ -6,7 +6,7 @@ Adapts gRPC's request and response iterators to a `send`/`received` interface. T
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 Sent = TypeVar("Sent")
 Received = TypeVar("Received")
@@ -40,7 +40,7 @@ Closing the response iterator cancels the call.
 """
 
 
-def make_stream_opener(
+def make_stream_opener[Sent, Received](
     exchange: Exchange[Sent, Received],
 ) -> Callable[[str], AbstractAsyncContextManager[MessageStream[Sent, Received]]]:
     """Return a function that opens a `MessageStream` to an address, using `exchange`."""
@@ -56,7 +56,7 @@ def make_stream_opener(
     return connect
 
 
-class _QueuedStream(Generic[Sent, Received]):
+class _QueuedStream[Sent, Received]:
     """A `MessageStream` that feeds an `Exchange` from a queue."""
 
     def __init__(self, exchange: Exchange[Sent, Received], address: str) -> None:
@@ -79,7 +79,7 @@ class _QueuedStream(Generic[Sent, Received]):
         """Cancel the call immediately, discarding queued messages."""
         await self._responses.aclose()
 
-    async def _iter_responses(self, responses: AsyncIterator[Received]) -> AsyncGenerator[Received, None]:
+    async def _iter_responses(self, responses: AsyncIterator[Received]) -> AsyncGenerator[Received]:
         try:
             async for response in responses:
                 yield response

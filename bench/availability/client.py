@@ -33,16 +33,16 @@ class Client:
         self.answers: list[RequestResult] = []
 
     @classmethod
-    def writing(cls, daemon: HasSocket) -> "Client":
+    def writing(cls, daemon: HasSocket) -> Client:
         """Return a client that creates uniquely named services with zero replicas."""
         return cls(daemon, writes=True)
 
     @classmethod
-    def reading(cls, daemon: HasSocket) -> "Client":
+    def reading(cls, daemon: HasSocket) -> Client:
         """Return a client that lists nodes."""
         return cls(daemon, writes=False)
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         self._thread.start()
         return self
 

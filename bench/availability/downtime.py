@@ -156,7 +156,7 @@ def run_system(name: str, rows: Sequence[str], starts: Sequence[int], results_lo
             key = format_key(name, row, start_seconds)
             try:
                 visits = measure(system, visitor, ROWS[row], start_seconds)
-            except (RuntimeError, TimeoutError, AssertionError):
+            except RuntimeError, TimeoutError, AssertionError:
                 print(f"{key}: incomplete\n{traceback.format_exc()}", flush=True)
                 is_ok = False
             else:

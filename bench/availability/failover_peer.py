@@ -6,7 +6,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TypeVar
 
 from bench.availability.client import Client
 from bench.docker_swarm import RECOVERY_TIMEOUT, DockerSwarm
@@ -22,10 +21,9 @@ SETTLE_TIME = 0.3
 """Seconds of client load before and after the fault."""
 
 Samples = dict[str, list[float]]
-Swarm = TypeVar("Swarm")
 
 
-def repeat_fault(name: str, fault: Callable[[Swarm], Samples], swarm: Swarm, rounds: int) -> Samples:
+def repeat_fault[Swarm](name: str, fault: Callable[[Swarm], Samples], swarm: Swarm, rounds: int) -> Samples:
     """Inject the fault `rounds` times and merge the samples."""
     samples: Samples = defaultdict(list)
     for number in range(1, rounds + 1):

@@ -20,7 +20,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from bench.engines import ComparedVersions, add_engine_option, fetch_version_label, use_engine
 from bench.peers import IMAGE, Connection, SystemUnderTest, get_versions, start_systems, wait_running
@@ -36,7 +36,6 @@ from testkit.waits import wait_until
 MIB, LINES, SERVICES, TASKS, EVENTS, NODES = 300, 60_000, 15, 1_000, 20, 5
 TLS_PORT = 2376
 Measure = Callable[["Node"], float]
-T = TypeVar("T")
 
 
 class Node(NamedTuple):
@@ -242,7 +241,7 @@ class Table:
         return [Measurement(row, "s", ours, peer) for row, (ours, peer) in self._samples.items()]
 
 
-def alternate_sides(rounds: int, sides: Sequence[T]) -> Iterator[tuple[int, int, T]]:
+def alternate_sides[T](rounds: int, sides: Sequence[T]) -> Iterator[tuple[int, int, T]]:
     """Yield (round, side index, side), alternating the order between rounds."""
     for number in range(rounds):
         for side_index in (0, 1) if number % 2 else (1, 0):

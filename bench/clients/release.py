@@ -64,7 +64,7 @@ class Application(NamedTuple):
     directory: Path
     port: int
 
-    def write(self, base: str = BASE, **settings: object) -> "Application":
+    def write(self, base: str = BASE, **settings: object) -> Application:
         # BuildKit identifies an uploaded context by its base name, so each project has its own.
         (self.directory / "www").mkdir(parents=True)
         (self.directory / "www/asset").write_bytes(os.urandom(ASSET_BYTES))

@@ -95,7 +95,7 @@ def _start_nginx(config: Path, cleanup: ExitStack) -> None:
     cleanup.callback(cleanup.enter_context(process).kill)
 
 
-def _run_batch(process: "subprocess.Popen[str]") -> dict[str, float]:
+def _run_batch(process: subprocess.Popen[str]) -> dict[str, float]:
     print(file=process.stdin, flush=True)
     return dict(json.loads(next(line for line in process.stdout or () if line.startswith("{"))))
 

@@ -52,7 +52,7 @@ def _is_serving(address: str, port: int) -> bool:
     try:
         connection.request("GET", "/")
         return connection.getresponse().status == 200
-    except (TimeoutError, OSError, http.client.HTTPException):
+    except TimeoutError, OSError, http.client.HTTPException:
         time.sleep(0.001)
         return False
     finally:

@@ -136,7 +136,7 @@ class FullServer:
             with self.visitor.inside(), closing(connection):
                 connection.request("GET", "/")
                 return connection.getresponse().read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return b""
 
     def crash(self, number: int) -> float:

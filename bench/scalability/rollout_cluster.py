@@ -48,7 +48,7 @@ def wait_for(condition: Callable[[], object], *, interval: float = 0.2) -> None:
 
 
 class RolloutCluster:
-    def __init__(self, cluster: Cluster, workers: "subprocess.Popen[str]") -> None:
+    def __init__(self, cluster: Cluster, workers: subprocess.Popen[str]) -> None:
         self.managers, self.leader = [*cluster.daemons.values()], cluster.leader()
         self._workers, self._step_seconds = workers, 0.0
         self._cluster = cluster

@@ -193,7 +193,7 @@ def _bench_leader_cpu(cluster: Cluster, manager: Daemon, rounds: int) -> Measure
 
 
 def _measure_downtime(
-    cluster: Cluster, manager: Daemon, workload: "_PageWriter | _Database", rounds: int
+    cluster: Cluster, manager: Daemon, workload: _PageWriter | _Database, rounds: int
 ) -> tuple[list[float], list[float]]:
     """Alternate between `volume move` and stop-copy-start, and return the downtimes of each in seconds."""
     move_times, copy_times = list[float](), list[float]()

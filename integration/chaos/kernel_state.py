@@ -41,7 +41,7 @@ def _compare(state: NodeNetworkState, node_id: str, namespace: Path | None) -> l
     return differences
 
 
-def find_differences(daemon: "Daemon", node_id: str, tasks: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def find_differences(daemon: Daemon, node_id: str, tasks: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """In a converged cluster, compare the node's saved state with the managers' tasks and with its kernel."""
     state = StateFile(daemon.folder / "run" / "network" / STATE_FILE).load()
     if node_id not in state.view.peers:
@@ -58,7 +58,7 @@ def find_differences(daemon: "Daemon", node_id: str, tasks: Sequence[Mapping[str
     yield from _compare(state, node_id, daemon.host.namespace)
 
 
-def read_comparisons(daemon: "Daemon") -> tuple[int, list[str]]:
+def read_comparisons(daemon: Daemon) -> tuple[int, list[str]]:
     """Return how often the daemon's kernel matched before a resync, and the log lines for when it did not."""
     log = daemon.log.read_text(errors="replace")
     return log.count(_MATCH), [line for line in log.splitlines() if _MISMATCH in line]

@@ -43,7 +43,7 @@ class User:
         try:
             done = shoal("-H", self._cluster.daemons[node].url, *arguments, timeout=timeout, stdin=stdin)
             result = Result(done.returncode, (done.stdout + done.stderr).decode(errors="replace").strip())
-        except (subprocess.TimeoutExpired, TimeoutError, ProcessLookupError):
+        except subprocess.TimeoutExpired, TimeoutError, ProcessLookupError:
             result = Result(None, "")
         outcome = "killed" if result.code is None else f"exit {result.code}"
         self._history.record(f"  {outcome}: {result.output[-1500:]}")

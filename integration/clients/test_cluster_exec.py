@@ -196,7 +196,7 @@ class Terminal:
         os.close(theirs)
         os.set_blocking(self.ours, False)
 
-    def __enter__(self) -> "Terminal":
+    def __enter__(self) -> Terminal:
         return self
 
     def __exit__(self, *_: object) -> None:

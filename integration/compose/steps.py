@@ -30,7 +30,7 @@ class Step(NamedTuple):
     stdin: bytes = b""
     is_async: bool = False
     """True if the command may return before its containers have exited."""
-    interruption: "Interruption | None" = None
+    interruption: Interruption | None = None
     difference: str = ""
     """The first cell of the row in the manual that explains `shoal`."""
     shoal: Mapping[str, Any] = {}

@@ -60,7 +60,7 @@ class Place(NamedTuple):
         connection.close()
         return found
 
-    def once_made(self) -> "Place":
+    def once_made(self) -> Place:
         wait_until(lambda: "made" in self.node.docker("logs", self.container), what="its files are made")
         return self
 

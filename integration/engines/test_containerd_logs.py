@@ -59,7 +59,7 @@ async def logs(tmp_path: Path) -> AsyncIterator[TaskLogs]:
 
 def speak(
     pipes: tuple[str, str], count: int, *, part: int = 1_000_000, told: int = subprocess.DEVNULL
-) -> "subprocess.Popen[bytes]":
+) -> subprocess.Popen[bytes]:
     """A program whose output goes into the pipes, as a container's does.
 
     It waits for a line of input before each part.
@@ -95,7 +95,7 @@ def size(folder: Path) -> int:
     return sum(path.stat().st_size for path in (folder / "logs" / "web").glob("*.log"))
 
 
-async def wait_end(program: "subprocess.Popen[bytes]") -> None:
+async def wait_end(program: subprocess.Popen[bytes]) -> None:
     assert await asyncio.to_thread(program.wait, WAIT_TIMEOUT) == 0
 
 

@@ -40,7 +40,7 @@ async def engine(certificates: Path, asked: list[str]) -> AsyncIterator[int]:
                 b"HTTP/1.1 200 OK\r\nApi-Version: 1.99\r\nContent-Length: %d\r\n\r\n" % len(body) + body
             )
             await writer.drain()
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             pass  # a client that refuses the certificate
         finally:
             writer.close()

@@ -29,7 +29,7 @@ class Editor:
         self.done = 0
         self.surprises: list[str] = []
 
-    def __enter__(self) -> "Editor":
+    def __enter__(self) -> Editor:
         self._thread.start()
         return self
 

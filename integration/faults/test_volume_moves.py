@@ -186,7 +186,7 @@ def test_no_acknowledged_transaction_is_lost_in_moves_and_by_a_killed_leader(
     print(f"{len(database.acknowledged)} acknowledged transactions, none is lost")
 
 
-def begin_move(asked: Daemon, target: Daemon, name: str = "count") -> "subprocess.Popen[str]":
+def begin_move(asked: Daemon, target: Daemon, name: str = "count") -> subprocess.Popen[str]:
     command = (
         sys.executable,
         "-P",
@@ -202,7 +202,7 @@ def begin_move(asked: Daemon, target: Daemon, name: str = "count") -> "subproces
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
-def wait_phase(asked: Daemon, client: "subprocess.Popen[str]", phase: str, name: str = "count") -> None:
+def wait_phase(asked: Daemon, client: subprocess.Popen[str], phase: str, name: str = "count") -> None:
     """Wait until a move is in this phase. It may be done before a test that stood still looks again."""
 
     def is_there() -> bool:

@@ -102,7 +102,7 @@ async def test_what_somebody_else_removed_is_put_back(cluster: Rig) -> None:
                     by_vip
                     and (await fetch_greeting(one.host.inside, one.host.address, PUBLISHED))[0] == task.id
                 )
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return False
 
     sandbox = f"--net=/proc/{client.container.pid}/ns/net"
@@ -530,7 +530,7 @@ async def test_what_an_administrator_closes_is_closed_whichever_rule_came_first(
             try:
                 async with asyncio.timeout(WAIT_TIMEOUT if is_open else 1):
                     found.append(bool((await fetch_greeting(world.inside, address, port))[0]))
-            except (OSError, TimeoutError, asyncio.IncompleteReadError):
+            except OSError, TimeoutError, asyncio.IncompleteReadError:
                 found.append(False)
         assert found == list(expected)
 

@@ -132,7 +132,7 @@ async def test_a_task_that_is_withdrawn_keeps_its_connections_and_gets_no_new_on
     )
 
 
-async def _no_connections(counted: "asyncio.Future[int] | object") -> bool:
+async def _no_connections(counted: asyncio.Future[int] | object) -> bool:
     return await counted == 0  # type: ignore[misc]
 
 

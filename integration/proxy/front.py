@@ -45,7 +45,7 @@ class OutsideASwarm:
     def warnings(self) -> Sequence[str]:
         return ["WARNING: this node is not in a swarm"]
 
-    async def stream_since(self, time_nano: int) -> AsyncGenerator[Event, None]:
+    async def stream_since(self, time_nano: int) -> AsyncGenerator[Event]:
         await asyncio.get_running_loop().create_future()
         yield Event(type="node", action="never", actor=None, time_nano=time_nano)  # type: ignore[arg-type]
 

@@ -126,7 +126,7 @@ class Stage:
 @asynccontextmanager
 async def staged(
     home: Path, routes: Sequence[Route] = (), *, more: Sequence[ApiListener] = ()
-) -> AsyncGenerator[Stage, None]:
+) -> AsyncGenerator[Stage]:
     engine = ScriptedEngine(str(home / "engine.sock"))
     await engine.start()
     link = EngineClient(parse_engine_address(f"unix://{engine.path}"))

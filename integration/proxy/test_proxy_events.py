@@ -50,7 +50,7 @@ class ScriptedSwarm:
         )
         self._more.set()
 
-    async def stream_since(self, time_nano: int) -> AsyncGenerator[Event, None]:
+    async def stream_since(self, time_nano: int) -> AsyncGenerator[Event]:
         told = 0
         while True:
             for event in self.told[told:]:
@@ -84,7 +84,7 @@ class Listener:
 @asynccontextmanager
 async def listening(
     engine: Engine, swarm: ScriptedSwarm, home: Path, query: str = ""
-) -> AsyncGenerator[Listener, None]:
+) -> AsyncGenerator[Listener]:
     link, path = EngineClient(parse_engine_address(f"unix://{engine.socket}")), str(home / "events.sock")
     server = ApiServer(EventsResource(link, swarm, SystemClock()).routes(), EngineProxy(link))
     sockets = [bind_unix(path)]

@@ -48,7 +48,7 @@ class Ticker:
     def __init__(self) -> None:
         self.closed = asyncio.Event()
 
-    async def ticks(self) -> AsyncGenerator[bytes, None]:
+    async def ticks(self) -> AsyncGenerator[bytes]:
         try:
             yield b"tick\n"
             await asyncio.get_running_loop().create_future()

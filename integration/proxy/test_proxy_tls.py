@@ -48,7 +48,7 @@ def client_context(certificates: Path, *, with_certificate: bool = True) -> ssl.
 
 
 @asynccontextmanager
-async def dialled(port: int, context: ssl.SSLContext) -> AsyncGenerator[AsyncConnection, None]:
+async def dialled(port: int, context: ssl.SSLContext) -> AsyncGenerator[AsyncConnection]:
     hangups, closed = HangupMonitor(), asyncio.Event()
     codec = TlsCodec(context, server_side=False, server_hostname="localhost")
     _, wire = await asyncio.get_running_loop().create_connection(

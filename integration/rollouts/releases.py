@@ -51,7 +51,7 @@ class Release(NamedTuple):
     constraint: str = ""
     migration_exit_code: int | None = None
 
-    def repair(self) -> "Release":
+    def repair(self) -> Release:
         """Return a working release of the same application."""
         return Release(
             works=True,

@@ -15,7 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from integration.rollouts.observer import NO_RESPONSE
 from testkit.api_client import filtered
@@ -42,7 +42,6 @@ chmod +x /tmp/cgi-bin/page
 trap 'exit 0' TERM
 httpd -f -p 80 -h /tmp & wait
 """
-T = TypeVar("T")
 
 
 class Topology(NamedTuple):
@@ -143,7 +142,7 @@ class Site(NamedTuple):
         return output(shoal("-H", self.manager.url, *arguments, env=env, cwd=self.directory))
 
 
-def run_on_all(action: Callable[[Site], T], sites: Sequence[Site]) -> list[T]:
+def run_on_all[T](action: Callable[[Site], T], sites: Sequence[Site]) -> list[T]:
     with ThreadPoolExecutor(len(sites)) as pool:
         return list(pool.map(action, sites))
 
@@ -167,7 +166,7 @@ def visit(client: Host, sites: Sequence[Site]) -> Iterator[list[Visit]]:
                 response = connection.getresponse()
                 body = response.read().decode()
                 return body if response.status == 200 else f"status {response.status}"
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return NO_RESPONSE
 
     def keep_visiting() -> None:

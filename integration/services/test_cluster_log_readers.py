@@ -77,7 +77,7 @@ class Reader:
         self._reading.join(WAIT_TIMEOUT)
         return self.stderr_tail.decode().splitlines(), self.process.wait(WAIT_TIMEOUT)
 
-    def __enter__(self) -> "Reader":
+    def __enter__(self) -> Reader:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -49,7 +49,7 @@ class Clone:
     def environment(self) -> dict[str, str]:
         return {"HOME": str(self.home), "PATH": os.environ["PATH"]}
 
-    def create(self, origin: Path) -> "Clone":
+    def create(self, origin: Path) -> Clone:
         self.directory.mkdir(parents=True, exist_ok=True)
         self.directory.chmod(0o777 & ~self.umask)
         (self.home / ".gitconfig").write_text(_GIT_CONFIG)

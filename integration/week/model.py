@@ -336,7 +336,7 @@ class StagingPasswords(NamedTuple):
     deployed: tuple[str, ...] = ()
     """Of each revision. The last one runs."""
 
-    def after(self, verb: str, new: str) -> "StagingPasswords":
+    def after(self, verb: str, new: str) -> StagingPasswords:
         if verb in ("import", "set", "unset"):
             return self._replace(stored="" if verb == "unset" else new)
         released = (*self.deployed, self.stored)

@@ -140,7 +140,7 @@ def verify_user_certificate(authority_pem: str, certificate: bytes) -> UserCerti
     try:
         client_certificate.verify_directly_issued_by(authority)
         usages = client_certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    except (ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound):
+    except ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound:
         return None
     common_names = client_certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     # Manager server certificates come from the same CA and must not authenticate as users.

@@ -189,7 +189,7 @@ class DeploymentController:
         if step.restarts:
             try:
                 await self._actions.restart(snapshot, status, step.restarts)
-            except (StaleSnapshot, Unavailable):
+            except StaleSnapshot, Unavailable:
                 raise
             except ShoalError as error:
                 names = ", ".join(service.spec.name for service in step.restarts)
@@ -219,7 +219,7 @@ class DeploymentController:
                 await self._actions.roll_back(
                     snapshot, replace(status, message=status.message + note), rollback.to
                 )
-            except (StaleSnapshot, Unavailable):
+            except StaleSnapshot, Unavailable:
                 raise
             except ShoalError as error:
                 status = replace(

@@ -1,7 +1,6 @@
 """Splits session messages that exceed the RPC size limit."""
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -14,7 +13,6 @@ MAX_CHUNK_BYTES = 2 << 20
 _ASSIGNMENT_CHUNK_BYTES = 256 << 10
 """Smaller, because acknowledgments wait for the end of a chunk."""
 
-T = TypeVar("T")
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -106,7 +104,7 @@ def _encoded_size(item: object) -> int:
     return len(_encoder.encode(item))
 
 
-def _batch_by_size(
+def _batch_by_size[T](
     items: Sequence[T], size_of: Callable[[T], int] = _encoded_size, *, limit: int = MAX_CHUNK_BYTES
 ) -> Iterator[tuple[T, ...]]:
     batch: list[T] = []

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -42,7 +42,6 @@ from shoal_common.api.network.endpoint import (
     is_encrypted,
 )
 
-T = TypeVar("T")
 EMPTY_SCOPE: frozenset[Id] = frozenset()
 MAX_CACHED_DELTAS = 32
 
@@ -308,7 +307,7 @@ class EndpointCache:
         return messages
 
 
-def _reuse_if_equal(previous: T, latest: T) -> T:
+def _reuse_if_equal[T](previous: T, latest: T) -> T:
     """Return `previous` if it equals `latest`, to preserve object identity."""
     return previous if previous == latest else latest
 

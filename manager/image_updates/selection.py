@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from manager.image_updates import versions
 from manager.queries.services.image_versions import get_spec_image
@@ -21,8 +21,6 @@ from shoal_common.api.registry_logins import get_saved_login
 from shoal_common.api.specs import SECOND, Platform
 from shoal_common.text.architectures import normalize_architecture
 from shoal_common.text.images import image_digest, split_tag, strip_digest
-
-T = TypeVar("T")
 
 MAX_AGE_DIFFERENCE = 180 * 24 * 3600 * SECOND
 """How much older than the current image a candidate may be. Allows for backports to old release series."""
@@ -64,7 +62,7 @@ class Selection(NamedTuple):
     outside_policy: str = ""
 
 
-class _ResponseCache(Generic[T]):
+class _ResponseCache[T]:
     """Caches registry responses, so that services with the same image share one request."""
 
     def __init__(self, fetch: Callable[[str, str], Awaitable[T]]) -> None:

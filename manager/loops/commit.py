@@ -8,7 +8,7 @@ store rejects them if a conflicting change was committed first. By then the stor
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from manager.store.proposer import Proposer
 from shoal_common.api.changes import Change
@@ -29,10 +29,9 @@ class Decision(Protocol):
     def changes(self) -> Sequence[Change]: ...
 
 
-D = TypeVar("D", bound=Decision)
-
-
-async def commit_with_retry(decide: Callable[[], D], proposer: Proposer, *, conflict_message: str) -> D:
+async def commit_with_retry[D: Decision](
+    decide: Callable[[], D], proposer: Proposer, *, conflict_message: str
+) -> D:
     """Call `decide`, commit its changes and return the decision, retrying on conflict.
 
     `decide` must read the latest snapshot. Raises Unavailable with `conflict_message` after too many

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Generic, Protocol, TypeVar, runtime_checkable
+from typing import Protocol, TypeVar, runtime_checkable
 
 from msgspec import Struct
 
@@ -122,7 +122,7 @@ class DeferringController(Protocol):
         ...
 
 
-class WorkQueue(Generic[K]):
+class WorkQueue[K]:
     """Deduplicating FIFO queue of controller keys."""
 
     def __init__(self) -> None:
@@ -139,7 +139,7 @@ class WorkQueue(Generic[K]):
         return keys
 
 
-class LeaderLoop(Generic[K]):
+class LeaderLoop[K]:
     """Runs one controller while this manager is the leader."""
 
     def __init__(self, controller: Controller[K], store: Store, proposer: Proposer, clock: Clock) -> None:

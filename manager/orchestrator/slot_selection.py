@@ -160,7 +160,7 @@ def _invalidate(table: SlotTable, service: Service, context: ReconcileContext) -
     table.expire(context.timestamp.monotonic)
 
 
-def _refresh(table: SlotTable, classifier: "_Classifier", context: ReconcileContext) -> bool:
+def _refresh(table: SlotTable, classifier: _Classifier, context: ReconcileContext) -> bool:
     """Classify a bounded number of slots. Return True if no dirty slot is left."""
     if listed := [*islice(table.unlisted, MAX_LISTED_PER_PASS)]:
         table.mark_dirty(map(slot_of, listed))

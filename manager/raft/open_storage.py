@@ -72,7 +72,7 @@ class StorageVerifier:
             with process:
                 process.kill()
 
-    def _take_prestarted(self) -> "subprocess.Popen[bytes] | None":
+    def _take_prestarted(self) -> subprocess.Popen[bytes] | None:
         try:
             process = self._prestarted.pop()
         except IndexError:
@@ -101,7 +101,7 @@ def open_storage(
     return LmdbStorage(path, key=key, cluster=cluster, map_size=map_size, read_only=read_only)
 
 
-def _spawn_verifier(path: Path) -> "subprocess.Popen[bytes]":
+def _spawn_verifier(path: Path) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         build_python_command("-m", "manager.raft.verify", str(path)),
         stdin=subprocess.PIPE,

@@ -61,7 +61,7 @@ class StoreMachine:
     def capture(self) -> Capture:
         return _StoreCapture(self._store.capture())
 
-    def begin_restore(self) -> "_StoreRestoration":
+    def begin_restore(self) -> _StoreRestoration:
         return _StoreRestoration(self._store, self._level)
 
 

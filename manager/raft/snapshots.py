@@ -241,7 +241,7 @@ class SnapshotManager:
             sink = await self._writer.submit(lambda: self._storage.begin_snapshot(transfer.snapshot))
             try:
                 term = await self._write_chunks(transfer, sink)
-            except (StorageFull, asyncio.CancelledError):
+            except StorageFull, asyncio.CancelledError:
                 sink.discard()
                 raise
         except StorageFull as error:

@@ -44,9 +44,7 @@ class FeasibilityCache:
         self._cache: dict[NodeRequirements, FeasibleNodes] = {}
 
     @classmethod
-    def for_snapshot(
-        cls, snapshot: Snapshot, previous: "FeasibilityCache | None" = None
-    ) -> "FeasibilityCache":
+    def for_snapshot(cls, snapshot: Snapshot, previous: FeasibilityCache | None = None) -> FeasibilityCache:
         """Reuse `previous` if the nodes are unchanged, otherwise build a new cache."""
         if previous is not None and previous.nodes is snapshot.nodes:
             return previous

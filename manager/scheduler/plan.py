@@ -384,7 +384,7 @@ class _SchedulingPass:
 
     # -- individual tasks ------------------------------------------------------------------------------------
     def _assign_to_best_node(
-        self, task: Task, requirements: Requirements, affinity: VolumeAffinity, picker: "_NodePicker"
+        self, task: Task, requirements: Requirements, affinity: VolumeAffinity, picker: _NodePicker
     ) -> None:
         """Assign the task to the node of its new volumes or host group, or else the highest-ranked one.
 
@@ -409,7 +409,7 @@ class _SchedulingPass:
             self._mark_unschedulable(task, picker.get_error(affinity.fenced))
 
     def _try_ranked_nodes(
-        self, task: Task, requirements: Requirements, affinity: VolumeAffinity, picker: "_NodePicker"
+        self, task: Task, requirements: Requirements, affinity: VolumeAffinity, picker: _NodePicker
     ) -> bool:
         """Assign the task to the highest-ranked node, or let it wait for one. Return False if none fits."""
         silent = self._node_set.feasibility_cache.silent

@@ -193,7 +193,7 @@ class SpreadBranch:
 
     __slots__ = ("_heap", "_last_picked", "_subtrees")
 
-    def __init__(self, subtrees: Sequence["tuple[int, str, SpreadLeaf | SpreadBranch]"]) -> None:
+    def __init__(self, subtrees: Sequence[tuple[int, str, SpreadLeaf | SpreadBranch]]) -> None:
         self._subtrees = {value: subtree for _, value, subtree in subtrees}
         self._heap = [(task_count, value) for task_count, value, _ in subtrees]
         heapify(self._heap)

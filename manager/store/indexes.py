@@ -9,7 +9,7 @@ indexes. A property test checks them against full table scans after random chang
 from collections.abc import Callable
 from functools import partial
 from ipaddress import ip_interface
-from typing import TYPE_CHECKING, Any, TypeVar, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, get_origin, get_type_hints
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -23,8 +23,6 @@ from shoal_common.api.objects import Config, Network, Secret, Service, Task, Tem
 from shoal_common.api.services.sidecars import parse_main_service
 from shoal_common.api.specs import STACK_LABEL, PortConfig, ServiceSpec
 from shoal_common.api.states import Kind, TaskState
-
-K = TypeVar("K")
 
 Slot = tuple[Id, int, Id]
 """(service ID, slot, ""), or (service ID, 0, node ID) for global services."""
@@ -391,12 +389,12 @@ _DRAFT_TYPES = {name: get_origin(hint) or hint for name, hint in get_type_hints(
 
 
 # -- index keys ----------------------------------------------------------------------------------------------
-def _diff_sets(old: frozenset[K], new: frozenset[K]) -> tuple[frozenset[K], frozenset[K]]:
+def _diff_sets[K](old: frozenset[K], new: frozenset[K]) -> tuple[frozenset[K], frozenset[K]]:
     """Return the (removed, added) elements."""
     return old - new, new - old
 
 
-def _update_claims(claims: ClaimsDraft[K], owner: Id, old: frozenset[K], new: frozenset[K]) -> None:
+def _update_claims[K](claims: ClaimsDraft[K], owner: Id, old: frozenset[K], new: frozenset[K]) -> None:
     """Replace an owner's old claims with its new ones."""
     if old == new:
         return
@@ -407,7 +405,7 @@ def _update_claims(claims: ClaimsDraft[K], owner: Id, old: frozenset[K], new: fr
         claims.add(key, owner)
 
 
-def _update_groups(
+def _update_groups[K](
     groups: GroupsDraft[K, Id, bool], member: Id, old: frozenset[K], new: frozenset[K]
 ) -> None:
     """Move a member between groups. Applies only the delta, because any write allocates a new map."""

@@ -43,7 +43,7 @@ class Store:
         """Yield the current snapshot, then the latest one after each change. Updates may be coalesced."""
         return self._latest.values()
 
-    async def watch_all(self) -> AsyncGenerator[Snapshot, None]:
+    async def watch_all(self) -> AsyncGenerator[Snapshot]:
         """Yield the current snapshot and every later one, for consumers that report each change.
 
         The buffer is bounded. A slow consumer misses snapshots, and can detect the gap with

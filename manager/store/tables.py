@@ -7,7 +7,7 @@ that it touches, and finishes each draft once. The drafts of a rejected change s
 """
 
 from collections.abc import Iterator, Mapping, ValuesView
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from immutables import Map, MapMutation
 
@@ -23,7 +23,6 @@ __all__ = [
 ]
 
 K = TypeVar("K")
-I = TypeVar("I")  # noqa: E741 - ID of a group member
 V = TypeVar("V")
 
 EMPTY: Map[str, bool] = Map()
@@ -57,7 +56,7 @@ class IndexView(Mapping[str, V]):
     def __len__(self) -> int:
         return len(self._ids)
 
-    def values(self) -> "_IndexValuesView[V]":
+    def values(self) -> _IndexValuesView[V]:
         return _IndexValuesView(self)
 
     def iter_values(self) -> Iterator[V]:
@@ -78,7 +77,7 @@ class _IndexValuesView(ValuesView[V]):
 
 
 # -- drafts --------------------------------------------------------------------------------------------------
-class TableDraft(Generic[K, V]):
+class TableDraft[K, V]:
     """Copy-on-write map draft. It is opened on first write, so unmodified maps cost nothing."""
 
     __slots__ = ("_base", "_mutation")
@@ -111,7 +110,7 @@ class TableDraft(Generic[K, V]):
         return self._base if self._mutation is None else self._mutation.finish()
 
 
-class GroupsDraft(Generic[K, I, V]):
+class GroupsDraft[K, I, V]:
     """Draft of a map of maps.
 
     Empty groups are removed, so that maps with the same content compare equal.
@@ -163,7 +162,7 @@ class GroupsDraft(Generic[K, I, V]):
         return draft.finish()
 
 
-class CountsDraft(Generic[K, I]):
+class CountsDraft[K, I]:
     """Draft of grouped reference counts. A member stays in its group while its count is positive."""
 
     __slots__ = ("_groups",)
@@ -186,7 +185,7 @@ class CountsDraft(Generic[K, I]):
         return self._groups.finish()
 
 
-class ClaimsDraft(Generic[K]):
+class ClaimsDraft[K]:
     """Draft of a map from a key, such as a port, to the sorted IDs of its claimants."""
 
     __slots__ = ("_table",)

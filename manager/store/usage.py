@@ -2,7 +2,6 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
-from typing import TypeVar
 
 from msgspec import Struct
 
@@ -10,8 +9,6 @@ from manager.store.tables import Map
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Task, Template
 from shoal_common.api.states import TaskState
-
-K = TypeVar("K")
 
 HostPort = tuple[str, int, str]
 """(protocol, published port, host address). An empty address means all addresses."""
@@ -110,7 +107,7 @@ class UsageDraft:
         if holds_resources(task):
             self._open_node(task.node_id).adjust(task, template, -1)
 
-    def _open_node(self, node_id: Id) -> "_NodeDraft":
+    def _open_node(self, node_id: Id) -> _NodeDraft:
         draft = self._drafts.get(node_id)
         if draft is None:
             draft = self._drafts[node_id] = _NodeDraft(self._base.get(node_id, NO_USAGE))
@@ -203,7 +200,7 @@ class _NodeDraft:
         return usage
 
 
-def _apply_deltas(base: Map[K, int], deltas: Mapping[K, int]) -> Map[K, int]:
+def _apply_deltas[K](base: Map[K, int], deltas: Mapping[K, int]) -> Map[K, int]:
     """Return `base` with the deltas added, omitting keys whose count is zero."""
     if not any(deltas.values()):
         return base

@@ -55,7 +55,7 @@ class NodePairConnector:
         return True
 
 
-async def _send_and_hold_open(pair: NodePair) -> AsyncGenerator[NodePair, None]:
+async def _send_and_hold_open(pair: NodePair) -> AsyncGenerator[NodePair]:
     yield pair
     await asyncio.Event().wait()
 

@@ -5,7 +5,6 @@ memory, so a new leader restarts the current phase.
 """
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -66,22 +65,19 @@ class RetryState(Struct, frozen=True, kw_only=True):
     """Monotonic time at which the job stopped making progress."""
 
 
-A = TypeVar("A", bound=RetryState)
-
-
-def mark_stuck(state: A, error: str, at: float) -> A:
+def mark_stuck[A: RetryState](state: A, error: str, at: float) -> A:
     """Return the state after an attempt that made no progress."""
     since = at if state.stuck_since is None else state.stuck_since
     return replace(state, error=error, stuck_since=since)
 
 
-def record_wait(wait: Wait, state: A, at: float) -> A:
+def record_wait[A: RetryState](wait: Wait, state: A, at: float) -> A:
     if wait.is_stuck:
         return mark_stuck(state, wait.reason, at)
     return replace(state, stuck_since=None)
 
 
-def reset_failures(state: A) -> A:
+def reset_failures[A: RetryState](state: A) -> A:
     return replace(state, failures=0, error="", stuck_since=None)
 
 

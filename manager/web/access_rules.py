@@ -47,7 +47,7 @@ class _Rule(NamedTuple):
     settings: object = None
     ranges: tuple[str, ...] = ()
 
-    def implies(self, other: "_Rule") -> bool:
+    def implies(self, other: _Rule) -> bool:
         is_narrower = {*self.ranges} <= {*other.ranges, *intersect_ranges(self.ranges, other.ranges)}
         return (self.name, self.settings) == (other.name, other.settings) and is_narrower
 

@@ -49,7 +49,7 @@ class ConsoleProxy:
         self,
         console: ByteStream,
         requests: AsyncIterator[StreamChunk],
-        responses: "asyncio.Queue[StreamChunk | None]",
+        responses: asyncio.Queue[StreamChunk | None],
     ) -> None:
         async def send(chunk: StreamChunk) -> None:
             responses.put_nowait(chunk)

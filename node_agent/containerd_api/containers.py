@@ -224,7 +224,7 @@ class ContainerHandlers:
 
     async def _stream_logs(
         self, container: ContainerDetails, log_range: LogRange, *, timestamps: bool
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield log lines as multiplexed frames, or raw for a TTY, which has a single stream."""
         log = self._engine.logs(container.state.id, log_range)
         error_message = b""
@@ -255,7 +255,7 @@ class ContainerHandlers:
             await self._clock.sleep(_STATS_INTERVAL)
         return json_response(_stats_to_json(container, await self._read_sample(container), previous))
 
-    async def _stream_stats(self, container: ContainerDetails) -> AsyncGenerator[bytes, None]:
+    async def _stream_stats(self, container: ContainerDetails) -> AsyncGenerator[bytes]:
         """Yield samples until the container is removed."""
         previous, exists = UsageSample(), True
         while exists:
@@ -273,7 +273,7 @@ class ContainerHandlers:
         try:
             pids = await self._engine.details.list_pids(state.id)
             return await asyncio.to_thread(take_sample, state.id, state.pid, pids, now=self._clock.wall())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # The container just exited.
             return UsageSample()
 
@@ -289,7 +289,7 @@ class ContainerHandlers:
             )
         )
 
-    async def _wait_for_exit(self, container_id: str, *, until_removed: bool) -> AsyncGenerator[bytes, None]:
+    async def _wait_for_exit(self, container_id: str, *, until_removed: bool) -> AsyncGenerator[bytes]:
         """Yield the exit code once the container has exited or, with `until_removed`, has been removed."""
         exit_code = 0
         while True:

@@ -32,7 +32,7 @@ class ContainerEvents:
     def __init__(self, event_log: EventLog) -> None:
         self._event_log = event_log
 
-    async def stream_since(self, time_nano: int) -> AsyncGenerator[Event, None]:
+    async def stream_since(self, time_nano: int) -> AsyncGenerator[Event]:
         """Yield the logged events after `time_nano`, then follow new events."""
         async with aclosing(self._event_log.stream_since(time_nano)) as event_log:
             async for event in event_log:

@@ -330,14 +330,14 @@ async def _stream_progress(operation: Callable[[EmitLine], Awaitable[None]]) -> 
     return StreamingResponse(chunks=_prepend(first, lines))
 
 
-async def _prepend(first: bytes, lines: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+async def _prepend(first: bytes, lines: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
     async with aclosing(lines):
         yield first
         async for line in lines:
             yield line
 
 
-async def _generate_lines(operation: Callable[[EmitLine], Awaitable[None]]) -> AsyncGenerator[bytes, None]:
+async def _generate_lines(operation: Callable[[EmitLine], Awaitable[None]]) -> AsyncGenerator[bytes]:
     """Run the operation and yield its encoded progress lines.
 
     An error before the first line is raised; a later error is yielded as the last line.

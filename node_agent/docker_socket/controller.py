@@ -43,7 +43,7 @@ class SocketTakeover(Struct, frozen=True, kw_only=True):
 def read_takeover(state_dir: Path) -> SocketTakeover | None:
     try:
         return msgspec.json.decode((state_dir / TAKEOVER_FILE).read_bytes(), type=SocketTakeover)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None
 
 

@@ -28,7 +28,7 @@ def probe_listener(path: Path) -> Listener | None:
         client.setblocking(False)  # a Unix connect succeeds immediately unless the backlog is full
         try:
             client.connect(str(path))
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             return None
         except OSError:
             # A full backlog still means that a process is listening.

@@ -8,7 +8,6 @@ import shutil
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import fields
@@ -34,7 +33,6 @@ from worker.engines.lock import ENGINE_LOCK_DIR
 from worker.interfaces import EngineError
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 _CONTAINERD = "containerd"
 _CONTAINERD_SOCKETS = ("/run/containerd/containerd.sock", "/run/docker/containerd/containerd.sock")
 """The system containerd, and the instance managed by dockerd."""
@@ -134,7 +132,7 @@ def find_unsupported_options(options: Mapping[str, object]) -> Sequence[str]:
     return unknown
 
 
-def parse_engine_settings(options: Mapping[str, object], kind: type[T]) -> T:
+def parse_engine_settings[T](options: Mapping[str, object], kind: type[T]) -> T:
     """Decode the daemon.json options into the given settings type. Raises InvalidArgument."""
     try:
         return msgspec.convert(options, kind)

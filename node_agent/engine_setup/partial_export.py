@@ -34,7 +34,7 @@ class PartialExportStore(DockerImageStore):
                 await load_modules("worker.engines.containerd.image_store")
                 self._containerd = containerd
 
-    async def save(self, image: LocalImage, *, skip_layers: int) -> AsyncGenerator[bytes, None]:
+    async def save(self, image: LocalImage, *, skip_layers: int) -> AsyncGenerator[bytes]:
         started = await self._start_partial(image, skip_layers) if skip_layers else None
         first, archive = started or (b"", super().save(image, skip_layers=skip_layers))
         async with aclosing(archive):
@@ -45,7 +45,7 @@ class PartialExportStore(DockerImageStore):
 
     async def _start_partial(
         self, image: LocalImage, skip_layers: int
-    ) -> tuple[bytes, AsyncGenerator[bytes, None]] | None:
+    ) -> tuple[bytes, AsyncGenerator[bytes]] | None:
         """Return the first chunk and the rest of containerd's archive, or None if dockerd must export."""
         await self.prepare()
         if self._containerd is None:

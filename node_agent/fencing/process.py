@@ -32,7 +32,7 @@ def read_leases(path: Path) -> tuple[float, dict[str, int]] | None:
     try:
         leases = json.loads(path.read_bytes())
         return float(leases["contact"]), {name: int(ns) for name, ns in leases["timeouts"].items()}
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return None
 
 

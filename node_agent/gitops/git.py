@@ -106,7 +106,7 @@ class Checkout:
     def url(self) -> str:
         return self._repository.url
 
-    def with_remote(self, url: str) -> "Checkout":
+    def with_remote(self, url: str) -> Checkout:
         """Return a client that fetches `url` into this clone. Only the same server gets the credential."""
         is_same_server = get_git_server(url) == get_git_server(self.url)
         if is_same_server and not is_ssh_url(url):

@@ -50,7 +50,7 @@ class OnDemandGitOps:
 
         return await GitOpsPreviewer(self._swarm, planner, **self._directories).preview(stack, request)
 
-    async def _load_with_retries(self) -> "DeployPlanner":
+    async def _load_with_retries(self) -> DeployPlanner:
         while True:
             try:
                 return await self._load()
@@ -58,7 +58,7 @@ class OnDemandGitOps:
                 log.error("cannot sync stacks from Git: %s", error)
             await self._clock.sleep(LOAD_RETRY_DELAY)
 
-    async def _load(self) -> "DeployPlanner":
+    async def _load(self) -> DeployPlanner:
         """Load the package, and return a planner."""
         await load_modules("node_agent.gitops.controller", "node_agent.gitops.preview")
         from node_agent.gitops.plan_subprocess import DeployPlanner  # noqa: PLC0415

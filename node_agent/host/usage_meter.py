@@ -36,7 +36,7 @@ class CounterSample(NamedTuple):
     used: int
     at: float
 
-    def rate(self, previous: "CounterSample | None") -> int | None:
+    def rate(self, previous: CounterSample | None) -> int | None:
         """Return the per-second rate since `previous`, or None if there is no earlier sample."""
         if previous is None or self.at <= previous.at:
             return None
@@ -172,7 +172,7 @@ class UsageMeter:
     def _read_task(self, task_id: Id, cgroup: CgroupUsageReader) -> tuple[CounterSample, int, int] | None:
         try:
             cpu_time, memory = cgroup.read()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None  # the container has exited
         if cgroup.oom_kills:
             self._on_oom_kills(task_id, cgroup.oom_kills)

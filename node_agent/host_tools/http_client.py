@@ -62,5 +62,5 @@ def _parse_error_message(body: bytes) -> str:
     text = body.decode(errors="replace").strip()
     try:
         return str(json.loads(text)["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return text

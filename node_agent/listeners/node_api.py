@@ -45,7 +45,7 @@ METRICS_IDLE_TIMEOUT = 300.0
 class ManagerRole(MemberRole, Protocol):
     """The interface of `node_agent.manager_role`, which workers don't load."""
 
-    def install_api(self, api: "NodeApi") -> tuple[NodeLoop, ...]: ...
+    def install_api(self, api: NodeApi) -> tuple[NodeLoop, ...]: ...
 
 
 class NodeApi:

@@ -388,7 +388,7 @@ class SwarmBackend:
     async def locate_image_copies(self, reference: str) -> Sequence[ImageLocation]:
         return await self._lifecycle.require_manager().images.locate_copies(reference)
 
-    def transfer_image(self, reference: str, node_id: Id) -> AsyncGenerator[ImageProgress, None]:
+    def transfer_image(self, reference: str, node_id: Id) -> AsyncGenerator[ImageProgress]:
         return self._lifecycle.require_manager().images.distribute_image(reference, node_id)
 
     def generate_id(self) -> Id:

@@ -155,7 +155,7 @@ class ConsoleProxy:
         try:
             async with self._open_remote(manager.addr) as stream:
                 await self._handshake(stream, PROBE_TIMEOUT)
-        except (ShoalError, OSError):
+        except ShoalError, OSError:
             self._cooldown_until[manager.node_id] = self._clock.monotonic() + FAILURE_COOLDOWN
             return False
         return True

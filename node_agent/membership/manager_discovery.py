@@ -122,7 +122,7 @@ async def check_seeds_for_fencing(
                     else ""
                 )
                 continue
-            except (Fenced, NodeRemoved):
+            except Fenced, NodeRemoved:
                 on_fenced(address)
             except ShoalError as error:
                 log.debug("manager %s did not fence this node: %s", address, error)

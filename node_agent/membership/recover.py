@@ -212,7 +212,7 @@ def summarize_log(swarm_dir: Path, keys: KeyFiles) -> QuarantinedLog | None:
     try:
         node = read_metadata(swarm_dir)
         return None if node is None else summarize_state(replay_stored_log(swarm_dir, keys, node.cluster_id))
-    except (ShoalError, OSError):
+    except ShoalError, OSError:
         return None
 
 

@@ -12,7 +12,6 @@ import ctypes
 import gc
 import sys
 from collections.abc import Callable
-from typing import TypeVar
 
 from shoal_common.aio.clock import Clock
 
@@ -27,8 +26,6 @@ events, audit records and request IDs take the rest. With them, a server with 50
 """
 _M_ARENA_MAX = -8
 _LIBC = ctypes.CDLL(None)
-A = TypeVar("A")
-R = TypeVar("R")
 
 
 def use_single_arena() -> None:
@@ -56,7 +53,7 @@ async def release_periodically(clock: Clock) -> None:
         collect_if_cheap()
 
 
-def collect_before_rebuilding(build: Callable[[A], R]) -> Callable[[A], R]:
+def collect_before_rebuilding[A, R](build: Callable[[A], R]) -> Callable[[A], R]:
     """Wrap a factory, so that discarded results do not accumulate on a heap too large for `collect_if_cheap`.
 
     A full collection is safe at that moment, because no manager is running. The latest result usually

@@ -105,7 +105,7 @@ def _read_command_output(*command: str) -> str:
         result = subprocess.run(
             command, capture_output=True, text=True, timeout=INIT_QUERY_TIMEOUT, check=False
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return result.stdout.strip()
 

@@ -23,7 +23,7 @@ class SnapshotDirectory(NamedTuple):
     prefix: str
 
     @classmethod
-    def for_node(cls, settings: SnapshotSettings, cluster_id: Id, node_id: Id) -> "SnapshotDirectory":
+    def for_node(cls, settings: SnapshotSettings, cluster_id: Id, node_id: Id) -> SnapshotDirectory:
         return cls(Path(settings.directory), f"shoal-{cluster_id[:12]}-{node_id[:12]}-")
 
     def list_snapshots(self) -> dict[str, float]:

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from pathlib import Path
 from shlex import quote
-from typing import TypeVar
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from msgspec import MsgspecError
@@ -11,8 +10,6 @@ from msgspec import MsgspecError
 from node_agent.config import Config
 from node_agent.state.keylock import WrongUnlockKey
 from shoal_common.api.errors import Internal, InvalidArgument
-
-T = TypeVar("T")
 
 
 class CorruptFileError(Internal):
@@ -32,7 +29,7 @@ class CorruptFileError(Internal):
         super().__init__(f"{self.summary}. {self.remedy}", path=str(path))
 
 
-def read_state_file(path: Path, parse: Callable[[bytes], T]) -> T:
+def read_state_file[T](path: Path, parse: Callable[[bytes], T]) -> T:
     """Read and parse a file. Raises CorruptFileError, which never includes the content (it may be a key)."""
     try:
         content = path.read_bytes()

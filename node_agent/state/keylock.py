@@ -83,7 +83,7 @@ def decrypt(content: bytes, key: bytes, name: str) -> bytes:
     )
     try:
         return AESGCM(_derive_key(key, salt)).decrypt(nonce, ciphertext, name.encode())
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise WrongUnlockKey from None
 
 

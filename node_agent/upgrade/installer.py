@@ -46,7 +46,7 @@ class InstallError(Exception):
 def read_record(directory: Path) -> Record:
     try:
         return dict(json.loads((directory / "record.json").read_text()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 
@@ -188,7 +188,7 @@ def start_switch(directory: Path) -> None:
         _run("systemctl", "enable", UNIT)
         _run("sync", "-f", UNIT_DIR)
         _run("systemctl", "start", UNIT)
-    except (InstallError, OSError):
+    except InstallError, OSError:
         del record["units"]  # or the next boot would switch
         _write(directory / "record.json", json.dumps(record))
         raise

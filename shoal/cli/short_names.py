@@ -64,7 +64,7 @@ def run_with_short_names(session: Session, root: CommandGroup, call: Invocation,
                     f"`{Suggestion('volume ls --long')}`"
                 )
         command.execute(session, path, parsed)
-    except (SilentExit, DaemonUnavailable, ConvergenceError):
+    except SilentExit, DaemonUnavailable, ConvergenceError:
         raise
     except CliError as error:
         with suppress(CliError):  # never hide the command's error

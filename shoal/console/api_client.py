@@ -56,7 +56,7 @@ class StreamingResponse:
         self.connection, self.head = connection, head
         self._framing, self._release = get_response_framing(head, method=method), release
 
-    async def iter_chunks(self) -> AsyncGenerator[bytes, None]:
+    async def iter_chunks(self) -> AsyncGenerator[bytes]:
         """Yield body chunks as they arrive. Raises OSError if the body is truncated."""
         try:
             while chunk := await read_body_chunk(self.connection, self._framing):
@@ -172,7 +172,7 @@ class DaemonClient:
         except DaemonError as error:
             if error.status in (401, 403):
                 return error
-        except (CliError, OSError):
+        except CliError, OSError:
             pass
         return DaemonError(502, "The connection to the daemon was interrupted.")
 
@@ -214,5 +214,5 @@ def parse_error_message(body: bytes) -> str:
     """Extract the message from an error response body."""
     try:
         return str(json.loads(body)["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return body.decode("utf-8", "replace").strip()

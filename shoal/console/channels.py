@@ -22,7 +22,7 @@ from shoal.client.log_decoder import NODE_ID_KEY, TASK_ID_KEY, LineAssembler
 from shoal.client.util.grep_patterns import make_case_insensitive
 from shoal.console.api_client import DaemonClient, DaemonError, StreamingResponse
 
-Items = AsyncGenerator[list[Any], None]
+Items = AsyncGenerator[list[Any]]
 Parameters = Mapping[str, Any]
 Channel = Callable[[DaemonClient, Parameters], Items]
 
@@ -344,7 +344,7 @@ def summarize_stats(sample: Mapping[str, Any]) -> dict[str, Any]:
 
 async def _iter_line_batches(
     stream: StreamingResponse, *, max_bytes: float = inf
-) -> AsyncGenerator[list[bytes], None]:
+) -> AsyncGenerator[list[bytes]]:
     """Yield the complete lines in each received chunk.
 
     Lines longer than about `max_bytes` are truncated.
@@ -362,7 +362,7 @@ async def _iter_line_batches(
                 pending += chunk
 
 
-async def _iter_chunks_and_close(stream: StreamingResponse) -> AsyncGenerator[bytes, None]:
+async def _iter_chunks_and_close(stream: StreamingResponse) -> AsyncGenerator[bytes]:
     try:
         async for chunk in stream.iter_chunks():
             yield chunk

@@ -42,7 +42,7 @@ class StreamMultiplexer:
             async for message in self._socket:
                 try:
                     self._handle_command(json.loads(message.data), group)
-                except (ValueError, KeyError, TypeError):  # malformed command
+                except ValueError, KeyError, TypeError:  # malformed command
                     await self._socket.close(code=WSCloseCode.UNSUPPORTED_DATA)
             # The client has disconnected, so cancel its daemon streams.
             for task in self._streams.values():

@@ -146,7 +146,7 @@ class Console:
         try:
             async with asyncio.timeout(WHOAMI_TIMEOUT):
                 return await daemon.request_json("GET", "/shoal/whoami")
-        except (CliError, OSError, DaemonError, TimeoutError, ValueError):
+        except CliError, OSError, DaemonError, TimeoutError, ValueError:
             return {}
 
     async def _serve_static_file(self, request: web.Request) -> web.StreamResponse:
@@ -261,7 +261,7 @@ class Console:
                 f"The stack file and its uploaded files encode to more than {MAX_DEPLOY_BYTES >> 20} MiB, "
                 "which is the limit. No changes were made. Move large files into an image or a volume.",
             )
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return error_response(400, "The request body must be a JSON object.")
         return json_response(await asyncio.to_thread(operations[request.match_info["does"]], payload))
 
@@ -282,7 +282,7 @@ class Console:
             return error_response(403, READ_ONLY_MESSAGE)
         try:
             removal = dict(await request.json())
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return error_response(400, "The request body must be a JSON object.")
         return json_response({"id": session.undo_store.add(removal)})
 
@@ -298,7 +298,7 @@ class Console:
         operations = {"read": convert.read_service_fields, "change": convert.apply_service_edits}
         try:
             return json_response(operations[request.match_info["does"]](await request.json()))
-        except (ValueError, TypeError, KeyError, AttributeError):
+        except ValueError, TypeError, KeyError, AttributeError:
             return error_response(400, "The request body must contain a service and the changes to apply.")
 
     # -- streams ---------------------------------------------------------------------------------------------

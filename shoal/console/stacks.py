@@ -440,7 +440,7 @@ def _find_hidden_values(
                 return console_deploy.convert_text(text, name, values, read)
             files = StackFiles((_STACK_FILE_NAME,), read, BASE_DIRECTORY)
             return render_stack(name, files, values, Policies(), DeploymentOptions()).objects
-        except (StackError, InvalidStackError):
+        except StackError, InvalidStackError:
             return None
 
     given = {**session.env, **(payload.get("variables") or {}), **(stored.variables if stored else {})}

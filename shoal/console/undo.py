@@ -58,7 +58,7 @@ class UndoStore:
             if expires_at > now
         }
 
-    async def watch(self, _: DaemonClient, __: Mapping[str, Any]) -> AsyncGenerator[list[Any], None]:
+    async def watch(self, _: DaemonClient, __: Mapping[str, Any]) -> AsyncGenerator[list[Any]]:
         """`/live` channel that yields the unexpired entries, initially and after each change."""
         while True:
             revision, now = self._entries.revision, self._clock.monotonic()

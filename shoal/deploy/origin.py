@@ -23,7 +23,7 @@ def get_local_user() -> str:
     """Return the user's name, also under sudo, or "" if the user has none."""
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return ""
 
 

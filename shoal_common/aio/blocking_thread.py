@@ -7,12 +7,9 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def run_in_daemon_thread(func: Callable[[], T], *, name: str) -> asyncio.Future[T]:
+def run_in_daemon_thread[T](func: Callable[[], T], *, name: str) -> asyncio.Future[T]:
     """Run `func` in a new daemon thread called `name`, and return a future for the result.
 
     Canceling the future does not stop the thread.

@@ -77,7 +77,7 @@ class ControlSocket:
                     return
                 write_frame(writer, response)
                 await writer.drain()
-        except (EOFError, ConnectionError, ValueError, msgspec.DecodeError):
+        except EOFError, ConnectionError, ValueError, msgspec.DecodeError:
             return
         finally:
             writer.close()

@@ -163,7 +163,7 @@ class HelperProcess:
         except TimeoutError:
             # The helper is busy. It still holds the socket, so a replacement could not bind.
             raise
-        except (OSError, EOFError):
+        except OSError, EOFError:
             # No helper is running, or the socket is stale.
             hello = await self._start()
         if hello.protocol != self._protocol or self._is_outdated(hello):
@@ -305,7 +305,7 @@ class HelperProcess:
         if self._writer is None:
             try:
                 await self._open()
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 await self.close()
                 return
         if self._writer is not None and self._reader is not None:

@@ -8,9 +8,7 @@ fails, its error aborts the block. A loop that returns is a bug and also counts 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class LoopReturned(RuntimeError):
@@ -129,7 +127,7 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> list[BaseException | N
 
 # -- Single coroutines ---------------------------------------------------------------------------------------
 @asynccontextmanager
-async def scoped_task(coroutine: Coroutine[Any, Any, T]) -> AsyncIterator[Awaitable[T]]:
+async def scoped_task[T](coroutine: Coroutine[Any, Any, T]) -> AsyncIterator[Awaitable[T]]:
     """Run a coroutine concurrently with the block, and yield its task.
 
     On exit, the task is canceled if still running. Awaiting it raises its exception without an
@@ -146,7 +144,7 @@ async def scoped_task(coroutine: Coroutine[Any, Any, T]) -> AsyncIterator[Awaita
             task.exception()
 
 
-async def run_shielded(coroutine: Coroutine[Any, Any, T]) -> T:
+async def run_shielded[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion, deferring any cancellation until it finishes."""
     task = asyncio.ensure_future(coroutine)
     cancellation: asyncio.CancelledError | None = None

@@ -19,13 +19,13 @@ BATCH_SIZE = 1_000
 """Objects to visit between pauses."""
 
 
-def iter_batches(items: Iterable[T]) -> Iterator[list[T]]:
+def iter_batches[T](items: Iterable[T]) -> Iterator[list[T]]:
     remaining = iter(items)
     while batch := list(islice(remaining, BATCH_SIZE)):
         yield batch
 
 
-def run_at_once(steps: Steps[T]) -> T:
+def run_at_once[T](steps: Steps[T]) -> T:
     try:
         while True:
             next(steps)
@@ -33,7 +33,7 @@ def run_at_once(steps: Steps[T]) -> T:
         return cast("T", stop.value)
 
 
-async def run_with_pauses(steps: Steps[T]) -> T:
+async def run_with_pauses[T](steps: Steps[T]) -> T:
     """Let other tasks run after each batch of objects. A smaller computation never pauses."""
     visited = 0
     try:

@@ -3,16 +3,14 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def _always_true(_: object) -> bool:
     return True
 
 
-class WatchedValue(Generic[T]):
+class WatchedValue[T]:
     """Observable value with one writer and any number of watchers, all on the same event loop."""
 
     def __init__(self, value: T) -> None:

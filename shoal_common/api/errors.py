@@ -7,12 +7,11 @@ change.
 
 from collections.abc import Mapping
 from types import EllipsisType, MappingProxyType
-from typing import TypeAlias
 
 from shoal_common.api.truncate import MAX_WORD_LENGTH, truncate_message
 
-Detail: TypeAlias = str | int | float | bool | list[str] | None
-Details: TypeAlias = Mapping[str, Detail]
+Detail = str | int | float | bool | list[str] | None
+Details = Mapping[str, Detail]
 
 MAX_DETAIL_ITEMS = 20
 

@@ -41,7 +41,7 @@ def add_public_endpoint(status: WireGuardStatus, labels: Mapping[str, str]) -> W
     return replace(status, endpoints=(*own, f"{address}:{port}"))
 
 
-def list_public_addresses(node: "Node") -> list[str]:
+def list_public_addresses(node: Node) -> list[str]:
     """Return the IP addresses and hostnames at which other sites reach the node. May be empty behind NAT."""
     status = node.description.wireguard
     announced = [node.status.addr] if status is None else [status.advertised_host, *list_public_hosts(status)]
@@ -52,18 +52,18 @@ def list_public_hosts(status: WireGuardStatus) -> list[str]:
     return _list_hosts(status.endpoints)
 
 
-def list_lan_addresses(node: "Node") -> list[str]:
+def list_lan_addresses(node: Node) -> list[str]:
     """Return the node's other addresses outside the mesh, which work only on its private networks."""
     status = node.description.wireguard
     return [] if status is None else _list_hosts(status.private_endpoints)
 
 
-def list_external_addresses(node: "Node") -> list[str]:
+def list_external_addresses(node: Node) -> list[str]:
     """Return the node's public addresses, or else its private ones."""
     return list_public_addresses(node) or list_lan_addresses(node)
 
 
-def select_external_address(node: "Node") -> str:
+def select_external_address(node: Node) -> str:
     """Return the address that a client should use, or "" if the node has reported none."""
     return next(iter(list_external_addresses(node)), "")
 

@@ -586,7 +586,7 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
         """True if the task is meant to go on, so it is replaced at once, whatever its restart policy."""
         return self.was_stopped_by_node or self.end_cause == ENDED_BY_RESTART
 
-    def advance(self, status: TaskStatus) -> "Task":
+    def advance(self, status: TaskStatus) -> Task:
         """Return a copy with a new status. Raises InvalidTransition if the state would regress."""
         # As in Swarm, states are numbered in lifecycle order.
         if status.state < self.status.state:
@@ -670,7 +670,7 @@ class Stack(Value, frozen=True, kw_only=True, tag="stack", tag_field="t"):
     services: bytes = b""
     """Map of service name to `DeployedService`, packed by `manager.queries.stacks.stack_compression`."""
     gitops: GitOpsState | None = field(default=None, name="Following")
-    previous: "Stack | None" = field(default=None, name="Before")
+    previous: Stack | None = field(default=None, name="Before")
     """The rollback target that builds before 1.0 stored for a Git commit. Dropped by the next deploy."""
     registry_auth: Mapping[str, str] = {}
     """Latest credentials for each image repository that a rollback may pull from. Never sent to clients."""

@@ -103,6 +103,6 @@ def _decode(auth: str) -> dict[str, Any] | None:
     """Return None if the value is malformed. As in Docker, the padding and the case of keys don't matter."""
     try:
         fields = json.loads(base64.urlsafe_b64decode(auth + "=" * (-len(auth) % 4)))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return {key.lower(): value for key, value in fields.items()} if isinstance(fields, dict) else {}

@@ -83,7 +83,7 @@ class AsyncConnection(asyncio.Protocol):
         self,
         hangups: HangupMonitor | None = None,
         *,
-        on_connect: "Callable[[AsyncConnection], None] | None" = None,
+        on_connect: Callable[[AsyncConnection], None] | None = None,
         tls: TlsLayer | None = None,
     ) -> None:
         """`hangups` is needed only for Unix sockets."""

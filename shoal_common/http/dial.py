@@ -6,7 +6,6 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from shoal_common.http.connection import AsyncConnection
 from shoal_common.http.tls import TlsCodec
@@ -15,7 +14,6 @@ CONNECTION_ATTEMPT_DELAY = 0.25
 """Seconds to wait for an attempt before trying the next address in parallel."""
 
 Address = tuple[str, int]
-_Connection = TypeVar("_Connection")
 
 
 async def resolve_host(host: str, port: int) -> Sequence[Address]:
@@ -54,15 +52,15 @@ async def connect_socket(addresses: Sequence[Address]) -> socket.socket:
     return await _race(addresses, _open_socket, socket.socket.close, CONNECTION_ATTEMPT_DELAY)
 
 
-async def _race(
+async def _race[Connection](
     addresses: Sequence[Address],
-    open_connection: Callable[[Address], Awaitable[_Connection]],
-    close: Callable[[_Connection], None],
+    open_connection: Callable[[Address], Awaitable[Connection]],
+    close: Callable[[Connection], None],
     attempt_delay: float,
-) -> _Connection:
+) -> Connection:
     """Start staggered connection attempts, return the first that succeeds, and close the others."""
     remaining, failures = list(addresses), list[BaseException]()
-    pending: set[asyncio.Task[_Connection]] = set()
+    pending: set[asyncio.Task[Connection]] = set()
     try:
         while remaining or pending:
             if remaining:
@@ -91,8 +89,8 @@ def describe_connection_error(error: OSError) -> str:
     return os.strerror(error.errno)
 
 
-async def _cancel_attempts(
-    attempts: set[asyncio.Task[_Connection]], close: Callable[[_Connection], None]
+async def _cancel_attempts[Connection](
+    attempts: set[asyncio.Task[Connection]], close: Callable[[Connection], None]
 ) -> None:
     for attempt in attempts:
         attempt.cancel()

@@ -164,7 +164,7 @@ class RegistryClient:
         try:
             with self._request("HEAD", url, {"Accept": ", ".join(MANIFEST_MEDIA_TYPES)}) as response:
                 digest = response.headers.get("docker-content-digest") or ""
-        except (RegistryUnreachable, RegistryBusy):
+        except RegistryUnreachable, RegistryBusy:
             raise
         except RegistryError:  # a GET returns more detail, and some registries don't support HEAD
             return ""
@@ -284,7 +284,7 @@ class RegistryClient:
                 self._request(
                     "PUT", _append_query(location, {"digest": digest}), headers, open_content()
                 ).close()
-            except (RegistryBusy, RegistryUnreachable):
+            except RegistryBusy, RegistryUnreachable:
                 if not attempts_left:
                     raise
                 self._sleep(_compute_backoff(attempts_left))
@@ -509,7 +509,7 @@ def parse_json_object(body: bytes) -> dict[str, Any] | None:
     """Parse a JSON object. Return None for invalid JSON or any other type."""
     try:
         value = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return value if isinstance(value, dict) else None
 
@@ -546,7 +546,7 @@ def _read_error_message(response: Response) -> str:
             return str(content["details"])
         [first, *_] = content["errors"]
         return f"{str(first.get('code', '')).lower().replace('_', ' ')}: {first.get('message', '')}"
-    except (ValueError, KeyError, TypeError, AttributeError, OSError):
+    except ValueError, KeyError, TypeError, AttributeError, OSError:
         return f"{_strip_query(response.url)}: {response.status} {response.reason}"
 
 

@@ -116,7 +116,7 @@ def read_netns_inode(path: str | Path) -> int:
     """Return the inode number that identifies the namespace, or 0 if it does not exist."""
     try:
         return os.stat(path).st_ino
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
 
 

@@ -10,7 +10,6 @@ import ssl
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -28,8 +27,6 @@ from shoal_common.rpc.identity import MANAGER_NAME, parse_certificate
 from shoal_common.rpc.tokens import JoinToken, find_token_root
 from shoal_common.rpc.wireguard_rejoin import WireGuardRejoinRequest
 from shoal_common.text.firewall_advice import format_firewall_commands
-
-ResponseT = TypeVar("ResponseT", bound=Struct)
 
 MAX_RESPONSE_BYTES = 256 * 1024
 _VALIDITY_ERROR_CODES = (9, 10)
@@ -76,7 +73,7 @@ async def fetch_manager_time(address: str, *, timeout: float) -> float | None:
     try:
         response = await _call(address, "GET /ca", _make_unverified_context(), timeout=timeout)
         return parsedate_to_datetime(response.headers.get("date")).timestamp()
-    except (ShoalError, ValueError):
+    except ShoalError, ValueError:
         return None
 
 
@@ -94,7 +91,7 @@ async def probe_certificate_trust(address: str, certificate: str, *, timeout: fl
             await fetch_cluster_id(address, timeout=timeout) == parse_certificate(certificate).cluster_id
         )
         return False if is_same_cluster else None
-    except (ShoalError, ValueError):
+    except ShoalError, ValueError:
         return None
 
 
@@ -110,7 +107,7 @@ async def fetch_cluster_id(address: str, *, timeout: float) -> Id:
             certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
             writer.close()
         return parse_certificate(ssl.DER_cert_to_PEM_cert(certificate)).cluster_id
-    except (OSError, ShoalError, ValueError):  # OSError includes TimeoutError
+    except OSError, ShoalError, ValueError:  # OSError includes TimeoutError
         return ""
 
 
@@ -153,7 +150,7 @@ def _make_verified_context(roots: str) -> ssl.SSLContext:
     return context
 
 
-async def _call_json(
+async def _call_json[ResponseT: Struct](
     address: str, route: str, request: Struct, response_type: type[ResponseT], *, roots: str, timeout: float
 ) -> ResponseT:
     response = await _call(

@@ -15,7 +15,7 @@ from contextlib import suppress
 from email.utils import formatdate
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 from msgspec import Struct
@@ -48,7 +48,6 @@ from shoal_common.rpc.wireguard_rejoin import WireGuardRejoinRequest
 
 log = logging.getLogger(__name__)
 
-RequestT = TypeVar("RequestT", bound=Struct)
 
 MAX_HEAD = 16 * 1024
 MAX_BODY = 64 * 1024
@@ -408,7 +407,7 @@ def _create_tls_context(identity: Identity) -> ssl.SSLContext:
     return context
 
 
-def _decode_body(request: _Request, request_type: type[RequestT]) -> RequestT:
+def _decode_body[RequestT: Struct](request: _Request, request_type: type[RequestT]) -> RequestT:
     try:
         return msgspec.json.decode(request.body, type=request_type)
     except msgspec.MsgspecError:

@@ -169,7 +169,7 @@ class RpcClient:
     def _timeout_error(self, seconds: float) -> RpcError:
         return RpcError(f"request to manager {self.address} timed out after {seconds:g} s", reason="timeout")
 
-    async def __aenter__(self) -> "RpcClient":
+    async def __aenter__(self) -> RpcClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -318,14 +318,14 @@ async def _send_requests(call: Any, requests: AsyncIterator[Any]) -> None:
         async for request in requests:
             await call.write(request)
         await call.done_writing()
-    except (grpc.aio.AioRpcError, asyncio.InvalidStateError, ConnectionError):
+    except grpc.aio.AioRpcError, asyncio.InvalidStateError, ConnectionError:
         pass  # the call is over; the response reader reports the cause
     finally:
         if isinstance(requests, AsyncGenerator):
             await requests.aclose()  # don't wait for garbage collection
 
 
-async def _encode_requests(requests: AsyncIterator[Any]) -> AsyncGenerator[bytes, None]:
+async def _encode_requests(requests: AsyncIterator[Any]) -> AsyncGenerator[bytes]:
     try:
         async for request in requests:
             yield _encoder.encode(request)

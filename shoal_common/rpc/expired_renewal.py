@@ -91,6 +91,6 @@ def _is_ca(certificate: x509.Certificate) -> bool:
 def _is_directly_issued(certificate: x509.Certificate, root: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(root)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True

@@ -153,7 +153,7 @@ class FramedClient:
         except TimeoutError:
             # Subclass of OSError, but `_try_open` must distinguish a timeout from a rejection.
             raise
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             # OverflowError: the bootstrap port would exceed 65535.
             pass
         finally:

@@ -87,7 +87,7 @@ class _RequestIterator:
         self._stream, self._decode = stream, decode
         self._pending: bytes | None = first
 
-    def __aiter__(self) -> "_RequestIterator":
+    def __aiter__(self) -> _RequestIterator:
         return self
 
     async def __anext__(self) -> Any:
@@ -116,7 +116,7 @@ async def _serve(stream: FramedStream, route: _Route, caller: Caller) -> None:
             return
         while (request := await stream.read()) is not None:
             await stream.write(_encoder.encode(await _serve_unary_call(route, caller, request)))
-    except (ConnectionError, RemoteProtocolError, ShoalError, msgspec.MsgspecError):
+    except ConnectionError, RemoteProtocolError, ShoalError, msgspec.MsgspecError:
         pass  # close the connection; the client gets the error when it falls back to gRPC
     finally:
         stream.cancel()

@@ -99,7 +99,7 @@ def find_issuer(identity: Identity) -> Issuer | None:
     for candidate in x509.load_pem_x509_certificates((identity.certificate + identity.roots).encode()):
         try:
             certificate.verify_directly_issued_by(candidate)
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             continue
         return parse_issuer(candidate)
     return None

@@ -12,11 +12,10 @@ import functools
 import socket
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, TypeVarTuple
 
 import uvloop
 
-Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
 
@@ -38,7 +37,7 @@ class RpcLoop(uvloop.Loop):
             super().add_reader(fd, callback, *args)
 
 
-def run(main: Coroutine[Any, Any, Result]) -> Result:
+def run[Result](main: Coroutine[Any, Any, Result]) -> Result:
     with asyncio.Runner(loop_factory=RpcLoop) as runner:
         return runner.run(main)
 

@@ -110,7 +110,7 @@ class SessionDialer:
             # Suppressing the error makes this session use gRPC. The next session dials again.
             if self._consecutive_resets % MAX_CONSECUTIVE_RESETS:
                 raise
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             # Fall back to gRPC. OverflowError: the bootstrap port would exceed 65535.
             pass
         finally:

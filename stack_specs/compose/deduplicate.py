@@ -5,13 +5,12 @@ item wins and takes the position of the earlier one.
 """
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from stack_specs.compose.mounts import parse_mount
 from stack_specs.compose.path_rules import RuleTree, Transform, apply_transforms, build_rule_tree, on_list
 from stack_specs.syntax.yaml_scalars import Value, format_scalar
 
-Identity: TypeAlias = Callable[[Value], str]
+Identity = Callable[[Value], str]
 """Returns the key by which items are deduplicated."""
 
 

@@ -14,14 +14,13 @@ import re
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TypeAlias
 
 from shoal_common.text.decoding import decode_text
 from stack_specs.compose.interpolation import InterpolationError, Lookup, substitute
 from stack_specs.syntax.encrypted_files import reject_encrypted_env_file
 from stack_specs.syntax.limits import SizeBudget
 
-UnsetCallback: TypeAlias = Callable[[str, str], None]
+UnsetCallback = Callable[[str, str], None]
 """Called with the variable being defined and the unset variable that its value refers to."""
 
 _SPACE = r"[ \t\v\f\x85\xa0]"

@@ -12,13 +12,13 @@ ${HOST:-${NAME:-localhost}}. Stack files use the legacy rules in `stack_specs.sy
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from stack_specs.errors import FieldError, KeyPath, format_key_path
 from stack_specs.syntax.limits import SizeLimitError
 from stack_specs.syntax.yaml_scalars import Value
 
-Lookup: TypeAlias = Callable[[str], str | None]
+Lookup = Callable[[str], str | None]
 """Returns a variable's value, or None if it is unset."""
 
 _DOLLAR = re.compile(r"\$(?:(?P<escaped>\$)|(?P<name>[A-Za-z_][A-Za-z0-9_]*)|(?P<brace>\{))")

@@ -197,7 +197,7 @@ class Loader:
         return {**content, "services": services or content["services"]}
 
     def _extend_service(
-        self, name: str, source: "_ExtendsSource", extends_chain: tuple[tuple[str, str], ...]
+        self, name: str, source: _ExtendsSource, extends_chain: tuple[tuple[str, str], ...]
     ) -> Value:
         """Merge a service over its base service. `extends_chain` is used to detect cycles."""
         key_path = ("services", name)
@@ -222,8 +222,8 @@ class Loader:
         return {key: value for key, value in merged.items() if key != "extends"}
 
     def _find_base_service(
-        self, extends: Value, source: "_ExtendsSource", key_path: KeyPath
-    ) -> tuple[str, "_ExtendsSource"]:
+        self, extends: Value, source: _ExtendsSource, key_path: KeyPath
+    ) -> tuple[str, _ExtendsSource]:
         """Return the base service's name and the file that defines it."""
         reference = {"service": extends} if isinstance(extends, str) else as_mapping(extends)
         name, path = reference.get("service"), reference.get("file")
@@ -244,7 +244,7 @@ class Loader:
             )
         return name, source
 
-    def _load_extends_source(self, path: str, scope: Scope) -> "_ExtendsSource":
+    def _load_extends_source(self, path: str, scope: Scope) -> _ExtendsSource:
         """Load the services of a file referenced by `extends`, ignoring its `include`."""
         path = scope.directory.absolute(path)
         directory = scope.directory.join(posixpath.dirname(path))

@@ -6,7 +6,6 @@ result.
 """
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from stack_specs.compose.long_forms import expand_depends_on, names_to_mapping
 from stack_specs.compose.path_rules import RuleTree, Transform, build_rule_tree, on_list, on_string
@@ -15,7 +14,7 @@ from stack_specs.errors import FieldError, KeyPath
 from stack_specs.syntax.schema import TYPE_NAMES
 from stack_specs.syntax.yaml_scalars import Value, as_mapping, format_scalar
 
-MergeRule: TypeAlias = Callable[[Value, Value], tuple[Value, Value]]
+MergeRule = Callable[[Value, Value], tuple[Value, Value]]
 """Transforms (base, override) before the generic merge."""
 
 

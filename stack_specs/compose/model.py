@@ -6,7 +6,7 @@ durations are strings such as 1m30s.
 """
 
 from functools import cached_property
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 from shoal_common.text.ports import parse_host_ip
 from stack_specs.compose import value_types
@@ -32,25 +32,25 @@ from stack_specs.compose.multiform_values import (
     VARIABLES,
 )
 
-Integer: TypeAlias = Annotated[int, value_types.TRUNCATED_INT]
-PlainInteger: TypeAlias = Annotated[int, value_types.LITERAL_INT]
-Float: TypeAlias = Annotated[float, value_types.FLOAT]
-Size: TypeAlias = Annotated[str, value_types.SIZE]
-IntegerSize: TypeAlias = Annotated[str, value_types.INTEGER_SIZE]
-OptionalDuration: TypeAlias = Annotated[str | None, value_types.DURATION]
-Delay: TypeAlias = Annotated[str, value_types.NONZERO_DURATION]
-UniqueStrings: TypeAlias = Annotated[list[str], value_types.UNIQUE_STRING_LIST]
-StringOrList: TypeAlias = Annotated[list[str], STRING_OR_LIST]
-Labels: TypeAlias = Annotated[dict[str, str], LABELS]
-Options: TypeAlias = Annotated[dict[str, str], OPTIONS]
-Variables: TypeAlias = Annotated[dict[str, str | None], VARIABLES]
+Integer = Annotated[int, value_types.TRUNCATED_INT]
+PlainInteger = Annotated[int, value_types.LITERAL_INT]
+Float = Annotated[float, value_types.FLOAT]
+Size = Annotated[str, value_types.SIZE]
+IntegerSize = Annotated[str, value_types.INTEGER_SIZE]
+OptionalDuration = Annotated[str | None, value_types.DURATION]
+Delay = Annotated[str, value_types.NONZERO_DURATION]
+UniqueStrings = Annotated[list[str], value_types.UNIQUE_STRING_LIST]
+StringOrList = Annotated[list[str], STRING_OR_LIST]
+Labels = Annotated[dict[str, str], LABELS]
+Options = Annotated[dict[str, str], OPTIONS]
+Variables = Annotated[dict[str, str | None], VARIABLES]
 """A value of None means that the variable was unset at load time."""
-Command: TypeAlias = Annotated[list[str] | None, COMMAND]
+Command = Annotated[list[str] | None, COMMAND]
 """None uses the image's command. An empty list clears it."""
-Hosts: TypeAlias = Annotated[list[str], HOSTS]
-Ulimits: TypeAlias = Annotated[dict[str, int | dict[str, int]], ULIMITS]
+Hosts = Annotated[list[str], HOSTS]
+Ulimits = Annotated[dict[str, int | dict[str, int]], ULIMITS]
 
-External: TypeAlias = Annotated[bool, EXTERNAL]
+External = Annotated[bool, EXTERNAL]
 """True for a resource that Compose neither creates nor removes."""
 
 _STRING_SHORT_FORM = (value_types.STRING.shape,)

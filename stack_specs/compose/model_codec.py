@@ -11,7 +11,7 @@ The validation schema, the decoder and the encoder are all derived from the anno
 
 from functools import cache
 from types import NoneType
-from typing import Annotated, Any, ClassVar, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ClassVar, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -52,10 +52,7 @@ class ModelStruct(msgspec.Struct, frozen=True, kw_only=True):
     """The `x-` extension fields."""
 
 
-P = TypeVar("P", bound=ModelStruct)
-
-
-def decode_struct(struct_type: type[P], value: Value, path: KeyPath = ()) -> P:
+def decode_struct[P: ModelStruct](struct_type: type[P], value: Value, path: KeyPath = ()) -> P:
     """Decode a schema-validated mapping into a struct. Raises FieldError."""
     field_types = _field_types(struct_type)
     fields: dict[str, Any] = {}

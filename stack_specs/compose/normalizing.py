@@ -1,7 +1,6 @@
 """Project normalization: fills in implicit resource names, networks and service dependencies."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -12,8 +11,6 @@ _DEFAULT_NETWORK = "default"
 """Network for services that specify none."""
 _SERVICE_PREFIX = "service:"
 """Prefix of a reference to another service's container, for example in `network_mode`."""
-
-Named = TypeVar("Named", Network, Volume, Secret, Config)
 
 
 def normalize_model(model: Model, name: str, env: Mapping[str, str]) -> Model:
@@ -35,7 +32,7 @@ def normalize_model(model: Model, name: str, env: Mapping[str, str]) -> Model:
     )
 
 
-def _assign_names(
+def _assign_names[Named: (Network, Volume, Secret, Config)](
     resources: Mapping[str, Named | None], project: str, default_resource: Named
 ) -> dict[str, Named]:
     """Default each resource's name to `<project>_<key>`, or to `<key>` if the resource is external."""

@@ -5,15 +5,12 @@ patterns to functions, applied in one traversal of the project.
 """
 
 from collections.abc import Callable, Mapping
-from typing import Generic, TypeAlias, TypeVar
 
 from stack_specs.errors import FieldError, KeyPath
 from stack_specs.syntax.yaml_scalars import Value
 
-R = TypeVar("R")
 
-
-class RuleTree(Generic[R]):
+class RuleTree[R]:
     """Trie of rules, indexed by key path."""
 
     def __init__(self) -> None:
@@ -21,7 +18,7 @@ class RuleTree(Generic[R]):
         """The rule for this node's own path, if any."""
         self._children: dict[str, RuleTree[R]] = {}
 
-    def child(self, key: str | int) -> "RuleTree[R] | None":
+    def child(self, key: str | int) -> RuleTree[R] | None:
         """Return the subtree for a key or list index, or None if it has no rules."""
         # An exact match takes precedence over the wildcard.
         return self._children.get(str(key)) or self._children.get("*")
@@ -34,14 +31,14 @@ class RuleTree(Generic[R]):
         node.rule = rule
 
 
-def build_rule_tree(table: Mapping[str, R]) -> RuleTree[R]:
+def build_rule_tree[R](table: Mapping[str, R]) -> RuleTree[R]:
     rules: RuleTree[R] = RuleTree()
     for pattern, rule in table.items():
         rules.add(pattern, rule)
     return rules
 
 
-Transform: TypeAlias = Callable[[Value], Value]
+Transform = Callable[[Value], Value]
 """Maps a value to its replacement. Raises ValueError with a message and a hint."""
 
 

@@ -33,7 +33,7 @@ class BaseDirectory(NamedTuple):
             return path
         return paths.resolve_path(path, self.path)
 
-    def join(self, path: str) -> "BaseDirectory":
+    def join(self, path: str) -> BaseDirectory:
         """Return a new base directory at `path`, resolved against this one."""
         return self._replace(path=self.absolute(path))
 

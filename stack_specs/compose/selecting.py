@@ -1,14 +1,11 @@
 """Selects a project's services by profile and by name, along with their dependencies and resources."""
 
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
 from stack_specs.compose.model import Model, Service
 from stack_specs.errors import FieldError
-
-T = TypeVar("T")
 
 
 def select_by_profiles(services: Mapping[str, Service], profiles: Sequence[str]) -> dict[str, Service]:
@@ -76,6 +73,6 @@ def prune_unused_resources(model: Model, disabled: Mapping[str, Service]) -> Mod
     )
 
 
-def _filter_keys(objects: Mapping[str, T], names: set[str]) -> dict[str, T]:
+def _filter_keys[T](objects: Mapping[str, T], names: set[str]) -> dict[str, T]:
     """Return the entries whose key is in `names`, preserving file order."""
     return {name: value for name, value in objects.items() if name in names}

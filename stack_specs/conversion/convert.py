@@ -11,7 +11,6 @@ dependencies, so that old and new versions of two services never wait on each ot
 import base64
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -88,7 +87,6 @@ _DEPRECATED = {
 """Deprecated keys that Docker ignores, with its exact warning text."""
 
 
-RequestT = TypeVar("RequestT", bound=Request)
 _Base64Reader = Callable[[tuple[str, str], FileObject], str]
 
 
@@ -184,7 +182,7 @@ def _stack_labels(stack_name: str, labels: Mapping[str, str]) -> dict[str, Json]
     return {**labels, NAMESPACE_LABEL: stack_name}
 
 
-def _deduplicate(requests: Iterable[RequestT]) -> tuple[RequestT, ...]:
+def _deduplicate[RequestT: Request](requests: Iterable[RequestT]) -> tuple[RequestT, ...]:
     """Keep only the first request for each name."""
     by_name: dict[str, RequestT] = {}
     for request in requests:

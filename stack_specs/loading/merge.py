@@ -6,7 +6,7 @@ name are replaced entirely.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -24,8 +24,6 @@ from stack_specs.model import (
 )
 from stack_specs.ports import Port
 from stack_specs.syntax.grammar import StackStruct
-
-StructT = TypeVar("StructT", bound=StackStruct)
 
 
 def merge(base: Stack, override: Stack) -> Stack:
@@ -61,7 +59,7 @@ def _merge_services(base: Iterable[Service], override: Iterable[Service]) -> tup
     return tuple(services.values())
 
 
-def _merge_struct(base: StructT, override: StructT) -> StructT:
+def _merge_struct[StructT: StackStruct](base: StructT, override: StructT) -> StructT:
     """Merge two structs of the same type, field by field."""
     merged = {}
     for name in base.__struct_fields__:

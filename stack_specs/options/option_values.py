@@ -180,7 +180,7 @@ def parse_dependencies(raw: Any) -> list[dict[str, str]]:
     if isinstance(raw, str) and raw.lstrip().startswith(("{", "[")):
         try:
             raw = json.loads(raw)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             # Deeply nested JSON raises RecursionError.
             raise syntax_error from None
     if isinstance(raw, list) and not all(isinstance(entry, str) for entry in raw):

@@ -9,7 +9,7 @@ import binascii
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 from yaml import YAMLError
@@ -51,7 +51,7 @@ class SequenceNode(msgspec.Struct, frozen=True, kw_only=True):
     """A YAML sequence."""
 
     line: int
-    nodes: list["Node"]
+    nodes: list[Node]
     tag: str | None = None
     """Explicit tag, such as !reset."""
 
@@ -60,13 +60,13 @@ class MappingNode(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """A YAML mapping, with merge keys not yet applied."""
 
     line: int
-    nodes: list[tuple["Node", "Node"]]
+    nodes: list[tuple[Node, Node]]
     tag: str | None = None
     """Explicit tag, such as !reset."""
 
     # Cached, because the location of every service is looked up in the same mapping.
     @cached_property
-    def children(self) -> dict[str | int, tuple[int, "Node"]]:
+    def children(self) -> dict[str | int, tuple[int, Node]]:
         """The line and value of each key, except those inherited through a merge key."""
         return {
             name.source_text: (name.line, value)
@@ -75,7 +75,7 @@ class MappingNode(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         }
 
     @cached_property
-    def merged(self) -> list["Node"]:
+    def merged(self) -> list[Node]:
         """The values of the merge keys, by precedence."""
         values = (value for name, value in self.nodes if _is_merge(name))
         return [
@@ -88,7 +88,7 @@ class MappingNode(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return next((key for key in keys if yaml_hints.find_unicode_space(key.source_text)), None)
 
 
-Node: TypeAlias = ScalarNode | SequenceNode | MappingNode
+Node = ScalarNode | SequenceNode | MappingNode
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
@@ -143,7 +143,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
             remedy=remedy,
         )
 
-    def node_at(self, path: KeyPath) -> "Node | None":
+    def node_at(self, path: KeyPath) -> Node | None:
         """Return the node at `path`, or None."""
         node: Node = self.root
         for key in path:

@@ -135,14 +135,14 @@ class Fields:
             return None
         return {name: format_scalar(item) for name, item in value.items()}
 
-    def get_child(self, key: str) -> "Fields | None":
+    def get_child(self, key: str) -> Fields | None:
         """Return the nested mapping at `key`, or None."""
         value = self.get_raw(key)
         if isinstance(value, dict):
             return Fields(value, self.key_path(key))
         return None
 
-    def get_children(self, key: str) -> "list[Fields]":
+    def get_children(self, key: str) -> list[Fields]:
         """Return the mappings in the list at `key`."""
         return [Fields(item, path) for path, item in self.iter_items(key) if isinstance(item, dict)]
 
@@ -172,7 +172,6 @@ def as_pairs(value: Value, path: KeyPath) -> dict[str, str | None]:
 
 
 # -- decoding model structs ----------------------------------------------------------------------------------
-StructT = TypeVar("StructT", bound=msgspec.Struct)
 _DECODERS: Mapping[Any, Callable[[Fields, str], Any]] = {
     str: Fields.get_str,
     bool: Fields.get_bool,
@@ -191,7 +190,9 @@ _DECODERS: Mapping[Any, Callable[[Fields, str], Any]] = {
 """Field decoders by type annotation."""
 
 
-def decode_struct(struct_type: type[StructT], fields: Fields, **overrides: Any) -> StructT:
+def decode_struct[StructT: msgspec.Struct](
+    struct_type: type[StructT], fields: Fields, **overrides: Any
+) -> StructT:
     """Build a model struct from a mapping.
 
     Each field is read from the key of the same name and decoded according to its type. `overrides` supplies

@@ -16,7 +16,7 @@ Unlike Docker, Shoal warns about the last three cases (once per unset variable).
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from stack_specs.errors import FieldError, KeyPath, format_key_path
 from stack_specs.syntax.limits import SizeLimitError
@@ -31,7 +31,7 @@ _VARIABLE = re.compile(
 _INTEGER = re.compile(r"[-+]?[0-9]+")
 _FLOAT = re.compile(r"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 
-Cast: TypeAlias = Callable[[str], Value]
+Cast = Callable[[str], Value]
 """Converts a string or raises ValueError."""
 
 
@@ -52,7 +52,7 @@ def interpolate(
     """Return the mapping with all variables expanded, appending any warnings to `warnings`."""
     interpolator = _Interpolator(env, warnings)
     replaced = {key: interpolator.interpolate_value(value, (key,)) for key, value in content.items()}
-    warnings += map(_format_unset_warning, interpolator.unset, interpolator.unset.values())
+    warnings += map(_format_unset_warning, interpolator.unset, interpolator.unset.values(), strict=False)
     return replaced
 
 

@@ -9,7 +9,7 @@ not just that the key is unknown.
 
 from collections.abc import Callable, Mapping
 from difflib import get_close_matches
-from typing import TypeAlias, assert_never
+from typing import assert_never
 
 import msgspec
 
@@ -42,7 +42,7 @@ class ScalarOf(msgspec.Struct, frozen=True):
 class ListOf(msgspec.Struct, frozen=True, kw_only=True):
     """A homogeneous list."""
 
-    item: "Schema"
+    item: Schema
     unique_before: int = 0
     """First minor version that allows duplicate items."""
 
@@ -50,7 +50,7 @@ class ListOf(msgspec.Struct, frozen=True, kw_only=True):
 class MapOf(msgspec.Struct, frozen=True, kw_only=True):
     """A mapping with user-defined keys and homogeneous values."""
 
-    value_schema: "Schema"
+    value_schema: Schema
     is_valid_key: Callable[[str], bool]
     strict: bool = True
     """Reject keys that fail `is_valid_key`. Docker leaves some mappings unchecked."""
@@ -59,7 +59,7 @@ class MapOf(msgspec.Struct, frozen=True, kw_only=True):
 class Key(msgspec.Struct, frozen=True):
     """A key's value schema, and the minor version that introduced the key."""
 
-    schema: "Schema"
+    schema: Schema
     since: int = 0
 
 
@@ -84,7 +84,7 @@ class Keys(msgspec.Struct, frozen=True, kw_only=True):
 class Either(msgspec.Struct, frozen=True, kw_only=True):
     """A union of schemas, selected by the value's type."""
 
-    options: tuple["Schema", ...]
+    options: tuple[Schema, ...]
 
 
 class UnknownKey(FieldError):
@@ -95,7 +95,7 @@ class MisspelledKey(UnknownKey):
     """An unknown key that resembles a valid one."""
 
 
-Schema: TypeAlias = ScalarOf | ListOf | MapOf | Keys | Either
+Schema = ScalarOf | ListOf | MapOf | Keys | Either
 
 
 def validate(value: Value, schema: Schema, *, minor_version: int, path: KeyPath = ()) -> None:

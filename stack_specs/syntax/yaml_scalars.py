@@ -6,7 +6,6 @@ The rules match neither YAML 1.1 nor 1.2. `yes`, `no`, `on` and `off` are string
 
 import datetime
 import re
-from typing import TypeAlias
 
 import msgspec
 
@@ -20,9 +19,9 @@ class Timestamp(msgspec.Struct, frozen=True, kw_only=True):
     """As serialized by the API: 2001-12-14T00:00:00Z"""
 
 
-Scalar: TypeAlias = bool | int | float | str | Timestamp | None
-Value: TypeAlias = "Scalar | list[Value] | dict[str, Value]"
-Json: TypeAlias = "bool | int | float | str | list[Json] | dict[str, Json] | None"
+Scalar = bool | int | float | str | Timestamp | None
+type Value = Scalar | list[Value] | dict[str, Value]
+type Json = bool | int | float | str | list[Json] | dict[str, Json] | None
 
 
 _KEYWORDS: dict[str, Scalar] = {

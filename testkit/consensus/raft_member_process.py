@@ -78,10 +78,10 @@ class Table:
         self.digest = blake2b(self.digest + payload, digest_size=16).digest()
         return index
 
-    def capture(self) -> "TableCapture":
+    def capture(self) -> TableCapture:
         return TableCapture(self)
 
-    def begin_restore(self) -> "TableRestoration":
+    def begin_restore(self) -> TableRestoration:
         return TableRestoration(self)
 
 
@@ -136,7 +136,7 @@ async def unix_link(
             sender = MemberId((await _read_frame(reader)).decode())
             while True:
                 receive(sender, await _read_frame(reader))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             on_disconnect(sender)
         finally:
             writer.close()
@@ -272,7 +272,7 @@ class Commands:
                 count += 1
                 try:
                     await self._raft.propose(f"{key}value".encode())
-                except (NotLeader, ProposalLost, TooBusy):
+                except NotLeader, ProposalLost, TooBusy:
                     await asyncio.sleep(0.02)
                 else:
                     acknowledged.append(key)

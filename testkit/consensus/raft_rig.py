@@ -154,7 +154,7 @@ class MemberGroup:
                         try:
                             if (await member.tell("status", timeout=5))["established"]:
                                 return member
-                        except (MemberCommandError, TimeoutError):
+                        except MemberCommandError, TimeoutError:
                             continue
                 await asyncio.sleep(0.02)
 

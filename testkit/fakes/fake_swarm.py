@@ -221,7 +221,7 @@ class FakeSwarm:
         """Simulated nodes store no images."""
         return ()
 
-    def manager(self) -> "FakeMetrics":
+    def manager(self) -> FakeMetrics:
         return FakeMetrics(self.local_snapshot())
 
     async def logs(self, request: LogRequest) -> AsyncIterator[LogChunk]:
@@ -409,7 +409,7 @@ def _node_usage(snapshot: Snapshot, node_id: Id) -> NodeUsage:
     )
 
 
-async def _stream_stats(seed: int) -> AsyncGenerator[bytes, None]:
+async def _stream_stats(seed: int) -> AsyncGenerator[bytes]:
     """Yield one sample per second in the `docker stats` stream format."""
     cpu_total, previous_cpu_stats = 0.0, dict[str, Any]()
     for second in itertools.count():

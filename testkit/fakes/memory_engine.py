@@ -253,7 +253,7 @@ class MemoryEngine:
             raise EngineError(self.refusals.pop())
         return [c.state for c in self._containers.values() if labels.items() <= c.state.labels.items()]
 
-    async def events(self) -> AsyncGenerator[EngineEvent, None]:
+    async def events(self) -> AsyncGenerator[EngineEvent]:
         """Yield events until `die` is called."""
         await self._simulate_call()
         queue: asyncio.Queue[EngineEvent | None] = asyncio.Queue()
@@ -266,10 +266,10 @@ class MemoryEngine:
             self._subscribers.remove(queue)
         raise EngineUnavailable("the memory engine died")
 
-    def tail_logs(self, container_id: str, count: int) -> AsyncGenerator[Sequence[LogLine], None]:
+    def tail_logs(self, container_id: str, count: int) -> AsyncGenerator[Sequence[LogLine]]:
         return self.logs(container_id, LogRange(tail=count))
 
-    async def logs(self, container_id: str, log_range: LogRange) -> AsyncGenerator[Sequence[LogLine], None]:
+    async def logs(self, container_id: str, log_range: LogRange) -> AsyncGenerator[Sequence[LogLine]]:
         """Yield the log lines written with `say`."""
         await self._simulate_call()
         container = self._get(container_id)

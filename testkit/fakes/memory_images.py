@@ -54,7 +54,7 @@ class MemoryImageStore:
         """Return the largest number of these layers shared with a stored image."""
         return max((count_common_layers(layers, image.layers) for image in self.images.values()), default=0)
 
-    async def save(self, image: LocalImage, *, skip_layers: int) -> AsyncGenerator[bytes, None]:
+    async def save(self, image: LocalImage, *, skip_layers: int) -> AsyncGenerator[bytes]:
         if image.id not in self.images:
             raise EngineError(f"No such image: {image.id}")
         names = [f"{index}/layer.tar" for index in range(len(image.layers))]

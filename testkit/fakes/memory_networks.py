@@ -102,7 +102,7 @@ class MemoryNetworks:
                     member, endpoints=endpoints, addresses=addresses
                 )
 
-    async def watch_attached(self) -> AsyncGenerator[None, None]:
+    async def watch_attached(self) -> AsyncGenerator[None]:
         """Yield whenever the test sets `changed`."""
         async for _ in self.changed.values():
             yield

@@ -144,7 +144,7 @@ class MemoryNetwork:
     def close(self, address: str) -> None:
         self._receivers.pop(address, None)
 
-    def transport_of(self, member: MemberId) -> "MemoryTransport":
+    def transport_of(self, member: MemberId) -> MemoryTransport:
         return MemoryTransport(self, member)
 
     def cut(self, *members: MemberId) -> None:

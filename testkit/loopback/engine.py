@@ -157,7 +157,7 @@ class ProcessEngine:
     async def wait_exit(self, process: Process) -> None:
         await wait_for_exit(process, self._clock)
 
-    async def events(self) -> AsyncGenerator[EngineEvent, None]:
+    async def events(self) -> AsyncGenerator[EngineEvent]:
         queue = asyncio.Queue[EngineEvent]()
         self._subscribers.add(queue)
         try:
@@ -167,11 +167,11 @@ class ProcessEngine:
         finally:
             self._subscribers.remove(queue)
 
-    def logs(self, container_id: str, log_range: LogRange) -> AsyncGenerator[Sequence[LogLine], None]:
+    def logs(self, container_id: str, log_range: LogRange) -> AsyncGenerator[Sequence[LogLine]]:
         """Yield the output so far. It can't be followed or filtered, because lines have no timestamps."""
         return self.tail_logs(container_id, log_range.tail)
 
-    async def tail_logs(self, container_id: str, count: int) -> AsyncGenerator[Sequence[LogLine], None]:
+    async def tail_logs(self, container_id: str, count: int) -> AsyncGenerator[Sequence[LogLine]]:
         del count
         log = self._directory / container_id / "log"
         if log.exists() and (lines := log.read_bytes().splitlines(keepends=True)):

@@ -132,7 +132,7 @@ class MemoryWorkers:
             due = {verb: count % 1 for verb, count in due.items()}
 
     def _report_random_task(
-        self, report_nodes: "itertools.cycle[MemoryNode]", rng: Random, state: TaskState
+        self, report_nodes: itertools.cycle[MemoryNode], rng: Random, state: TaskState
     ) -> None:
         """Report `state` for a random running task on the next node that has one."""
         for node in itertools.islice(report_nodes, len(self._nodes)):

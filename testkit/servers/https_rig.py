@@ -107,7 +107,7 @@ class ScriptedServer:
             self.requests.append(head + await reader.readexactly(length))
             writer.write(self._responses.pop(0))
             await writer.drain()
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             pass  # the client disconnected
         finally:
             writer.close()

@@ -324,7 +324,7 @@ class Daemon(Process):
             except NodeRemoved:
                 self.world.on_node_removed(host)
                 return
-            except (ShoalError, TimeoutError):
+            except ShoalError, TimeoutError:
                 continue
             self._role_changed_while_expired = role is not host.role
             host.role, host.is_expired = role, False

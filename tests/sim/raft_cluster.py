@@ -28,10 +28,10 @@ class Ledger:
         self.entries.append(payload)
         return (index, payload)
 
-    def capture(self) -> "LedgerCapture":
+    def capture(self) -> LedgerCapture:
         return LedgerCapture(tuple(self.entries))
 
-    def begin_restore(self) -> "LedgerRestoration":
+    def begin_restore(self) -> LedgerRestoration:
         return LedgerRestoration(self)
 
 
@@ -63,7 +63,7 @@ class LedgerCapture:
 class Node:
     """A member's disk, and its process while that runs."""
 
-    def __init__(self, name: str, cluster: "Cluster", storage: MemoryStorage) -> None:
+    def __init__(self, name: str, cluster: Cluster, storage: MemoryStorage) -> None:
         self.id = MemberId(name)
         self.address = f"{name}:2377"
         self.storage = storage

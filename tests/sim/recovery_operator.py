@@ -50,7 +50,7 @@ DATA = Path("/data")
 
 
 class Operator:
-    def __init__(self, world: "RecoveryWorld", rng: Random) -> None:
+    def __init__(self, world: RecoveryWorld, rng: Random) -> None:
         self._world = world
         self._rng = rng
         self.named: set[str] = set()

@@ -80,7 +80,7 @@ class Client:
 
     async def _call(
         self, method: Callable[..., Any], requests: AsyncIterator[Any] | list[Any]
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         description, recode_request, recode_response = _describe(method)
         server = await self._network.connect(self._client, self.address)
         call = self._network.open(

@@ -39,7 +39,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._now
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":  # type: ignore[override]
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         """Run the function without a thread, which virtual time would not wait for."""
 
         async def call() -> T:
@@ -51,7 +51,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._now += max(seconds, 1e-6)
 
 
-def run(main: Coroutine[Any, Any, T], *, at_most: float = 600.0) -> T:
+def run[T](main: Coroutine[Any, Any, T], *, at_most: float = 600.0) -> T:
     """Run on virtual time; fail if it takes longer than `at_most` seconds of it."""
 
     async def bounded() -> T:

@@ -164,7 +164,7 @@ async def _is_reachable(address: EngineAddress, clock: Clock) -> bool:
     try:
         async with asyncio.timeout(10):
             await engine.info()
-    except (EngineUnavailable, TimeoutError, EngineAddressIsShoal):
+    except EngineUnavailable, TimeoutError, EngineAddressIsShoal:
         return False
     finally:
         engine.close()
@@ -196,7 +196,7 @@ async def hold_engine_lock(
             await clock.sleep(_RETRY_INTERVAL)
             try:
                 await acquire()
-            except (EngineUnavailable, EngineApiError):  # some engines respond before they are ready
+            except EngineUnavailable, EngineApiError:  # some engines respond before they are ready
                 continue
         # `background` expects its loops to run forever.
         await asyncio.Event().wait()

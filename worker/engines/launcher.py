@@ -376,7 +376,7 @@ def read_pid_file(file: Path) -> int:
     """Return the PID in the file, or 0 if it is missing or invalid."""
     try:
         return int(file.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

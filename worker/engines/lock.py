@@ -77,7 +77,7 @@ def _lock_directory(directory: Path) -> Iterator[None]:
         try:
             os.makedirs(directory, exist_ok=True)
             fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        except (FileExistsError, FileNotFoundError):
+        except FileExistsError, FileNotFoundError:
             if directory.is_file():
                 raise
             continue  # removed concurrently

@@ -50,7 +50,7 @@ def read_proc_stat(pid: int) -> list[bytes]:
     try:
         with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
             line = file.read()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
     return line.rpartition(b")")[2].split()  # the command name may contain spaces and parentheses
 

@@ -35,7 +35,7 @@ class LogCursor(NamedTuple):
     seen: int = 0
     """Number of lines read with that timestamp, or 0 if unknown."""
 
-    def advance(self, lines: Sequence[LogLine]) -> "LogCursor":
+    def advance(self, lines: Sequence[LogLine]) -> LogCursor:
         """Return the cursor positioned after `lines`."""
         last_timestamp = line_count = 0
         # Only lines with the last timestamp matter, so scan backward.

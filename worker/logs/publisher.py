@@ -53,10 +53,10 @@ _log = logging.getLogger(__name__)
 PublishStream = MessageStream[LogChunk, Credit]
 OpenPublishStream = Callable[[str], AbstractAsyncContextManager[PublishStream]]
 """Opens a log stream to the manager at the given address."""
-ReadTaskLog = Callable[[Id, LogStreamRequest], AsyncGenerator[tuple[LogCursor, Sequence[LogLine]], None]]
+ReadTaskLog = Callable[[Id, LogStreamRequest], AsyncGenerator[tuple[LogCursor, Sequence[LogLine]]]]
 """Yields batches of a task's log lines, each with the cursor before the batch."""
 
-ReadRetainedLog = Callable[[str, LogStreamRequest], AsyncGenerator[RetainedBatch, None]]
+ReadRetainedLog = Callable[[str, LogStreamRequest], AsyncGenerator[RetainedBatch]]
 """Yields batches of retained log lines, each with its origin."""
 
 
@@ -113,7 +113,7 @@ class LogPublisher:
                     )
                     group.create_task(self._serve(subscription, request), name=f"logs {request.stream}")
 
-    async def _serve(self, subscription: "_Subscription", request: LogStreamRequest) -> None:
+    async def _serve(self, subscription: _Subscription, request: LogStreamRequest) -> None:
         """Serve one subscription. Errors are logged rather than raised."""
         try:
             async with self._open_stream(request.addr) as connection:
@@ -129,7 +129,7 @@ class LogPublisher:
     # -- log reading -----------------------------------------------------------------------------------------
     def _read_log(
         self, source_id: Id, request: LogStreamRequest
-    ) -> AsyncGenerator[tuple[LogCursor, Sequence[LogLine]], None]:
+    ) -> AsyncGenerator[tuple[LogCursor, Sequence[LogLine]]]:
         options = request.task_options.get(source_id, TaskLogOptions())
         if options.requests_of:
             return self._read_request_log(options, request)
@@ -137,7 +137,7 @@ class LogPublisher:
 
     async def _read_request_log(
         self, options: TaskLogOptions, request: LogStreamRequest
-    ) -> AsyncGenerator[tuple[LogCursor, Sequence[LogLine]], None]:
+    ) -> AsyncGenerator[tuple[LogCursor, Sequence[LogLine]]]:
         """Yield batches of the HTTP request log. No two of its lines have the same timestamp."""
         if self._request_logs is None:
             return
@@ -149,7 +149,7 @@ class LogPublisher:
 
     async def _read_task_log(
         self, task_id: Id, request: LogStreamRequest
-    ) -> AsyncGenerator[tuple[LogCursor, Sequence[LogLine]], None]:
+    ) -> AsyncGenerator[tuple[LogCursor, Sequence[LogLine]]]:
         """Yield batches of a task's log lines.
 
         In follow mode, resumes after engine outages until the task reaches a terminal state.
@@ -200,9 +200,7 @@ class LogPublisher:
             has_read = True
             await self._clock.sleep(POLL_INTERVAL if cursor == start_cursor else FAST_POLL_INTERVAL)
 
-    async def _read_retained_log(
-        self, name: str, request: LogStreamRequest
-    ) -> AsyncGenerator[RetainedBatch, None]:
+    async def _read_retained_log(self, name: str, request: LogStreamRequest) -> AsyncGenerator[RetainedBatch]:
         """Yield the retained log lines of a service's removed tasks."""
         if self._retained_logs is None:
             return
@@ -215,7 +213,7 @@ class LogPublisher:
 
     def _open_log(
         self, container_id: str, request: LogStreamRequest, cursor: LogCursor, *, follow: bool
-    ) -> AsyncGenerator[Sequence[LogLine], None]:
+    ) -> AsyncGenerator[Sequence[LogLine]]:
         """Open the container's log at `cursor`, including the last line read.
 
         Starts 1 ns early, because some engines treat `since` as exclusive.

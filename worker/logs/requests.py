@@ -118,9 +118,7 @@ class RequestLogs:
         if has_new_service:
             self._prune()
 
-    async def query(
-        self, service_ids: Sequence[Id], log_range: LogRange
-    ) -> AsyncGenerator[list[LogLine], None]:
+    async def query(self, service_ids: Sequence[Id], log_range: LogRange) -> AsyncGenerator[list[LogLine]]:
         """Yield the services' lines in batches, oldest first."""
         since, tail = log_range.since, log_range.tail
         sources = {STDOUT: log_range.stdout, STDERR: log_range.stderr}

@@ -149,7 +149,7 @@ class RetainedLogs:
     # -- queries ---------------------------------------------------------------------------------------------
     async def query(
         self, name: str, log_range: LogRange, *, has_container: Callable[[Id], bool]
-    ) -> AsyncGenerator[RetainedBatch, None]:
+    ) -> AsyncGenerator[RetainedBatch]:
         """Yield the requested lines of a service's removed tasks, in batches with their origin.
 
         Skips tasks for which `has_container` is true, because their logs are read from the engine.
@@ -187,7 +187,7 @@ class RetainedLogs:
 
     async def _scan(
         self, name: str, log_range: LogRange, has_container: Callable[[Id], bool]
-    ) -> AsyncGenerator[RetainedBatch, None]:
+    ) -> AsyncGenerator[RetainedBatch]:
         """Yield all retained lines in the requested time range and streams."""
         blocks = self._files.read_blocks(name, since=log_range.since, until=log_range.until)
         while batches := await asyncio.to_thread(_read_batch, blocks, log_range):

@@ -7,7 +7,6 @@ an HTTP request to one of its ports.
 import asyncio
 import math
 from collections.abc import Callable, Collection, Sequence
-from typing import TypeVar
 
 from shoal_common.aio.clock import Clock, align_interval
 from shoal_common.api.assignment import AssignedTask, TaskLoad
@@ -27,7 +26,6 @@ MAX_EXCERPT_LENGTH = 100
 """Maximum number of response characters quoted in an error."""
 MAX_ERROR_LENGTH = 200
 
-T = TypeVar("T")
 MetricSample = tuple[float | None, str]
 """The metric value, or None and an error message."""
 
@@ -151,7 +149,7 @@ class LoadMeter:
         )
 
 
-def _retain_keys(table: dict[str, T], keys: Collection[str]) -> None:
+def _retain_keys[T](table: dict[str, T], keys: Collection[str]) -> None:
     """Delete all entries whose key is not in `keys`."""
     for key in table.keys() - keys:
         del table[key]

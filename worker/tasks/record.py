@@ -79,7 +79,7 @@ class TaskRecord(Value, frozen=True, kw_only=True):
     def state(self) -> TaskState:
         return self.status.state
 
-    def advance(self, status: TaskStatus) -> "TaskRecord":
+    def advance(self, status: TaskStatus) -> TaskRecord:
         """Return a copy with the new status. Raises InvalidTransition if the state would move backward."""
         if status.state < self.state:
             raise InvalidTransition(

@@ -173,7 +173,7 @@ def _inspect_path(path: str, mounts: Sequence[MountEntry], max_files: int) -> Ho
             return HostPathInfo(
                 kind="folder", size=size, share=share, changed=max(latest_ctime, status.st_ctime_ns)
             )
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return HostPathInfo()
     except OSError as error:
         raise Unavailable(

@@ -66,7 +66,7 @@ def has_passkey_support() -> bool:
 
 async def load_passkeys(
     snapshot: Snapshot, generate_secret: Callable[[], str], used_challenges: MutableMapping[bytes, int]
-) -> "Passkeys":
+) -> Passkeys:
     """Return the WebAuthn relying party. Raises NotFound if the console has no hostname.
 
     See `Passkeys` for `used_challenges`.

@@ -5,7 +5,6 @@ All credentials are stored in the `Teams` value; see the `teams` module.
 
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -26,7 +25,6 @@ MAX_TOKENS, MAX_CERTIFICATES, MAX_PASSKEYS = 2_000, 2_000, 2_000
 MAX_SESSIONS, MAX_SESSIONS_PER_USER = 2_000, 20
 """At the limit, the session closest to expiry is evicted, so logins never fail."""
 MAX_LOGIN_ADDRESSES = 10
-AccountT = TypeVar("AccountT", bound=Account)
 
 
 def _check_member(teams: Teams, user: str) -> None:
@@ -177,7 +175,7 @@ def link_identity(teams: Teams, identity: Identity) -> Teams:
     return replace(teams, accounts=replace(teams.accounts, identities=(*others, identity)))
 
 
-def _exclude_user(accounts: Sequence[AccountT], user: str) -> tuple[AccountT, ...]:
+def _exclude_user[AccountT: Account](accounts: Sequence[AccountT], user: str) -> tuple[AccountT, ...]:
     return tuple(account for account in accounts if account.user != user)
 
 

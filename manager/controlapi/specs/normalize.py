@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from functools import cache
 from ipaddress import AddressValueError, IPv4Address
 from operator import attrgetter
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 from msgspec.structs import fields, replace
 
@@ -35,8 +35,6 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.values import Value
 from shoal_common.text.ports import PROTOCOLS, is_port
-
-ValueT = TypeVar("ValueT", bound=Value)
 
 
 def normalize_service_spec(spec: ServiceSpec) -> ServiceSpec:
@@ -92,7 +90,9 @@ def keep_unset_defaults(spec: ServiceSpec, stored: ServiceSpec) -> ServiceSpec:
     )
 
 
-def _keep_unset(value: ValueT | None, stored: ValueT | None, **defaults: object) -> ValueT | None:
+def _keep_unset[ValueT: Value](
+    value: ValueT | None, stored: ValueT | None, **defaults: object
+) -> ValueT | None:
     if value is None or stored is None:
         return value
     unset = {
@@ -182,7 +182,7 @@ fields, so its presence is significant. An empty ContainerSpec is rejected later
 """
 
 
-def _prune_empty_fields(value: ValueT) -> ValueT:
+def _prune_empty_fields[ValueT: Value](value: ValueT) -> ValueT:
     """Recursively replace optional fields that contain only defaults with None."""
     changed: dict[str, object] = {}
     for name, is_optional in _list_nested_fields(type(value)):

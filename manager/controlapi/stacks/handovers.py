@@ -31,7 +31,7 @@ class Claims(NamedTuple):
     proxy: bool = False
     """The use of HTTP ingress for any hostname, which keeps services from publishing its ports."""
 
-    def intersect(self, other: "Claims") -> "Claims":
+    def intersect(self, other: Claims) -> Claims:
         return Claims(self.routes & other.routes, self.ports & other.ports, self.proxy and other.proxy)
 
 

@@ -251,7 +251,7 @@ def list_default_downgrades(snapshot: Snapshot, stack: str) -> list[str]:
     """Return the databases that a rollback without a revision number would downgrade."""
     try:
         return [*find_downgrades(snapshot, find_rollback_target(snapshot, stack))]
-    except (FailedPrecondition, NotFound):
+    except FailedPrecondition, NotFound:
         return []
 
 

@@ -174,7 +174,7 @@ class RollbackImages:
                 self._image_ids[image, node_id] = "" if offer is None else offer.id
                 if offer is not None and offer.is_complete:
                     self._complete.add(image)
-            except (ShoalError, TimeoutError):
+            except ShoalError, TimeoutError:
                 self._unresponsive.add(node_id)
         return self._image_ids.get((image, node_id))
 

@@ -102,7 +102,7 @@ def _format_address_literal(address: str) -> str:
     return f"[IPv6:{address.partition('%')[0]}]" if ":" in address else f"[{address}]"
 
 
-async def _start_session(client: "SMTP", url: str) -> None:
+async def _start_session(client: SMTP, url: str) -> None:
     """Send EHLO, upgrade to TLS if possible, and authenticate if the URL has credentials."""
     parts, allow_plaintext = urlsplit(url), parse_smtp_query(url).get("tls") == ["off"]
     is_encrypted = client.use_tls
@@ -125,7 +125,7 @@ async def _start_session(client: "SMTP", url: str) -> None:
     await authenticate(unquote(parts.username), unquote(parts.password or ""))
 
 
-async def _submit(client: "SMTP", mail: Mail) -> str:
+async def _submit(client: SMTP, mail: Mail) -> str:
     """Send the envelope and the content, skipping recipients that are permanently rejected."""
     from aiosmtplib import SMTPRecipientRefused  # noqa: PLC0415 - see the module docstring
 
@@ -145,7 +145,7 @@ async def _submit(client: "SMTP", mail: Mail) -> str:
     return _replace_surrogates(response.message)
 
 
-def _format_error(error: "SMTPResponseException") -> str:
+def _format_error(error: SMTPResponseException) -> str:
     code = error.code if error.code > 0 else ""  # negative for a malformed or oversized response
     return " ".join(f"{code} {_replace_surrogates(error.message)}".split())
 

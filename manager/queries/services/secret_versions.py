@@ -7,7 +7,6 @@ its stack.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -19,8 +18,6 @@ from shoal_common.api.objects import Config, Secret, Service
 from shoal_common.api.secret_references import ConfigReference, FileReference, SecretReference
 from shoal_common.api.specs import ServiceSpec, TaskSpec
 from shoal_common.api.states import Kind
-
-Reference = TypeVar("Reference", SecretReference, ConfigReference)
 
 
 def get_file_references(spec: TaskSpec) -> tuple[FileReference, ...]:
@@ -54,7 +51,9 @@ def with_data_versions(spec: TaskSpec, versions: Mapping[Id, int]) -> TaskSpec:
     return replace(spec, container_spec=replace(container, secrets=secrets, configs=configs))
 
 
-def _with_version(reference: Reference, versions: Mapping[Id, int]) -> Reference:
+def _with_version[Reference: (SecretReference, ConfigReference)](
+    reference: Reference, versions: Mapping[Id, int]
+) -> Reference:
     return replace(reference, data_version=versions.get(reference.file_id, 1))
 
 

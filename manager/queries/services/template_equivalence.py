@@ -1,7 +1,5 @@
 """Whether two task templates produce the same container, so that no task needs replacing. Pure."""
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from shoal_common.api.objects import Template
@@ -98,18 +96,14 @@ def _normalize_mount(mount: Mount) -> Mount:
     )
 
 
-ValueT = TypeVar("ValueT", bound=Value)
-ItemT = TypeVar("ItemT")
-
-
-def _none_if_empty(value: ValueT | None) -> ValueT | None:
+def _none_if_empty[ValueT: Value](value: ValueT | None) -> ValueT | None:
     """Return None for a struct that has only default values."""
     if value is None or value == type(value)():
         return None
     return value
 
 
-def _sort_unique(items: tuple[ItemT, ...]) -> tuple[ItemT, ...]:
+def _sort_unique[ItemT](items: tuple[ItemT, ...]) -> tuple[ItemT, ...]:
     """Sort and deduplicate by repr, because the items may not be orderable."""
     if len(items) < 2:
         return items

@@ -39,11 +39,11 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, gc=False, array_l
     def voters(self) -> tuple[MemberId, ...]:
         return tuple(member.id for member in self.members if member.suffrage is Suffrage.VOTER)
 
-    def with_member(self, member: Member) -> "Configuration":
+    def with_member(self, member: Member) -> Configuration:
         members = [*self.without_member(member.id).members, member]
         return Configuration(members=tuple(sorted(members, key=lambda member: member.id)))
 
-    def without_member(self, member_id: MemberId) -> "Configuration":
+    def without_member(self, member_id: MemberId) -> Configuration:
         return Configuration(members=tuple(member for member in self.members if member.id != member_id))
 
 

@@ -48,7 +48,7 @@ class LogBroker:
         self._subscriptions: dict[Id, Subscription] = {}
 
     # -- client API ------------------------------------------------------------------------------------------
-    async def subscribe(self, request: LogRequest) -> AsyncGenerator[LogChunk, None]:
+    async def subscribe(self, request: LogRequest) -> AsyncGenerator[LogChunk]:
         """Yield chunks of log lines as they arrive, in the request's format.
 
         A chunk with `error` set describes missing output. Closing the generator stops the nodes' streams.
@@ -126,8 +126,8 @@ class LogBroker:
 
 
 async def _pump_chunks(
-    reader: "_ChunkReader", subscription: Subscription, node_stream: NodeLogStream
-) -> AsyncGenerator[Credit, None]:
+    reader: _ChunkReader, subscription: Subscription, node_stream: NodeLogStream
+) -> AsyncGenerator[Credit]:
     """Receive chunks and yield credit until the node's stream ends or the client disconnects."""
     while not node_stream.is_stopped:
         revision = node_stream.activity.revision

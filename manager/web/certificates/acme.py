@@ -434,7 +434,7 @@ class HttpAcmeClient:
             return float(value)
         try:
             return max(0.0, parsedate_to_datetime(value).timestamp() - self._clock.wall() / 1e9)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return 0.0
 
 

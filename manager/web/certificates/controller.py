@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -76,7 +76,6 @@ from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 MIN_RECONCILE_INTERVAL = 0.1
 """Seconds between reconcile passes when the store changes constantly."""
@@ -534,7 +533,7 @@ class CertificateController:
         return True
 
 
-def _parse_secret(snapshot: Snapshot, secret: str, parse: Callable[[bytes], T]) -> T:
+def _parse_secret[T](snapshot: Snapshot, secret: str, parse: Callable[[bytes], T]) -> T:
     """Parse the secret that a setting refers to. Raises ValidationBlocked."""
     data = get_usable_secret_data(snapshot, secret, parse)
     if data is None:

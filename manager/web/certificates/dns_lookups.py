@@ -169,7 +169,7 @@ async def _serves_txt(server: str, owner: str, text: str) -> bool | None:
     try:
         (address, _), *_ = await resolve_host(server, 53)
         response, _ = await dns.asyncquery.udp_with_fallback(query, address, timeout=QUERY_TIMEOUT / 2)
-    except (OSError, EOFError, UnicodeError, dns.exception.DNSException):  # IDNA rejects some names
+    except OSError, EOFError, UnicodeError, dns.exception.DNSException:  # IDNA rejects some names
         return None
     if response.rcode() not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
         return None

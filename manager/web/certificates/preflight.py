@@ -334,11 +334,11 @@ class HttpPreflight:
                 )
         except TimeoutError:
             return ProbeOutcome.UNREACHABLE, f"timed out after {PROBE_TIMEOUT:g} s", None
-        except (ssl.SSLError, UnicodeError):
+        except ssl.SSLError, UnicodeError:
             return ProbeOutcome.MISMATCH, "the TLS handshake failed", None
         except OSError as error:
             return ProbeOutcome.UNREACHABLE, describe_connection_error(error), None
-        except (RemoteProtocolError, ShoalError):
+        except RemoteProtocolError, ShoalError:
             return ProbeOutcome.MISMATCH, "invalid HTTP response", None
         if response.status == 200 and response.body.decode("latin-1").strip() == probe.expected:
             return ProbeOutcome.MATCH, "", response

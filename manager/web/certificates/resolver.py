@@ -157,7 +157,7 @@ class HostnameResolver:
             response, _ = await dns.asyncquery.udp_with_fallback(
                 dns.message.make_query(f"{name}.", kind, flags=0), server, NAME_SERVER_TIMEOUT, self._port
             )
-        except (OSError, EOFError, dns.exception.DNSException):
+        except OSError, EOFError, dns.exception.DNSException:
             self._silent_until[server] = now + SILENT_SERVER_DELAY
             return None
         is_answer = response.rcode() in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN) and response.question

@@ -47,7 +47,7 @@ class LexiconProvider:
         self._failures: dict[str, tuple[float, str]] = {}
         """Expiry time and message by zone. A rate limit applies to all zones, and has an empty key."""
 
-    async def find_zone(self, name: str) -> "LexiconChallenge":
+    async def find_zone(self, name: str) -> LexiconChallenge:
         zone, owner = await dns_lookups.locate_challenge(name)
         if await dns_lookups.would_hide_wildcard(zone, owner, dns_lookups.resolve):
             # A resolver's answer may be outdated, and some providers apply wildcards more widely than usual.

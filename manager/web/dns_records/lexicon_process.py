@@ -113,7 +113,7 @@ def _apply_changes(editor: ZoneEditor, job: Job) -> dict[str, str]:
         try:
             if change.name not in rejections:
                 editor.apply(change)
-        except (requests.ConnectionError, requests.Timeout):
+        except requests.ConnectionError, requests.Timeout:
             raise
         except Exception as error:  # noqa: BLE001 - providers raise plain exceptions
             rejections[change.name] = _describe_error(error, job)

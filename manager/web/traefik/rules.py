@@ -30,7 +30,7 @@ class MatchScope(NamedTuple):
     """Matched as a string prefix, unless `exact` is set."""
     exact: bool = False
 
-    def contains(self, other: "MatchScope") -> bool:
+    def contains(self, other: MatchScope) -> bool:
         """Return True if this scope matches every request that `other` matches."""
         if not self.matches_host(other.host):
             return False

@@ -92,7 +92,7 @@ class UrlVisitor:
             reason = "timed out" if isinstance(failure, TimeoutError) else describe_connection_error(failure)
             detail = f"the manager gets no response from port {DEFAULT_PORTS[scheme]} of {host} ({reason})"
             return Visit(Ending.NO_CONNECTION, detail), ""
-        except (RemoteProtocolError, ShoalError):
+        except RemoteProtocolError, ShoalError:
             return Visit(Ending.FOREIGN, "invalid HTTP response"), ""
         visit = _classify(response, thumbprint)
         if error is not None:

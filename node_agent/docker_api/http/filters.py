@@ -24,7 +24,7 @@ class Filters:
         self._values = {name: tuple(items) for name, items in values.items()}
 
     @classmethod
-    def parse(cls, text: str, *, allowed: Collection[str] | None = None) -> "Filters":
+    def parse(cls, text: str, *, allowed: Collection[str] | None = None) -> Filters:
         """Parse a `filters` parameter, in the API 1.22 format or the legacy list format.
 
         As in Docker, names not in `allowed` are rejected.
@@ -108,11 +108,11 @@ class Filters:
             value=" ".join(sorted(values)),
         )
 
-    def with_values(self, name: str, *values: str) -> "Filters":
+    def with_values(self, name: str, *values: str) -> Filters:
         """Return a copy with `values` added to a filter."""
         return Filters({**self._values, name: (*self.get(name), *values)})
 
-    def without(self, *names: str) -> "Filters":
+    def without(self, *names: str) -> Filters:
         """Return a copy without the named filters."""
         return Filters({name: items for name, items in self._values.items() if name not in names})
 
@@ -132,7 +132,7 @@ def _matches_pattern(pattern: str, value: str) -> bool:
     # `a{9999999999}` overflows, and thousands of brackets exceed the recursion limit.
     try:
         return re.search(pattern, value) is not None
-    except (re.error, OverflowError, RecursionError):
+    except re.error, OverflowError, RecursionError:
         return False
 
 

@@ -84,7 +84,7 @@ def bind_unix(path: str, *, group: str | None = "docker", mode: int = 0o660) -> 
         try:
             if group is not None:
                 os.chown(path, -1, grp.getgrnam(group).gr_gid)
-        except (KeyError, PermissionError):
+        except KeyError, PermissionError:
             # The group does not exist or chown is not permitted: fall back to owner-only access.
             mode &= 0o700
         os.chmod(path, mode)
@@ -126,7 +126,7 @@ def has_listener(path: str) -> bool:
         probe.setblocking(False)
         try:
             probe.connect(path)
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             return False
         except BlockingIOError:  # the accept queue is full
             return True

@@ -220,7 +220,7 @@ class StreamingResponse:
     The head is sent immediately. If the client disconnects, the generator is closed with `aclose`.
     """
 
-    chunks: AsyncGenerator[bytes, None]
+    chunks: AsyncGenerator[bytes]
     status: int = 200
     content_type: str = "application/json"
     headers: Mapping[str, str] = field(default_factory=dict)

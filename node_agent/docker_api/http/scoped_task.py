@@ -10,7 +10,7 @@ from typing import Any
 
 
 @asynccontextmanager
-async def scoped_task(coroutine: Coroutine[Any, Any, None]) -> AsyncGenerator[None, None]:
+async def scoped_task(coroutine: Coroutine[Any, Any, None]) -> AsyncGenerator[None]:
     """Run `coroutine` in the background and cancel it when the block exits.
 
     If the task has failed, its exception is raised on exit.

@@ -203,7 +203,7 @@ class ApiServer:
         except RemoteProtocolError as error:
             with contextlib.suppress(ConnectionError):
                 await self._reject_malformed_head(connection, error)
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             # The client disconnected or timed out.
             pass
         except Exception:  # an error on one connection must not affect the others

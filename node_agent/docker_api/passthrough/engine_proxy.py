@@ -145,7 +145,7 @@ class EngineProxy:
 
     async def _translate_request(
         self, request: ApiRequest, passthrough: EnginePassthrough, client: EngineClient
-    ) -> "_OutgoingRequest | EngineResponse":
+    ) -> _OutgoingRequest | EngineResponse:
         """Adapt the request to the engine's version. Returns the reply instead if it was emulated."""
         versions = await client.get_versions()
         translated = EngineRequest(
@@ -180,7 +180,7 @@ class EngineProxy:
     async def _relay(
         self,
         exchange: Exchange,
-        outgoing: "_OutgoingRequest",
+        outgoing: _OutgoingRequest,
         passthrough: EnginePassthrough,
         client: EngineClient,
     ) -> EnginePassthrough | None:
@@ -282,7 +282,7 @@ def _parse_json_body(body: bytes) -> Json | None:
     """
     try:
         fields: Json = msgspec.json.decode(body, type=dict[str, Any])
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
     validate_container_body(fields)
     return fields

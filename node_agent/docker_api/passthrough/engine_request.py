@@ -47,15 +47,15 @@ class EngineRequest:
         endpoints = networking.get("EndpointsConfig") or {}
         return {name: settings or {} for name, settings in endpoints.items()}
 
-    def with_fields(self, **fields: object) -> "EngineRequest":
+    def with_fields(self, **fields: object) -> EngineRequest:
         """Return a copy with the given top-level body fields set."""
         return replace(self, body={**self.json, **fields})
 
-    def with_host_config(self, **fields: object) -> "EngineRequest":
+    def with_host_config(self, **fields: object) -> EngineRequest:
         """Return a copy with the given `HostConfig` fields set."""
         return self.with_fields(HostConfig={**self.host_config, **fields})
 
-    def with_query(self, **parameters: str | None) -> "EngineRequest":
+    def with_query(self, **parameters: str | None) -> EngineRequest:
         """Return a copy with the given query parameters set. A value of None removes the parameter."""
         # Underscores in keyword arguments stand for hyphens.
         unchanged = [pair for pair in self.query.pairs if pair[0].replace("-", "_") not in parameters]

@@ -92,7 +92,7 @@ class AdminSwarm(Swarm, Protocol):
     @property
     def is_manager(self) -> bool: ...
 
-    def manager(self) -> "ManagerQueries":
+    def manager(self) -> ManagerQueries:
         """Return the local manager. Raises Unavailable with Docker's message if there is none."""
         ...
 
@@ -111,7 +111,7 @@ class AdminSwarm(Swarm, Protocol):
         """
         ...
 
-    def transfer_image(self, reference: str, node_id: Id) -> AsyncGenerator[ImageProgress, None]:
+    def transfer_image(self, reference: str, node_id: Id) -> AsyncGenerator[ImageProgress]:
         """Have a node fetch an image from other nodes, and yield progress. Raises Unavailable."""
         ...
 

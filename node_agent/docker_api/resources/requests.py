@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from functools import cache, partial
 from operator import attrgetter
 from types import UnionType
-from typing import Any, TypeVar, Union, get_args, get_origin
+from typing import Any, Union, get_args, get_origin
 
 import msgspec
 
@@ -21,8 +21,6 @@ from shoal_common.api.errors import InvalidArgument, InvalidValue, NotFound, Out
 from shoal_common.api.ids import Id
 from shoal_common.api.states import Kind, TaskState
 
-T = TypeVar("T")
-
 _SCALAR_TYPES = (str, bool, float, type(None))
 """JSON scalar types, except int, which needs a range check."""
 _NULL_OR_HUGE, _KEY = re.compile(rb"[:,\[]null|\d{19}"), re.compile(rb'[{,]"([\w.-]+)":')
@@ -32,7 +30,7 @@ _INVALID_BASE64 = re.compile(r"Invalid base64 encoded string - at `\$\.(?P<membe
 
 
 # -- request bodies ------------------------------------------------------------------------------------------
-async def decode_body(request: ApiRequest, target_type: type[T], *, max_bytes: int = MAX_BODY_BYTES) -> T:
+async def decode_body[T](request: ApiRequest, target_type: type[T], *, max_bytes: int = MAX_BODY_BYTES) -> T:
     """Read and decode the JSON request body.
 
     As in Go's decoder, null fields are treated as absent and unknown fields are ignored.
@@ -40,7 +38,7 @@ async def decode_body(request: ApiRequest, target_type: type[T], *, max_bytes: i
     return convert_json(await request.json(dict[str, Any], max_bytes=max_bytes), target_type)
 
 
-def convert_json(raw: object, target_type: type[T]) -> T:
+def convert_json[T](raw: object, target_type: type[T]) -> T:
     """Convert parsed JSON to `target_type`. Raises InvalidArgument with the path of the invalid field."""
     try:
         if needs_rewrite(raw, target_type):
@@ -62,7 +60,7 @@ def needs_rewrite(raw: object, target_type: Any) -> bool:
     """
     try:
         text = msgspec.json.encode(raw)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return True
     if not text.isascii() or text.count(b"{") + text.count(b"[") > _SAFE_DEPTH or _NULL_OR_HUGE.search(text):
         return True

@@ -188,7 +188,7 @@ class TeamSwarm:
         check_log_access(full_snapshot, self._scope, source)
         return True
 
-    async def _stream_authorized_logs(self, request: LogRequest) -> AsyncGenerator[LogChunk, None]:
+    async def _stream_authorized_logs(self, request: LogRequest) -> AsyncGenerator[LogChunk]:
         """Yield log chunks for as long as the user is authorized.
 
         Authorization is rechecked because following a service includes tasks created later.

@@ -30,7 +30,7 @@ class Terminal:
         self._request, self._exec_id, self._container = request, exec_id, container
 
     @classmethod
-    def find(cls, request: ApiRequest) -> "Terminal | None":
+    def find(cls, request: ApiRequest) -> Terminal | None:
         """Return the terminal that a request would open, if any."""
         match = _PATH.fullmatch(request.path)
         if match is None or not (match["exec"] or request.query.get_bool("stdin")):

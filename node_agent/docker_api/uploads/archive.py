@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from itertools import accumulate
-from typing import IO, Annotated, Any, NamedTuple, TypeVar
+from typing import IO, Annotated, Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -34,8 +34,6 @@ from shoal_common.api.images.uploads import (
 )
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.formats.image_archives import select_omitted
-
-T = TypeVar("T")
 
 CHUNK_SIZE = 1 << 20
 GZIP_MAGIC = b"\x1f\x8b"
@@ -268,7 +266,7 @@ def _list_entries(file: IO[bytes]) -> dict[str, _Entry]:
     raise ValueError("too many files")
 
 
-def _read_json(file: IO[bytes], entries: Mapping[str, _Entry], name: str, into: type[T]) -> T:
+def _read_json[T](file: IO[bytes], entries: Mapping[str, _Entry], name: str, into: type[T]) -> T:
     if name not in entries or entries[name].size > _MAX_JSON_BYTES:
         raise ValueError(f"{name[:100]!r} is missing or too large")
     return msgspec.json.decode(_EntryReader(file, entries[name]).read(), type=into)
@@ -306,7 +304,7 @@ def _check_is_tar(block: bytes) -> None:
         tarfile.TarInfo.frombuf(block, "utf-8", "replace")
 
 
-def _open_layer(file: IO[bytes], entry: _Entry) -> "gzip.GzipFile | _EntryReader":
+def _open_layer(file: IO[bytes], entry: _Entry) -> gzip.GzipFile | _EntryReader:
     raw = _EntryReader(file, entry)
     is_compressed = _EntryReader(file, entry).read(len(GZIP_MAGIC)) == GZIP_MAGIC
     return gzip.GzipFile(fileobj=raw, mode="rb") if is_compressed else raw

@@ -122,7 +122,7 @@ class UploadStore:
                 await self._load(file, image)
         return image.name
 
-    async def _receive(self, body: AsyncIterator[bytes], spool: "Spool") -> None:
+    async def _receive(self, body: AsyncIterator[bytes], spool: Spool) -> None:
         buffer = bytearray()
         while True:
             try:

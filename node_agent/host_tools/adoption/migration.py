@@ -6,7 +6,7 @@ Each phase is recorded in the journal, so rerunning the command resumes an inter
 import time
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -36,7 +36,6 @@ from shoal_common.rpc.identity import generate_private_key
 from shoal_common.text.humanize import format_count
 from worker.data_plane.plan.object_names import engine_network_name_for
 
-T = TypeVar("T")
 ProgressCallback = Callable[[str], None]
 MANAGER_PORT = 2377
 CONVERGE_TIMEOUT = 180.0
@@ -167,7 +166,7 @@ def _build_place_requests(
     return placements
 
 
-def _unwrap_results(results: Mapping[Host, T | ShoalError]) -> Sequence[T]:
+def _unwrap_results[T](results: Mapping[Host, T | ShoalError]) -> Sequence[T]:
     """Return the per-host results, or raise Unavailable with the errors of all failed hosts."""
     errors = [str(result) for result in results.values() if isinstance(result, ShoalError)]
     if errors:

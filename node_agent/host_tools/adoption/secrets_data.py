@@ -47,7 +47,7 @@ class TaskInputs(Struct, frozen=True, kw_only=True):
     config_targets: tuple[str, ...] = ()
     labels: tuple[str, ...] = ()
 
-    def adjust_for_error(self, error: str) -> "TaskInputs | None":
+    def adjust_for_error(self, error: str) -> TaskInputs | None:
         """Return the inputs to retry with after a task error, or None if it is not a template error."""
         failure = _TEMPLATE_ERROR.search(error)
         if failure is None:

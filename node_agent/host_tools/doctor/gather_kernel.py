@@ -157,6 +157,6 @@ def _try_run(*command: str) -> str | None:
             # Disable localization, because the output is parsed.
             env={**os.environ, "LC_ALL": "C"},
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     return process.stdout if process.returncode == 0 else None

@@ -135,7 +135,7 @@ def read_node_metadata(directory: Path) -> NodeMetadata | None:
     """Read the node metadata from a `swarm` directory, or return None if it is unreadable."""
     try:
         return msgspec.json.decode((directory / "node.json").read_bytes(), type=NodeMetadata)
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+    except OSError, msgspec.MsgspecError, UnicodeDecodeError:
         return None
 
 
@@ -351,7 +351,7 @@ def _manager_ids_by_address(state: Snapshot, node: NodeMetadata | None) -> Mappi
 def _try_read_identity(swarm_dir: Path, unlock: Callable[[], str] | None) -> Identity | None:
     try:
         return read_saved_identity(swarm_dir, unlock)
-    except (ShoalError, ValueError):
+    except ShoalError, ValueError:
         return None
 
 

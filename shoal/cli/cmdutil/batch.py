@@ -7,14 +7,11 @@ rolled back, because each name is a separate request.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import CliError
 from shoal.client.util.parallel import start_parallel
-
-T = TypeVar("T")
 
 
 class SkipItem(Exception):
@@ -49,7 +46,7 @@ def run_for_each_parallel(session: Session, names: Sequence[str], action: Callab
         run_for_each(session, names, result_of)
 
 
-def fetch_parallel(session: Session, names: Sequence[str], fetch: Callable[[str], T]) -> dict[str, T]:
+def fetch_parallel[T](session: Session, names: Sequence[str], fetch: Callable[[str], T]) -> dict[str, T]:
     """Fetch all names in parallel and return the results by name.
 
     Partial failures print a warning and set exit status 1. Raises CliError if all names fail.

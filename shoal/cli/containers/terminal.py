@@ -30,7 +30,7 @@ def get_tty_size() -> tuple[int, int]:
     """Return the terminal size as (rows, columns), or (0, 0) if stdout is not a terminal."""
     try:
         columns, rows = os.get_terminal_size(sys.stdout.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0, 0
     return rows, columns
 

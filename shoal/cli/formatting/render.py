@@ -47,7 +47,7 @@ class Listing(NamedTuple):
     key: str = "ID"
     """The field printed by --quiet."""
 
-    def with_column(self, field: str, header: str, *, after: str) -> "Listing":
+    def with_column(self, field: str, header: str, *, after: str) -> Listing:
         """Return the listing with one more default column."""
         fields = list(self.default_fields)
         fields.insert(fields.index(after) + 1, field)

@@ -216,7 +216,7 @@ class VolumeRenewal:
             for name in replicated:
                 self._update(name, build_stopped_spec(specs[name]))
             yield {}
-        except (CliError, KeyboardInterrupt):
+        except CliError, KeyboardInterrupt:
             for name in replicated:
                 with suppress(CliError):
                     self._update(name, specs[name])

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -34,10 +33,8 @@ from stack_specs.compose.project import Project
 from stack_specs.compose.swarm.mounts import convert_mount
 from stack_specs.syntax.limits import SizeBudget
 
-_T = TypeVar("_T")
 
-
-def _parse_flag(flags: Flags, name: str, parse: Callable[[str], _T]) -> list[_T]:
+def _parse_flag[T](flags: Flags, name: str, parse: Callable[[str], T]) -> list[T]:
     try:
         return [parse(text) for text in flags.get_list(name)]
     except ValueError as error:

@@ -15,7 +15,7 @@ T = TypeVar("T")
 Reader = Callable[[Client], Iterator[T]]
 
 
-def merge_streams(session: Session, readers: Sequence[Reader[T]]) -> Iterator[T]:
+def merge_streams[T](session: Session, readers: Sequence[Reader[T]]) -> Iterator[T]:
     """Yield items from all streams in arrival order.
 
     If a stream fails, its error is raised after the other streams have closed.

@@ -159,5 +159,5 @@ def _fetch_optional(client: Client, path: str, query: Query | None = None) -> Js
     """Fetch details. The outcome is already known, so an error must not replace it."""
     try:
         return client.get(path, query)
-    except (ApiError, DaemonUnavailable):
+    except ApiError, DaemonUnavailable:
         return {}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from shoal.cli.prompts import YES, confirm_destructive_action, has_keyboard
 from shoal.cli.session import Session
@@ -12,7 +11,6 @@ from shoal.client.errors import ApiError
 from shoal.client.flags.parser import Flags
 from shoal_common.text.escape import escape_control_chars
 
-T = TypeVar("T")
 _ROLLBACK_QUESTIONS = {
     "database_downgrade": ("rejectDowngrade", "Downgrade it anyway?"),
     "old_secret": ("rejectOldSecrets", "Roll back anyway?"),
@@ -20,7 +18,7 @@ _ROLLBACK_QUESTIONS = {
 """By error code, the query parameter that makes the daemon reject a rollback, and the question to ask."""
 
 
-def send_confirmed(
+def send_confirmed[T](
     session: Session, flags: Flags, send: Callable[[Mapping[str, str]], T], service: Json = None
 ) -> T:
     """Send a change to a stack or to `service`, asking first if it would cause an outage. Raises CliError.
@@ -42,7 +40,7 @@ def send_confirmed(
     return send({})
 
 
-def send_rollback(
+def send_rollback[T](
     session: Session, flags: Flags, send: Callable[[Mapping[str, str]], T], service: Json = None
 ) -> T:
     """Like `send_confirmed`, but on a terminal, also ask before old secrets or databases are restored."""

@@ -72,7 +72,7 @@ class ContextSource(NamedTuple):
         """Return True if the instruction may read this file, or any part of this directory."""
         head, recursive, tail = self.pattern.replace("[^", "[!").partition("**")
         names, patterns = path.split("/"), [] if head == "." else (head + recursive).split("/")
-        if not all(map(fnmatchcase, names, patterns)):
+        if not all(map(fnmatchcase, names, patterns, strict=False)):
             return False
         if is_directory and (recursive or len(names) < len(patterns)):
             return True

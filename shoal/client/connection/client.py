@@ -472,7 +472,7 @@ def _raise_api_error(response: Response) -> NoReturn:
     """Raise an ApiError for an error response."""
     try:
         text = response.read().decode("utf-8", "replace").strip()
-    except (OSError, HttpError):
+    except OSError, HttpError:
         text = ""
     response.close()
     raise build_api_error(response.status, response.reason, text)
@@ -483,7 +483,7 @@ def build_api_error(status: int, reason: str, text: str) -> ApiError:
     try:
         body = json.loads(text)
         message = body["message"]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         body, message = {}, text or f"HTTP {status} {reason}"
     error = ApiError(status, _GRPC_ERROR_PREFIX.sub("", message), body.get("code", ""), body.get("details"))
     # Docker and the previous release return this for unknown routes. The bare message would confuse users of

@@ -129,7 +129,7 @@ class ContextStore:
             meta: Any = json.loads(path.read_bytes())
             endpoint = meta["Endpoints"]["docker"]
             name, host = str(meta["Name"]), str(endpoint["Host"])
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return None
         tls_dir = self._context_dir("tls", name) / "docker"
         description = str((meta.get("Metadata") or {}).get("Description") or "")

@@ -90,7 +90,7 @@ def _is_loopback(host: str) -> bool:
 
     try:
         return all(ip_address(info[4][0]).is_loopback for info in socket.getaddrinfo(host, None))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -103,7 +103,7 @@ def _relay(local: socket.socket, remote: socket.socket, request: bytes) -> None:
                 awaited[sock] = awaited.get(sock, 0) | (
                     selectors.EVENT_WRITE if is_write else selectors.EVENT_READ
                 )
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 # The other direction may still carry a response, or the output of a process.
                 del targets[source]
                 is_blocked = False

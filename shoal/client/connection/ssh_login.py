@@ -125,7 +125,7 @@ class Login:
                 sock.close()
         except TimeoutError:
             self.log_out()
-        except (OSError, HttpError):
+        except OSError, HttpError:
             if self._relay is not None and self._relay.is_running:
                 raise
         return None

@@ -108,7 +108,7 @@ class Flags:
         """Return True if any of the named flags is set, regardless of value."""
         return any(name in self._values for name in names)
 
-    def with_value(self, name: str, value: Any) -> "Flags":
+    def with_value(self, name: str, value: Any) -> Flags:
         """Return a copy with `name` set to `value`."""
         return Flags({**self._values, name: value})
 

@@ -63,7 +63,7 @@ def parse_destination(text: str) -> Endpoint:
 
 
 @contextmanager
-def connect(endpoint: Endpoint) -> Iterator["RemoteHost"]:
+def connect(endpoint: Endpoint) -> Iterator[RemoteHost]:
     """Log in to the host. Raises CliError with the error of `ssh`."""
     # The default temporary directory of macOS leaves little room for a socket path.
     with tempfile.TemporaryDirectory(prefix="shoal-", dir="/tmp") as directory:
@@ -139,7 +139,7 @@ class RemoteHost:
             if config.keys() & {"proxyjump", "proxycommand"}:
                 return ""
             return socket.gethostbyname(config.get("hostname", self.name))
-        except (CliError, OSError):
+        except CliError, OSError:
             return ""
 
     def is_port_translated(self) -> bool:

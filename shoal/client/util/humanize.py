@@ -45,7 +45,7 @@ def format_time_in_zone(timestamp: str, zone: str) -> str:
 
     try:
         return datetime.fromisoformat(timestamp).astimezone(ZoneInfo(zone)).strftime("%Y-%m-%d %H:%M:%S %Z")
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         return datetime.fromisoformat(timestamp).astimezone(UTC).strftime("%Y-%m-%d %H:%M:%S %Z")
 
 

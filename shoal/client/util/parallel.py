@@ -5,17 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import copy_context
-from typing import TypeVar
-
-T = TypeVar("T")
-
 
 MAX_CONCURRENT_REQUESTS = 50
 """Keeps a command with a thousand names from starving other clients of the daemon."""
 
 
 @contextmanager
-def start_parallel(names: Sequence[str], action: Callable[[str], T]) -> Iterator[Callable[[str], T]]:
+def start_parallel[T](names: Sequence[str], action: Callable[[str], T]) -> Iterator[Callable[[str], T]]:
     """Start an action for all names in parallel.
 
     Yields a function that waits for one name's result, or raises its error.

@@ -165,7 +165,7 @@ class LocalAuthenticator:
         """
         try:
             address = str(ip_address(str((await request.json())["address"])))
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             return error_response(400, "The request body must contain a manager's IP address.")
         if self._session is None:
             return error_response(404, "Switching managers is not available in this console.")

@@ -86,7 +86,7 @@ class LoginHandler:
             )
         except DaemonError as error:
             status, error_message = error.status, error.message
-        except (CliError, OSError):
+        except CliError, OSError:
             status, error_message = 503, "The manager is not responding. Try again shortly."
         if is_invitation_lookup:
             return error_response(status, error_message)
@@ -98,7 +98,7 @@ class LoginHandler:
             return await self._passwordless.handle(request, _get_return_path(request))
         except DaemonError as error:
             status, error_message = error.status, error.message
-        except (CliError, OSError):
+        except CliError, OSError:
             status, error_message = 503, "The manager is not responding. Try again shortly."
         # The passkey script displays errors on the current page.
         if "text/html" not in request.headers.get("Accept", ""):

@@ -136,5 +136,5 @@ def read_sso_state(request: web.Request) -> SsoState:
     """Decode the SSO state cookie. Returns an empty state if it is missing or invalid."""
     try:
         return SsoState(*json.loads(urlsafe_b64decode(read_cookies(request)[SSO_STATE_COOKIE])))
-    except (KeyError, ValueError, TypeError):
+    except KeyError, ValueError, TypeError:
         return SsoState()

@@ -52,7 +52,7 @@ def render_commit(job: RenderJob, files: RepositoryFiles) -> RenderedCommit:
             raise CliError(f"{path} is not committed")
         try:
             source = files.read(f"/{path}")
-        except (FileNotFoundError, IsADirectoryError):
+        except FileNotFoundError, IsADirectoryError:
             raise CliError(format_missing_file(path, [*list_tree(job.commit)])) from None
         except OSError as error:
             result = RenderedCommit(path=path)

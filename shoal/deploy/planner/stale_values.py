@@ -205,7 +205,7 @@ def _iter_changed_fields(manifest: Manifest, plan: Plan) -> Iterator[tuple[str, 
         if step is None or (step.action == UPDATE and step.specs is None):
             continue
         before, after = map(
-            _flatten, step.specs or ({}, service.body), step.options or ({}, service.extensions)
+            _flatten, step.specs or ({}, service.body), step.options or ({}, service.extensions), strict=False
         )
         for path in before.keys() | after.keys():
             if before.get(path) != after.get(path):

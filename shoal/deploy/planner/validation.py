@@ -151,7 +151,7 @@ def _is_too_large(body: dict[str, Any]) -> bool:
     try:
         # As the managers measure it, without default values.
         return len(msgspec.msgpack.encode(msgspec.convert(body, ServiceSpec))) > MAX_SPEC_BYTES
-    except (msgspec.ValidationError, OverflowError):
+    except msgspec.ValidationError, OverflowError:
         return False  # the dry run decides
 
 

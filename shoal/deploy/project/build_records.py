@@ -52,7 +52,7 @@ def load_record(session: ClientContext, project: Project, name: str) -> BuildRec
     """Return this checkout's last build of the image with this name, or None."""
     try:
         return msgspec.json.decode(_prepare_path(session, project, name).read_bytes(), type=BuildRecord)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

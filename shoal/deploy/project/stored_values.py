@@ -189,7 +189,7 @@ class StoredView:
         try:
             tree = read_merged_files(self.options, files=self, env=self.env, cwd=self.cwd)
             return find_service_uses(project, tree, self.read, self._stored.values)
-        except (StackError, InterpolationError):  # as when a variable selects the file to include
+        except StackError, InterpolationError:  # as when a variable selects the file to include
             return find_service_uses(project, {}, self.read, self._stored.values)
 
     def list_contradictions(self, project: Project, other: Mapping[str, str]) -> list[str]:

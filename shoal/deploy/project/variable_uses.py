@@ -80,7 +80,7 @@ def find_future_uses(project: Project, read: Callable[[str], bytes]) -> dict[str
     try:
         tree = read_merged_files(options, files=files, env=project.environment, cwd=project.directory)
         return find_service_uses(project, tree, files.read, {})
-    except (StackError, InterpolationError):  # as when a variable selects the file to include
+    except StackError, InterpolationError:  # as when a variable selects the file to include
         return {}
 
 

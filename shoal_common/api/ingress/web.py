@@ -336,7 +336,7 @@ class WebProxyConfig(Value, frozen=True, kw_only=True):
     console: str = ""
     """See `parse_console_hostname`."""
 
-    def diff(self, previous: "WebProxyConfig | None") -> "WebProxyConfig":
+    def diff(self, previous: WebProxyConfig | None) -> WebProxyConfig:
         """Return the incremental update that turns `previous` into this configuration."""
         # Certificates are keyed by their hostnames, which stay the same on renewal.
         previous_by_names = {
@@ -351,7 +351,7 @@ class WebProxyConfig(Value, frozen=True, kw_only=True):
             ),
         )
 
-    def apply_update(self, update: "WebProxyConfig") -> "WebProxyConfig":
+    def apply_update(self, update: WebProxyConfig) -> WebProxyConfig:
         """Return this configuration with an update from `diff` applied."""
         certificates = {certificate.names: certificate for certificate in self.certificates}
         for names in update.removed_certificates:

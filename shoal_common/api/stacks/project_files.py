@@ -81,7 +81,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """True if a rollback restores it."""
         return not self.flags & (IGNORED | HELD)
 
-    def has_same_content(self, other: "Entry") -> bool:
+    def has_same_content(self, other: Entry) -> bool:
         return (self.kind, self.size, self.content) == (other.kind, other.size, other.content)
 
 

@@ -3,7 +3,6 @@
 See also `shoal_common.api.stacks.compose_names`.
 """
 
-from typing import TypeVar
 from zlib import crc32
 
 from msgspec.structs import replace
@@ -16,7 +15,6 @@ from stack_specs.errors import FieldError
 _MAX_FILE_NAME_LENGTH = 64
 _MAX_SERVICE_NAME_LENGTH = MAX_NAME_LENGTH - 20
 """Leaves room for the suffix of a one-off container."""
-_File = TypeVar("_File", Secret, Config)
 
 
 def with_valid_names(model: Model) -> Model:
@@ -30,7 +28,7 @@ def with_valid_names(model: Model) -> Model:
     )
 
 
-def _with_valid_name(item: _File) -> _File:
+def _with_valid_name[File: (Secret, Config)](item: File) -> File:
     """Containers see the file under its key, so its name only has to be distinct."""
     if item.external or (len(item.name) <= _MAX_FILE_NAME_LENGTH and item.name[-1:].isalnum()):
         return item

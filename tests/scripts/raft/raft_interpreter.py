@@ -247,7 +247,7 @@ class Script:
 
     # Inside
 
-    def _aloud(self) -> "Aloud":
+    def _aloud(self) -> Aloud:
         return Aloud(self)
 
     def _create(self, name: MemberId, storage: MemoryStorage) -> None:

@@ -148,7 +148,7 @@ class UnwillingNetworks(MemoryNetworks):
         super().__init__()
         self.refusals = ["a moment, please"]
 
-    async def watch_attached(self) -> AsyncGenerator[None, None]:
+    async def watch_attached(self) -> AsyncGenerator[None]:
         if self.refusals:
             raise EngineError(self.refusals.pop())
         async for _ in super().watch_attached():

@@ -15,7 +15,7 @@ class FakeRemotes:
     def __init__(self) -> None:
         self.patience: list[float] = []
 
-    def get_client(self, _: str) -> "FakeRemotes":
+    def get_client(self, _: str) -> FakeRemotes:
         return self
 
     async def exchange(

@@ -59,7 +59,7 @@ SERVICE = Service(id="s", spec=ServiceSpec(name="web", task_template=SPEC))
 class Machine:
     """A node: its images, what it does for managers, what its tasks need."""
 
-    def __init__(self, swarm: "Swarm", name: str, *images: LocalImage) -> None:
+    def __init__(self, swarm: Swarm, name: str, *images: LocalImage) -> None:
         self.name = name
         self.store = MemoryImageStore(*images, layer_size=100_000)
         fetcher = ImageFetcher(
@@ -156,7 +156,7 @@ class Swarm:
         self.machines[order.node_id].conversations.submit(order)
         return Ack()
 
-    async def done(self, *work: "asyncio.Future[str]") -> None:
+    async def done(self, *work: asyncio.Future[str]) -> None:
         while not all(one.done() for one in work):
             await self.clock.advance(0.1)
 

@@ -54,7 +54,7 @@ class Stage:
         self.swapped.append(target)
 
     @asynccontextmanager
-    async def daemon(self, kept_logs: RetainedLogs | None = None) -> AsyncIterator["Daemon"]:
+    async def daemon(self, kept_logs: RetainedLogs | None = None) -> AsyncIterator[Daemon]:
         """A daemon from start to kill: leaving the block sends no messages."""
         daemon = Daemon(self, kept_logs)
         async with background(daemon.worker.run, daemon.collect):

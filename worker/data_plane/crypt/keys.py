@@ -33,7 +33,7 @@ class KeyRing:
         # The newest key is the next key, unless it is the only one.
         return ids[-2] if len(ids) > 1 else ids[0]
 
-    def is_successor_of(self, previous: "KeyRing") -> bool:
+    def is_successor_of(self, previous: KeyRing) -> bool:
         """Return True if sequence numbers can safely continue from the `previous` ring.
 
         The rings must share a key, and no retired key may reappear, as it could after restoring a backup.

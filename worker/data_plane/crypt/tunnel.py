@@ -90,7 +90,7 @@ class EncryptedTunnels:
         self._receive_buffer = memoryview(bytearray(_BUFFER_SIZE))
         self._encrypted_count = self._decrypted_count = 0
 
-    async def __aenter__(self) -> "EncryptedTunnels":
+    async def __aenter__(self) -> EncryptedTunnels:
         return self
 
     async def __aexit__(self, *_: object) -> None:

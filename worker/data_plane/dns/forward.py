@@ -115,7 +115,7 @@ class Forwarder:
         try:
             async with asyncio.timeout(ATTEMPT_TIMEOUT):
                 response = await exchange(request, server)
-        except (OSError, TimeoutError, asyncio.IncompleteReadError):
+        except OSError, TimeoutError, asyncio.IncompleteReadError:
             previous = self._failures.get((server, tcp), _NO_FAILURES)
             demoted_until = self._clock.monotonic() + DEMOTION_PERIOD
             self._failures[server, tcp] = _FailureState(previous.failures + 1, demoted_until)
@@ -155,7 +155,7 @@ async def query_engine_resolver(packet: bytes, resolver: EngineResolver, *, tcp:
                 lambda: _UdpQueryProtocol(packet), sock=transport_socket
             )
             return await _wait_for_udp_response(*endpoint)
-    except (OSError, TimeoutError, asyncio.IncompleteReadError):
+    except OSError, TimeoutError, asyncio.IncompleteReadError:
         return b""
 
 
@@ -174,9 +174,7 @@ def _open_container_socket(resolver: EngineResolver, kind: socket.SocketKind) ->
 
 
 # -- query transport -----------------------------------------------------------------------------------------
-async def _wait_for_udp_response(
-    transport: asyncio.DatagramTransport, protocol: "_UdpQueryProtocol"
-) -> bytes:
+async def _wait_for_udp_response(transport: asyncio.DatagramTransport, protocol: _UdpQueryProtocol) -> bytes:
     try:
         return await protocol.response
     finally:

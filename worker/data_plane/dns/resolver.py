@@ -5,7 +5,7 @@ from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network
 from random import Random
 from socket import AF_INET6, inet_aton, inet_pton
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -51,8 +51,6 @@ class ForwardToEngine(Value, frozen=True, kw_only=True):
 
 Decision = Answer | Defer | Forward | ForwardToEngine
 _NO_NAMES = ServiceNames()
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 # -- per-network index ---------------------------------------------------------------------------------------
@@ -63,7 +61,7 @@ class _NetworkIndex:
     are encoded by the first query after a change.
     """
 
-    def __init__(self, zone: NetworkZone, previous: "_NetworkIndex | None" = None) -> None:
+    def __init__(self, zone: NetworkZone, previous: _NetworkIndex | None = None) -> None:
         self.zone = zone
         self._prefix = ipv6_prefix_bytes(zone.ipv6_subnet) if zone.ipv6_subnet else b""
         self.contents = _Contents()
@@ -101,7 +99,7 @@ class _NetworkIndex:
 
     def find(
         self, name: bytes, stack: str = "", *, is_container: bool = False, client_service: Id = ""
-    ) -> "_Records | None":
+    ) -> _Records | None:
         """Return the records for `name` or `name.network`.
 
         `stack` restricts the search to that stack's services. `is_container` selects container names instead
@@ -130,7 +128,7 @@ class _Records(msgspec.Struct, frozen=True, kw_only=True):
 
     vips: tuple[bytes, ...]
     tasks: tuple[bytes, ...]
-    ipv6: "_Records | None" = None
+    ipv6: _Records | None = None
     """The corresponding AAAA records, if the network has IPv6."""
 
 
@@ -206,7 +204,7 @@ class _Contents:
         return entries
 
 
-def _set_claim(claims: dict[K, dict[Any, V]], key: K, owner: Hashable, value: V | None) -> None:
+def _set_claim[K, V](claims: dict[K, dict[Any, V]], key: K, owner: Hashable, value: V | None) -> None:
     """Set an owner's value for a key, or remove it if it is None."""
     if value is not None:
         claims.setdefault(key, {})[owner] = value
@@ -245,7 +243,7 @@ class Resolver:
     used afterwards.
     """
 
-    def __init__(self, zone: Zone, previous: "Resolver | None" = None) -> None:
+    def __init__(self, zone: Zone, previous: Resolver | None = None) -> None:
         networks = {}
         for key, network in zone.networks.items():
             index = previous.networks.get(key) if previous else None

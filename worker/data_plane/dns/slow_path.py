@@ -16,7 +16,7 @@ def build_rejection(packet: bytes) -> bytes:
 
     try:
         message = dns.message.from_wire(packet, ignore_trailing=True)
-    except (dns.exception.DNSException, ValueError):
+    except dns.exception.DNSException, ValueError:
         return wire.encode_error_response(packet, wire.FORMERR)
     # Never respond to a response: two servers could loop forever.
     if message.flags & 0x8000:

@@ -1,7 +1,6 @@
 """Incremental zone updates from the daemon to the DNS server. No I/O."""
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -10,7 +9,6 @@ from worker.data_plane.plan.shards import ShardedMap, diff_maps, to_dict
 from worker.data_plane.plan.zone import DnsClient, NetworkZone, ServiceNames, Zone
 
 PROTOCOL = 11
-T = TypeVar("T")
 
 
 class NetworkPatch(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,7 +99,7 @@ def _diff_network(before: NetworkZone, after: NetworkZone) -> NetworkPatch | Non
     return NetworkPatch(network_id=after.network_id, services=services, removed=removed)
 
 
-def diff_by_value(before: Mapping[str, T], after: Mapping[str, T]) -> tuple[dict[str, T], tuple[str, ...]]:
+def diff_by_value[T](before: Mapping[str, T], after: Mapping[str, T]) -> tuple[dict[str, T], tuple[str, ...]]:
     """Return the added or changed items, and the removed keys."""
     changed, removed = diff_maps(before, after)
     # A rebuilt value is a new object, but may equal the old value.

@@ -266,7 +266,7 @@ def _read_proc_sockets(pid: int) -> list[TcpSocket]:
     for name in ("tcp", "tcp6"):
         try:
             sockets += parse_tcp_table(Path(f"/proc/{pid}/net/{name}").read_text())
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
     return sockets
 
@@ -277,7 +277,7 @@ def _may_have_connections(pid: int) -> bool:
         with open(f"/proc/{pid}/net/snmp", "rb") as file:
             names, values = (line.split() for line in file if line.startswith(b"Tcp:"))
         return values[names.index(b"CurrEstab")] != b"0"
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return True
 
 

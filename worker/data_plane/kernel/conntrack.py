@@ -101,7 +101,7 @@ class TaskClient(NamedTuple):
     node_number: int | None
     """The node that has forwarded it over the routing mesh, which is the flow's zone. None if no node has."""
     source_port: int
-    socket: "FlowTuple"
+    socket: FlowTuple
     """The task's end, whose source is the task."""
 
 

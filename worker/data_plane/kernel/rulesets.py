@@ -10,7 +10,6 @@ from enum import Enum, auto
 from itertools import zip_longest
 from pathlib import Path
 from socket import AF_INET, AF_INET6
-from typing import TypeVar, TypeVarTuple
 
 from shoal_common.api.ids import Id
 from shoal_common.api.network.addresses import extract_ipv4
@@ -44,8 +43,6 @@ from worker.data_plane.plan.vip import ENGINE_RESOLVER, UDP_VIP_SET, VipTranslat
 
 VipMaps = tuple[Mapping[str, VipTranslation], ...]
 """One map from VIP to translation per network."""
-Arguments = TypeVarTuple("Arguments")
-R = TypeVar("R")
 
 
 def remove_tables(ruleset: Ruleset) -> None:
@@ -122,7 +119,7 @@ class ManagedTable:
         """Take over a table that is known to be in the kernel at this generation."""
         self._applied, self._generation = table, generation
 
-    def apply(self, table: Table, *, recheck: bool, differ: "_TableDiffer | None" = None) -> TableChange:
+    def apply(self, table: Table, *, recheck: bool, differ: _TableDiffer | None = None) -> TableChange:
         """Bring the kernel's table up to date, incrementally if possible. Raises NftError."""
         if recheck and self._applied is not None and self._catch_up() != self._generation:
             # Another process has committed, and may have changed this table.
@@ -298,7 +295,7 @@ class SandboxTables:
         rules: SandboxRules,
         pid: int,
         *,
-        diff_backends: "_BackendDiffer",
+        diff_backends: _BackendDiffer,
         table_change: TableChange,
     ) -> None:
         """Delete conntrack entries that point to removed backends.
@@ -466,7 +463,7 @@ def find_removed_backends(before: VipMaps, after: VipMaps) -> set[tuple[str, str
     return pairs
 
 
-def _memoize_by_identity(function: Callable[[*Arguments], R]) -> Callable[[*Arguments], R]:
+def _memoize_by_identity[*Arguments, R](function: Callable[[*Arguments], R]) -> Callable[[*Arguments], R]:
     """Memoize a function by argument identity.
 
     Tasks on the same networks share their tables, so each difference is computed once per pass.

@@ -39,7 +39,7 @@ def digest_rules(rules: SandboxRules) -> str:
 def load_fingerprints(path: Path) -> dict[Id, Fingerprint]:
     try:
         return msgspec.json.decode(path.read_bytes(), type=dict[Id, Fingerprint])
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return {}
 
 

@@ -55,7 +55,7 @@ class AddressList:
                 continue
             try:
                 first, last = map(_to_number, value.split("-"))
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self._is_complete = False
                 self._is_specific &= value.startswith("@")
             else:

@@ -142,7 +142,7 @@ class Pool(Value, frozen=True, kw_only=True):
         """Return this pool's part of the size map. See `draw_expr`."""
         return {self.key: index_key(self.size)} if self.destinations.size > 1 else {}
 
-    def with_backends(self, changes: Mapping[str, str]) -> "Pool":
+    def with_backends(self, changes: Mapping[str, str]) -> Pool:
         """Return the pool with these destinations by name. An empty destination removes the backend."""
         changed, removed = dict[str, str](), list[str]()
         for name, destination in changes.items():
@@ -213,7 +213,7 @@ class Pool(Value, frozen=True, kw_only=True):
                 best[bucket], owners[bucket] = max(zip(column, candidates, strict=True))
         for name in changed:
             scores = _compute_scores(name)
-            for bucket in compress(range(AFFINITY_BUCKETS), map(ge, scores, best)):
+            for bucket in compress(range(AFFINITY_BUCKETS), map(ge, scores, best, strict=False)):
                 # Break ties by name, so that all nodes agree.
                 if scores[bucket] > best[bucket] or name >= owners.get(bucket, current.get(bucket, "")):
                     best[bucket], owners[bucket] = scores[bucket], name

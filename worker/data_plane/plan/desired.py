@@ -101,9 +101,9 @@ class KernelPlan(Value, frozen=True, kw_only=True):
     """Routing mesh address by peer node number. Each peer gets a routing rule."""
     node_table: Table | None = None
     """None until the managers have described this node. The kernel is then left untouched."""
-    node: "NodeRules | None" = None
+    node: NodeRules | None = None
     """The inputs of `node_table`, apart from the published ports."""
-    sandboxes: Mapping[Id, "SandboxRules"] = {}
+    sandboxes: Mapping[Id, SandboxRules] = {}
     """Keyed by task ID. Tasks on the same networks share one object."""
     addresses: Mapping[Id, frozenset[str]] = {}
     """Overlay addresses of tasks and attached containers, used to configure their interfaces."""
@@ -124,7 +124,7 @@ class KernelPlan(Value, frozen=True, kw_only=True):
     port_groups: ShardedMap[PortNumber, PortGroup] = EMPTY_MAP
     """The elements of the published ports in `node_table`."""
     services: ServiceState = NO_SERVICES
-    layout: "_LayoutInputs | None" = None
+    layout: _LayoutInputs | None = None
     """This and `services` are inputs, which the next plan compares with its own."""
 
     @property
@@ -218,7 +218,7 @@ class NodeRules(Value, frozen=True, kw_only=True):
         table = Table(family="ip", name=TABLE, chains=chains, sets=sets, ipv6=ipv6)
         return _with_draws(table, sizes).with_groups(groups)
 
-    def adapt_table(self, table: Table, old: "NodeRules") -> Table | None:
+    def adapt_table(self, table: Table, old: NodeRules) -> Table | None:
         """Return the table of `old` for these rules, or None if more than nodes and subnets have changed."""
         if replace(old, nodes=self.nodes, topology=self.topology) != self:
             return None
@@ -679,4 +679,4 @@ def _has_draw_chains(rules: SandboxRules, vips: Sequence[Mapping[str, VipTransla
 
 def _are_same_objects(old: Sequence[object], new: Sequence[object]) -> bool:
     """Compare the items by identity, because a deep comparison would be slow."""
-    return len(old) == len(new) and all(map(is_, old, new))
+    return len(old) == len(new) and all(map(is_, old, new, strict=False))

@@ -178,7 +178,7 @@ def _decode_objects(ruleset_json: bytes) -> Sequence[Mapping[str, Json]]:
         items: list[dict[str, Json]] = msgspec.json.decode(ruleset_json, type=dict[str, Any]).get(
             "nftables", []
         )
-    except (msgspec.DecodeError, msgspec.ValidationError):
+    except msgspec.DecodeError, msgspec.ValidationError:
         return []
     return items
 

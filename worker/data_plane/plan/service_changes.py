@@ -75,7 +75,7 @@ def _diff_backends(
     while left < len(before) and right < len(after):
         first, second = before[left], after[right]
         if first is second:
-            differences = map(is_not, islice(before, left, None), islice(after, right, None))
+            differences = map(is_not, islice(before, left, None), islice(after, right, None), strict=False)
             shared = next(compress(count(), differences), min(len(before) - left, len(after) - right))
             left, right = left + shared, right + shared
             continue

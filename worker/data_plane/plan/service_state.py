@@ -7,7 +7,7 @@ the current state.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -41,7 +41,7 @@ _NO_ENTRIES = ServiceEntries()
 _NO_LOCAL_BACKENDS: Mapping[Id, LocalBackend] = {}
 
 
-class MergedMap(Value, Generic[V], frozen=True, kw_only=True):
+class MergedMap[V](Value, frozen=True, kw_only=True):
     """A map in which several owners can claim the same key. The highest owner ID wins.
 
     Conflicts occur just after an address is reassigned.
@@ -202,7 +202,7 @@ def _apply_network_changes(
     )
 
 
-def apply_claims(before: MergedMap[V], changes: Iterable[OwnerChange[Mapping[str, V]]]) -> MergedMap[V]:
+def apply_claims[V](before: MergedMap[V], changes: Iterable[OwnerChange[Mapping[str, V]]]) -> MergedMap[V]:
     """Return the map with the owners' changes applied and conflicts resolved."""
     touched: dict[str, dict[Id, V]] = {}
 

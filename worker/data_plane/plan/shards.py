@@ -31,7 +31,7 @@ class ShardedMap(Mapping[K, V]):
         self.touched: Collection[K] = ()
         """The keys that may differ from the parent's."""
 
-    def with_changes(self, items: Mapping[K, V], removed: Iterable[K] = ()) -> "ShardedMap[K, V]":
+    def with_changes(self, items: Mapping[K, V], removed: Iterable[K] = ()) -> ShardedMap[K, V]:
         """Return a copy with the `removed` keys deleted and `items` set, or this map if both are empty."""
         if not items and not removed:
             return self
@@ -83,7 +83,7 @@ class ShardedMap(Mapping[K, V]):
         return f"ShardedMap({to_dict(self)!r})"
 
 
-def _split(items: dict[K, V]) -> tuple[dict[K, V], ...]:
+def _split[K, V](items: dict[K, V]) -> tuple[dict[K, V], ...]:
     if len(items) <= _MAX_UNSHARDED_SIZE:
         return (items,)
     shards: tuple[dict[K, V], ...] = tuple({} for _ in range(_SHARD_COUNT))
@@ -95,7 +95,7 @@ def _split(items: dict[K, V]) -> tuple[dict[K, V], ...]:
 EMPTY_MAP: ShardedMap[Any, Any] = ShardedMap()
 
 
-def to_dict(items: Mapping[K, V]) -> dict[K, V]:
+def to_dict[K, V](items: Mapping[K, V]) -> dict[K, V]:
     """Return a plain copy, which msgspec can encode."""
     if type(items) is not ShardedMap:
         return dict(items)
@@ -105,7 +105,7 @@ def to_dict(items: Mapping[K, V]) -> dict[K, V]:
     return merged
 
 
-def diff_maps(before: Mapping[K, V], after: Mapping[K, V]) -> tuple[dict[K, V], tuple[K, ...]]:
+def diff_maps[K, V](before: Mapping[K, V], after: Mapping[K, V]) -> tuple[dict[K, V], tuple[K, ...]]:
     """Return the added or replaced items, and the removed keys. Values are compared by identity.
 
     Works on any mappings, with a fast path for `ShardedMap`. The scans run without Python bytecode.
@@ -117,13 +117,14 @@ def diff_maps(before: Mapping[K, V], after: Mapping[K, V]) -> tuple[dict[K, V], 
         if after.parent is before.token:
             return _diff_from_parent(before, after)
         pairs = compress(
-            zip(before.shards, after.shards, strict=True), map(is_not, before.shards, after.shards)
+            zip(before.shards, after.shards, strict=True),
+            map(is_not, before.shards, after.shards, strict=False),
         )
     changed: dict[K, V] = {}
     removed: tuple[K, ...] = ()
     for old, new in pairs:
         kept = len(new)
-        for key in compress(new, map(is_not, new.values(), map(old.get, new))):
+        for key in compress(new, map(is_not, new.values(), map(old.get, new), strict=False)):
             changed[key] = new[key]
             kept -= key not in old
         if kept != len(old):
@@ -131,7 +132,9 @@ def diff_maps(before: Mapping[K, V], after: Mapping[K, V]) -> tuple[dict[K, V], 
     return changed, removed
 
 
-def _diff_from_parent(parent: ShardedMap[K, V], child: ShardedMap[K, V]) -> tuple[dict[K, V], tuple[K, ...]]:
+def _diff_from_parent[K, V](
+    parent: ShardedMap[K, V], child: ShardedMap[K, V]
+) -> tuple[dict[K, V], tuple[K, ...]]:
     changed, removed, count = {}, [], len(child.shards)
     for key in child.touched:
         index = hash(key) % count
@@ -143,7 +146,7 @@ def _diff_from_parent(parent: ShardedMap[K, V], child: ShardedMap[K, V]) -> tupl
     return changed, tuple(removed)
 
 
-def diff_keys(before: Collection[K], after: Collection[K]) -> tuple[list[K], Collection[K]]:
+def diff_keys[K](before: Collection[K], after: Collection[K]) -> tuple[list[K], Collection[K]]:
     """Return the added and the removed members of a collection, or keys of a map."""
     if before is after:
         return [], ()

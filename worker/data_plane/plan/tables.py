@@ -60,17 +60,17 @@ class Table(Value, frozen=True, kw_only=True):
     """
     draw_sizes: frozenset[int] = frozenset()
     """The pool sizes that the chains provide for. See `balancing.select_draw_sizes`."""
-    ipv6: "Table | None" = None
+    ipv6: Table | None = None
     """The corresponding IPv6 table, which is updated in the same transaction."""
 
     @property
-    def families(self) -> "tuple[Table, ...]":
+    def families(self) -> tuple[Table, ...]:
         """This table and its IPv6 counterpart, if any."""
         return (self,) if self.ipv6 is None else (self, self.ipv6)
 
-    def with_groups(self, *groups: Mapping[Any, ElementGroup]) -> "Table":
+    def with_groups(self, *groups: Mapping[Any, ElementGroup]) -> Table:
         """Return the table with other groups in both families, or this table if they are the same objects."""
-        if len(groups) == len(self.groups) and all(map(is_, groups, self.groups)):
+        if len(groups) == len(self.groups) and all(map(is_, groups, self.groups, strict=False)):
             return self
         return msgspec.structs.replace(self, groups=groups, ipv6=self.ipv6 and self.ipv6.with_groups(*groups))
 

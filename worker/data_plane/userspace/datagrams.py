@@ -9,7 +9,7 @@ import socket
 import struct
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from shoal_common.aio.clock import Clock
 from worker.data_plane.userspace.proxy_protocol import RelayHeader
@@ -37,7 +37,7 @@ DatagramParser = Callable[[Key, bytes, Client], Datagram]
 """Parses (listener, data, sender) into a `Datagram`. Raises ValueError if the datagram is not allowed."""
 
 
-class UdpProxy(Generic[Key]):
+class UdpProxy[Key]:
     """Forwards datagrams from bound sockets. Owns the sockets, and closes those that are removed."""
 
     def __init__(
@@ -83,7 +83,7 @@ class UdpProxy(Generic[Key]):
     def close(self) -> None:
         self.serve({})
 
-    def _close_flows(self, matches: "Callable[[_Flow, tuple[Key, Client, bytes]], bool]") -> None:
+    def _close_flows(self, matches: Callable[[_Flow, tuple[Key, Client, bytes]], bool]) -> None:
         for flow_key in [flow_key for flow_key, flow in self._flows.items() if matches(flow, flow_key)]:
             self._flows.pop(flow_key).close()
 

@@ -77,7 +77,7 @@ class _Pump:
         """Run an I/O callback, and report any connection error."""
         try:
             step()
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError as error:
             self._on_done(error)

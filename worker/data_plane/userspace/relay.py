@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from shoal_common.aio.accepting import accept
 from shoal_common.kernel.netns import enter_netns
@@ -58,7 +58,7 @@ async def select_ipv4_loopback(port: int, _connection: socket.socket, _client: C
     return (Target("127.0.0.1", port),)
 
 
-class Relay(Generic[Key]):
+class Relay[Key]:
     """Proxies TCP connections while `run` is active.
 
     `serve` sets the listening sockets. The relay owns them, and closes those that are removed.

@@ -104,7 +104,7 @@ def probe_version(executable: str) -> tuple[int, ...]:
         output = subprocess.run(
             (executable, "-v"), capture_output=True, timeout=_COMMAND_TIMEOUT, check=False
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ()
     version = re.search(rb"version (\d+)\.(\d+)", output.stdout)
     return () if version is None else tuple(map(int, version.groups()))
@@ -492,7 +492,7 @@ class WebProxy:
             if commands and (await self._send_command(";".join(commands))).strip():
                 return False
             self._write_atomic(STICKY_MAP, "".join(_format_map_lines(entries)).encode())
-        except (ProxyUnavailable, OSError):
+        except ProxyUnavailable, OSError:
             return False
         self._maps[STICKY_MAP] = entries
         return True

@@ -66,7 +66,7 @@ class RequestTotals(Value, frozen=True, kw_only=True):
     last: CounterReading = CounterReading()
     by_service: Mapping[Id, Mapping[int, int]] = {}
 
-    def add(self, reading: CounterReading, owners: Mapping[int, Id]) -> "RequestTotals":
+    def add(self, reading: CounterReading, owners: Mapping[int, Id]) -> RequestTotals:
         """Credit the increase since the last reading to the services that own the ports."""
         previous = self.last.counts if reading.pid == self.last.pid else {}
         totals = {service_id: dict(self.by_service.get(service_id, {})) for service_id in owners.values()}

@@ -67,9 +67,7 @@ class AttachManager:
         finally:
             os.close(pipe)
 
-    def stream_output(
-        self, container_id: str, *, from_start: bool, follow: bool
-    ) -> AsyncGenerator[LogLine, None]:
+    def stream_output(self, container_id: str, *, from_start: bool, follow: bool) -> AsyncGenerator[LogLine]:
         """Yield the process's output as it is written, including partial lines."""
         return self._logs.read_raw(container_id, from_start=from_start, follow=follow)
 

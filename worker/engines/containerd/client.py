@@ -129,7 +129,7 @@ class ContainerdClient:
 
     async def stream(
         self, method: Method[RequestT, ResponseT], request: RequestT
-    ) -> AsyncGenerator[ResponseT, None]:
+    ) -> AsyncGenerator[ResponseT]:
         """Yield the responses of a server-streaming call. Raises the same errors as `call`."""
         responses = self._channel.unary_stream(_method_path(method))(encode(request), metadata=self._metadata)
         try:
@@ -211,7 +211,7 @@ class ContainerdClient:
             call.cancel()
 
     @asynccontextmanager
-    async def lease(self, name: str) -> AsyncIterator["ContainerdClient"]:
+    async def lease(self, name: str) -> AsyncIterator[ContainerdClient]:
         """Yield a client whose new objects are protected from garbage collection during the block."""
         self.leases.add(name)
         try:
@@ -235,7 +235,7 @@ class ContainerdClient:
                 with suppress(ObjectNotFound):
                     await self.call(DELETE_LEASE, DeleteLeaseRequest(id=lease.id, sync=True))
 
-    def open_stream(self, name: str) -> "TransferStream":
+    def open_stream(self, name: str) -> TransferStream:
         """Open a named stream for the transfer service."""
         return TransferStream(
             self._channel.stream_stream(_method_path(STREAM))(metadata=self._metadata), name
@@ -314,7 +314,7 @@ class TransferStream:
         return None if received is grpc.aio.EOF else decode(message_type, decode(Any, received).value)
 
 
-def _method_path(method: Method[RequestT, ResponseT]) -> str:
+def _method_path[RequestT: Message, ResponseT: Message](method: Method[RequestT, ResponseT]) -> str:
     """Return the full gRPC method path."""
     return f"/containerd.services.{method.path}"
 

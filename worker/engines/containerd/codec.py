@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
-from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from msgspec import Struct
 
@@ -24,9 +24,6 @@ class MalformedMessage(EngineError):
     """The data is not a valid containerd message."""
 
     code = "invalid_engine_response"
-
-
-M = TypeVar("M", bound=Message)
 
 
 class _Field(NamedTuple):
@@ -87,7 +84,7 @@ def _encode_value(value: Any) -> RawValue:
 
 
 # -- decoding ------------------------------------------------------------------------------------------------
-def decode(message_type: type[M], data: bytes) -> M:
+def decode[M: Message](message_type: type[M], data: bytes) -> M:
     """Deserialize a message, ignoring unknown fields. Raises MalformedMessage."""
     raw = _unpack(data)
     return message_type(

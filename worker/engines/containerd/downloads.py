@@ -196,7 +196,7 @@ class ImageDownloader:
         containerd: ContainerdClient,
         client: RegistryClient,
         blob: Descriptor,
-        report: "BlobProgressCallback",
+        report: BlobProgressCallback,
     ) -> None:
         """Download a blob unless it is already stored."""
         report("waiting", 0)
@@ -212,11 +212,11 @@ class ImageDownloader:
         chunks: Iterable[bytes],
         *,
         labels: Mapping[str, str] = {},
-        report: "BlobProgressCallback | None" = None,
+        report: BlobProgressCallback | None = None,
     ) -> bool:
         """Store a blob, or return False if it already exists. containerd verifies the digest."""
 
-        async def read() -> AsyncGenerator[bytes, None]:
+        async def read() -> AsyncGenerator[bytes]:
             source, done = iter(chunks), 0
             # As in dockerd, the concurrency limit applies across all images.
             async with self._download_slots:

@@ -556,7 +556,7 @@ class ContainerdEngine:
         await wait_for_exit(process, self._clock)
 
     # -- events ----------------------------------------------------------------------------------------------
-    async def events(self) -> AsyncGenerator[EngineEvent, None]:
+    async def events(self) -> AsyncGenerator[EngineEvent]:
         """See `Engine.events`."""
         async for event in self._events.listen():
             yield event
@@ -665,7 +665,7 @@ class ContainerdEngine:
         self.log_event(container_id, "kill", signal=str(signum))
 
     # -- logs ------------------------------------------------------------------------------------------------
-    async def logs(self, container_id: str, log_range: LogRange) -> AsyncGenerator[Sequence[LogLine], None]:
+    async def logs(self, container_id: str, log_range: LogRange) -> AsyncGenerator[Sequence[LogLine]]:
         """See `Engine.logs`."""
         if await self._find_record(container_id) is None:
             raise EngineError(
@@ -676,5 +676,5 @@ class ContainerdEngine:
             async for lines in log:
                 yield lines
 
-    def tail_logs(self, container_id: str, count: int) -> AsyncGenerator[Sequence[LogLine], None]:
+    def tail_logs(self, container_id: str, count: int) -> AsyncGenerator[Sequence[LogLine]]:
         return self.logs(container_id, LogRange(tail=count))

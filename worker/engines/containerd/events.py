@@ -90,7 +90,7 @@ class EventMonitor:
                 listener.put_nowait(None)
             await self._clock.sleep(_RESUBSCRIBE_DELAY)
 
-    async def listen(self) -> AsyncGenerator[EngineEvent, None]:
+    async def listen(self) -> AsyncGenerator[EngineEvent]:
         """Yield events. Raises EngineUnavailable when the subscription is lost."""
         await self._containerd.fetch_version()  # fail fast if containerd is down
         await self._subscribed.wait_until(bool)
@@ -196,7 +196,7 @@ class EventLog:
         )
         self._count.set(sequence)
 
-    async def stream_since(self, time_nano: int) -> AsyncGenerator[LoggedEvent, None]:
+    async def stream_since(self, time_nano: int) -> AsyncGenerator[LoggedEvent]:
         """Yield the buffered events after `time_nano`, then follow new events indefinitely."""
         last_sequence = next(
             (event.sequence - 1 for event in self._events if event.time_nano > time_nano), self._count.value

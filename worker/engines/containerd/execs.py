@@ -347,7 +347,7 @@ class ExecProcess:
             ),
         )
 
-    async def _relay_streams(self, pipes: "_Pipes", client: StreamClient | None) -> None:
+    async def _relay_streams(self, pipes: _Pipes, client: StreamClient | None) -> None:
         """Relay I/O until the command has exited and its output pipes are closed.
 
         Background processes may inherit the pipes, so reading continues after the exit.
@@ -440,7 +440,7 @@ class ExecProcess:
                 finally:
                     self._pending_writes -= 1
 
-    async def _copy_input(self, stdin_fds: "_FdGroup", client: StreamClient) -> None:
+    async def _copy_input(self, stdin_fds: _FdGroup, client: StreamClient) -> None:
         """Forward the client's input, and close stdin at EOF unless it is a TTY."""
         while data := await client.read():
             await fifos.write(stdin_fds.fds[0], data)

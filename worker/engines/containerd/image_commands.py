@@ -190,7 +190,7 @@ class ImageCommands:
             raise EngineError("the archive contains no image for this node's platform")
         return [*names, *({_get_digest(image) for image in temporary} - set(names.values()))]
 
-    def save(self, images: Sequence[tuple[ImageDetails, Sequence[str]]]) -> AsyncGenerator[bytes, None]:
+    def save(self, images: Sequence[tuple[ImageDetails, Sequence[str]]]) -> AsyncGenerator[bytes]:
         """Stream an archive of the images under the given names."""
         saved = [
             ArchivedImage(image.target, image.content, tuple(names))

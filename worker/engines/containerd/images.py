@@ -139,7 +139,7 @@ class ImageService:
         )
         return document
 
-    async def read_blob(self, digest: str) -> AsyncGenerator[bytes, None]:
+    async def read_blob(self, digest: str) -> AsyncGenerator[bytes]:
         """Stream a blob from the content store. Raises ObjectNotFound."""
         async with aclosing(self._containerd.stream(READ_CONTENT, DigestRequest(digest=digest))) as chunks:
             async for chunk in chunks:

@@ -5,15 +5,12 @@ omitted.
 """
 
 from collections.abc import Mapping
-from typing import Annotated, Generic, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 from worker.engines.containerd.codec import Message
 
-RequestT = TypeVar("RequestT", bound=Message)
-ResponseT = TypeVar("ResponseT", bound=Message)
 
-
-class Method(NamedTuple, Generic[RequestT, ResponseT]):
+class Method[RequestT: Message, ResponseT: Message](NamedTuple):
     """A gRPC method with its request and response types."""
 
     path: str

@@ -176,7 +176,7 @@ class ContainerdNetworks:
             return msgspec.json.decode(
                 (self._directory / name / "network.json").read_bytes(), type=BridgeNetwork
             )
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return None
 
     def _load_networks(self) -> list[BridgeNetwork]:
@@ -354,7 +354,7 @@ class ContainerdNetworks:
     async def connect_attached(self, container_id: str, network: str, settings: Mapping[str, object]) -> None:  # noqa: ARG002
         raise EngineError("standalone containers require dockerd")
 
-    async def watch_attached(self) -> AsyncGenerator[None, None]:
+    async def watch_attached(self) -> AsyncGenerator[None]:
         """Yield once, then block: there are no standalone containers to watch."""
         yield
         await asyncio.Event().wait()

@@ -10,7 +10,7 @@ from functools import partial
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from pathlib import Path
 from threading import Event
-from typing import NamedTuple, ParamSpec, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -32,11 +32,9 @@ _LOOPBACK_SUBNETS = ("127.0.0.0/8", "::1/128")
 """Docker treats registries in these subnets as insecure."""
 _EXECUTOR = ThreadPoolExecutor(16, "registry")
 """Dedicated pool, so that slow registries do not delay other work."""
-T = TypeVar("T")
-P = ParamSpec("P")
 
 
-async def run_in_registry_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_in_registry_thread[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run a blocking registry call in the registry thread pool."""
     return await asyncio.get_running_loop().run_in_executor(_EXECUTOR, partial(function, *args, **kwargs))
 
@@ -68,11 +66,11 @@ class RegistryEndpoints(NamedTuple):
             and self.endpoints[0].url.startswith("https://")
         )
 
-    def without_mirrors(self) -> "RegistryEndpoints":
+    def without_mirrors(self) -> RegistryEndpoints:
         """Return the endpoints for pushes and tag listing, which mirrors cannot serve."""
         return self._replace(endpoints=self.endpoints[-1:]) if self.registry == HUB else self
 
-    def with_mirrors_last(self) -> "RegistryEndpoints":
+    def with_mirrors_last(self) -> RegistryEndpoints:
         """Return the endpoints for tag resolution, which uses mirrors only as a fallback."""
         return (
             self._replace(endpoints=(self.endpoints[-1], *self.endpoints[:-1]))
@@ -85,7 +83,7 @@ def resolve_host(host: str) -> Sequence[str]:
     """Return a hostname's IP addresses, or an empty sequence if it does not resolve."""
     try:
         return [str(address[4][0]) for address in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ()
 
 
@@ -184,7 +182,7 @@ def _unmap_ipv4(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address
 
 
 # -- endpoint fallback ---------------------------------------------------------------------------------------
-async def try_endpoints(
+async def try_endpoints[T](
     name: str,
     endpoints: RegistryEndpoints,
     credentials: Credentials,

@@ -65,7 +65,7 @@ class RunRecordStore:
             return msgspec.json.decode(
                 (self.container_dir(container_id) / "run.json").read_bytes(), type=RunRecord
             )
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return None
 
     def record_start(self, container_id: str, run: RunRecord) -> None:

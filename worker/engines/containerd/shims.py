@@ -72,7 +72,7 @@ class ShimPool:
             revision = self._changed.revision
             try:
                 await self.fill()
-            except (EngineError, OSError):  # containerd is down or the disk is full
+            except EngineError, OSError:  # containerd is down or the disk is full
                 await self._clock.sleep(_RETRY_DELAY)
                 continue
             await self._changed.wait_change(revision)

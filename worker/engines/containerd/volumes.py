@@ -12,7 +12,6 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from threading import Lock
-from typing import TypeVar
 
 import msgspec
 
@@ -295,9 +294,6 @@ def find_volumes_to_populate(
     ]
 
 
-T = TypeVar("T")
-
-
 # -- volume store --------------------------------------------------------------------------------------------
 class NamedVolume(msgspec.Struct, frozen=True, kw_only=True):
     """A named volume, as reported by the API."""
@@ -326,7 +322,7 @@ class NamedVolumeStore:
         try:
             validate_volume_name(name)
             created_at = (directory / DATA_DIR).stat().st_ctime_ns
-        except (OSError, EngineError):
+        except OSError, EngineError:
             return None
         return NamedVolume(
             name=name,
@@ -387,7 +383,7 @@ class NamedVolumeStore:
         return measure_directory_size(volume.path)
 
 
-def _read_json(file: Path, value_type: type[T]) -> T | None:
+def _read_json[T](file: Path, value_type: type[T]) -> T | None:
     """Decode a JSON file, or return None if it does not exist."""
     try:
         return msgspec.json.decode(file.read_bytes(), type=value_type)

@@ -54,5 +54,5 @@ def _was_stopped_manually(details: Mapping[str, Any]) -> bool:
     try:
         path = Path(details.get("HostnamePath") or "").with_name("config.v2.json")
         return json.loads(path.read_bytes()).get("HasBeenManuallyStopped") is True
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False

@@ -121,7 +121,7 @@ class EngineClient:
         json: object = None,
         headers: Iterable[HeaderField] = (),
         client_version: ApiVersion = DEFAULT_API_VERSION,
-    ) -> AsyncGenerator[StreamingResponse, None]:
+    ) -> AsyncGenerator[StreamingResponse]:
         """Send a request and yield the streaming response.
 
         Exiting the block early closes the connection. Raises EngineApiError or EngineDown.
@@ -155,7 +155,7 @@ class EngineClient:
         json: object = None,
         headers: Iterable[HeaderField] = (),
         client_version: ApiVersion = DEFAULT_API_VERSION,
-    ) -> AsyncGenerator[StreamingResponse, None]:
+    ) -> AsyncGenerator[StreamingResponse]:
         """Send a request and yield the streaming response, regardless of status. Raises EngineDown.
 
         `client_version` is the API version of the client that will receive the response. The request uses the
@@ -174,7 +174,7 @@ class EngineClient:
     @asynccontextmanager
     async def _send_request(
         self, method: str, target: str, *, headers: Iterable[HeaderField] = (), body: bytes = b""
-    ) -> AsyncGenerator[StreamingResponse, None]:
+    ) -> AsyncGenerator[StreamingResponse]:
         """Send a request without version negotiation and yield the response."""
         connection, response = await self.acquire_connection(), None
         try:

@@ -373,7 +373,7 @@ class DockerEngine:
         return [parse_container_summary(summary) for summary in reply.json()]
 
     # -- streams ---------------------------------------------------------------------------------------------
-    async def events(self) -> AsyncGenerator[EngineEvent, None]:
+    async def events(self) -> AsyncGenerator[EngineEvent]:
         """Yield events for task containers."""
         is_podman = (await self._client.get_versions()).is_podman
         filters = build_event_filters(is_podman=is_podman)
@@ -395,7 +395,7 @@ class DockerEngine:
                 self._missed_stops.record_stream_lost()
         raise self._client.mark_down("event stream closed")
 
-    async def logs(self, container_id: str, log_range: LogRange) -> AsyncGenerator[Sequence[LogLine], None]:
+    async def logs(self, container_id: str, log_range: LogRange) -> AsyncGenerator[Sequence[LogLine]]:
         """Implements `Engine.logs`. See `read_ahead` for how log rotation is handled."""
         await self._check_responsive()
         details = (await self._client.request_checked("GET", f"/containers/{container_id}/json")).json()
@@ -431,7 +431,7 @@ class DockerEngine:
         attributes = lines[0].line.partition(b" ")[0].decode("ascii", "replace") if lines else ""
         return attributes if "=" in attributes else ""
 
-    async def tail_logs(self, container_id: str, count: int) -> AsyncGenerator[Sequence[LogLine], None]:
+    async def tail_logs(self, container_id: str, count: int) -> AsyncGenerator[Sequence[LogLine]]:
         """Implements `Engine.tail_logs`, reading the log files directly if they are local."""
         await self._check_responsive()
         details = (await self._client.request_checked("GET", f"/containers/{container_id}/json")).json()
@@ -451,7 +451,7 @@ class DockerEngine:
 
     async def _read_log(
         self, path: str, query: Mapping[str, str], parser: MultiplexedLogParser | TtyLogParser
-    ) -> AsyncGenerator[Sequence[LogLine], None]:
+    ) -> AsyncGenerator[Sequence[LogLine]]:
         """Yield log lines in batches, pausing between reads to let lines accumulate."""
         async with self._client.stream("GET", path, query=query) as response:
             while data := await response.read_chunk():

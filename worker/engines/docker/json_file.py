@@ -72,7 +72,7 @@ def _parse_entry(entry: bytes) -> LogLine | None:
         record = _decoder.decode(entry)
         head, _, fraction = record.time.removesuffix("Z").partition(".")
         timestamp = parse_utc_second(head.encode()) + int(f"{fraction:0<9}")
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return None
     return LogLine(
         source=2 if record.stream == "stderr" else 1, timestamp=timestamp, line=record.log.encode()

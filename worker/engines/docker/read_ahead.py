@@ -19,7 +19,7 @@ from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.text.units import parse_size
 from worker.interfaces import LogLine, LogRotated
 
-LineBatches = AsyncGenerator[Sequence[LogLine], None]
+LineBatches = AsyncGenerator[Sequence[LogLine]]
 MAX_READ_AHEAD_BYTES = 1 << 20
 _LINE_OVERHEAD_BYTES = 200
 """Approximate memory per line, excluding its text."""

@@ -94,7 +94,7 @@ class EngineResponse:
         """The engine's error message."""
         try:
             return str(self.json()["message"]).strip()
-        except (EngineError, KeyError, TypeError):
+        except EngineError, KeyError, TypeError:
             # A proxy in front of the engine may respond with plain text.
             return self.body.decode("utf-8", "replace").strip()
 
@@ -103,7 +103,7 @@ class EngineResponse:
         """The error code, or "" if absent. Docker and Podman do not send one."""
         try:
             return str(self.json()["code"])
-        except (EngineError, KeyError, TypeError):
+        except EngineError, KeyError, TypeError:
             return ""
 
     @property
@@ -111,7 +111,7 @@ class EngineResponse:
         """This error response as an exception."""
         try:
             cause = self.json()["cause"]
-        except (EngineError, KeyError, TypeError):
+        except EngineError, KeyError, TypeError:
             cause = None
         return EngineApiError(_PODMAN_STATUS_BY_CAUSE.get(cause, self.status), self.message)
 

@@ -20,7 +20,7 @@ class ApiVersion(NamedTuple):
         return f"{self.major}.{self.minor}"
 
     @classmethod
-    def parse(cls, text: str) -> "ApiVersion":
+    def parse(cls, text: str) -> ApiVersion:
         """Parse a version such as 1.41. Raises InvalidArgument."""
         match = re.fullmatch(r"(\d{1,4})\.(\d{1,4})", text)
         if match is None:

@@ -48,7 +48,7 @@ class DockerVolumes:
         body = (await self._client.request_checked("GET", "/volumes", query=query)).json()
         return [_parse_volume(volume) for volume in body.get("Volumes") or ()]
 
-    async def watch_changes(self) -> AsyncGenerator[None, None]:
+    async def watch_changes(self) -> AsyncGenerator[None]:
         """Yield when the engine creates or removes a volume or switches a plugin, until it disconnects."""
         filters = {"type": ["volume"], "event": ["create", "remove"]}
         if not (await self._client.get_versions()).is_podman:

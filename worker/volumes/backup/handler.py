@@ -375,7 +375,7 @@ class BackupRequestHandler:
         options = await self._restic.open_for_reading(request.store, on_progress)
         has_sent_input = False
 
-        async def read_dump() -> AsyncGenerator[bytes, None]:
+        async def read_dump() -> AsyncGenerator[bytes]:
             nonlocal has_sent_input
             done_bytes = 0
             await self._clock.sleep(DUMP_INPUT_DELAY)

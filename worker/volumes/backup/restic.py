@@ -270,7 +270,7 @@ class Restic:
     @asynccontextmanager
     async def back_up_stream(
         self, store: BackupStore, entry: BackupEntry, on_progress: BackupProgressCallback
-    ) -> AsyncIterator["DumpWriter"]:
+    ) -> AsyncIterator[DumpWriter]:
         """Yield a writer whose input is backed up. Raises EngineError.
 
         The backup is created only if `DumpWriter.finish` is called.
@@ -481,7 +481,7 @@ class Restic:
         entry: BackupEntry,
         options: Sequence[str],
         on_progress: BackupProgressCallback,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Stream a dump backup, using `options` from `open_for_reading`. Raises EngineError."""
         arguments, is_reading = ("dump", *options, entry.backup.id, entry.path), True
         async with self._spawn(

@@ -50,7 +50,7 @@ class _Activity(NamedTuple):
     cpu_ticks: int
     is_runnable: bool
 
-    def has_advanced(self, previous: "_Activity") -> bool:
+    def has_advanced(self, previous: _Activity) -> bool:
         return (
             self.bytes_read - previous.bytes_read >= _MIN_ACTIVE_BYTES
             or self.cpu_ticks - previous.cpu_ticks >= _MIN_ACTIVE_TICKS
@@ -154,5 +154,5 @@ def _read_activity(pid: int) -> _Activity | None:
         is_runnable = any(read_status(thread)[0] == "R" for thread in (process / "task").iterdir())
         # The first counts files and sockets. The second also counts a disk's metadata.
         return _Activity(counters["rchar"] + counters["read_bytes"], user_ticks + system_ticks, is_runnable)
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return None

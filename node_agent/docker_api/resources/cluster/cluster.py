@@ -42,7 +42,7 @@ class ClusterResource:
         return StreamingResponse(chunks=_stream_frames(snapshot, manifest), content_type=CONTENT_TYPE)
 
 
-async def _stream_frames(snapshot: Snapshot, manifest: Manifest) -> AsyncGenerator[bytes, None]:
+async def _stream_frames(snapshot: Snapshot, manifest: Manifest) -> AsyncGenerator[bytes]:
     """Encode frames lazily, yielding to the event loop after each one so that other requests can run."""
     for frame in encode_archive(manifest, snapshot_frames(snapshot)):
         yield frame

@@ -185,7 +185,7 @@ class EventLog:
             entries += takewhile(lambda entry: entry.sequence > sequence, reversed(buffer))
         return sorted(entries)
 
-    async def stream_since(self, time_nano: int) -> AsyncGenerator[Event, None]:
+    async def stream_since(self, time_nano: int) -> AsyncGenerator[Event]:
         """Yield the buffered events after `time_nano`, then new events indefinitely."""
         last_sequence = self._last_sequence.value
         changes = [entry.event for entry in self._buffered_after(0) if entry.event.type != PROBLEM]

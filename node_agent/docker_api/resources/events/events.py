@@ -62,7 +62,7 @@ _ENGINE, _SWARM = 0, 1
 class SwarmEvents(Protocol):
     """Source of swarm events, derived from this manager's applied log. Empty on workers."""
 
-    def stream_since(self, time_nano: int) -> AsyncGenerator[Event, None]:
+    def stream_since(self, time_nano: int) -> AsyncGenerator[Event]:
         """Yield the buffered events after `time_nano`, then new events indefinitely."""
         ...
 
@@ -178,7 +178,7 @@ class EventsResource:
             headers[COMPLETE_SINCE_HEADER] = format_rfc3339(complete_since)
         return StreamingResponse(chunks=self._stream_merged(query), headers=headers)
 
-    async def _stream_merged(self, event_filter: EventQuery) -> AsyncGenerator[bytes, None]:
+    async def _stream_merged(self, event_filter: EventQuery) -> AsyncGenerator[bytes]:
         """Yield the events of both sources in timestamp order."""
         is_past = event_filter.until is not None and event_filter.until <= self._clock.wall()
         queue = _MergeQueue(self._clock, REPLAY_REORDER_WINDOW if is_past else REORDER_WINDOW)
@@ -191,14 +191,14 @@ class EventsResource:
                     yield b"".join(event.line for event in ready)
                 await queue.wait()
 
-    async def _run_swarm_source(self, event_filter: EventQuery, queue: "_MergeQueue") -> None:
+    async def _run_swarm_source(self, event_filter: EventQuery, queue: _MergeQueue) -> None:
         try:
             if self._includes_source(event_filter):
                 await self._read_swarm_events(event_filter, queue)
         finally:
             queue.close_source(_SWARM)
 
-    async def _read_swarm_events(self, event_filter: EventQuery, queue: "_MergeQueue") -> None:
+    async def _read_swarm_events(self, event_filter: EventQuery, queue: _MergeQueue) -> None:
         """Queue swarm events up to the query's `until` time."""
         with suppress(TimeoutError):
             async with (
@@ -215,7 +215,7 @@ class EventsResource:
                         line = msgspec.json.encode(redacted) + b"\n"
                         await queue.put(_SWARM, EncodedEvent(event.time_nano, line))
 
-    async def _run_engine_source(self, event_filter: EventQuery, queue: "_MergeQueue") -> None:
+    async def _run_engine_source(self, event_filter: EventQuery, queue: _MergeQueue) -> None:
         try:
             if event_filter.includes_engine and self._client is not None:
                 await self._read_engine_events(event_filter, self._client, queue)
@@ -223,7 +223,7 @@ class EventsResource:
             queue.close_source(_ENGINE)
 
     async def _read_engine_events(
-        self, event_filter: EventQuery, client: EngineClient, queue: "_MergeQueue"
+        self, event_filter: EventQuery, client: EngineClient, queue: _MergeQueue
     ) -> None:
         """Queue engine events up to the query's `until` time, reconnecting if the stream breaks."""
         last_time, recent = event_filter.since, deque[bytes](maxlen=DEDUP_HISTORY_SIZE)
@@ -269,7 +269,7 @@ class EventsResource:
 
 async def _stream_engine_lines(
     client: EngineClient, query: Mapping[str, str], client_version: ApiVersion
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     # Use the client's API version, because newer versions omit fields that older clients need.
     async with client.stream("GET", "/events", query=query, client_version=client_version) as response:
         # An unterminated line was truncated by a disconnect.

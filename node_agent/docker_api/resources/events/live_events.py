@@ -101,9 +101,7 @@ class LiveEvents:
             )
         return StreamingResponse(chunks=self._stream_events(query, after, self._log.find_sequence(after)))
 
-    async def _stream_events(
-        self, query: LiveQuery, after: int, sequence: int
-    ) -> AsyncGenerator[bytes, None]:
+    async def _stream_events(self, query: LiveQuery, after: int, sequence: int) -> AsyncGenerator[bytes]:
         """Yield encoded events and heartbeats.
 
         The stream ends at a gap, and the client's next request with `after` then fails with Expired.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
@@ -103,10 +103,7 @@ class _LocalFiles:
         return os.path.isfile(path)
 
 
-Content = TypeVar("Content")
-
-
-def load_project_files(
+def load_project_files[Content](
     session: Session,
     flags: Flags,
     services: tuple[str, ...],
@@ -199,7 +196,9 @@ def load_with_stored_values(
     return load_project_files(session, flags, services, read, is_deployed=is_deployed)
 
 
-def load_deployed_view(session: Session, flags: Flags, name: str, reader: Callable[..., Content]) -> Content:
+def load_deployed_view[Content](
+    session: Session, flags: Flags, name: str, reader: Callable[..., Content]
+) -> Content:
     """Call any reader with a project's stored variables, for a command that deploys nothing."""
 
     def read(options: ProjectOptions, **sources: Any) -> Content:

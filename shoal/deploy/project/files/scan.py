@@ -165,7 +165,7 @@ def _walk(tree: LocalTree, skipped: list[bytes]) -> Iterator[Entry]:
         path, is_mounted, held = pending.pop()
         try:
             status = os.lstat(tree.locate(path))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         flags = held | OWNED * (status.st_uid == tree.owner)
         entry = Entry(
@@ -219,7 +219,7 @@ def _hash_file(tree: LocalTree, entry: Entry, crlf_files: list[bytes]) -> Entry 
                     return held
                 digests.append(hash_block(block))
                 size += len(block)
-    except (PermissionError, FileNotFoundError):
+    except PermissionError, FileNotFoundError:
         if not tree.is_live:
             raise
         return held

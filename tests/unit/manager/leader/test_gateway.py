@@ -83,7 +83,7 @@ class Cluster:
         self.notified.append(node_id)
 
     # -- Remotes
-    def get_client(self, address: str) -> "Peer":
+    def get_client(self, address: str) -> Peer:
         return Peer(self, address)
 
     async def ask(self) -> Outcome:
@@ -101,7 +101,7 @@ class Peer:
         self._cluster.was_asked.set()
         try:
             return (CommandResult(outcome=await self._cluster.is_reachable[self._address].pop(0)()),)
-        except (RpcError, NoLeader):
+        except RpcError, NoLeader:
             raise
         except ShoalError as refused:
             return (CommandResult(error_class=wire_class_name(refused), text=str(refused)),)

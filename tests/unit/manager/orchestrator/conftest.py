@@ -54,7 +54,7 @@ def runs(task: Task) -> TaskState | None:
     return goal if task.state < goal else None
 
 
-def breaks(world: "World", image: str) -> Script:
+def breaks(world: World, image: str) -> Script:
     """Tasks of that image fail as soon as they run."""
     return lambda task: (
         TaskState.FAILED if world.image(task) == image and task.state is TaskState.RUNNING else runs(task)

@@ -33,13 +33,13 @@ class Streams:
         await asyncio.Event().wait()
 
 
-async def _silence() -> AsyncGenerator[StreamChunk, None]:
+async def _silence() -> AsyncGenerator[StreamChunk]:
     await asyncio.Event().wait()
     yield StreamChunk()
 
 
 async def _heard(
-    talk: StreamHandler, requests: Callable[[], AsyncGenerator[StreamChunk, None]]
+    talk: StreamHandler, requests: Callable[[], AsyncGenerator[StreamChunk]]
 ) -> list[StreamChunk]:
     return [piece async for piece in talk(requests())]
 

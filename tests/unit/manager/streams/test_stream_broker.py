@@ -81,7 +81,7 @@ class Room:
         self.attempts.append(order)
         return Ack()
 
-    async def begin(self) -> "asyncio.Future[NodeStream]":
+    async def begin(self) -> asyncio.Future[NodeStream]:
         connecting = asyncio.ensure_future(self.broker.connect("t1", self.here))
         await self.clock.advance(0)
         return connecting

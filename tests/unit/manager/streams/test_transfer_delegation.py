@@ -49,7 +49,7 @@ class Managers:
         await self.lost.wait()
         raise StreamInterrupted("node m2 is down")
 
-    def get_client(self, address: str) -> "Managers":
+    def get_client(self, address: str) -> Managers:
         self.address = address
         return self
 

@@ -33,10 +33,10 @@ class Streaming:
         self._pieces = pieces
         self.head = SimpleNamespace(headers={"content-type": "application/vnd.docker.raw-stream"})
 
-    async def stream(self, *_: object) -> "Streaming":
+    async def stream(self, *_: object) -> Streaming:
         return self
 
-    async def iter_chunks(self) -> AsyncGenerator[bytes, None]:
+    async def iter_chunks(self) -> AsyncGenerator[bytes]:
         for piece in self._pieces:
             yield piece
 

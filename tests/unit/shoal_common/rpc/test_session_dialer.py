@@ -118,7 +118,7 @@ class Node:
     def __init__(self, remote: RpcClient, *, patience: float = 60) -> None:
         self._waiting: asyncio.Queue[FromNode] = asyncio.Queue()
         self.say(HELLO)
-        self._answers: AsyncGenerator[ToNode, None] = remote.exchange(  # type: ignore[assignment]
+        self._answers: AsyncGenerator[ToNode] = remote.exchange(  # type: ignore[assignment]
             Dispatcher.session, self._said(), keepalive_timeout=lambda: patience
         )
 

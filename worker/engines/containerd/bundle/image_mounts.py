@@ -61,7 +61,7 @@ def find_in_layers(layers: Sequence[Path], path: str) -> Sequence[Path]:
             current /= component
             try:
                 mode = current.lstat().st_mode
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 break
             if stat.S_ISCHR(mode):  # whiteout
                 return layer_paths

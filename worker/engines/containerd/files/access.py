@@ -122,14 +122,12 @@ class FileAccess:
         async with aclosing(self._stream_output(container, "look", path)) as output:
             return msgspec.json.decode(await anext(output), type=PathStat)
 
-    async def read(
-        self, container: ContainerDetails, path: str
-    ) -> tuple[PathStat, AsyncGenerator[bytes, None]]:
+    async def read(self, container: ContainerDetails, path: str) -> tuple[PathStat, AsyncGenerator[bytes]]:
         """Return a path's metadata and a tar stream of its content. Raises the same errors as `stat`."""
         chunks = self._stream_output(container, "read", path)
         return msgspec.json.decode(await anext(chunks), type=PathStat), chunks
 
-    async def export(self, container: ContainerDetails) -> AsyncGenerator[bytes, None]:
+    async def export(self, container: ContainerDetails) -> AsyncGenerator[bytes]:
         """Stream the container's rootfs as a tar archive, excluding volumes."""
         async for chunk in self._stream_output(container, "export"):
             yield chunk
@@ -167,7 +165,7 @@ class FileAccess:
             diff_filesystem, await self._fetch_snapshot_mounts(container), container.spec
         )
 
-    async def _stream_output(self, container: ContainerDetails, *args: str) -> AsyncGenerator[bytes, None]:
+    async def _stream_output(self, container: ContainerDetails, *args: str) -> AsyncGenerator[bytes]:
         """Yield the helper's output. Except for `export`, the first chunk is the JSON stat line."""
         async with self._run_helper(container, *args) as process:
             assert process.stdout is not None
@@ -322,7 +320,7 @@ def _exists_in_layers(lower: Sequence[str], path: str) -> bool:
     for layer in lower:
         try:
             return not _is_whiteout(os.lstat(layer + path))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
     return False
 

@@ -51,7 +51,7 @@ def read_retention(directory: Path) -> LogRotation:
     """Read the container's retention policy. Defaults to unlimited if the file is unreadable."""
     try:
         return msgspec.json.decode((directory / _RETENTION_FILE).read_bytes(), type=LogRotation)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return LogRotation()
 
 

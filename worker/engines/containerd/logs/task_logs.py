@@ -129,9 +129,7 @@ class TaskLogs:
             await self._helper.stop()
         await self.close()
 
-    async def read_lines(
-        self, container_id: str, log_range: LogRange
-    ) -> AsyncGenerator[Sequence[LogLine], None]:
+    async def read_lines(self, container_id: str, log_range: LogRange) -> AsyncGenerator[Sequence[LogLine]]:
         """Yield batches of log lines as specified by `Engine.logs`."""
         streams = [
             stream for stream, enabled in ((STDOUT, log_range.stdout), (STDERR, log_range.stderr)) if enabled
@@ -148,9 +146,7 @@ class TaskLogs:
                 if batch:
                     yield batch
 
-    async def read_raw(
-        self, container_id: str, *, from_start: bool, follow: bool
-    ) -> AsyncGenerator[LogLine, None]:
+    async def read_raw(self, container_id: str, *, from_start: bool, follow: bool) -> AsyncGenerator[LogLine]:
         """Yield output as it is written, without line buffering."""
         tail = -1 if from_start else 0
         async with aclosing(
@@ -171,7 +167,7 @@ class TaskLogs:
         since: int,
         tail: int,
         split_lines: bool = True,
-    ) -> AsyncGenerator[Sequence[LogLine], None]:
+    ) -> AsyncGenerator[Sequence[LogLine]]:
         """Yield the selected output in batches.
 
         File I/O runs in threads. With `follow`, the log is polled until the container's FIFOs are removed.

@@ -131,13 +131,13 @@ class LargeService(World):
         )
         self.do(Put(object=update_canary_state(self.now, service, changed), base=service.version))
 
-    def add_sidecar(self) -> "LargeService":
+    def add_sidecar(self) -> LargeService:
         spec = web(name="proxy", replicas=replica_count(self.now.services["s1"].spec))
         self.create(spec, "s2", extensions=Extensions(companion_of="web"))
         self.run(3)
         return self
 
-    def add_budget(self) -> "LargeService":
+    def add_budget(self) -> LargeService:
         self.update(self.now.services["s1"].spec, extensions=Extensions(max_unavailable=2))
         return self
 

@@ -74,7 +74,7 @@ class Bench:
         """What leaves once the disk is done."""
         return [send.message for persist in self.of(Persist) for send in persist.release]
 
-    def elected(self) -> "Bench":
+    def elected(self) -> Bench:
         """It leads the next term; its first entry is durable on a and b."""
         for _ in range(4):
             self.step(Tick())

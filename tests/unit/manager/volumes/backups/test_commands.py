@@ -25,7 +25,7 @@ def image(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, Path]:
     return request.param, tmp_path
 
 
-def run(command: tuple[str, ...], folder: Path, given: str = "") -> "subprocess.CompletedProcess[str]":
+def run(command: tuple[str, ...], folder: Path, given: str = "") -> subprocess.CompletedProcess[str]:
     words = [word.replace("/bin/sh", str(folder / "sh")) for word in command]
     return subprocess.run(
         words, env={"PATH": str(folder)}, input=given, capture_output=True, text=True, check=False

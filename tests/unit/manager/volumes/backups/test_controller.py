@@ -45,7 +45,7 @@ class Rig:
         self.orders: list[tuple[str, str]] = []
         self.answers: list[BackupProgress | ShoalError] = []
 
-    async def found(self, *volumes: str, extensions: Extensions = NONE) -> "Rig":
+    async def found(self, *volumes: str, extensions: Extensions = NONE) -> Rig:
         """Take over the state of a database that runs."""
         world = Restoring(*volumes, is_dump=extensions == DUMP)
         world.update(world.now.services["s1"].spec, extensions=extensions)

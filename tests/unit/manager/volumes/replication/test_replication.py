@@ -105,7 +105,7 @@ class Swarm:
         )
 
     @asynccontextmanager
-    async def led(self) -> AsyncIterator["Swarm"]:
+    async def led(self) -> AsyncIterator[Swarm]:
         await self.begin()
         if self.store.snapshot.services["s1"].extensions.on_disconnect == "stop":
             await self.confirm_fence(30 * SECOND)
@@ -118,7 +118,7 @@ class Swarm:
             await self.propose(TaskChange(id=task.id, status=replace(task.status, fence_timeout=timeout)))
 
     @asynccontextmanager
-    async def leader(self) -> AsyncIterator["Swarm"]:
+    async def leader(self) -> AsyncIterator[Swarm]:
         """Run a new leader, which knows only what is in the store."""
         async with background(
             ReplicationController(

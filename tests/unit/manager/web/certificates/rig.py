@@ -93,7 +93,7 @@ class MemoryCa:
 
     async def open(
         self, settings: AcmeSettings, account: AcmeAccount, eab: EabKey | None
-    ) -> tuple["MemoryCa", AcmeAccount]:
+    ) -> tuple[MemoryCa, AcmeAccount]:
         self.openings += 1
         self._answer()
         if self.wants is not None and eab != self.wants:
@@ -169,10 +169,10 @@ class MemoryCa:
         return window
 
     # -- the server of the domain ----------------------------------------------------------------------------
-    def dns(self, key: DnsKey) -> "MemoryCa":
+    def dns(self, key: DnsKey) -> MemoryCa:
         return self
 
-    async def find_zone(self, name: str) -> "MemoryZone | None":
+    async def find_zone(self, name: str) -> MemoryZone | None:
         if not self.has_dns:
             raise ValidationBlocked("the DNS server does not answer", "Start it")
         return (
@@ -213,7 +213,7 @@ class Rig:
         self.observation: object = None
         """What the self-check sees of the others."""
 
-    async def found(self, *names: str, **labels: str) -> "Rig":
+    async def found(self, *names: str, **labels: str) -> Rig:
         given = {
             **SETTINGS,
             **{f"io.shoal.{name.replace('_', '-')}": value for name, value in labels.items()},

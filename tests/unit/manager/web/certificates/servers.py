@@ -23,7 +23,7 @@ It finds none for any name's addresses of IPv6.
 
 
 class _Names(asyncio.DatagramProtocol):
-    def __init__(self, answer: "Answers") -> None:
+    def __init__(self, answer: Answers) -> None:
         self._answer = answer
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

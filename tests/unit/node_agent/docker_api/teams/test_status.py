@@ -48,7 +48,7 @@ class Swarm:
     async def read(self) -> Snapshot:
         return self.now
 
-    def manager(self) -> "Swarm":
+    def manager(self) -> Swarm:
         return self
 
     async def answer(self) -> Any:

@@ -42,7 +42,7 @@ class Swarm:
     async def read(self) -> Snapshot:
         return self.now
 
-    def manager(self) -> "Swarm":
+    def manager(self) -> Swarm:
         return self
 
     async def list_backups(self, _: str) -> Sequence[RepositoryBackup]:
@@ -52,7 +52,7 @@ class Swarm:
             for volume, swarm in made
         ]
 
-    def engine_client_for(self, _: Snapshot, node_id: str) -> "Engine":
+    def engine_client_for(self, _: Snapshot, node_id: str) -> Engine:
         return Engine(node_id)
 
 

@@ -34,10 +34,10 @@ class Node:
         self.keys = keys or self.keys
         self.peers.apply(self.end, self.others, self.keys)
 
-    def to(self, other: "Node") -> PeerSession:
+    def to(self, other: Node) -> PeerSession:
         return self.peers.by_address[other.end.address]
 
-    def greets(self, other: "Node", at: float = 0) -> bytes:
+    def greets(self, other: Node, at: float = 0) -> bytes:
         return self.to(other).build_handshake(at)
 
     def takes(

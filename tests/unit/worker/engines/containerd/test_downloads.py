@@ -34,7 +34,7 @@ class Content:
         self.calls = 0
 
     @asynccontextmanager
-    async def lease(self, _: str) -> AsyncIterator["Content"]:
+    async def lease(self, _: str) -> AsyncIterator[Content]:
         self.calls += 1
         yield self
 

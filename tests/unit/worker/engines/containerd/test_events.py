@@ -34,7 +34,7 @@ class Bus:
         assert method == PUBLISH
         self._said.put_nowait(Envelope(topic=asked.topic, event=Packed()))
 
-    async def stream(self, *_: object) -> AsyncGenerator[Envelope, None]:
+    async def stream(self, *_: object) -> AsyncGenerator[Envelope]:
         while True:
             yield await self._said.get()
 

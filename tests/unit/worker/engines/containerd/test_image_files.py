@@ -33,7 +33,7 @@ class Unmountable:
         self.removed = 0
 
     @asynccontextmanager
-    async def lease(self, _: str) -> AsyncIterator["Unmountable"]:
+    async def lease(self, _: str) -> AsyncIterator[Unmountable]:
         yield self
 
     async def call(self, method: Method[Any, Any], _: object) -> object:

@@ -22,7 +22,7 @@ class Log:
         self.closed = False
         self._count, self._breaks = count, breaks
 
-    async def lines(self) -> AsyncGenerator[Sequence[LogLine], None]:
+    async def lines(self) -> AsyncGenerator[Sequence[LogLine]]:
         try:
             while self.read < self._count:
                 self.read += 1
@@ -70,7 +70,7 @@ async def test_a_log_that_was_left_waiting_is_not_trusted(late: float, count: in
     """The whole process may have stood still: dockerd has skipped then what it could not say."""
     clock = ManualClock()
 
-    async def log() -> AsyncGenerator[Sequence[LogLine], None]:
+    async def log() -> AsyncGenerator[Sequence[LogLine]]:
         yield [LINE]
         await clock.sleep(late)
         yield [LINE] * count

@@ -51,7 +51,7 @@ class OneManager:
         self.store.apply(index, encode_entry(ChangeSet(at=index, changes=(change,))))
         await self.clock.advance(0)
 
-    async def ask(self, query: str) -> "Heard":
+    async def ask(self, query: str) -> Heard:
         response = await self.events.stream(request(query))
         return Heard(response.chunks)
 
