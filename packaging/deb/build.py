@@ -114,7 +114,7 @@ def _stage_files(root: Path, release: Release, arch: str, wheel: Path) -> None:
             *(f"--platform={name}" for name in (f"manylinux2014_{MACHINES[arch]}", *platforms)),
         ),
         *("--constraint", str(REPOSITORY / "constraints.txt"), "--target", str(site_packages)),
-        *(str(wheel), "immutables"),  # see pyproject.toml
+        str(wheel),
     )
     shutil.rmtree(site_packages / "bin")  # dependency scripts, and entry points with the build host's shebang
     next(site_packages.glob("shoal-*.dist-info/direct_url.json")).unlink()  # has a path on the build host
