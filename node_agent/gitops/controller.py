@@ -130,7 +130,7 @@ class GitOpsController:
                 continue
             if snapshot.is_inactive and not stack.gitops.sync_request_id:
                 continue
-            if self._is_due(snapshot, stack, stack.gitops):
+            if self._is_due(stack, stack.gitops):
                 task = group.create_task(self._reconcile_stack(snapshot, stack, stack.gitops))
                 self._in_progress[stack.id] = stack.gitops.repository, task
 
@@ -145,14 +145,14 @@ class GitOpsController:
         local_manager = self._swarm.managers().get(self._swarm.node_id)
         return local_manager is not None and local_manager.leader
 
-    def _is_due(self, snapshot: Snapshot, stack: Stack, sync: GitOpsState) -> bool:
+    def _is_due(self, stack: Stack, sync: GitOpsState) -> bool:
         """Return True if the stack's repository is due for a poll."""
         # A review doesn't wait for the interval, unless it has failed before.
-        if sync.sync_request_id or (needs_review(snapshot, sync) and stack.id not in self._backoffs):
+        if sync.sync_request_id or (needs_review(sync) and stack.id not in self._backoffs):
             return True
         # Retry an unreadable repository even without a poll interval, because it may have new commits.
         should_poll = sync.repository.every or sync.fetch_error or sync.rejection_code == IMAGE_MISSING
-        if (not should_poll or sync.paused_by) and not needs_review(snapshot, sync):
+        if (not should_poll or sync.paused_by) and not needs_review(sync):
             return False
         return self._next_poll.get(stack.id, 0) <= self._clock.monotonic()
 
@@ -207,7 +207,7 @@ class GitOpsController:
         cleared = replace(sync, sync_request_id="", force_sync=False, fetch_error="")
         updated: GitOpsState | None
         try:
-            if needs_review(snapshot, sync):
+            if needs_review(sync):
                 await self._review(snapshot, stack, sync)
                 return
             if denial := explain_revoked_sync(snapshot, sync):

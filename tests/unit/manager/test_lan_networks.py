@@ -21,7 +21,6 @@ from shoal_common.api.commands import (
     UpdateService,
 )
 from shoal_common.api.errors import ShoalError
-from shoal_common.api.features import MIN_FEATURE_LEVEL
 from shoal_common.api.labels import DRAIN_ORDER
 from shoal_common.api.network.lan import LanLinks, find_parent
 from shoal_common.api.objects import JobStatus, Rebalance
@@ -289,13 +288,9 @@ def test_refused_network(fields, code):
         admit(Lan().now, CreateNetwork(id="new", spec=network(name="new", **fields)))
 
 
-def test_a_network_needs_a_capable_node_and_upgraded_managers():
+def test_a_network_needs_a_capable_node():
     world, command = World(), CreateNetwork(id="lan", spec=network())
     with raises_code(ShoalError, "unsupported_engine"):
-        admit(world.now, command)
-    cluster = world.now.cluster
-    world.do(Put(object=replace(cluster, feature_level=MIN_FEATURE_LEVEL), base=cluster.version))
-    with raises_code(ShoalError, "feature_level_too_low"):
         admit(world.now, command)
 
 

@@ -127,10 +127,9 @@ def test_an_update_without_the_label_keeps_the_decision(fields):
     assert after.cluster.wireguard_phase is WireGuardPhase.COMPLETE
 
 
-@pytest.mark.parametrize(("level", "port"), [(FEATURE_LEVEL, 7946), (FEATURE_LEVEL - 1, 51820)])
-def test_a_new_mesh_gets_swarms_port_once_all_managers_can_store_it(level, port):
-    snapshot = set_labels(build_cluster(PUBLIC, feature_level=level), {WIREGUARD_LABEL: "true"})
-    assert snapshot.cluster.wireguard_port == port
+def test_a_new_mesh_gets_swarms_port():
+    snapshot = set_labels(build_cluster(PUBLIC), {WIREGUARD_LABEL: "true"})
+    assert snapshot.cluster.wireguard_port == 7946
 
 
 def test_public_traffic_is_a_problem_until_it_is_accepted_or_encrypted():

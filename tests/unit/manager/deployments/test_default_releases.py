@@ -3,17 +3,13 @@
 from asyncio import sleep
 
 import pytest
-from msgspec.structs import replace
 
 from manager.queries.availability import reserves
 from manager.queries.services.rollback_decisions import get_hold
 from shoal_common.aio.supervise import background
-from shoal_common.api.errors import FeatureLevelTooLow
-from shoal_common.api.features import MIN_FEATURE_LEVEL
 from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import TaskState
-from testkit.assertions import raises_code
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
 from tests.unit.manager.deployments.test_holds import DEFAULTS, assert_held, release_by_default
 from tests.unit.manager.deployments.test_late_rollback import create_ingress, release, web
@@ -155,14 +151,3 @@ async def test_reserve_from_before_the_upgrade_serves_a_hold_until_the_fix_does(
     rig.held.clear()
     await sleep(3)
     assert "v1" not in list_web_images(rig)
-
-
-@with_rig
-async def test_option_is_rejected_while_an_older_manager_would_drop_it(rig):
-    await create_ingress(rig)
-    for node in rig.snapshot.nodes.values():
-        await rig.put(node, description=replace(node.description, feature_level=MIN_FEATURE_LEVEL))
-    await rig.put(rig.snapshot.cluster, feature_level=MIN_FEATURE_LEVEL)
-    await rig.deploy(web("v1", update_reserve=False, update_no_reserve=True))
-    with raises_code(FeatureLevelTooLow, "feature_level_too_low"):
-        await rig.deploy(web("v2"))

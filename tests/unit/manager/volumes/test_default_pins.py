@@ -11,7 +11,6 @@ from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
 from shoal_common.api.commands import CreateService, RemoveNode, SetVolumePrimary, UpdateService
 from shoal_common.api.errors import FailedPrecondition
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import (
     EndpointSpec,
@@ -94,13 +93,11 @@ def world():
 
 
 # -- an only replica -----------------------------------------------------------------------------------------
-@pytest.mark.parametrize("level", [FEATURE_LEVEL, FEATURE_LEVEL - 1], ids=["recorded", "during the upgrade"])
-def test_an_only_replica_waits_for_its_node(world, level):
-    world.set_level(level)
+def test_an_only_replica_waits_for_its_node(world):
     first = world.deploy(app())
     world.lose(first)
     assert world.alive() == [first]
-    assert ("volume forget data" if level == FEATURE_LEVEL else f"{STICKY_LABEL}=false") in world.explain()
+    assert "volume forget data" in world.explain()
     world.change_node(first.node_id, state=NodeState.READY)
     world.place()  # the scheduler may see the node before the orchestrator does
     world.work()

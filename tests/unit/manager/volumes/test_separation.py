@@ -107,7 +107,7 @@ async def test_separate_copy_is_removed(monkeypatch, directories, kinds):
     assert os.listdir(directories[0]) == ["inner"]
 
 
-@pytest.mark.parametrize("cause", ["primary down", "primary unmounted", "plugin", "caches", "old version"])
+@pytest.mark.parametrize("cause", ["primary down", "primary unmounted", "plugin", "caches"])
 async def test_unknown_answer_permits_no_deletion(monkeypatch, directories, cause):
     name = "data" if cause == "plugin" else PATH
     mounts = [[mount(path, "fuse.rclone" if cause == "caches" else "ext4")] for path in directories]
@@ -118,10 +118,6 @@ async def test_unknown_answer_permits_no_deletion(monkeypatch, directories, caus
         shutil.rmtree(directories[0])
     elif cause == "plugin":
         pair.nodes["n2"].volumes[name] = LocalVolume(name=name, path="", driver="disk")
-    elif cause == "old version":
-        node = pair.snapshot.nodes["n2"]
-        old = replace(node, description=replace(node.description, feature_level=18))
-        pair.world.do(Put(object=old, base=node.version))
     with raises_code(FailedPrecondition, "volume_may_be_shared"):
         await pair.remove(name)
     with raises_code(FailedPrecondition, "volume_may_be_shared"):

@@ -19,7 +19,6 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.commands import CreateService, RemoveNode, SetVolumePrimary
 from shoal_common.api.errors import FailedPrecondition
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.objects import Volume
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import (
@@ -101,9 +100,6 @@ class DatabaseWorld(VolumeWorld):
         self.change_node(task.node_id, state=NodeState.DOWN)
         self.wait(10)
 
-    def set_level(self, level):
-        self.do(Put(object=replace(self.now.cluster, feature_level=level), base=self.now.cluster.version))
-
 
 @pytest.fixture
 def world():
@@ -142,19 +138,6 @@ def test_the_data_directory_of_another_image_keeps_the_database(world, image, ta
     first = world.deploy(postgres(replace(volume(), target=target), image=image))
     world.lose(first)
     assert world.alive() == [first]
-
-
-@each_local
-def test_an_upgrade_pins_a_running_database_and_protects_it_meanwhile(world, mount):
-    world.set_level(FEATURE_LEVEL - 1)
-    first = world.deploy(postgres(mount))
-    world.lose(first)
-    assert (world.alive(), len(world.now.volumes)) == ([first], 0)
-    world.change_node(first.node_id, state=NodeState.READY)
-    world.set_level(FEATURE_LEVEL)
-    world.wait(10)
-    assert world.tasks() == [first]
-    assert [record.primary_node for record in world.now.volumes.values()] == [first.node_id]
 
 
 @each_local

@@ -10,8 +10,7 @@ from node_agent.docker_api.resources.stacks.gitops_setup import RepositoryUpdate
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ALLOW_HOST_PATHS_LABEL, ClusterSpec
 from shoal_common.api.commands import AsUser, CreateSecret, DeployStack, RemoveService, SetStackRepository
-from shoal_common.api.errors import FeatureLevelTooLow, Forbidden, NotFound
-from shoal_common.api.features import FEATURE_LEVEL
+from shoal_common.api.errors import Forbidden, NotFound
 from shoal_common.api.specs import STACK_LABEL, ContainerSpec, NetworkAttachmentConfig, SecretSpec, StackSpec
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
 from shoal_common.api.stacks.gitops import Commit, GitOpsState, Repository
@@ -53,9 +52,9 @@ def run(snapshot, command):
     return apply_changes(snapshot, *admit(snapshot, command).changes)
 
 
-def synced(*teams, is_unrestricted=False, level=FEATURE_LEVEL, labels=None):
+def synced(*teams, is_unrestricted=False, labels=None):
     snapshot = swarm(*teams)
-    cluster = replace(snapshot.cluster, feature_level=level, spec=ClusterSpec(labels=labels or {}))
+    cluster = replace(snapshot.cluster, spec=ClusterSpec(labels=labels or {}))
     snapshot = apply_changes(snapshot, Put(object=cluster, base=cluster.version))
     sync = GitOpsState(repository=REPOSITORY, is_unrestricted=is_unrestricted)
     return run(snapshot, SetStackRepository(request_id="sync", name="shop", following=sync))
@@ -126,17 +125,11 @@ def test_stack_without_a_team_is_not_restricted():
     assert "new" in commit(synced(BANK), EXCESSES["host path"]).services
 
 
-def test_sync_from_before_the_upgrade_is_unrestricted_only_beside_an_older_manager():
-    mixed, upgraded = (
-        synced(is_unrestricted=None, level=level) for level in (FEATURE_LEVEL - 1, FEATURE_LEVEL)
-    )
-    assert [needs_review(state, state.stacks["shop"].gitops) for state in (mixed, upgraded)] == [False, True]
-    assert "new" in commit(mixed, EXCESSES["host path"]).services
+def test_stored_sync_from_before_the_restrictions_is_restricted_until_its_review():
+    snapshot = synced(is_unrestricted=None)
+    assert needs_review(snapshot.stacks["shop"].gitops)
     with pytest.raises(Forbidden):
-        commit(upgraded, EXCESSES["host path"])
-    assert plan_sync(mixed, "other", RepositoryUpdate()).is_unrestricted is None
-    with pytest.raises(FeatureLevelTooLow):
-        plan_sync(mixed, "shop", RepositoryUpdate(unrestricted=False))
+        commit(snapshot, EXCESSES["host path"])
 
 
 @pytest.mark.parametrize(

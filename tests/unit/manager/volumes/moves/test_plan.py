@@ -510,14 +510,3 @@ def test_move_stops_no_task_while_a_node_is_unresponsive(fault: str, side: str) 
     assert isinstance(world.step(progress, at=700.0), Abort)
     world.do(Put(object=node, base=world.now.nodes[node.id].version))
     assert world.step(COPIED, at=112.0) == StopTasks()
-
-
-def test_target_that_can_damage_the_copy_is_refused():
-    world = Moving()
-    world.move()
-    node = world.now.nodes[world.target]
-    old = replace(node, description=replace(node.description, feature_level=18))
-    world.do(Put(object=old, base=node.version))
-    step = world.step(COPIED)
-    assert isinstance(step, Abort)
-    assert mentions(step.reason, world.target, "Upgrade")

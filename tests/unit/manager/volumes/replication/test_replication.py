@@ -32,7 +32,6 @@ from shoal_common.api.commands import (
     SetVolumePrimary,
 )
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, ShoalError
-from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Stack, StaleCopy, Volume
 from shoal_common.api.services.extensions import Extensions
@@ -663,8 +662,7 @@ async def test_status_does_not_recommend_removing_a_stale_copy_from_the_replica_
         assert swarm.problems() == ["volume_stale_copy"]
 
 
-@pytest.mark.parametrize("level", [FEATURE_LEVEL - 1, FEATURE_LEVEL])
-async def test_only_the_sync_that_reuses_a_stale_copy_compares_checksums(level):
+async def test_only_the_sync_that_reuses_a_stale_copy_compares_checksums():
     path, spec = "/srv/data", database()
     container = replace(
         spec.task_template.container_spec, mounts=(Mount(type="bind", source=path, target="/d"),)
@@ -673,13 +671,8 @@ async def test_only_the_sync_that_reuses_a_stale_copy_compares_checksums(level):
     async with Swarm(extensions=Extensions(sticky_paths=(path,)), spec=spec).led() as swarm:
         volume = swarm.volume(path)
         node_id = min({"n1", "n2", "n3"} - {volume.primary_node})
-        for node in swarm.store.snapshot.nodes.values():
-            description = replace(
-                node.description, feature_level=level if node.id == node_id else FEATURE_LEVEL
-            )
-            await swarm.propose(Put(object=replace(node, description=description), base=node.version))
         stale_copies = (StaleCopy(node_id=node_id, hostname=node_id),)
         await swarm.propose(Put(object=replace(volume, stale_copies=stale_copies), base=volume.version))
         await swarm.ask(ReplicateVolume, path, every=MINUTE)
         await swarm.clock.advance(60 + POLL_INTERVAL)
-        assert swarm.checksums == [level == FEATURE_LEVEL, False]
+        assert swarm.checksums == [True, False]
