@@ -5,8 +5,8 @@ The client, the daemon, the wheel and the Debian packages all take the version f
 
 import re
 
-VERSION = "2.0.0"
-MIN_RELEASE = "1.5"
+VERSION = "3.0.0"
+MIN_RELEASE = "2.0"
 """The previous release, which has `MIN_FEATURE_LEVEL`."""
 
 CLUSTER_UPGRADE_HINT = (

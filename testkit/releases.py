@@ -23,6 +23,7 @@ RELEASES = {
     "1.3.0": "0b4512d2e",
     "1.4.0": "f9e98807f",
     "1.5.0": "1e9549a37",
+    "2.0.0": "2eb235d0f",
 }
 *_, REFUSED_RELEASE, PREVIOUS_RELEASE = RELEASES
 

@@ -9,12 +9,7 @@ from tests.formats.commands import members
 
 (RECORD,) = Path(__file__).parent.glob("*/commands.txt")
 PREVIOUS = {name: set(known) for name, *known in map(str.split, RECORD.read_text().splitlines())}
-ADDED: dict[str, str] = {
-    "Extensions update_reserve": "rejected below the current feature level, before the request is forwarded",
-    "NetworkSpec config_from": "only on macvlan networks, which are rejected below the current feature level",
-    "GitOpsState is_unrestricted": "set only once the cluster is at the current feature level",
-    "GitOpsState upgrade_exemption": "set only once the cluster is at the current feature level",
-}
+ADDED: dict[str, str] = {}
 """Each new command (`command-TAG`) or member (`TYPE MEMBER`), and why an older leader cannot mishandle it."""
 
 

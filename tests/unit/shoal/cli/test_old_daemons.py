@@ -12,7 +12,7 @@ from shoal_common.version import CLUSTER_UPGRADE_HINT, MIN_RELEASE
 from testkit.assertions import mentions
 from tests.unit.shoal.cli.hostile_daemon import Listening
 
-OLDEST, TOO_OLD = f"{MIN_RELEASE}.0", "1.4.9"
+OLDEST, TOO_OLD = f"{MIN_RELEASE}.0", "1.5.9"
 
 
 class Manager(http.server.BaseHTTPRequestHandler):
@@ -70,7 +70,7 @@ def test_old_daemon_is_refused_with_the_way_up_but_shows_its_version(shoal):
 
 
 @pytest.mark.parametrize(
-    "product", [f"Shoal/{OLDEST} (linux)", "Shoal/1.10.0 (linux)", "Docker/1.13.1 (linux)"]
+    "product", [f"Shoal/{OLDEST} (linux)", "Shoal/10.0.0 (linux)", "Docker/1.13.1 (linux)"]
 )
 def test_other_daemons_are_accepted(shoal, product):
     assert shoal("secret ls", product=product) == (0, "")
