@@ -16,7 +16,7 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task
 from shoal_common.api.specs import Mount
-from shoal_common.api.storage.databases import list_exclusive_directories
+from shoal_common.api.storage.databases import Protection, recognize_database
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.api.storage.volume_options import is_local_volume
 
@@ -71,10 +71,12 @@ class DataDirectories:
         if not is_server or not template.spec.container.mounts:
             return {}
         if task.id not in self._directories:
+            database = recognize_database(template.spec.container)
             self._directories[task.id] = {
                 resolve_source(directory.location, template, task.service_id, task.slot)
-                or directory.location: mount
-                for mount, directory in list_exclusive_directories(template.spec.container)
-                if not (is_local_volume(mount) and has_replica_volumes(self._snapshot, template))
+                or directory.location: directory.mount
+                for directory in database.list_directories(Protection.EXCLUSIVE_DIRECTORY)
+                if directory.is_exclusive and not directory.opts_out
+                if not (is_local_volume(directory.mount) and has_replica_volumes(self._snapshot, template))
             }
         return self._directories[task.id]

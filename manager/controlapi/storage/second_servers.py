@@ -17,8 +17,16 @@ from shoal_common.api.changes import Change, Put
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.errors import Conflict
 from shoal_common.api.objects import Service
-from shoal_common.api.specs import STACK_LABEL, Mode, Placement, StackSpec, replica_count, service_mode
-from shoal_common.api.storage.databases import DataDirectory, list_served_directories, starts_server
+from shoal_common.api.specs import (
+    STACK_LABEL,
+    Mode,
+    Placement,
+    ServiceSpec,
+    StackSpec,
+    replica_count,
+    service_mode,
+)
+from shoal_common.api.storage.databases import DataDirectory, Protection, recognize_database
 from shoal_common.api.storage.sticky_paths import describe_volume
 
 
@@ -36,17 +44,29 @@ class ServerPair(NamedTuple):
         return frozenset((self.first.spec.name, self.second.spec.name))
 
 
+def list_served_directories(spec: ServiceSpec) -> list[DataDirectory]:
+    directories = recognize_database(spec.task_template.container).list_directories(Protection.ONE_WRITER)
+    return [directory for directory in directories if "{{" not in directory.source]
+
+
+def is_certain_server(spec: ServiceSpec) -> bool:
+    return recognize_database(spec.task_template.container).gets(Protection.REFUSE_SECOND_SERVER)
+
+
 def iter_server_pairs(snapshot: Snapshot, services: Iterable[Service]) -> Iterator[ServerPair]:
     """Yield the pairs of services that may run a database server on the same directory, or on nested ones."""
-    users: dict[DataDirectory, list[Service]] = {}
+    users: dict[tuple[str, str], list[Service]] = {}
+    directories: dict[tuple[str, str], DataDirectory] = {}
     for service in filter(_is_meant_to_run, services):
         for directory in list_served_directories(service.spec):
-            users.setdefault(directory, []).append(service)
-    for directory, own in sorted(users.items()):
-        nearby = {
-            item.spec.name: item for other in filter(directory.overlaps, users) for item in users[other]
-        }
-        servers = {item.id for item in nearby.values() if starts_server(item.spec.task_template.container)}
+            key = directory.location, directory.family
+            directories[key] = directory
+            users.setdefault(key, []).append(service)
+    for key, own in sorted(users.items()):
+        directory = directories[key]
+        overlapping = (other for other in users if directory.overlaps(directories[other]))
+        nearby = {item.spec.name: item for other in overlapping for item in users[other]}
+        servers = {item.id for item in nearby.values() if is_certain_server(item.spec)}
         for first, second in combinations((nearby[name] for name in sorted(nearby)), 2):
             if first not in own:
                 continue  # the pair belongs to another directory

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from manager.controlapi.storage.second_servers import list_served_directories
 from manager.queries.services.replicas import has_replica_volumes
 from manager.queries.services.stopped import as_started
 from manager.queries.storage.default_pins import allows_node
@@ -26,7 +27,7 @@ from manager.store.templates import build_task_template
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, Mode, Mount, replica_count, service_mode
-from shoal_common.api.storage.databases import has_database_program, is_exempt, list_served_directories
+from shoal_common.api.storage.databases import Protection, is_exempt, recognize_database
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path, sticky_path_error
 from shoal_common.api.storage.volume_options import is_local_volume, local_volume_names
 from shoal_common.api.storage.volumes import STICKY_LABEL
@@ -183,7 +184,8 @@ def _is_shared_by_design(service: Service, other: Service, name: str) -> bool:
         return False
     first, second = (item.spec.task_template.container for item in (service, other))
     images = {item.short_image.partition(":")[0] for item in (first, second)}
-    if len(images) > 1 and not all(map(has_database_program, (first, second))):
+    are_servers = all(recognize_database(item).gets(Protection.WARN_IN_ONE_FILE) for item in (first, second))
+    if len(images) > 1 and not are_servers:
         return True  # a backup tool or a data container
     own = [item for item in list_served_directories(service.spec) if item.source == name]
     return not any(item.overlaps(one) for item in list_served_directories(other.spec) for one in own)

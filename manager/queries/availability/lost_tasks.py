@@ -27,11 +27,13 @@ from shoal_common.api.services.replicas import NO_RESTART_LABEL
 from shoal_common.api.specs import ContainerSpec
 from shoal_common.api.states import TaskState
 from shoal_common.api.storage.databases import (
+    DataDirectory,
+    Protection,
     has_one_replica,
-    is_database,
-    list_data_directories,
     list_data_mounts,
+    list_database_mounts,
     list_server_mounts,
+    recognize_database,
 )
 from shoal_common.api.storage.volume_options import is_local_volume
 
@@ -78,8 +80,8 @@ def is_sole_writer(snapshot: Snapshot, task: Task) -> bool:
     service, container = snapshot.services.get(task.service_id), snapshot.template_of(task).spec.container
     if not task.slot or not container.mounts:
         return False
-    is_server = (
-        bool(list_server_mounts(container)) if service is None else is_database(service.spec, container)
+    is_server = bool(
+        list_server_mounts(container) if service is None else list_database_mounts(service.spec, container)
     )
     is_leased = _may_share_data(snapshot, task) and bool(get_fence_timeout(snapshot, task))
     return (is_server or is_leased) and not get_pinned_volumes(snapshot, task)
@@ -102,7 +104,7 @@ def find_previous_writer(snapshot: Snapshot, service: Service, slot: int) -> Tas
     """Return a task that must stop before the slot starts another one, or None."""
     if not slot or not service.spec.task_template.container.mounts:
         return None
-    is_server = is_database(service.spec)
+    is_server = bool(list_database_mounts(service.spec))
     if not is_server and service.extensions.on_disconnect != ON_DISCONNECT_STOP:
         return None
     if is_slot_pinned(snapshot, service, slot):
@@ -145,15 +147,20 @@ def _iter_leftovers(snapshot: Snapshot, template: Template) -> Iterator[Task]:
     """Yield the tasks of removed services that have the template's name or one of its shared directories."""
     container = template.spec.container
     shared = {mount.source for mount in container.mounts if not is_local_volume(mount)}
-    directories = [directory for directory in list_data_directories(container) if directory.source in shared]
+    directories = [directory for directory in _list_directories(container) if directory.source in shared]
     for task in _iter_removed_tasks(snapshot):
         other = snapshot.template_of(task)
         if other.service_name == template.service_name or any(
             directory.overlaps(one)
-            for one in list_data_directories(other.spec.container)
+            for one in _list_directories(other.spec.container)
             for directory in directories
         ):
             yield task
+
+
+def _list_directories(container: ContainerSpec) -> list[DataDirectory]:
+    directories = recognize_database(container).list_directories(Protection.AWAIT_REMOVED_SERVER)
+    return [directory for directory in directories if "{{" not in directory.source]
 
 
 def _iter_removed_tasks(snapshot: Snapshot) -> Iterator[Task]:
@@ -167,13 +174,13 @@ def awaits_removed_server(snapshot: Snapshot, container: ContainerSpec) -> bool:
 
     A database writes its last data then, which a renamed successor would miss or overwrite.
     """
-    if not (directories := list_data_directories(container)):
+    if not (directories := _list_directories(container)):
         return False
     return any(
         directory.overlaps(other)
         for task in _iter_removed_tasks(snapshot)
         if TaskState.STARTING <= task.state <= TaskState.RUNNING
         if task.node_id in snapshot.nodes and not is_on_down_node(snapshot, task)
-        for other in list_data_directories(snapshot.template_of(task).spec.container)
+        for other in _list_directories(snapshot.template_of(task).spec.container)
         for directory in directories
     )

@@ -30,7 +30,7 @@ from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF
 from shoal_common.api.specs import SECOND, ServiceSpec
 from shoal_common.api.stacks.deployments import Revision
 from shoal_common.api.states import TaskState
-from shoal_common.api.storage.databases import has_database_program, list_data_mounts, resembles_database
+from shoal_common.api.storage.databases import Protection, list_data_mounts, recognize_database
 from shoal_common.text.suggestion import Suggestion
 
 MIN_UNCHECKED_UPTIME = 5 * SECOND
@@ -173,8 +173,9 @@ def find_converting_task(snapshot: Snapshot, service: Service, slot: Slot) -> Ta
 
 # -- services ------------------------------------------------------------------------------------------------
 def _is_database(service: Service) -> bool:
-    return has_database_program(service.spec.task_template.container) or (
-        resembles_database(service.spec) and not get_allocated_routes(service)
+    database = recognize_database(service.spec.task_template.container, service.spec.name)
+    return database.gets(
+        Protection.NO_WEBSITE_DOWNGRADE if get_allocated_routes(service) else Protection.NO_DOWNGRADE
     )
 
 

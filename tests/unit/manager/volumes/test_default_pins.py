@@ -24,7 +24,7 @@ from shoal_common.api.specs import (
     UpdateConfig,
 )
 from shoal_common.api.states import Availability, NodeState, TaskState
-from shoal_common.api.storage.databases import is_database
+from shoal_common.api.storage.databases import list_database_mounts
 from shoal_common.api.storage.volumes import STICKY_LABEL, VolumeMove
 from testkit.assertions import mentions, raises_code
 from tests.remedies.admission import of_service, status
@@ -404,7 +404,15 @@ ON_ONE_NODE = {
     "rabbitmq": (postgres(replace(volume(), target="/var/lib/rabbitmq"), image="rabbitmq:4"), 2),
     "cache": (postgres(CACHE, image="redis"), 2),
     "append-only": (postgres(CACHE, image="redis", command=("redis-server", "--appendonly", "yes")), 1),
-    "client of a socket": (postgres(replace(volume(), target="/var/lib/mysql"), image="php"), 2),
+    "client of a socket": (
+        postgres(replace(volume(), target="/var/lib/mysql", read_only=True), image="php"),
+        2,
+    ),
+    "own image": (postgres(volume(), image="pgautoupgrade/pgautoupgrade:15"), 1),
+    "own image with options": (postgres(volume(), image="shop-db", command=("-c", "cron.log_run=off")), 1),
+    "percona": (postgres(replace(volume(), target="/var/lib/mysql"), image="percona/percona-server"), 1),
+    "variable": (postgres(volume(), command=("sh", "-c", "exec postgres -c max_connections=$MAX")), 1),
+    "template": (with_env(postgres(volume()), "SERVER_ID={{.Task.Slot}}"), 1),
     "numbered": (postgres(REPLICA_DATA["numbered"]), 2),
     "volume per task": (postgres(replace(volume(), source="data-{{.Task.ID}}")), 2),
     "subdirectory": (with_env(postgres(volume()), f"PGDATA={TARGET}/{{{{.Task.Slot}}}}"), 2),
@@ -465,4 +473,4 @@ def test_each_replica_has_one_writer_on_shared_storage(world, mount):
     ],
 )
 def test_servers_are_told_from_their_tools(image, target, is_server):
-    assert is_database(postgres(replace(volume(), target=target), image=image)) == is_server
+    assert bool(list_database_mounts(postgres(replace(volume(), target=target), image=image))) == is_server
