@@ -25,10 +25,8 @@ async def load_modules(*names: str) -> None:
         try:
             await asyncio.to_thread(import_module, name)
         except ImportError as error:
-            raise Unavailable(
-                f"cannot load {name}: {error}. If Shoal was upgraded while the daemon was running, restart "
-                "the daemon",
-                code="module_unavailable",
-                module=name,
-            ) from error
+            message = f"cannot load {name}: {error}"
+            if isinstance(error, ModuleNotFoundError):
+                message += ". The installation is incomplete. Reinstall Shoal with its dependencies"
+            raise Unavailable(message, code="module_unavailable", module=name) from error
         _loaded.add(name)

@@ -6,6 +6,8 @@ import sys
 import threading
 from pathlib import Path
 
+import pytest
+
 from manager.web.certificates import dnspython
 from shoal_common.aio.lazy_import import load_modules
 from shoal_common.api.errors import Unavailable
@@ -19,6 +21,14 @@ async def test_missing_module_is_reported_and_loads_in_a_thread_once_installed(t
     monkeypatch.syspath_prepend(tmp_path)
     await load_modules("installed_later")
     assert sys.modules.pop("installed_later").THREAD is not threading.current_thread()
+
+
+async def test_missing_library_is_named_and_not_blamed_on_an_upgrade(tmp_path, monkeypatch):
+    (tmp_path / "subsystem.py").write_text("import absent_library")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(Unavailable, match=r"absent_library.*Reinstall") as raised:
+        await load_modules("subsystem")
+    assert "upgrade" not in str(raised.value)
 
 
 def test_load_dnspython_provides_every_module_that_it_declares():
