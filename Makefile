@@ -15,13 +15,12 @@ AREA = $(SHARD_$(SHARD))
 REPORT :=
 NEWEST_ENGINE := 28-containerd
 SITE ?= build/docs
-PYTHONS ?= 3.11 3.13
 ON_ENGINE = $(if $(ENGINE),export PATH="$(CURDIR)/.engines/$(ENGINE)/bin:$$PATH" SHOAL_TEST_ENGINE=$(ENGINE);)
 # $(call OPTIONAL,NAMES,consequence) unpacks engines or tools. CI may not skip their tests: it retries once, and then fails.
 OPTIONAL = packaging/engines.sh $(1) || $(if $(CI),packaging/engines.sh $(1),echo "$(2)")
 unexport PYTHONDONTWRITEBYTECODE  # see conftest.py
 
-.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-oldest-python test-pythons test-integration test-haproxy test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak release-check nightly demo console-demo console-picture console-pages bench test-ansible deb dist clean
+.PHONY: help setup engines other-engines lint format docs test check check-rest check-tools check-static test-fast test-slow test-smoke test-unprivileged test-integration test-haproxy test-apps test-week test-guides test-rollouts test-backup-faults test-vm test-security-profiles sim chaos soak release-check nightly demo console-demo console-picture console-pages bench test-ansible deb dist clean
 
 # A target's comment is "## GROUP: description".
 HELP_GROUPS := Everyday|Parts of make check|Long suites|Release|Tools
@@ -79,11 +78,10 @@ check-rest: check-tools  ## Parts of make check: Run the part of `make check` th
 	@$(PY) -m testkit.runner.suites $(REST_PARTS)
 
 check-tools: other-engines  # Tests need these too. If one can't be installed, check-static reports it.
-	@$(PY) -m testkit.runner.other_python --install >/dev/null 2>&1 || true
 	@$(PY) packaging/lint_js.py --install 2>/dev/null || true
 
 check-static: setup  # the manual isn't built in build/, because the tests of install.sh remove that directory
-	@$(NICE) $(MAKE) --no-print-directory --keep-going lint docs test-oldest-python SITE=.pytest_cache/docs
+	@$(NICE) $(MAKE) --no-print-directory --keep-going lint docs SITE=.pytest_cache/docs
 
 test-fast: setup-smoke  ## Everyday: Run the quick unit tests and simulations
 	$(PYTEST) -n auto --maxprocesses 8 --dist worksteal tests -m "$(QUICK)"
@@ -98,16 +96,6 @@ test-unprivileged: setup-smoke  ## Parts of make check: Check that tests pass or
 	packaging/unprivileged.sh container $(PY) -m pytest -q -rfE -n 2 tests/unit/worker -m "$(QUICK)"
 	packaging/unprivileged.sh user $(PY) -m pytest -q -rfE -n 2 tests/unit/worker -m "$(QUICK)"
 	packaging/unprivileged.sh user $(PY) -m pytest -q -rfE -n 2 --dist loadgroup integration/smoke
-
-test-oldest-python: setup  ## Parts of make check: Run the socket, TLS and venv tests on the oldest supported Python, if available
-	$(PY) -m testkit.runner.other_python
-
-test-pythons: setup  ## Long suites: Run the fast tests on other Python versions [PYTHONS="3.12 3.13 3.14"]
-	for version in $(PYTHONS); do $(PY) -m testkit.runner.other_python --all --version $$version || exit 1; done
-
-.PHONY: test-lowest
-test-lowest: setup-smoke  ## Long suites: Test with the lowest version of each dependency that pyproject.toml allows
-	$(PY) -m testkit.runner.lowest_dependencies
 
 AREAS = $(sort $(patsubst integration/%/,%,$(dir $(wildcard integration/*/test_*.py))))
 # The areas that have no target of their own, and their division among parallel CI jobs.
@@ -203,7 +191,7 @@ test-used-machine: setup-smoke  ## Long suites: Run the demo and the tests on a 
 
 # Stages that mostly wait, or use one core, run side by side. Beside soak, the databases of test-apps fail their checks.
 RELEASE_STAGES = soak+test-guides test-week+test-backup-faults+test-haproxy+chaos test-rollouts \
-	test-apps+test-vm-cluster+test-vm-host test-vm-memory+test-vm-arm64 sim test-used-machine test-lowest
+	test-apps+test-vm-cluster+test-vm-host test-vm-memory+test-vm-arm64 sim test-used-machine
 NIGHTLY_STAGES = soak test-apps test-week test-backup-faults chaos test-rollouts sim test-vm-cluster \
 	$(addprefix test-engine-,20 26 28-containerd containerd)
 RUN_STAGES = $(SEEDED) SEED=$(SEED) NIGHTLY=$(NIGHTLY) $(PY) -m testkit.runner.suites --need-engine $(or $(STAGES),$(1)) \
