@@ -124,7 +124,7 @@ identity_provider() {
     mkdir -p "$new"
     command -v npm >/dev/null || fail "npm is not installed"
     echo "Installing oidc-provider from npm"
-    npm install --prefix "$new" --no-audit --no-fund --ignore-scripts oidc-provider@9.17.0 > "$new/log" 2>&1 || fail "$(tail -n 3 "$new/log")"
+    npm install --prefix "$new" --no-audit --no-fund --ignore-scripts oidc-provider@9.18.0 > "$new/log" 2>&1 || fail "$(tail -n 3 "$new/log")"
     mv "$new" .engines/oidc-provider
 }
 

@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 60
     container:
       # Debian 12 with make, Git and npm. Engines keep their data in /tmp, which must not be an overlay.
-      image: node:22-bookworm
+      image: node:26-bookworm
       options: --privileged --init --cgroupns=host --volume /tmp
     strategy:
       fail-fast: false
