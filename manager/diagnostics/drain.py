@@ -344,13 +344,16 @@ def _predict_volume_moves(snapshot: Snapshot, node_id: Id, tasks: Sequence[Task]
     if snapshot.nodes[node_id].status.state is not NodeState.READY:
         return {}
     for name in list_volumes_to_evacuate(snapshot, snapshot.nodes[node_id]):
+        if name in snapshot.volumes and snapshot.volumes[name].move:
+            continue  # it leaves with an earlier volume
         snapshot = _apply_changes(snapshot, plan_evacuation(snapshot, name, name, avoid={}, at=FAR_FUTURE))
-    effects = {}
+    effects, task_ids = {}, {task.id for task in tasks}
     for task in tasks:
         if not is_awaiting_volume_move(snapshot, task):
             continue
         services = {task.service_id, *find_sidecars(snapshot, task.service_id)}
-        group = (other for other in tasks if other.service_id in services and other.slot == task.slot)
+        slots = (snapshot.tasks_of_slot(service_id, task.slot) for service_id in services)
+        group = (other for other in chain(*slots) if other.id in task_ids)
         names = sorted({name for other in group for name in get_movable_volumes(snapshot, other)})
         volumes = (snapshot.volumes[name] for name in names if name in snapshot.volumes)
         target = next((volume.move.target for volume in volumes if volume.move), "")

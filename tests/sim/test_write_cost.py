@@ -45,7 +45,7 @@ ALLOWED_SCANS = {
     "ImageUpdater.run",
     "ReplicationController.run",
     # Placing or moving a volume looks for every task that has mounted it.
-    "VolumeUsers.__init__",
+    "_MountIndex.__init__",
 }
 HOSTNAME_SCANS = {"build_ingress_config", "find_managed_names", "list_served_hostnames"}
 """These functions list all hostnames, so they read every service that has one."""

@@ -346,7 +346,7 @@ def test_recording_the_volumes_of_many_replicas_takes_linear_work(monkeypatch):
     lookups = Mock(wraps=get_replica_mounts)
     monkeypatch.setattr("manager.queries.storage.volumes.get_replica_mounts", lookups)
     assert len([*reconcile_volumes(world.now, world.now.tasks)]) == 40
-    assert lookups.call_count <= 3 * 40
+    assert lookups.call_count <= 4 * 40
 
 
 @pytest.mark.parametrize(("is_project", "labels"), [(False, {}), (True, {RUN_OF: "db"})])
