@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from manager.queries.storage.volumes import get_pinned_volumes_with_sidecars
+from manager.data.volumes import get_pinned_volumes_with_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.labels import DRAIN_FORCE
 from shoal_common.api.objects import Task, Volume

@@ -17,7 +17,7 @@ from manager.controlapi.setting_changes import (
     describe_swarm_changes,
     describe_team_changes,
 )
-from manager.queries.storage.volume_stacks import get_volume_stacks
+from manager.data.volume_stacks import get_volume_stacks
 from manager.store.snapshot import Snapshot
 from shoal_common.api.access.accounts import Session
 from shoal_common.api.access.teams import (

@@ -20,8 +20,8 @@ from manager.queries.lifecycle.policies import allows_clean_exit, get_restart_po
 from manager.queries.lifecycle.sidecar_slots import get_sidecar_template
 from manager.queries.lifecycle.working_version import has_left_port_unserved, has_quit, is_routine_exit
 from manager.queries.nodes.messages import Message
-from manager.queries.services.sidecars import find_main_service, is_orphaned_sidecar
 from manager.store.indexes import Slot, slot_of
+from manager.store.sidecars import find_main_service, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.objects import Service, Task

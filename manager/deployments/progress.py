@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from manager.data.file_deliveries import is_awaiting_files, iter_tree_mounts
 from manager.deployments.assessment import FAILED_STATES, Replica, assess_replicas, is_own_failure
 from manager.deployments.unopened_ports import find_unopened_ports
 from manager.jobs.states import get_active_run, get_effective_mode
@@ -41,10 +42,9 @@ from manager.queries.nodes.messages import Message
 from manager.queries.services.first_health_check import describe_health_wait
 from manager.queries.services.rollback_decisions import get_hold, get_undone_decision
 from manager.queries.services.secret_versions import with_latest_versions
-from manager.queries.services.sidecars import is_orphaned_sidecar
 from manager.queries.services.stopped import is_stopped
-from manager.queries.storage.file_deliveries import is_awaiting_files, iter_tree_mounts
 from manager.releases.scope import is_repeating_late_failure
+from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from manager.web.version_rules import is_access_deferred
 from shoal_common.api.ids import Id

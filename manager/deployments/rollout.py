@@ -12,8 +12,8 @@ from manager.queries.lifecycle.drift import (
 )
 from manager.queries.lifecycle.policies import is_updating
 from manager.queries.services.secret_versions import get_hot_reload_option, with_latest_versions
-from manager.queries.services.sidecars import find_sidecars
 from manager.queries.stacks.revisions import is_revisioned
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task

@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manager.allocator import plan as allocator
+from manager.data.volumes import get_movable_volumes, get_pinned_volumes, is_awaiting_volume_move
 from manager.orchestrator import dry_run
 from manager.orchestrator.decisions import TURN_WAITS, Stop, Wait, WaitReason
 from manager.queries.availability.reserves import is_relied_on
@@ -22,12 +23,11 @@ from manager.queries.lifecycle.deadlines import format_timeout, get_progress_tim
 from manager.queries.lifecycle.dependencies import get_wait_reason
 from manager.queries.lifecycle.drift import is_node_down
 from manager.queries.lifecycle.evictions import get_time_left, should_move_start_first
-from manager.queries.services.sidecars import find_sidecars
-from manager.queries.storage.volumes import get_movable_volumes, get_pinned_volumes, is_awaiting_volume_move
 from manager.scheduler import plan as scheduler
 from manager.scheduler.explain import NodeRejection, RejectionCache
 from manager.store.apply import apply_change_set
 from manager.store.indexes import Slot, slot_of
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate, plan_evacuation
 from shoal_common.api.changes import Change, ChangeSet, Put, TaskChange

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
+from manager.data.volumes import is_awaiting_volume_move
 from manager.orchestrator import dry_run
 from manager.orchestrator.decisions import TURN_WAITS, WaitReason
 from manager.queries.availability.disruption import BudgetDecision, describe_decision, find_budget
@@ -11,7 +12,6 @@ from manager.queries.availability.volume_stops import StopRequest, find_refusal
 from manager.queries.lifecycle.dependencies import get_wait_reason
 from manager.queries.lifecycle.drift import is_node_down, may_be_running
 from manager.queries.lifecycle.evictions import should_move_start_first
-from manager.queries.storage.volumes import is_awaiting_volume_move
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.errors import Details

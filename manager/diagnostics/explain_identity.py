@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from manager.controlapi.storage.rebuild import can_rebuild
+from manager.data.volumes import format_node_name
 from manager.orchestrator import dry_run
 from manager.queries.availability.identity import find_lost_holders, is_on_down_node
 from manager.queries.lifecycle.replica_starts import count_ordered_replicas, count_startable_replicas
-from manager.queries.storage.volumes import format_node_name
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service

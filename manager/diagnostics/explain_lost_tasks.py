@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from manager.data.pins import has_local_data
 from manager.diagnostics.node_removal import suggest_removal
 from manager.diagnostics.problem import Remediation
 from manager.queries.availability.identity import is_on_down_node
@@ -12,7 +13,6 @@ from manager.queries.availability.lost_tasks import (
     is_held,
     is_unrepeatable,
 )
-from manager.queries.storage.default_pins import has_local_data
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.states import TaskState

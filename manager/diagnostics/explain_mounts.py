@@ -2,14 +2,14 @@
 
 from shlex import quote
 
+from manager.data.external_volumes import lacks_volume, list_defining_nodes
 from manager.diagnostics.node_removal import format_node_ref
 from manager.diagnostics.problem import Remediation
-from manager.queries.services.sidecars import find_sidecars
-from manager.queries.storage.external_volumes import lacks_volume, list_defining_nodes
 from manager.scheduler.explain import get_candidate_nodes
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import Filter, check_node_filters
 from manager.scheduler.requirements import build_task_requirements
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Task
 from shoal_common.api.states import TaskState

@@ -10,6 +10,8 @@ from itertools import islice
 from typing import NamedTuple
 
 from manager.controlapi.storage.rebuild import can_rebuild
+from manager.data.pins import find_own_copy
+from manager.data.volumes import format_node_name, is_same_host
 from manager.diagnostics.admission import can_set_primary
 from manager.diagnostics.explain_mounts import is_awaiting_mount, suggest_creating_volume, suggest_mount_fix
 from manager.diagnostics.make_room import MAX_CANDIDATES, suggest_making_room
@@ -26,8 +28,6 @@ from manager.queries.lifecycle.working_version import has_left_port_unserved, ha
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.nodes.messages import Message
 from manager.queries.services.first_health_check import describe_health_wait
-from manager.queries.storage.default_pins import find_own_copy
-from manager.queries.storage.volumes import format_node_name, is_same_host
 from manager.scheduler.data_directories import DataDirectories
 from manager.scheduler.explain import find_data_node_id, lacks_generic_resources
 from manager.scheduler.volume_affinity import VolumeAffinityResolver, format_primary_node, must_wait_for

@@ -8,12 +8,12 @@ from itertools import islice
 
 from manager.diagnostics.problem import Remediation
 from manager.queries.lifecycle.drift import has_exclusive_storage
-from manager.queries.services.sidecars import find_sidecars
 from manager.scheduler.explain import find_data_node_id
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import NodeCapacity, check_node_filters
 from manager.scheduler.requirements import Requirements, build_task_requirements
 from manager.scheduler.volume_affinity import VolumeAffinityResolver
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.usage import NO_USAGE, Usage, UsageDraft, holds_resources
 from shoal_common.api.ids import Id

@@ -6,9 +6,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit, dry_run_command
-from manager.diagnostics.drain import DrainedTask, TaskOutcome, preview_departures
-from manager.queries.storage.volume_data import list_local_data
-from manager.queries.storage.volumes import (
+from manager.data.volume_data import list_local_data
+from manager.data.volumes import (
     VolumeUsers,
     get_movable_volumes,
     get_pinned_volumes,
@@ -16,6 +15,7 @@ from manager.queries.storage.volumes import (
     has_replica_on,
     may_be_last_copy,
 )
+from manager.diagnostics.drain import DrainedTask, TaskOutcome, preview_departures
 from manager.store.snapshot import Snapshot
 from shoal_common.api.commands import RemoveNode, UpdateNode
 from shoal_common.api.objects import Node

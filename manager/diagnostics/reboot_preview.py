@@ -3,10 +3,10 @@
 from msgspec import Struct
 from msgspec.structs import replace
 
+from manager.data.volumes import get_pinned_volumes_with_sidecars
 from manager.diagnostics.drain import DrainedTask, TaskOutcome, preview_drain
 from manager.maintenance.reboot import build_drained_spec
 from manager.queries.availability.disruption import find_budgets
-from manager.queries.storage.volumes import get_pinned_volumes_with_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Node
 from shoal_common.api.storage.sticky_paths import describe_volume

@@ -10,12 +10,12 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from manager.controlapi.stacks.rollback_images import ResolveImage
+from manager.data.volumes import is_bound_to_primary
 from manager.diagnostics.lost_images import CACHE_TTL, LOOKUP_TIMEOUT, LocateCopies
 from manager.diagnostics.problem import Problem, Remediation
 from manager.diagnostics.pull_failures import suggest_login
 from manager.queries.lifecycle.drift import get_placement_constraints
 from manager.queries.services.image_versions import get_spec_image
-from manager.queries.storage.volumes import is_bound_to_primary
 from manager.scheduler.filters import supports_platform
 from manager.store.snapshot import Snapshot
 from manager.streams.image_broker import select_sources

@@ -1,8 +1,8 @@
 """The ports on which a task must listen to become ready, and to stay ready. Pure."""
 
 from manager.queries.availability.update_order import get_update_config
-from manager.queries.services.sidecars import find_sidecars
 from manager.queries.services.sites import get_allocated_routes
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.network.port_mismatch import PortHistory
 from shoal_common.api.objects import Service, Task

@@ -7,12 +7,12 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from manager.data.volumes import format_node_name
 from manager.loops.commit import try_commit
 from manager.maintenance.reboot import plan_reboot
 from manager.maintenance.rolling import LeaderView, store_operation
 from manager.maintenance.upgrade import plan_upgrade
 from manager.queries.nodes.maintenance import get_maintenance
-from manager.queries.storage.volumes import format_node_name
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store

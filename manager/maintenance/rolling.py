@@ -9,8 +9,8 @@ from datetime import timedelta
 from msgspec import Struct
 from msgspec.structs import replace
 
+from manager.data.volumes import format_node_name
 from manager.queries.availability.roles import list_primaries
-from manager.queries.storage.volumes import format_node_name
 from manager.store.snapshot import Snapshot
 from shoal_common.api.assignment import MaintenanceOrder
 from shoal_common.api.changes import Change, Put

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 from math import inf
 
+from manager.data.volumes import may_be_pinned
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Decision, Wait, WaitReason
 from manager.orchestrator.encoding import encode
@@ -27,7 +28,6 @@ from manager.queries.availability.reserves import list_reserves
 from manager.queries.availability.update_order import should_start_first
 from manager.queries.lifecycle.policies import is_updating
 from manager.queries.nodes.silence import is_marked_away
-from manager.queries.storage.volumes import may_be_pinned
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change

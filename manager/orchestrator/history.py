@@ -1,5 +1,7 @@
 """Bookkeeping: which stopped tasks are deleted or retained, and which restarts have succeeded. Pure."""
 
+from manager.data.pins import find_local_predecessor
+from manager.data.volumes import is_slot_pinned
 from manager.jobs.states import get_effective_mode, is_iteration_expired
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Step, Tidy
@@ -8,8 +10,6 @@ from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
 from manager.queries.lifecycle.downgrades import find_converting_task, find_upgrading_task, has_newer_data
 from manager.queries.lifecycle.drift import has_equivalent_template, with_template
 from manager.queries.lifecycle.working_version import find_previous_version, is_working
-from manager.queries.storage.default_pins import find_local_predecessor
-from manager.queries.storage.volumes import is_slot_pinned
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id

@@ -8,14 +8,14 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
-from manager.queries.availability.lost_tasks import forbids_retry
-from manager.queries.lifecycle.drift import may_hold_data
-from manager.queries.nodes.isolation import is_isolated
-from manager.queries.storage.volumes import (
+from manager.data.volumes import (
     get_pinned_volumes_with_sidecars,
     has_local_volumes,
     stays_with_data,
 )
+from manager.queries.availability.lost_tasks import forbids_retry
+from manager.queries.lifecycle.drift import may_hold_data
+from manager.queries.nodes.isolation import is_isolated
 from manager.scheduler.feasibility_cache import FeasibilityCache
 from manager.scheduler.host_affinity import HostAffinityResolver
 from manager.scheduler.node_set import NodeSet

@@ -1,10 +1,10 @@
 """Builds the tasks that the planners decide to create. Pure."""
 
+from manager.data.replicas import choose_replica_hostname
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Create, CreateReason, Step
 from manager.queries.lifecycle.policies import is_successor
 from manager.queries.lifecycle.sidecar_slots import find_main_task, get_sidecar_template
-from manager.queries.services.replicas import choose_replica_hostname
 from manager.store.indexes import Slot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task

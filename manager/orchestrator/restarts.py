@@ -1,5 +1,7 @@
 """Whether a task that has terminated is replaced, and how long its replacement waits. Pure."""
 
+from manager.data.replicas import get_project_id
+from manager.data.volumes import is_bound_to_primary
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
@@ -16,10 +18,8 @@ from manager.queries.lifecycle.policies import (
     get_restart_policy,
 )
 from manager.queries.lifecycle.working_version import has_crashed
-from manager.queries.services.replicas import get_project_id
-from manager.queries.services.sidecars import is_orphaned_sidecar, is_started_one_off
-from manager.queries.storage.volumes import is_bound_to_primary
 from manager.store.indexes import Slot, slot_of
+from manager.store.sidecars import is_orphaned_sidecar, is_started_one_off
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.exit_reasons import (
     ENDED_BY_ENGINE,

@@ -6,6 +6,7 @@ beside it. Canaries share a slot with stable tasks, and each of the two sets has
 
 import enum
 
+from manager.data.volumes import stays_with_data
 from manager.orchestrator.context import ReconcileContext, filter_desired
 from manager.orchestrator.moves import extra_copies
 from manager.orchestrator.restarts import is_awaiting_retry, should_restart
@@ -16,9 +17,8 @@ from manager.queries.lifecycle.dependencies import was_started
 from manager.queries.lifecycle.drift import EvictionReason, is_canary, is_task_unschedulable
 from manager.queries.lifecycle.evictions import should_move_start_first
 from manager.queries.lifecycle.policies import get_restart_policy
-from manager.queries.services.sidecars import is_orphaned_sidecar
-from manager.queries.storage.volumes import stays_with_data
 from manager.store.indexes import Slot
+from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task

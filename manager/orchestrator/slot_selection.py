@@ -43,8 +43,8 @@ from manager.queries.lifecycle.sidecar_slots import find_main_task, get_sidecar_
 from manager.queries.lifecycle.working_version import is_working
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.nodes.silence import is_on_silent_node
-from manager.queries.services.sidecars import find_sidecars
 from manager.store.indexes import Slot, slot_of
+from manager.store.sidecars import find_sidecars
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.canaries import count_canaries
 from shoal_common.api.specs import Mode, ServiceMode, replica_count

@@ -9,6 +9,7 @@ tasks that can make progress without it, which rules out a deadlock.
 
 from collections.abc import Collection
 
+from manager.data.volumes import is_awaiting_volume_move
 from manager.orchestrator.decisions import Wait, WaitReason
 from manager.queries.availability.disruption import find_budget, is_forced_drain
 from manager.queries.availability.reserves import is_relied_on
@@ -25,7 +26,6 @@ from manager.queries.lifecycle.evictions import (
     should_move_start_first,
 )
 from manager.queries.nodes.maintenance import get_node_reboot
-from manager.queries.storage.volumes import is_awaiting_volume_move
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from manager.access.host_access import find_new_forbidden_access
+from manager.data.stateful_volumes import find_data_conflicts
 from manager.queries.lifecycle.downgrades import explain_downgrade
 from manager.queries.services.references import find_unusable_references
-from manager.queries.storage.stateful_volumes import find_data_conflicts
 from manager.releases.scope import is_rollback_requested, list_followers, list_other_changes
 from manager.store.snapshot import Snapshot
 from manager.web.access_rules import explain_lost_access

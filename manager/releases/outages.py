@@ -5,13 +5,13 @@ Few files declare every dependency, so the services of the same stack or network
 
 from collections.abc import Sequence
 
+from manager.data.volumes import get_pinned_volumes, is_volume_blocked
 from manager.queries.availability.serving import is_serving
 from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
 from manager.queries.lifecycle.dependencies import creation_order, find_all_dependencies
 from manager.queries.lifecycle.drift import is_task_unreachable
 from manager.queries.lifecycle.working_version import has_crashed
 from manager.queries.nodes.silence import is_on_silent_node
-from manager.queries.storage.volumes import get_pinned_volumes, is_volume_blocked
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service

@@ -8,9 +8,9 @@ The service's label `io.shoal.sticky=false` is no way around it, because diagnos
 
 from collections.abc import Mapping
 
-from manager.queries.services.replicas import has_replica_volumes
-from manager.queries.storage.default_pins import resolve_source
-from manager.queries.storage.external_volumes import is_on_shared_storage
+from manager.data.external_volumes import is_on_shared_storage
+from manager.data.pins import resolve_source
+from manager.data.replicas import has_replica_volumes
 from manager.scheduler.explain import find_data_node_id
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id

@@ -6,8 +6,8 @@ rebuilds it when the map changes.
 
 from collections import Counter
 
+from manager.data.volumes import is_draining_volumes
 from manager.queries.nodes.isolation import is_isolated
-from manager.queries.storage.volumes import is_draining_volumes
 from manager.scheduler.filters import Filter, check_node_filters
 from manager.scheduler.requirements import NO_NODE_REQUIREMENTS, NodeRequirements
 from manager.store.snapshot import Snapshot

@@ -6,9 +6,9 @@ its constraints tie to another node still runs.
 
 from collections import Counter
 
+from manager.data.replicas import get_project_id
+from manager.data.volumes import get_slot_pinned_volumes
 from manager.queries.nodes.isolation import is_isolated
-from manager.queries.services.replicas import get_project_id
-from manager.queries.storage.volumes import get_slot_pinned_volumes
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import check_node_filters
 from manager.scheduler.requirements import build_requirements, require_lans

@@ -12,6 +12,13 @@ from operator import attrgetter
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
+from manager.data.pins import find_own_copy, find_owner
+from manager.data.volumes import (
+    get_pinned_volumes_with_sidecars,
+    has_local_volumes,
+    is_awaiting_volume_move,
+    may_be_pinned,
+)
 from manager.queries.availability.lost_tasks import awaits_removed_server
 from manager.queries.availability.unconfirmed_tasks import (
     find_unconfirmed_nodes,
@@ -20,14 +27,6 @@ from manager.queries.availability.unconfirmed_tasks import (
     may_have_unconfirmed_task,
 )
 from manager.queries.availability.update_order import is_rolling_back, should_start_first
-from manager.queries.services.sidecars import find_sidecars
-from manager.queries.storage.default_pins import find_own_copy, find_owner
-from manager.queries.storage.volumes import (
-    get_pinned_volumes_with_sidecars,
-    has_local_volumes,
-    is_awaiting_volume_move,
-    may_be_pinned,
-)
 from manager.scheduler.data_directories import DataDirectories
 from manager.scheduler.feasibility_cache import FeasibilityCache, is_schedulable
 from manager.scheduler.filters import Filter, check_node_filters, format_scheduling_error
@@ -51,6 +50,7 @@ from manager.scheduler.volume_affinity import (
     must_wait_for,
 )
 from manager.store.indexes import TemplateKey, slot_of
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.usage import counts_as_replica, holds_resources
 from shoal_common.api.changes import Change, Expect, TaskChange

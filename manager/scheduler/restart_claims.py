@@ -4,8 +4,8 @@ The exit, the creation of the replacement and its allocation are separate commit
 that was already pending would take the resources in between.
 """
 
-from manager.queries.services.sidecars import is_orphaned_sidecar
 from manager.store.indexes import slot_of
+from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Task
 from shoal_common.api.states import TaskState

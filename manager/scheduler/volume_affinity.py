@@ -4,7 +4,7 @@ A volume's primary node is set in the same change set that assigns its first tas
 Later assignments are conditional on the volume's version: if the primary node changes concurrently, the whole
 change set is rejected.
 
-Tasks are pinned to the primary node as soon as it may hold data (see `manager.queries.storage.volumes`).
+Tasks are pinned to the primary node as soon as it may hold data (see `manager.data.volumes`).
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,13 +12,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from manager.queries.availability.identity import is_on_down_node
-from manager.queries.availability.update_order import may_overlap
-from manager.queries.services.replicas import get_project_id, has_replica_volumes, keeps_anonymous_volumes
-from manager.queries.services.sidecars import find_sidecars
-from manager.queries.storage.file_deliveries import is_awaiting_files
-from manager.queries.storage.stateful_volumes import map_replica_volumes
-from manager.queries.storage.volumes import (
+from manager.data.file_deliveries import is_awaiting_files
+from manager.data.replicas import get_project_id, has_replica_volumes, keeps_anonymous_volumes
+from manager.data.stateful_volumes import map_replica_volumes
+from manager.data.volumes import (
     VolumeUsers,
     find_possible_writers,
     format_node_name,
@@ -29,6 +26,9 @@ from manager.queries.storage.volumes import (
     is_volume_blocked,
     predates_image_volumes,
 )
+from manager.queries.availability.identity import is_on_down_node
+from manager.queries.availability.update_order import may_overlap
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Expect, Put
 from shoal_common.api.ids import Id

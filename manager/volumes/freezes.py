@@ -12,8 +12,8 @@ for the other kind again, and opens a new window.
 from collections.abc import Iterable
 from functools import cached_property
 
+from manager.data.volumes import VolumeUsers
 from manager.queries.availability.disruption import find_budgets, get_main_service
-from manager.queries.storage.volumes import VolumeUsers
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.volumes.jobs import STEP_RETRY_DELAY, VolumeJobRunner

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from manager.queries.services.replicas import expand_for_task, get_replica_mounts, keeps_anonymous_volumes
-from manager.queries.storage.volumes import VolumeUsers, get_pinned_volumes
+from manager.data.replicas import expand_for_task, get_replica_mounts, keeps_anonymous_volumes
+from manager.data.volumes import VolumeUsers, get_pinned_volumes
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Task, Volume

@@ -1,8 +1,8 @@
 """Volume backup schedules. No I/O."""
 
+from manager.data.volumes import VolumeUsers, get_movable_volumes, service_mounts_volume
 from manager.jobs.cron import parse_schedule_or_never
 from manager.queries.backups.backup_policies import get_stored_policy
-from manager.queries.storage.volumes import VolumeUsers, get_movable_volumes, service_mounts_volume
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Volume
 from shoal_common.api.storage.volumes import SCHEDULE_OFF

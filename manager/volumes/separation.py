@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
-from manager.queries.storage.volumes import format_node_name
+from manager.data.volumes import format_node_name
 from manager.store.snapshot import Snapshot
 from shoal_common.api.errors import FailedPrecondition, ShoalError
 from shoal_common.api.ids import Id

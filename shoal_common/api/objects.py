@@ -453,7 +453,7 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     main_task_id: Id = field(default="", name="Beside")
     """For a sidecar task, its main task. The sidecar runs on the same node and stops with it."""
     hostname: str = ""
-    """Shoal extension: the default hostname of a project's replica. See `manager.queries.services.replicas`.
+    """Shoal extension: the default hostname of a project's replica. See `manager.data.replicas`.
     """
     peer_count: int = 0
     """For a stateful task, the service's replica count when the task was created."""
@@ -751,11 +751,11 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     claim: VolumeClaim | None = None
     """Set once a replica of a stateful service is scheduled with the volume."""
     pinned_for: VolumeClaim | None = None
-    """Set if nobody asked for the pin. See `manager.queries.storage.default_pins`."""
+    """Set if nobody asked for the pin. See `manager.data.pins`."""
     used_by: Mapping[str, Id] = {}
     """For such a pin, the node of each other replica's copy, by `SERVICE.SLOT`. "" for the primary copy."""
     stacks: tuple[str, ...] = ()
-    """Stacks whose data the volume holds. Read it through `manager.queries.storage.volume_stacks`."""
+    """Stacks whose data the volume holds. Read it through `manager.data.volume_stacks`."""
     project: str | None = None
     """The project whose `down --volumes` deletes it. Empty once that project has made it external."""
     task_hostnames: Mapping[str, str] = {}

@@ -37,7 +37,7 @@ MUTANTS = {
         "files-volume",
     ),
     "replica-leaves-its-copy": Mutant(
-        "manager.queries.storage.default_pins:find_own_copy",
+        "manager.data.pins:find_own_copy",
         "if node_id :=",
         "if node_id := '' and",
         "current-volume",

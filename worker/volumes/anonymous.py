@@ -2,7 +2,7 @@
 
 The engine would create a new volume for each container and remove it with the container. In a Compose
 project, a stateful service or a database, the volume belongs to the replica, so it is named before the
-container is created. See `manager.queries.services.replicas`.
+container is created. See `manager.data.replicas`.
 """
 
 import posixpath

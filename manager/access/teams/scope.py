@@ -18,8 +18,8 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from manager.data.volume_stacks import get_volume_stacks
 from manager.queries.services.sites import get_allocated_routes
-from manager.queries.storage.volume_stacks import get_volume_stacks
 from manager.secrets.secret_consumers import list_cluster_secrets
 from manager.store.indexes import IndexDraft
 from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot

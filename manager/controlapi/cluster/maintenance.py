@@ -3,11 +3,11 @@
 from msgspec.structs import replace
 
 from manager.controlapi.admission import Admission
+from manager.data.volumes import format_node_name
 from manager.maintenance import rolling
 from manager.maintenance.reboot import find_reboot_obstacle, release_node
 from manager.maintenance.upgrade import find_upgrade_obstacle
 from manager.queries.nodes.maintenance import get_maintenance, is_rebooting, is_upgrading
-from manager.queries.storage.volumes import format_node_name
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, RecordRequest
 from shoal_common.api.commands import (

@@ -11,8 +11,8 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from manager.queries.services.replicas import get_task_hostname
-from manager.queries.storage.volumes import get_slot_pinned_volumes, has_fixed_primary
+from manager.data.replicas import get_task_hostname
+from manager.data.volumes import get_slot_pinned_volumes, has_fixed_primary
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.errors import FailedPrecondition

@@ -9,13 +9,13 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 
 from manager.controlapi.stacks.revisions import list_stack_services
-from manager.queries.stacks.revisions import unpack_content
-from manager.queries.storage.file_deliveries import (
+from manager.data.file_deliveries import (
     build_delivery_request,
     get_tree_versions,
     is_awaiting_files,
     iter_tree_mounts,
 )
+from manager.queries.stacks.revisions import unpack_content
 from manager.store.snapshot import Snapshot
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import ShoalError

@@ -9,11 +9,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manager.controlapi.admission import Admission
+from manager.data.replicas import keeps_anonymous_volumes
+from manager.data.volume_data import get_data_volumes, is_mounted
+from manager.data.volumes import VolumeUsers
 from manager.queries.availability.disruption import is_reported_ready
 from manager.queries.availability.roles import list_primaries
-from manager.queries.services.replicas import keeps_anonymous_volumes
-from manager.queries.storage.volume_data import get_data_volumes, is_mounted
-from manager.queries.storage.volumes import VolumeUsers
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import ChangeSet, Put

@@ -15,6 +15,14 @@ from msgspec.structs import replace
 
 from manager.controlapi.admission import Admission
 from manager.controlapi.storage.volumes import check_volume_idle, reassign_primary_node, retire_task
+from manager.data.stateful_volumes import get_replica_volumes
+from manager.data.volumes import (
+    abort_move,
+    format_node_name,
+    has_fixed_primary,
+    has_stale_copy,
+    is_primary_available,
+)
 from manager.queries.availability.disruption import (
     BudgetState,
     assess_budget,
@@ -24,14 +32,6 @@ from manager.queries.availability.disruption import (
     get_main_service,
 )
 from manager.queries.availability.identity import find_lost_holders, is_on_down_node, iter_replica_nodes
-from manager.queries.storage.stateful_volumes import get_replica_volumes
-from manager.queries.storage.volumes import (
-    abort_move,
-    format_node_name,
-    has_fixed_primary,
-    has_stale_copy,
-    is_primary_available,
-)
 from manager.scheduler.volume_affinity import describe_node_unavailability
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Expect, Put, RecordRequest

@@ -13,15 +13,15 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manager.controlapi.storage.second_servers import list_served_directories
-from manager.queries.services.replicas import has_replica_volumes
-from manager.queries.services.stopped import as_started
-from manager.queries.storage.default_pins import allows_node
-from manager.queries.storage.volumes import (
+from manager.data.pins import allows_node
+from manager.data.replicas import has_replica_volumes
+from manager.data.volumes import (
     NEVER,
     get_slot_pinned_volumes,
     get_sticky_label,
     resolve_volume_name,
 )
+from manager.queries.services.stopped import as_started
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.ids import Id

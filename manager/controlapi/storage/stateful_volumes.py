@@ -1,18 +1,18 @@
 """Admission rules for the storage of stateful services. Pure.
 
-`manager.queries.storage.stateful_volumes` decides whether a change would hide data. This module turns the
+`manager.data.stateful_volumes` decides whether a change would hide data. This module turns the
 answer into errors and warnings, and records where the data of replica 1 is.
 """
 
 from collections.abc import Iterator
 
-from manager.queries.services.sidecars import find_main_service, find_sidecars
-from manager.queries.storage.stateful_volumes import (
+from manager.data.stateful_volumes import (
     find_data_conflicts,
     find_volume_mounters,
     list_numbered_volumes,
 )
-from manager.queries.storage.volumes import VolumeUsers, resolve_volume_name
+from manager.data.volumes import VolumeUsers, resolve_volume_name
+from manager.store.sidecars import find_main_service, find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.changes import Put

@@ -12,6 +12,7 @@ A copy that fails is not restarted, because the original may be working.
 
 from math import inf
 
+from manager.data.volumes import has_local_volumes
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext, filter_desired
 from manager.orchestrator.decisions import CreateReason, Step, StopReason, stop
@@ -22,9 +23,8 @@ from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
 from manager.queries.availability.update_order import should_start_first
 from manager.queries.lifecycle.policies import is_updating
 from manager.queries.nodes.silence import is_on_silent_node
-from manager.queries.services.sidecars import find_sidecars
-from manager.queries.storage.volumes import has_local_volumes
 from manager.store.indexes import Slot
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task

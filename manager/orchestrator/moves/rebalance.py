@@ -12,6 +12,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from manager.data.volumes import has_one_writer, stays_with_data
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.decisions import CreateReason, Step, StopReason, WriteService, stop
 from manager.orchestrator.new_tasks import create
@@ -20,7 +21,6 @@ from manager.queries.lifecycle.drift import is_task_unreachable, is_task_unsched
 from manager.queries.lifecycle.policies import get_rebalance_parallelism, is_updating
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.services.lan import has_lan_address
-from manager.queries.storage.volumes import has_one_writer, stays_with_data
 from manager.store.indexes import Slot
 from shoal_common.api.objects import Rebalance, Service, Task
 from shoal_common.api.states import TaskState

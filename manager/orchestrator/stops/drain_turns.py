@@ -7,11 +7,11 @@ services therefore rank the nodes alike. This only orders stops; the budget stil
 
 from collections.abc import Iterable
 
+from manager.data.volumes import get_pinned_volumes_with_sidecars
 from manager.orchestrator.context import Slots
 from manager.orchestrator.stops.primary_order import sort_primary_last
 from manager.queries.availability.disruption import find_budget, is_running
 from manager.queries.availability.roles import is_primary
-from manager.queries.storage.volumes import get_pinned_volumes_with_sidecars
 from manager.store.indexes import Slot
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id

@@ -11,6 +11,7 @@ An eviction's successor is an ordinary task that is held at READY. If the evicti
 it down as a duplicate, and if the old task exits, `slots` starts it, unless the task has finished its work.
 """
 
+from manager.data.volumes import stays_with_data
 from manager.orchestrator.context import ReconcileContext, filter_desired
 from manager.orchestrator.decisions import CreateReason, Step, StopReason, Wait, WaitReason, stop
 from manager.orchestrator.new_tasks import create
@@ -22,7 +23,6 @@ from manager.queries.lifecycle.evictions import is_overdue, must_leave, should_m
 from manager.queries.lifecycle.policies import allows_clean_exit, get_restart_policy
 from manager.queries.nodes.maintenance import get_node_reboot
 from manager.queries.nodes.silence import is_on_silent_node
-from manager.queries.storage.volumes import stays_with_data
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service, Task

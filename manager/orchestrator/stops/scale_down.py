@@ -8,12 +8,12 @@ Ties go to the highest slot number. The first replica that has a default pin goe
 from collections.abc import Iterable, Mapping, Set
 from typing import NamedTuple
 
+from manager.data.pins import find_pinned_slot
+from manager.data.replicas import get_anonymous_volumes, get_project_id, keeps_anonymous_volumes
 from manager.orchestrator.stops.primary_order import find_primary_slots
 from manager.queries.availability.disruption import get_main_service
 from manager.queries.availability.reserves import find_reserve, has_serving_task
 from manager.queries.availability.serving import Serving, get_serving
-from manager.queries.services.replicas import get_anonymous_volumes, get_project_id, keeps_anonymous_volumes
-from manager.queries.storage.default_pins import find_pinned_slot
 from manager.scheduler.requirements import get_spread_labels
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot

@@ -15,6 +15,11 @@ from collections.abc import Collection, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from manager.data.volumes import (
+    get_pinned_volumes_with_sidecars,
+    is_draining_volumes,
+    stays_with_data,
+)
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.decisions import (
     TURN_WAITS,
@@ -54,11 +59,6 @@ from manager.queries.lifecycle.drift import (
     with_template,
 )
 from manager.queries.lifecycle.policies import is_updating
-from manager.queries.storage.volumes import (
-    get_pinned_volumes_with_sidecars,
-    is_draining_volumes,
-    stays_with_data,
-)
 from manager.store.indexes import Slot, slot_of
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task

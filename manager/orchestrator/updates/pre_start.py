@@ -14,6 +14,7 @@ If a hook fails, the update's failure action (pause or rollback) applies before 
 
 from msgspec.structs import replace
 
+from manager.data.volumes import resolve_volume_name
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Require, Step, WriteService
 from manager.orchestrator.restarts import is_task_final
@@ -27,7 +28,6 @@ from manager.queries.lifecycle.dependencies import (
 )
 from manager.queries.lifecycle.policies import UNSTARTED, is_paused
 from manager.queries.services.stopped import is_stopped
-from manager.queries.storage.volumes import resolve_volume_name
 from manager.store.templates import NO_EXTENSIONS, build_task_template
 from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
 from shoal_common.api.objects import JobStatus, Service, Task

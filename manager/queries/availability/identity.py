@@ -7,7 +7,7 @@ failover of its volume, the removal of its node, and `service rebuild`. See docs
 
 from collections.abc import Iterator, Sequence
 
-from manager.queries.storage.volumes import get_pinned_volumes
+from manager.data.volumes import get_pinned_volumes
 from manager.store.indexes import fold_name
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id

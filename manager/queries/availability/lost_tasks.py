@@ -14,12 +14,12 @@ lease (`manager.volumes.shared_storage`), or the removal of its node.
 
 from collections.abc import Iterator
 
+from manager.data.external_volumes import is_node_volume
+from manager.data.fencing import get_fence_timeout
+from manager.data.pins import has_local_data
+from manager.data.replicas import get_project_id
+from manager.data.volumes import get_pinned_volumes, is_slot_pinned
 from manager.queries.availability.identity import is_on_down_node
-from manager.queries.services.replicas import get_project_id
-from manager.queries.storage.default_pins import has_local_data
-from manager.queries.storage.external_volumes import is_node_volume
-from manager.queries.storage.fencing import get_fence_timeout
-from manager.queries.storage.volumes import get_pinned_volumes, is_slot_pinned
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service, Task, Template
 from shoal_common.api.services.fencing import ON_DISCONNECT_STOP

@@ -6,8 +6,8 @@ those that rank lowest. Both read `get_serving`, so the task that has the traffi
 
 import enum
 
+from manager.data.replicas import get_project_id
 from manager.queries.availability.readiness_checks import get_check
-from manager.queries.services.replicas import get_project_id
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Node, Task
 from shoal_common.api.states import NodeState, TaskState

@@ -5,7 +5,7 @@ deployment, a rollback or the removal of a service never ends a schedule or shor
 `manager.controlapi.storage.backup_policies` writes that record.
 """
 
-from manager.queries.storage.volumes import service_mounts_volume
+from manager.data.volumes import service_mounts_volume
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service

@@ -6,8 +6,8 @@ services keep their current settings.
 
 from collections.abc import Iterator, Mapping
 
+from manager.data.volumes import service_mounts_volume
 from manager.queries.stacks.revisions import is_revisioned, unpack_content
-from manager.queries.storage.volumes import service_mounts_volume
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL, ServiceSpec

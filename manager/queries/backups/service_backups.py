@@ -8,9 +8,9 @@ newer and would overwrite the rest: one without a backup is emptied.
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from manager.queries.services.replicas import get_replica_mounts
-from manager.queries.storage.stateful_volumes import get_replica_volumes
-from manager.queries.storage.volumes import VolumeUsers, is_primary_available, service_mounts_volume
+from manager.data.replicas import get_replica_mounts
+from manager.data.stateful_volumes import get_replica_volumes
+from manager.data.volumes import VolumeUsers, is_primary_available, service_mounts_volume
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Volume

@@ -26,6 +26,7 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
+from manager.data.replicas import get_project_id
 from manager.queries.availability.disruption import get_main_service
 from manager.queries.availability.roles import get_primary
 from manager.queries.availability.update_order import is_rolling_back
@@ -37,11 +38,10 @@ from manager.queries.lifecycle.drift import (
 )
 from manager.queries.lifecycle.policies import is_paused
 from manager.queries.services.builds import get_build, has_gone_back_without, has_same_build
-from manager.queries.services.replicas import get_project_id
-from manager.queries.services.sidecars import find_sidecars
 from manager.queries.services.stopped import is_stopped
 from manager.queries.stacks.revisions import is_revisioned
 from manager.store.indexes import Slot, has_had_hooks, slot_of
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.images.images import identify_build

@@ -15,11 +15,11 @@ from functools import lru_cache, partial
 
 from msgspec.structs import replace
 
+from manager.data.volumes import get_pinned_volumes_with_sidecars, get_sticky_label
 from manager.queries.services.secret_versions import with_data_versions
-from manager.queries.services.sidecars import find_sidecars
 from manager.queries.services.template_equivalence import are_equivalent_templates, normalize_template
-from manager.queries.storage.volumes import get_pinned_volumes_with_sidecars, get_sticky_label
 from manager.store.indexes import TemplateKey
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import (
     Constraint,

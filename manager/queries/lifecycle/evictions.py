@@ -5,6 +5,7 @@ the service's progress deadline or when the drain is forced. A job has the same 
 the waits of its dependencies are measured from its end.
 """
 
+from manager.data.volumes import stays_with_data
 from manager.queries.availability.disruption import get_main_service, is_forced_drain
 from manager.queries.availability.serving import Serving, get_serving
 from manager.queries.lifecycle.deadlines import get_progress_timeout, is_job
@@ -18,9 +19,8 @@ from manager.queries.lifecycle.drift import (
     is_task_unschedulable,
 )
 from manager.queries.services.lan import has_lan_address
-from manager.queries.services.sidecars import find_sidecars
-from manager.queries.storage.volumes import stays_with_data
 from manager.store.indexes import slot_of
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.labels import DRAIN_ORDER

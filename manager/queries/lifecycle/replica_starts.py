@@ -12,6 +12,7 @@ and so make it look like a replica that has run before.
 from collections.abc import Sequence
 from functools import cached_property
 
+from manager.data.volumes import get_slot_pinned_volumes
 from manager.queries.availability.identity import find_leftover_holders, holds_identity
 from manager.queries.lifecycle.drift import (
     get_placement_constraints,
@@ -19,7 +20,6 @@ from manager.queries.lifecycle.drift import (
     is_task_unreachable,
     may_be_running,
 )
-from manager.queries.storage.volumes import get_slot_pinned_volumes
 from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.objects import Node, Service, Task

@@ -8,10 +8,10 @@ because it shares that task's network. See `shoal_common.api.services.sidecars`.
 from collections.abc import Iterator
 from itertools import count
 
+from manager.data.volumes import is_awaiting_volume_move
 from manager.queries.lifecycle.drift import is_node_schedulable
-from manager.queries.services.sidecars import find_main_service, find_main_slots, find_main_tasks
-from manager.queries.storage.volumes import is_awaiting_volume_move
 from manager.store.indexes import Slot
+from manager.store.sidecars import find_main_service, find_main_slots, find_main_tasks
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service, Task, Template
 from shoal_common.api.services.exit_reasons import WAITING_FOR_SERVICE

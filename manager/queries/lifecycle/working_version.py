@@ -24,11 +24,11 @@ from manager.queries.lifecycle.policies import (
     is_updating,
 )
 from manager.queries.services.rollback_decisions import get_hold
-from manager.queries.services.sidecars import is_orphaned_sidecar
 from manager.queries.services.sites import get_allocated_routes
 from manager.queries.services.stopped import is_stopped
 from manager.queries.services.verdicts import is_proven, list_failures
 from manager.store.indexes import slot_of
+from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.objects import Service, Task

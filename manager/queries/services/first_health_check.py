@@ -3,7 +3,7 @@
 Outside projects, the engine runs that check only after a full interval, as in Swarm.
 """
 
-from manager.queries.services.replicas import get_project_id
+from manager.data.replicas import get_project_id
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Task
 from shoal_common.api.specs import SECOND, HealthConfig

@@ -1,6 +1,6 @@
 """Which services have addresses on a LAN, and which nodes can run them. Pure."""
 
-from manager.queries.services.sidecars import find_sidecars
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.network.lan import find_parent, is_lan

@@ -11,8 +11,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from manager.data.volume_stacks import record_volume_stacks
 from manager.jobs.cron import parse_schedule_or_never
-from manager.queries.storage.volume_stacks import record_volume_stacks
 from manager.store.snapshot import Snapshot
 from manager.volumes.backups.plan import (
     CLOCK_RESET_THRESHOLD,

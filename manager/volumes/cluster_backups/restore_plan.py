@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from manager.data.volumes import VolumeUsers, service_mounts_volume
 from manager.deployments.images import list_current_images
 from manager.queries.availability.disruption import get_main_service
 from manager.queries.backups.backup_policies import get_restore_command
@@ -24,14 +25,13 @@ from manager.queries.lifecycle.dependencies import (
     should_release_resources,
 )
 from manager.queries.lifecycle.drift import is_task_unschedulable
-from manager.queries.services.sidecars import find_sidecars
 from manager.queries.services.sites import get_allocated_routes
-from manager.queries.storage.volumes import VolumeUsers, service_mounts_volume
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import check_node_filters
 from manager.scheduler.plan import schedule_tasks
 from manager.scheduler.requirements import build_requirements
 from manager.store.apply import apply_change_set
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_console_hostname, list_ingress_nodes
 from shoal_common.api.changes import Change, ChangeSet, Put

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.controlapi.control import admit
 from manager.controlapi.storage.cluster_backups import configure_repository
+from manager.data.volume_stacks import record_volume_stacks
+from manager.data.volumes import without_replica
 from manager.deployments.images import list_node_local_images
 from manager.jobs.states import finish_run, get_active_run
 from manager.queries.availability.update_order import is_rolling_back
@@ -21,8 +23,6 @@ from manager.queries.backups.service_backups import assign_recorded_backups
 from manager.queries.lifecycle.dependencies import count_completions, has_pending_hooks
 from manager.queries.lifecycle.drift import has_equivalent_template
 from manager.queries.lifecycle.policies import is_paused
-from manager.queries.storage.volume_stacks import record_volume_stacks
-from manager.queries.storage.volumes import without_replica
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import Snapshot
 from manager.volumes.backups.nodes import RepositoryBackup

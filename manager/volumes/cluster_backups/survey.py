@@ -10,8 +10,8 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from manager.queries.storage.external_volumes import is_shared_volume
-from manager.queries.storage.volume_stacks import record_volume_stacks
+from manager.data.external_volumes import is_shared_volume
+from manager.data.volume_stacks import record_volume_stacks
 from manager.store.snapshot import Snapshot
 from manager.volumes.backups.nodes import BackupClient
 from manager.volumes.cluster_backups.coverage import (

@@ -13,8 +13,8 @@ from typing import Protocol, assert_never
 from msgspec.structs import replace
 
 from manager.controlapi.storage.volumes import remove_terminated_tasks
+from manager.data.volumes import format_node_name
 from manager.queries.availability.volume_stops import plan_stop_request, plan_stop_tasks
-from manager.queries.storage.volumes import format_node_name
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store

@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from manager.controlapi.storage.volume_replicas import find_services_using_volume
 from manager.controlapi.storage.volumes import fail_over_to_replicas
-from manager.queries.nodes.maintenance import is_rebooting
-from manager.queries.storage.fencing import (
+from manager.data.fencing import (
     FENCE_MARGIN,
     OutageObservation,
     compute_node_outage,
     observe_outages,
 )
-from manager.queries.storage.volumes import VolumeUsers
+from manager.data.volumes import VolumeUsers
+from manager.queries.nodes.maintenance import is_rebooting
 from manager.store.snapshot import Snapshot
 from manager.volumes.moves import plan as moves
 from manager.volumes.replication.plan import require_replica

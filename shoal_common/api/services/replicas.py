@@ -1,7 +1,7 @@
 """Names and labels for the replicas of a Compose project.
 
 Compose restarts containers, whereas a cluster replaces them. A replica's hostname and anonymous volumes are
-therefore named after the replica, not the container. `manager.queries.services.replicas` applies these names.
+therefore named after the replica, not the container. `manager.data.replicas` applies these names.
 
 `replica` is the slot number, or a node identifier for a global service.
 """

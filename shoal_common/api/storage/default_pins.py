@@ -1,7 +1,7 @@
 """Which mounts of a service are pinned without a label. Pure.
 
 A service's only replica stays with its writable local volumes. So does each replica of a database, which also
-stays with its host paths. See `manager.queries.storage.default_pins` for the effect.
+stays with its host paths. See `manager.data.pins` for the effect.
 """
 
 import re

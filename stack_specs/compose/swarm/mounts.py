@@ -3,7 +3,7 @@
 Named volumes are sticky: tasks run on the node that stores the volume. Compose preserves anonymous volumes
 when it recreates a container, so they get a stable name derived from the service and mount target. That name
 belongs to the first replica; the managers give each other replica its own volume
-(`manager.queries.services.replicas`).
+(`manager.data.replicas`).
 """
 
 from collections.abc import Iterator, Mapping

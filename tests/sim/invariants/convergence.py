@@ -3,8 +3,8 @@
 from itertools import chain
 from pathlib import Path
 
+from manager.data.volumes import get_pinned_volumes, get_pinned_volumes_with_sidecars
 from manager.orchestrator.dry_run import find_update_refusal
-from manager.queries.storage.volumes import get_pinned_volumes, get_pinned_volumes_with_sidecars
 from manager.store.templates import build_task_template
 from shoal_common.api.services.hooks import pre_start_job_name
 from shoal_common.api.specs import SECOND, Mode, replica_count, service_mode

@@ -2,11 +2,11 @@
 
 from collections import deque
 
+from manager.data.volumes import get_pinned_volumes_with_sidecars
 from manager.dispatcher.service_endpoints import task_to_backend
 from manager.queries.availability.disruption import find_budget
 from manager.queries.lifecycle.drift import make_up_to_date_predicate
 from manager.queries.lifecycle.policies import is_updating
-from manager.queries.storage.volumes import get_pinned_volumes_with_sidecars
 from manager.store.indexes import slot_of
 from shoal_common.api.labels import DRAIN_FORCE
 from shoal_common.api.specs import SECOND, START_FIRST

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator
 
+from manager.data.volumes import format_node_name
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.maintenance.reboot import find_reboot_obstacle
 from manager.queries.nodes.maintenance import get_maintenance, is_rebooting
-from manager.queries.storage.volumes import format_node_name
 from manager.store.snapshot import Snapshot
 from shoal_common.api.operations.maintenance import Maintenance, MaintenanceState
 from shoal_common.api.operations.upgrades import REINSTALL_ADVICE

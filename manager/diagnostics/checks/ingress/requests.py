@@ -5,6 +5,7 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
+from manager.data.volumes import get_pinned_volumes
 from manager.diagnostics.checks.services.services import suggest_rollback
 from manager.diagnostics.checks.stacks.deployments import suggest_stack_rollback
 from manager.diagnostics.problem import Problem, Remediation
@@ -13,7 +14,6 @@ from manager.queries.lifecycle.dependencies import find_all_dependencies
 from manager.queries.lifecycle.policies import is_updating, was_checked_for_errors
 from manager.queries.lifecycle.working_version import is_rolled_out
 from manager.queries.services.sites import get_allocated_routes
-from manager.queries.storage.volumes import get_pinned_volumes
 from manager.releases.error_rate import Observation, select_baseline
 from manager.releases.facts import (
     Reports,

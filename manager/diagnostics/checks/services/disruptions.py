@@ -2,11 +2,11 @@
 
 from collections.abc import Iterable, Iterator
 
+from manager.data.volumes import get_pinned_volumes_with_sidecars
 from manager.diagnostics.explain_budget import iter_budget_waits
 from manager.diagnostics.problem import Problem, Remediation
 from manager.queries.availability.disruption import BudgetDecision, find_budget
 from manager.queries.availability.volume_stops import find_stop_requests
-from manager.queries.storage.volumes import get_pinned_volumes_with_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
 from shoal_common.api.states import Availability, Kind

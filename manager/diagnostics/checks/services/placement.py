@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from itertools import chain
 from operator import attrgetter
 
+from manager.data.external_volumes import is_on_shared_storage
+from manager.data.volumes import VolumeUsers, format_node_name, get_movable_volumes
 from manager.diagnostics.problem import Remediation, RemediationAction
 from manager.queries.lifecycle.drift import get_placement_constraints, is_node_down
-from manager.queries.storage.external_volumes import is_on_shared_storage
-from manager.queries.storage.volumes import VolumeUsers, format_node_name, get_movable_volumes
 from manager.scheduler.explain import NodeRejection, find_bind_mount_node
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.store.snapshot import Snapshot

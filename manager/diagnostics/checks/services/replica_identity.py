@@ -2,12 +2,12 @@
 
 from collections.abc import Iterator, Sequence
 
+from manager.data.volumes import format_node_name, get_pinned_volumes
 from manager.diagnostics.explain_identity import LostReplica, find_lost_replicas, format_rebuild_delay
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.queries.availability.identity import iter_replica_nodes
 from manager.queries.lifecycle.drift import is_node_schedulable
 from manager.queries.lifecycle.replica_starts import list_candidate_nodes
-from manager.queries.storage.volumes import format_node_name, get_pinned_volumes
 from manager.store.snapshot import Snapshot
 from manager.volumes.moves.plan import plan_move_start
 from shoal_common.api.objects import Node, Service

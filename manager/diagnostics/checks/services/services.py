@@ -7,6 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from manager.allocator.context import list_swarm_attachments
+from manager.data.volumes import format_node_name
 from manager.deployments.assessment import assess_replicas, is_failure
 from manager.diagnostics.checks.services.autoscaling import suggest_lower_max_replicas
 from manager.diagnostics.checks.services.placement import (
@@ -48,7 +49,6 @@ from manager.queries.lifecycle.policies import NONE, get_restart_policy, is_paus
 from manager.queries.nodes.messages import Message
 from manager.queries.services.secret_versions import describe_old_secrets
 from manager.queries.stacks.revisions import find_restorable_project, has_failed
-from manager.queries.storage.volumes import format_node_name
 from manager.releases.obstacles import iter_rollback_blockers
 from manager.scheduler.explain import NodeRejection, explain_rejections
 from manager.store.indexes import slot_of

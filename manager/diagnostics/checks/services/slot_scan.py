@@ -6,6 +6,7 @@ from itertools import pairwise
 
 from msgspec import Struct
 
+from manager.data.volumes import get_pinned_volumes, is_volume_blocked
 from manager.deployments.assessment import Assessment, assess_replicas, is_failure
 from manager.diagnostics.explain_mounts import is_awaiting_mount
 from manager.diagnostics.explain_task import (
@@ -18,7 +19,6 @@ from manager.queries.lifecycle.deadlines import get_progress_timeout
 from manager.queries.lifecycle.dependencies import creation_order
 from manager.queries.lifecycle.policies import CRASH_LOOP_THRESHOLD, is_updating
 from manager.queries.lifecycle.working_version import has_crashed, takes_traffic
-from manager.queries.storage.volumes import get_pinned_volumes, is_volume_blocked
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.aio.time_slicing import Steps, iter_batches

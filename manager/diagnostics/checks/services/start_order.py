@@ -22,7 +22,7 @@ from manager.queries.lifecycle.dependencies import (
 )
 from manager.queries.lifecycle.policies import is_updating
 from manager.queries.lifecycle.sidecar_slots import explain_missing_sidecar_tasks, get_sidecar_template
-from manager.queries.services.sidecars import find_main_service
+from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
 from shoal_common.api.services.sidecars import parse_main_service

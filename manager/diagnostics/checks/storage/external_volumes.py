@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator, Sequence
 
+from manager.data.external_volumes import get_volume_kind
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
-from manager.queries.storage.external_volumes import get_volume_kind
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
 from shoal_common.api.reports import VolumeKind

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from manager.data.volumes import service_mounts_volume
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.queries.backups.backup_revisions import describe_changes_since
-from manager.queries.storage.volumes import service_mounts_volume
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service, Volume
 from shoal_common.api.specs import SECOND, STACK_LABEL

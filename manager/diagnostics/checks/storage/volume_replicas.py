@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
+from manager.data.volumes import format_node_name
 from manager.diagnostics.checks.storage.failover import check_failover, is_primary_lost
 from manager.diagnostics.problem import Problem, Remediation
-from manager.queries.storage.volumes import format_node_name
 from manager.store.snapshot import Snapshot
 from manager.volumes.replication.plan import find_sync_blocker
 from shoal_common.api.objects import Volume

@@ -3,14 +3,14 @@
 from collections.abc import Iterator
 
 from manager.controlapi.storage.rebuild import can_rebuild
+from manager.data.stale_copies import get_separation
+from manager.data.volume_data import is_unused_missing_path
+from manager.data.volumes import VolumeUsers, has_replica_on, has_stale_copy
 from manager.diagnostics.admission import can_set_primary
 from manager.diagnostics.explain_mounts import is_awaiting_mount
 from manager.diagnostics.problem import Problem, Remediation
 from manager.queries.availability.disruption import get_main_service
 from manager.queries.lifecycle.drift import is_node_down
-from manager.queries.storage.stale_copies import get_separation
-from manager.queries.storage.volume_data import is_unused_missing_path
-from manager.queries.storage.volumes import VolumeUsers, has_replica_on, has_stale_copy
 from manager.scheduler.volume_affinity import format_primary_node
 from manager.store.snapshot import Snapshot
 from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from manager.data.volumes import get_pinned_volumes, is_volume_blocked
 from manager.diagnostics.checks.ingress.urls import check_urls
 from manager.diagnostics.checks.selection import select_related_services
 from manager.diagnostics.checks.services.autoscaling import is_at_max_replicas
@@ -18,7 +19,6 @@ from manager.diagnostics.checks.status import ClusterStatus, build_cluster_statu
 from manager.diagnostics.lost_images import LostImageDetector
 from manager.diagnostics.problem import Problem, Remediation, RemediationAction
 from manager.load.utilization_history import Forecast
-from manager.queries.storage.volumes import get_pinned_volumes, is_volume_blocked
 from manager.store.snapshot import Snapshot
 from manager.streams.image_broker import ImageLocation
 from manager.streams.stream_broker import get_node_name

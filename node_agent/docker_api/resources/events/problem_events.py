@@ -12,7 +12,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from manager.queries.storage.volume_stacks import get_volume_stacks
+from manager.data.volume_stacks import get_volume_stacks
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name
 from node_agent.docker_api.resources.events.event_log import MAX_PROBLEM_EVENTS, EventLog

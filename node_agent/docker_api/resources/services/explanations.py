@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
+from manager.data.volume_data import list_local_data
 from manager.diagnostics.drain import DrainedTask, DrainPreview, preview_drain
 from manager.diagnostics.explain_budget import list_pending_evictions, list_stopping_tasks
 from manager.diagnostics.explain_service import (
@@ -18,7 +19,6 @@ from manager.diagnostics.explain_service import (
 )
 from manager.diagnostics.node_change import list_left_data, preview_removal, preview_update
 from manager.orchestrator.decisions import WaitReason
-from manager.queries.storage.volume_data import list_local_data
 from manager.scheduler.explain import NodeRejection
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
-from manager.queries.storage.volumes import VolumeUsers
+from manager.data.volumes import VolumeUsers
 from manager.scheduler.plan import ASSIGNED
 from manager.volumes.cluster_backups.coverage import Omission, find_uncovered_data
 from shoal_common.api.changes import Put, TaskChange

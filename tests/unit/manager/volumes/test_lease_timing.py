@@ -2,9 +2,9 @@
 
 from msgspec.structs import replace
 
+from manager.data.fencing import observe_node_outages
 from manager.dispatcher.nodes import plan_node_updates, plan_silence
 from manager.orchestrator.plan import find_affected_keys
-from manager.queries.storage.fencing import observe_node_outages
 from manager.volumes.shared_storage import plan_release
 from shoal_common.api.changes import TaskChange
 from shoal_common.api.services.extensions import Extensions

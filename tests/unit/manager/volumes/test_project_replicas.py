@@ -7,13 +7,13 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from manager.data.replicas import adopt_hostnames, get_replica_mounts
+from manager.data.volumes import VolumeUsers
 from manager.diagnostics.checks.storage.image_volumes import check_image_volumes
 from manager.dispatcher.assign import build_assigned_task
 from manager.dispatcher.service_endpoints import build_service_endpoint
 from manager.orchestrator.canaries import update_canary_state
 from manager.queries.availability.update_order import find_stop_first_path
-from manager.queries.services.replicas import adopt_hostnames, get_replica_mounts
-from manager.queries.storage.volumes import VolumeUsers
 from manager.store.frames import SnapshotRestorer, encode
 from manager.volumes.listing import list_volumes
 from manager.volumes.plan import reconcile_volumes
@@ -344,7 +344,7 @@ def test_recording_the_volumes_of_many_replicas_takes_linear_work(monkeypatch):
     world.create(db(replicas=40))
     world.settle()
     lookups = Mock(wraps=get_replica_mounts)
-    monkeypatch.setattr("manager.queries.storage.volumes.get_replica_mounts", lookups)
+    monkeypatch.setattr("manager.data.volumes.get_replica_mounts", lookups)
     assert len([*reconcile_volumes(world.now, world.now.tasks)]) == 40
     assert lookups.call_count <= 4 * 40
 

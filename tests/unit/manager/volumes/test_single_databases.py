@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.data.fencing import FENCE_MARGIN
+from manager.data.replicas import keeps_anonymous_volumes
 from manager.dispatcher.nodes import plan_orphaned_tasks
-from manager.queries.services.replicas import keeps_anonymous_volumes
-from manager.queries.storage.fencing import FENCE_MARGIN
 from manager.store.store import Store
 from manager.store.templates import build_task_template
 from manager.volumes.default_pins import find_unclaimed_data, plan_pins

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from manager.data.replicas import get_task_hostname
 from manager.dispatcher.assign import build_assigned_task
-from manager.queries.services.replicas import get_task_hostname
 from shoal_common.api.changes import Put, Remove
 from shoal_common.api.commands import RemoveService
 from shoal_common.api.errors import FailedPrecondition

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.storage.volumes import fail_over_to_replicas
-from manager.queries.storage.volumes import VolumeUsers, find_dump_tasks
+from manager.data.volumes import VolumeUsers, find_dump_tasks
 from manager.volumes.moves.plan import plan_evacuation
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import DisableVolumeReplication, RemoveService, SetVolumePrimary

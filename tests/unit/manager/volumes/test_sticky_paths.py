@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.data.volumes import VolumeUsers, get_pinned_volumes, has_fixed_primary
 from manager.dispatcher.assign import allow_mountpoint_creation
-from manager.queries.storage.volumes import VolumeUsers, get_pinned_volumes, has_fixed_primary
 from manager.volumes.listing import list_volumes
 from manager.volumes.monitor import plan_missing_updates
 from manager.volumes.moves import plan

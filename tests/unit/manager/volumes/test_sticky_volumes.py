@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
-from manager.diagnostics.drain import TaskOutcome, preview_drain
-from manager.queries.storage.volumes import (
+from manager.data.volumes import (
     VolumeUsers,
     forget_unstarted_tasks,
     get_stale_cutoff,
     has_fixed_primary,
 )
+from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.volumes.listing import list_volumes
 from node_agent.docker_api.resources.storage.volumes import volume_to_json
 from shoal_common.api.changes import Put, Remove, TaskChange

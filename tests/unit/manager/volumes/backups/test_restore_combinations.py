@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from manager.access.teams.scope import get_user_scope
 from manager.controlapi.control import admit
 from manager.controlapi.storage.volumes import collect_volume_warnings
-from manager.queries.storage.volumes import get_dump_volume
+from manager.data.volumes import get_dump_volume
 from manager.volumes.backups.plan import should_apply_retention
 from node_agent.docker_api.http.messages import Query
 from node_agent.docker_api.resources.storage.service_restores import ServiceRestoreHandlers

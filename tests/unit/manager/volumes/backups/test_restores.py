@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.controlapi.storage.backups import find_colocated_volumes
+from manager.data.fencing import OutageObservation, observe_outages
 from manager.orchestrator.volatile_state import VolatileState
 from manager.queries.availability.volume_stops import plan_stop_tasks
-from manager.queries.storage.fencing import OutageObservation, observe_outages
 from manager.volumes.backups import restores
 from manager.volumes.backups.restores import (
     Finish,

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.controlapi.storage.volumes import release_volume_copy, remove_terminated_tasks
+from manager.data.volumes import filter_sticky_volumes
 from manager.diagnostics.drain import preview_drain
 from manager.queries.availability.volume_stops import plan_stop_tasks
-from manager.queries.storage.volumes import filter_sticky_volumes
 from manager.volumes.moves import plan
 from manager.volumes.moves.plan import (
     Abort,

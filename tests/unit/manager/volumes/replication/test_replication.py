@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
-from manager.queries.storage.volumes import get_stale_cutoff, has_copy_on
+from manager.data.volumes import get_stale_cutoff, has_copy_on
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.volumes.freezes import RecentFreezes

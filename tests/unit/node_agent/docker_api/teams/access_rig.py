@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from manager.ca.authority import create_root_ca
 from manager.controlapi.control import admit
 from manager.controlapi.stacks.rollback_images import check_no_images
-from manager.queries.storage.volume_stacks import get_volume_stacks
+from manager.data.volume_stacks import get_volume_stacks
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import EMPTY_SNAPSHOT
 from manager.streams.stream_broker import NodeStream

@@ -3,8 +3,8 @@
 Read-only mounts, caches (volumes labeled as not sticky) and uploaded project directories hold no such data.
 """
 
-from manager.queries.services.replicas import get_replica_mounts, keeps_anonymous_volumes
-from manager.queries.storage.volumes import (
+from manager.data.replicas import get_replica_mounts, keeps_anonymous_volumes
+from manager.data.volumes import (
     VolumeUsers,
     get_slot_movable_volumes,
     get_sticky_label,

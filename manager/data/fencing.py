@@ -7,7 +7,7 @@ deadline has passed. Silence proves nothing, and neither does a state that the l
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from manager.queries.storage.volumes import VolumeUsers, get_movable_volumes
+from manager.data.volumes import VolumeUsers, get_movable_volumes
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Expect
 from shoal_common.api.ids import Id

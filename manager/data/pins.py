@@ -11,8 +11,8 @@ is.
 import posixpath
 from collections.abc import Iterator
 
-from manager.queries.services.sidecars import find_sidecars
-from manager.queries.storage.external_volumes import is_node_volume
+from manager.data.external_volumes import is_node_volume
+from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.constraints import InvalidConstraint, matches_constraints, parse_constraints

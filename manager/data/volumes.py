@@ -13,9 +13,9 @@ These mounts never pin a task:
   volume.
 
 Host paths that the service lists (`shoal_common.api.storage.sticky_paths`) and anonymous volumes of Compose
-projects (`manager.queries.services.replicas`) pin tasks in the same way. Every local volume of a stateful
+projects (`manager.data.replicas`) pin tasks in the same way. Every local volume of a stateful
 service is sticky. A service's only replica, and each replica of a database, is pinned by default
-(`manager.queries.storage.default_pins`).
+(`manager.data.pins`).
 """
 
 import operator
@@ -27,13 +27,7 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
-from manager.queries.services.replicas import (
-    get_anonymous_volumes,
-    get_replica_mounts,
-    keeps_anonymous_volumes,
-)
-from manager.queries.services.sidecars import find_main_service, find_sidecars, has_sidecar_in_slot
-from manager.queries.storage.default_pins import (
+from manager.data.pins import (
     find_own_node,
     find_path_record,
     follows_pin,
@@ -42,7 +36,13 @@ from manager.queries.storage.default_pins import (
     resolve_source,
     uses_other_copy,
 )
+from manager.data.replicas import (
+    get_anonymous_volumes,
+    get_replica_mounts,
+    keeps_anonymous_volumes,
+)
 from manager.store.indexes import Slot, TemplateKey, slot_of
+from manager.store.sidecars import find_main_service, find_sidecars, has_sidecar_in_slot
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.changes import Change, Put, Remove

@@ -8,9 +8,8 @@ from collections.abc import Iterator, Mapping
 from posixpath import normpath
 from typing import NamedTuple
 
-from manager.queries.services.replicas import get_project_id, has_replica_volumes, is_anonymous_database
-from manager.queries.services.sidecars import find_main_service
-from manager.queries.storage.volumes import (
+from manager.data.replicas import get_project_id, has_replica_volumes, is_anonymous_database
+from manager.data.volumes import (
     VolumeUsers,
     format_node_name,
     get_slot_pinned_volumes,
@@ -19,6 +18,7 @@ from manager.queries.storage.volumes import (
     resolve_volume_name,
 )
 from manager.store.indexes import fold_name
+from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.ids import Id

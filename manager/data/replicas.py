@@ -21,8 +21,8 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from manager.queries.services.sidecars import find_main_service
 from manager.store.indexes import Slot, slot_of
+from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Put
 from shoal_common.api.ids import Id

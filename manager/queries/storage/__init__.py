@@ -1,1 +1,0 @@
-"""Volumes, their owners and nodes, and the databases on them."""
