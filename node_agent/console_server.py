@@ -13,8 +13,6 @@ from pathlib import Path
 from random import Random
 from subprocess import PIPE
 
-from node_agent.docker_api.manager_types import Snapshot
-from node_agent.manager_types import Store
 from shoal_common.aio.backoff import Backoff
 from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.aio.clock import Clock
@@ -25,6 +23,8 @@ from shoal_common.http.connection import AsyncConnection, HangupMonitor
 from shoal_common.system.python import build_python_command, build_python_environment
 from worker.interfaces import EngineError
 from worker.subprocesses import spawn_subprocess
+lazy from manager.store.snapshot import Snapshot
+lazy from manager.store.store import Store
 
 SERVER_SOCKET = "console-visits.sock"
 """The console server's listening socket, in the runtime directory."""

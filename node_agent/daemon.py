@@ -33,7 +33,6 @@ from node_agent.listeners.node_api import NodeApi
 from node_agent.listeners.sockets import DaemonSockets, open_sockets
 from node_agent.listeners.swarm_backend import SwarmBackend
 from node_agent.manager_loader import InstallationChanged
-from node_agent.manager_types import Registries
 from node_agent.membership.cleanup import clean_up_after_leave
 from node_agent.membership.join import find_previous_node_ids
 from node_agent.membership.lifecycle import NodeLifecycle
@@ -64,6 +63,8 @@ from worker.engines.docker.commands import ExecRunner
 from worker.engines.docker.volumes import DockerVolumes
 from worker.tasks.start_gate import StartGate
 from worker.volumes.freeze_tracker import FreezeTracker
+lazy from manager.image_updates.selection import Registries
+lazy from node_agent.engine_setup.registry_client import ImageRegistries
 
 SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGPWR)
 Reload = Callable[[], Config]
@@ -99,13 +100,7 @@ async def _open_registries(client: EngineClient, config: Config) -> Registries:
 
     Only managers with automatic updates need it, so its slow imports are deferred and run in a thread.
     """
-
-    def load() -> Registries:
-        from node_agent.engine_setup.registry_client import ImageRegistries  # noqa: PLC0415
-
-        return ImageRegistries(client, config.engine_options)
-
-    return await asyncio.to_thread(load)
+    return await asyncio.to_thread(lambda: ImageRegistries(client, config.engine_options))
 
 
 async def _serve(

@@ -1,5 +1,7 @@
 """Interfaces, directories and settings that the composition root injects into a swarm node."""
 
+from __future__ import annotations  # or defining a class would load the lazy types of its fields
+
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from random import Random
@@ -12,7 +14,6 @@ from node_agent.image_gc.engine_images import EngineImages
 from node_agent.image_gc.ledger import ImageLedger
 from node_agent.inventory import Inventory
 from node_agent.manager_loader import ManagerLoader
-from node_agent.manager_types import RegistriesFactory, StorageVerifier
 from node_agent.snapshots.status import SnapshotStatus
 from node_agent.state.directory import StateDirectory
 from node_agent.state.mount_ledger import MountLedger
@@ -24,6 +25,8 @@ from worker.engine_proxy import OpenEngineApi
 from worker.interfaces import Engine, EngineNetworks, ImageStore, StreamingExec, VolumeStore
 from worker.tasks.start_gate import StartGate
 from worker.volumes.freeze_tracker import FreezeTracker
+lazy from manager.image_updates.controller import RegistriesFactory
+lazy from manager.raft.open_storage import StorageVerifier
 
 
 class NodeDependencies(Struct, frozen=True, kw_only=True):

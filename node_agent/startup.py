@@ -4,6 +4,8 @@ Imports take most of the startup time. The kernel probes mostly run in C, and th
 another interpreter, so neither has to wait for them.
 """
 
+from __future__ import annotations  # or defining a class would load the lazy types of its fields
+
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -12,10 +14,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node_agent.manager_loader import MANAGER_ROLE, ManagerLoader
-from node_agent.manager_types import StorageVerifier
 from node_agent.state.directory import get_raft_dir
 from shoal_common.system.raft_storage import has_log
 from worker.data_plane.kernel.probes import check_kernel_support
+lazy from manager.raft import open_storage
+lazy from manager.raft.open_storage import StorageVerifier
 
 
 class StartupTasks(NamedTuple):
@@ -35,8 +38,6 @@ def begin_startup_tasks(data_root: Path) -> Iterator[StartupTasks]:
     raft_dir, verifier = get_raft_dir(data_root), None
     with ExitStack() as stack:
         if has_log(raft_dir):
-            from manager.raft import open_storage  # noqa: PLC0415
-
             verifier = stack.enter_context(closing(open_storage.StorageVerifier(raft_dir)))
             verifier.prestart()
         pool = ThreadPoolExecutor(1, "kernel-probes")

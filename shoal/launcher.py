@@ -8,22 +8,21 @@ import gc
 import os
 import sys
 
+lazy from node_agent.main import main as daemon_main
+lazy from shoal.cli.main import main as client_main
+
 
 def run_client() -> None:
     _search_pythonpath_last()
     sys.set_lazy_imports_filter(_prepare_lazy_import)
     sys.set_lazy_imports("all")  # a command uses about half of the modules that it imports
     gc.disable()  # the imports leave no garbage, and `main` enables it again
-    from shoal.cli.main import main  # noqa: PLC0415 - needs the reordered path
-
-    main()
+    client_main()
 
 
 def run_daemon() -> None:
     _search_pythonpath_last()
-    from node_agent.main import main  # noqa: PLC0415 - needs the reordered path
-
-    main()
+    daemon_main()
 
 
 def _prepare_lazy_import(importer: str | None, name: str, _members: object) -> bool:

@@ -14,6 +14,7 @@ from shoal_common.aio.supervise import cancel_and_wait
 from worker.engines.discovery import open_engine
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.networks import DockerNetworks
+lazy from node_agent.engine_setup.containerd import open_containerd
 
 
 @asynccontextmanager
@@ -25,9 +26,6 @@ async def open_engine_components(
     Raises ShoalError with a one-line message if the engine is unusable.
     """
     if is_containerd(config):
-        # Imported lazily because it accounts for a fifth of all loaded modules.
-        from node_agent.engine_setup.containerd import open_containerd  # noqa: PLC0415
-
         async with open_containerd(config, clock=clock) as components:
             yield components
         return

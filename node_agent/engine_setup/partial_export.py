@@ -14,6 +14,7 @@ from shoal_common.api.errors import ShoalError
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.image_store import ContainerdLocation, DockerImageStore
 from worker.interfaces import LocalImage
+lazy from worker.engines.containerd.image_store import save_from
 
 log = logging.getLogger(__name__)
 
@@ -50,8 +51,6 @@ class PartialExportStore(DockerImageStore):
         await self.prepare()
         if self._containerd is None:
             return None
-        from worker.engines.containerd.image_store import save_from  # noqa: PLC0415 - loaded by `prepare`
-
         archive = save_from(self._containerd, image, skip_layers=skip_layers)
         try:
             async with self._clock.timeout(FIRST_BYTE_TIMEOUT):

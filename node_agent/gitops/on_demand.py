@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.resources.interfaces import Swarm
@@ -15,9 +15,9 @@ from node_agent.docker_api.resources.stacks.stack_plans import StackDeployer
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.lazy_import import load_modules
 from shoal_common.api.errors import Unavailable
-
-if TYPE_CHECKING:
-    from node_agent.gitops.plan_subprocess import DeployPlanner
+lazy from node_agent.gitops.controller import GitOpsController
+lazy from node_agent.gitops.plan_subprocess import DeployPlanner
+lazy from node_agent.gitops.preview import GitOpsPreviewer
 
 LOAD_RETRY_DELAY = 60.0
 """Seconds between attempts to load the controller."""
@@ -40,14 +40,10 @@ class OnDemandGitOps:
             await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
         await wait_for_snapshot(_has_synced_stacks)
         planner = await self._load_with_retries()
-        from node_agent.gitops.controller import GitOpsController  # noqa: PLC0415
-
         await GitOpsController(self._swarm, self._clock, rng, planner, deployer, **self._directories).run()
 
     async def preview(self, stack: str, request: PreviewRequest) -> Mapping[str, Any]:
         planner = await self._load()
-        from node_agent.gitops.preview import GitOpsPreviewer  # noqa: PLC0415
-
         return await GitOpsPreviewer(self._swarm, planner, **self._directories).preview(stack, request)
 
     async def _load_with_retries(self) -> DeployPlanner:
@@ -61,8 +57,6 @@ class OnDemandGitOps:
     async def _load(self) -> DeployPlanner:
         """Load the package, and return a planner."""
         await load_modules("node_agent.gitops.controller", "node_agent.gitops.preview")
-        from node_agent.gitops.plan_subprocess import DeployPlanner  # noqa: PLC0415
-
         return DeployPlanner(self._clock, self._api_socket)
 
 

@@ -12,6 +12,8 @@ from shoal_common.aio.clock import Clock
 from shoal_common.aio.lazy_import import load_modules
 from shoal_common.api.errors import NotFound
 from shoal_common.rpc.call_stats import CALL_STATS
+lazy from node_agent.listeners import node_metrics
+lazy from node_agent.listeners.metrics import SlotCollector, SwarmCollector
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -51,10 +53,7 @@ class MetricsEndpoint:
         return (Route("GET", "/metrics", self.get_metrics),)
 
     async def get_metrics(self, _: ApiRequest) -> ApiResponse:
-        # Imported lazily so that nodes that are never scraped avoid the cost.
         await load_modules("node_agent.listeners.node_metrics")
-        from node_agent.listeners import node_metrics  # noqa: PLC0415
-
         swarm = self._swarm
         collectors: list[Any] = [
             node_metrics.NodeCollector(
@@ -70,8 +69,6 @@ class MetricsEndpoint:
             collectors.append(node_metrics.RoleCollector(is_manager=False))
         else:
             await load_modules("node_agent.listeners.metrics")
-            from node_agent.listeners.metrics import SlotCollector, SwarmCollector  # noqa: PLC0415
-
             if (snapshot := swarm.local_snapshot()) is not None:
                 slots = await SlotCollector(snapshot, self.replica_counters).render()
             age = self._snapshot_status.age(at=self._clock.wall() / 1e9)

@@ -11,19 +11,10 @@ from functools import partial
 from operator import is_not
 from typing import Any, Protocol
 
-from node_agent.docker_api.manager_types import (
-    Command,
-    ImageLocation,
-    LogRequest,
-    NodeStream,
-    RepositoryBackup,
-    Snapshot,
-)
 from node_agent.docker_api.resources.errors import with_grpc_prefix
 from node_agent.docker_api.resources.events.event_log import EventLog
 from node_agent.host.addresses import split_port
 from node_agent.host.replica_meter import Replica, ReplicaUsage
-from node_agent.manager_types import Manager, RaftStatus
 from node_agent.membership.join import check_managers_respond, join_cluster
 from node_agent.membership.leave import leave_cluster
 from node_agent.membership.lifecycle import STILL_JOINING, NodeLifecycle
@@ -56,6 +47,14 @@ from shoal_common.api.storage.cluster_backups import RecoveryFile
 from shoal_common.rpc.identity import Identity
 from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.data_plane.web.metrics import SiteMetrics
+lazy from manager.manager import Manager
+lazy from manager.raft.status import RaftStatus
+lazy from manager.store.snapshot import Snapshot
+lazy from manager.streams.image_broker import ImageLocation
+lazy from manager.streams.logs.selection import LogRequest
+lazy from manager.streams.stream_broker import NodeStream
+lazy from manager.volumes.backups.nodes import RepositoryBackup
+lazy from shoal_common.api.commands import Command
 
 UNLOCK_TIMEOUT = 5.0
 """Seconds to wait for an unlocked manager to become active, or for an autolock change to be applied."""

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Sequence
 
 from node_agent.config import parse_host
 from node_agent.docker_api.http.listeners import ApiListener, bind_tcp, bind_unix
-from node_agent.docker_api.manager_types import Snapshot
 from shoal_common.aio.clock import Clock
 from shoal_common.api.external_addresses import (
     list_lan_addresses,
@@ -20,6 +19,7 @@ from shoal_common.api.external_addresses import (
 )
 from shoal_common.rpc.identity import Identity
 from shoal_common.rpc.tls import load_identity
+lazy from manager.store.snapshot import Snapshot
 
 log = logging.getLogger(__name__)
 

@@ -4,11 +4,11 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from node_agent.docker_api.manager_types import Snapshot
-from node_agent.manager_types import Store
 from node_agent.state.key_files import KeyFiles
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import ShoalError
+lazy from manager.store.snapshot import Snapshot
+lazy from manager.store.store import Store
 
 log = logging.getLogger(__name__)
 

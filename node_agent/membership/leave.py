@@ -3,11 +3,11 @@
 import logging
 from collections.abc import Collection
 
-from node_agent.manager_types import MemberView
 from node_agent.membership.lifecycle import NodeLifecycle
 from node_agent.state.key_files import SwarmLocked
 from shoal_common.api.errors import Unavailable
 from shoal_common.api.states import Role
+lazy from manager.manager import MemberView
 
 log = logging.getLogger(__name__)
 

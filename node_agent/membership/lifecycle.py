@@ -12,7 +12,6 @@ from functools import partial
 from random import Random
 from typing import assert_never
 
-from node_agent.manager_types import Manager
 from node_agent.membership.retry import RetryTracker
 from node_agent.membership.swarm_node import Enrollment, ExitReason, MemberRole, SwarmNode
 from node_agent.state.damage import CorruptFileError
@@ -26,6 +25,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.states import Role
 from shoal_common.rpc.identity import parse_certificate
 from shoal_common.system.raft_storage import has_log
+lazy from manager.manager import Manager
 
 log = logging.getLogger(__name__)
 

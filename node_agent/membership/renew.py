@@ -18,7 +18,6 @@ from random import Random
 from msgspec.structs import replace
 
 from node_agent.manager_client import call_leader, follow_leader_redirects
-from node_agent.manager_types import Manager
 from node_agent.state.directory import StateDirectory
 from shoal_common.aio.backoff import Backoff
 from shoal_common.aio.clock import Clock, align_interval
@@ -44,6 +43,7 @@ from shoal_common.rpc.identity import (
 )
 from shoal_common.rpc.pool import ConnectionPool
 from shoal_common.rpc.tokens import JoinToken
+lazy from manager.manager import Manager
 
 log = logging.getLogger(__name__)
 

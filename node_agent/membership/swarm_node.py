@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from node_agent.dependencies import NodeDependencies
 from node_agent.host.addresses import is_local_address, split_port
 from node_agent.manager_client import call_leader
-from node_agent.manager_types import Manager
 from node_agent.membership.address_follower import wait_for_new_address
 from node_agent.membership.container_cleanup import remove_task_containers
 from node_agent.membership.rejoin_hints import UNKNOWN_AFTER_RECOVERY
@@ -57,6 +56,7 @@ from shoal_common.rpc.pool import ConnectionPool
 from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.tasks.journal import read_last_recovery
 from worker.tasks.lifecycle import is_exclusive
+lazy from manager.manager import Manager
 
 log = logging.getLogger(__name__)
 

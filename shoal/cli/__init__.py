@@ -11,7 +11,8 @@ Code that the console and GitOps also use is in the `client` and `deploy` packag
     project         logs, progress and file watching for Compose projects
     containers      container creation, attach and terminals
 
-Top-level imports are limited to what every command needs. Everything else is imported lazily, because an
-import often takes longer than the command itself. For the same reason, those modules do not use
-`from __future__ import annotations` if they define a `NamedTuple`, which would compile each annotation.
+An import often takes longer than the command itself, so the launcher makes every import lazy. `lazy` marks
+those that must also be deferred when the daemon or a test imports the module. Defining a class with fields
+loads their types, unless the module has `from __future__ import annotations`. But with that, a `NamedTuple`
+compiles each annotation, so the modules that every command loads omit it if they define one.
 """

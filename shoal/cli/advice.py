@@ -17,6 +17,7 @@ from shoal.client.connection.endpoint import DEFAULT_HOST
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import Flags
 from shoal_common.text.suggestion import Suggestion, get_reader
+lazy from shoal.cli.commands.projects.project import get_explicit_project_name, resolve_project_name
 
 _FILE_FLAGS = ("file", "env-file", "project-directory")
 
@@ -72,8 +73,6 @@ def select_project(session: Session) -> list[str]:
     # The flags of `stack deploy` and `up --git` select no local project.
     if session.project_flags.has_any("compose-file", "git"):
         return []
-    from shoal.cli.commands.projects.project import get_explicit_project_name, resolve_project_name  # noqa: PLC0415 - lazy import
-
     env, flags = session.env, session.project_flags
     values = {name: flags.value(name) for name in (*_FILE_FLAGS, "profile")}
     for flag, variable, separator in (

@@ -8,12 +8,9 @@ from __future__ import annotations
 import os
 import select
 import termios
-from typing import TYPE_CHECKING
 
 from shoal.client.errors import CliError
-
-if TYPE_CHECKING:
-    from shoal.cli.session import Session
+lazy from shoal.cli.session import Session
 
 _LOCAL_MODES = 3
 """The index of the terminal attribute that has ECHO and ICANON."""

@@ -16,7 +16,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from functools import cache
-from typing import TYPE_CHECKING
 
 from shoal.cli import output
 from shoal.cli.framework.command import (
@@ -46,9 +45,16 @@ from shoal.client.util.environment import Environment
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Reader, addressing, join_words
 from shoal_common.version import VERSION
-
-if TYPE_CHECKING:
-    from shoal.cli.project_directory import Tie
+lazy from shoal.cli.advice import describe_selection, select_cluster, select_project
+lazy from shoal.cli.commands.projects.project import group
+lazy from shoal.cli.framework import plugins, usage
+lazy from shoal.cli.framework.completion import run_completion
+lazy from shoal.cli.framework.suggestions import advise_on_usage, suggest
+lazy from shoal.cli.project_directory import find_tie
+lazy from shoal.cli.short_names import run_with_short_names
+lazy from shoal.cli.text_width import wrap_words
+lazy from shoal.client.connection.contexts import ContextStore
+lazy from shoal_common.text.confusables import find_confusable
 
 PROGRAM = "shoal"
 EXIT_BROKEN_PIPE = 141
@@ -305,8 +311,6 @@ class RootCommand(CommandGroup):
         )
 
     def format_help(self, path: str) -> str:
-        from shoal.cli.framework import usage  # noqa: PLC0415 - lazy import for startup time
-
         sections = {
             title: {name: SUBCOMMAND_HELP.get(name) or COMMANDS[name].help for name in names}
             for title, names in FIRST_SECTIONS.items()
@@ -338,22 +342,16 @@ def create_session(flags: Flags, *, timeout: float | None = None) -> Session:
         timeout=timeout,
         context=context,
     )
-    find_tie = cache(lambda: _find_tie(session))
-    session.find_project_context = lambda: find_tie().context
+    get_tie = cache(lambda: find_tie(session))
+    session.find_project_context = lambda: get_tie().context
 
     @cache  # once for the session and all its clones
     def announce() -> None:
         if session.reader is not None:  # completion must print nothing else
-            session.warn(f"Using context {find_tie().context}, selected by {find_tie().path}")
+            session.warn(f"Using context {get_tie().context}, selected by {get_tie().path}")
 
     session.announce_project_context = announce
     return session
-
-
-def _find_tie(session: Session) -> Tie:
-    from shoal.cli.project_directory import find_tie  # noqa: PLC0415 - lazy import for startup time
-
-    return find_tie(session)
 
 
 def _tls_config(flags: Flags, config_dir: str) -> TlsConfig | None:
@@ -428,8 +426,6 @@ class SessionReader(Reader):
 
         @cache  # the command's flags are parsed later
         def select(_command_flags: Flags, *, is_project: bool) -> str:
-            from shoal.cli.advice import select_cluster, select_project  # noqa: PLC0415 - lazy import for startup time
-
             return join_words(
                 *(select_project(session) if is_project else select_cluster(session, global_flags))
             )
@@ -444,8 +440,6 @@ class SessionReader(Reader):
 
 
 def _print_selection(session: Session, root: RootCommand) -> None:
-    from shoal.cli.advice import describe_selection  # noqa: PLC0415 - lazy import for startup time
-
     with suppress(CliError):  # the selection itself may be invalid
         if line := describe_selection(session, root):
             session.warn(line)
@@ -456,21 +450,15 @@ def _dispatch(session: Session, root: RootCommand, call: Invocation) -> None:
     try:
         rule = call.command.names if isinstance(call.command, Command) else None
         if rule and not (rule.is_top_level_only and call.path.count(" ") > 1):
-            from shoal.cli.short_names import run_with_short_names  # noqa: PLC0415 - lazy import for startup time
-
             run_with_short_names(session, root, call, rule)
         else:
             run_invocation(session, call)
     except UnknownCommand as error:
-        from shoal.cli.framework.suggestions import suggest  # noqa: PLC0415 - lazy import for startup time
-
         assert isinstance(call.command, CommandGroup)
         if suggestion := suggest(root, call.command, call.path, error.words):
             error.message += f"\n\n{suggestion}"
         raise
     except UsageError as error:
-        from shoal.cli.framework.suggestions import advise_on_usage  # noqa: PLC0415 - lazy import for startup time
-
         if advice := advise_on_usage(root, call, error):
             error.message += f"\n{advice}"
         raise
@@ -482,8 +470,6 @@ def _dispatch(session: Session, root: RootCommand, call: Invocation) -> None:
 
 def _advise_first_cluster(session: Session) -> str:
     """Advise on a computer that has never run the daemon."""
-    from shoal.client.connection.contexts import ContextStore  # noqa: PLC0415 - lazy import for startup time
-
     if len([*ContextStore(session.config_dir)]) > 1:
         return "To select a cluster, run `shoal context ls`, then `shoal context use NAME`"
     return "If you have no cluster yet, set up a server with `shoal cluster create USER@HOST`"
@@ -494,8 +480,6 @@ def _explain_or_run_plugin(session: Session, command_args: Sequence[str]) -> Non
 
     Returns if neither applies, and the command group then reports the unknown command.
     """
-    from shoal.cli.framework import plugins  # noqa: PLC0415 - lazy import for startup time
-
     if reason := UNSUPPORTED_COMMANDS.get(command_args[0]):
         raise CliError(f"`{command_args[0]}` is not supported: {reason}")
     plugins.exec_plugin(session, command_args)
@@ -519,8 +503,6 @@ def parse_project_flags(args: Sequence[str]) -> ParsedArguments | None:
     Only projects have these flags, so `shoal -f prod.yaml ps` is rewritten to `shoal project -f prod.yaml
     ps`.
     """
-    from shoal.cli.commands.projects.project import group  # noqa: PLC0415 - lazy import for startup time
-
     try:
         flags, command_args = parse_args(args, (*GLOBAL_FLAGS, *group.flags, HELP), interspersed=False)
     except UsageError:
@@ -551,8 +533,6 @@ def main() -> None:
     gc.set_threshold(GC_THRESHOLD)
     gc.enable()
     if f"_{PROGRAM.upper()}_COMPLETE" in os.environ:
-        from shoal.cli.framework.completion import run_completion  # noqa: PLC0415 - lazy import for startup time
-
         run_completion(RootCommand(), GLOBAL_FLAGS, create_session)
     output.init_standard_streams()
     code = _flush_and_get_exit_code(run_and_report([output.as_utf8(arg) for arg in sys.argv[1:]]))
@@ -608,16 +588,12 @@ def _format_interruption(message: str) -> str:
     """On a terminal, move past the echoed ^C, and wrap the message at words."""
     if not sys.stderr.isatty():
         return message
-    from shoal.cli.text_width import wrap_words  # noqa: PLC0415 - lazy import for startup time
-
     width = output.get_terminal_width()
     return "".join(f"\n{part}" for line in message.split("\n") for part in wrap_words(line, width))
 
 
 def _confusable_character_hint(args: Sequence[str]) -> str:
     """Return a hint if an argument contains a Unicode lookalike character, which may explain the error."""
-    from shoal_common.text.confusables import find_confusable  # noqa: PLC0415 - lazy import for startup time
-
     for arg in args:
         if character := find_confusable(arg):
             return f"Argument {arg!r} contains {character}. If you copied it from a web page, retype it"

@@ -13,10 +13,10 @@ import errno
 import io
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Buffer
+from typing import Any
 
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer
+lazy from shoal.cli.text_width import wrap_prose
 
 _RAW_BYTES_HANDLER = "bytes-as-they-were"
 
@@ -33,7 +33,7 @@ class _DeferredErrorFile(io.FileIO):
         self.error: OSError | None = None
         self._raise_on_broken_pipe = raise_on_broken_pipe
 
-    def write(self, data: ReadableBuffer, /) -> int:
+    def write(self, data: Buffer, /) -> int:
         """Write data. After an error, report a full write so that the buffer does not retry forever."""
         if self.error is None:
             try:
@@ -147,8 +147,6 @@ def wrap_for(stream: Any, message: str) -> str:
     """Wrap a message at words if the stream is a terminal, which would break it anywhere."""
     if not stream.isatty():
         return message
-    from shoal.cli.text_width import wrap_prose  # noqa: PLC0415 - lazy import for startup time
-
     return wrap_prose(message, get_terminal_width())
 
 

@@ -11,14 +11,18 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from pathlib import Path
 
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import Flags
 from shoal_common.text.suggestion import Suggestion
-
-if TYPE_CHECKING:
-    from shoal.cli.session import Session
+lazy from shoal.cli.commands.projects.project import (
+    load_project_context,
+    load_service_names,
+    resolve_project_name,
+)
+lazy from shoal.cli.session import Session
 
 FILE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 OVERRIDE_FILE_NAMES = tuple(name.replace(".", ".override.") for name in FILE_NAMES)
@@ -45,8 +49,6 @@ def find_project_name(session: Session, flags: Flags | None = None) -> str:
     flags = flags or Flags({})
     if not flags.names() and not is_in_project(session):
         return ""
-    from shoal.cli.commands.projects.project import resolve_project_name  # noqa: PLC0415 - lazy import for startup time
-
     try:
         return resolve_project_name(session, flags)
     except CliError:
@@ -55,10 +57,6 @@ def find_project_name(session: Session, flags: Flags | None = None) -> str:
 
 def list_defined_services(session: Session, directory: str) -> set[str]:
     """Return the services of all Compose files in a directory, whether or not they are selected."""
-    from pathlib import Path  # noqa: PLC0415 - lazy import for startup time
-
-    from shoal.cli.commands.projects.project import load_service_names  # noqa: PLC0415 - lazy import for startup time
-
     paths = filter(Path.is_file, Path(directory).glob("*.y*ml"))
     return {name for path in paths for name in load_service_names(session, str(path))}
 
@@ -137,8 +135,6 @@ def _read_tie(session: Session, flags: Flags) -> Tie:
         is_first_alone = all(text is not None and not re.search(_KEY, text) for text in texts[1:])
         if is_first_alone and (name := _find_plain_context(texts[0] or "")):
             return Tie(name, paths[0])
-    from shoal.cli.commands.projects.project import load_project_context  # noqa: PLC0415 - lazy import for startup time
-
     return Tie(*load_project_context(session, flags))
 
 

@@ -6,15 +6,11 @@ list `YES` among its flags. A test finds the commands that can ask, and checks t
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from shoal.cli.output import wrap_for
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, Flag
 from shoal.client.util.files import MAX_LINE_BYTES
-
-if TYPE_CHECKING:
-    from shoal.cli.session import Session
+lazy from shoal.cli.session import Session
 
 YES = Flag("yes", SWITCH, "Answer yes instead of prompting", short="y")
 

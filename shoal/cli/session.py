@@ -17,7 +17,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from os import PathLike
-from typing import TYPE_CHECKING, BinaryIO, TextIO
+from typing import BinaryIO, TextIO
+lazy from json import dumps
 
 from shoal.cli import output
 from shoal.client.connection.endpoint import TlsConfig
@@ -26,10 +27,8 @@ from shoal.client.errors import CliError
 from shoal.client.flags.parser import Flags
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import SELECTION_HEADER, Reader, Suggestion
-
-if TYPE_CHECKING:
-    from shoal.client.connection.client import Client
-    from shoal_common.api.stacks.variables import StoredValues
+lazy from shoal.client.connection.client import Client
+lazy from shoal_common.api.stacks.variables import StoredValues
 
 
 class Session(ClientContext):
@@ -119,8 +118,6 @@ class Session(ClientContext):
         """Resolving the selection can read Compose files, so it is only sent if advice may follow."""
         if self.reader is None or self.has_format or (method in ("GET", "HEAD") and "/shoal/" not in target):
             return {}
-        from json import dumps  # noqa: PLC0415 - lazy import for startup time
-
         is_deployment = method == "POST" and "/shoal/stacks/" in target
         selection = (self.reader.select_cluster(), self.reader.select_project() if is_deployment else "")
         return {SELECTION_HEADER: dumps(selection)} if any(selection) else {}

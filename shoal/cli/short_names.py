@@ -21,7 +21,6 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 from shoal.cli.framework.command import Command, CommandGroup, Invocation, NameKind, Names, resolve_command
 from shoal.cli.project_directory import find_project_name, is_in_project
@@ -37,10 +36,16 @@ from shoal.client.errors import (
 from shoal.client.flags.parser import Flags, ParsedArguments, UnknownFlag
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
-
-if TYPE_CHECKING:
-    from shoal.client.connection.client import Json
-    from stack_specs.compose.project import Project
+lazy from shoal.cli.commands.inspect import OBJECT_KINDS
+lazy from shoal.cli.commands.projects.project import confirm_project, try_load_project
+lazy from shoal.cli.containers.resolve_target import find_compose_target
+lazy from shoal.cli.framework.suggestions import find_accepting_command, suggest_words
+lazy from shoal.client.all_nodes import query_all_nodes
+lazy from shoal.client.connection.client import Json, encode_filters, get_or_none
+lazy from shoal.deploy.deployed import fetch_deployed_project
+lazy from shoal.deploy.summary import label_volume, select_volumes
+lazy from stack_specs.compose.project import Project
+lazy from stack_specs.names import NAMESPACE_LABEL
 
 _NOT_FOUND_STATUSES = (400, 403, 404, 406, 409, 501, 503)
 """Includes those for an ambiguous ID prefix, another team's object, and a node that is not a manager."""
@@ -126,8 +131,6 @@ class _Resolver:
         if rule.pulls:
             self._warn_before_pull(parsed.args[0])
         if self._is_resolved and rule.action == "confirm":
-            from shoal.cli.commands.projects.project import confirm_project  # noqa: PLC0415 - lazy import for startup time
-
             self._session.assume_yes = parsed.flags.is_enabled("yes")
             confirm_project(self._session, Flags({}))
         return command, self._path, parsed._replace(flags=self._resolve_flags(parsed.flags))
@@ -232,11 +235,10 @@ class _Resolver:
             isinstance(error, ApiError) and error.status not in (400, 403, 404, 500, 503)
         ):
             return ""
-        if isinstance(error, UnknownFlag):
-            from shoal.cli.framework.suggestions import find_accepting_command  # noqa: PLC0415 - lazy import
-
-            if find_accepting_command(self._root, Invocation(self._command, self._path, self._words)):
-                return ""  # `shoal.cli.main` names it
+        if isinstance(error, UnknownFlag) and find_accepting_command(
+            self._root, Invocation(self._command, self._path, self._words)
+        ):
+            return ""  # `shoal.cli.main` names it
         if self._is_in_project and (
             advice := self._advise_in_project(is_usage=isinstance(error, UsageError))
         ):
@@ -310,8 +312,6 @@ class _Resolver:
 
     def _format(self, words: Sequence[str]) -> str:
         """Format a command for the same cluster."""
-        from shoal.cli.framework.suggestions import suggest_words  # noqa: PLC0415 - lazy import for startup time
-
         return f"`{suggest_words(self._root, words)}`"
 
 
@@ -321,8 +321,6 @@ def _is_relative_path(name: str) -> bool:
 
 def _advise_full_names(session: Session, names: Sequence[str]) -> str:
     """Name the services of any project that have one of these short names."""
-    from stack_specs.names import NAMESPACE_LABEL  # noqa: PLC0415 - lazy import for startup time
-
     specs = [service["Spec"] for service in session.client.list("/services")] if names else []
     missing = {*names} - {spec["Name"] for spec in specs}
     matches = sorted(
@@ -347,8 +345,6 @@ class _ProjectNames:
 
     @cached_property
     def _definition(self) -> Project | None:
-        from shoal.cli.commands.projects.project import try_load_project  # noqa: PLC0415 - lazy import for startup time
-
         return try_load_project(self._session, Flags({}))
 
     @property
@@ -358,8 +354,6 @@ class _ProjectNames:
 
     @cached_property
     def _deployed_services(self) -> Mapping[str, Json]:
-        from shoal.deploy.deployed import fetch_deployed_project  # noqa: PLC0415 - lazy import
-
         return fetch_deployed_project(self._session, self.name).services if self.name else {}
 
     def is_service_without_image(self, name: str) -> bool:
@@ -410,8 +404,6 @@ class _ProjectNames:
                 return []
             service = self._deployed_services.get(name.removeprefix(f"{self.name}_"))
             if service is not None and not self._exists_elsewhere(kind, name):
-                from shoal.deploy.summary import select_volumes  # noqa: PLC0415 - lazy import for startup time
-
                 return [
                     one
                     for one in select_volumes(service, self._get("/shoal/volumes") or ())
@@ -438,8 +430,6 @@ class _ProjectNames:
 
     def _expand_path(self, path: str) -> str:
         """Return the volume that `shoal status` lists under a path of the project, or "" unless it is one."""
-        from shoal.deploy.summary import label_volume  # noqa: PLC0415 - lazy import for startup time
-
         records = [
             record
             for record in (self._get("/shoal/volumes") or () if self.name else ())
@@ -463,8 +453,6 @@ class _ProjectNames:
             records = self._get("/shoal/volumes") or ()
             return any(record["Name"] == name for record in records) or self._has("/volumes/{}", name)
         if kind == "object":
-            from shoal.cli.commands.inspect import OBJECT_KINDS  # noqa: PLC0415 - lazy import for startup time
-
             paths = [item.path for key, item in OBJECT_KINDS.items() if object_type in ("", key)]
         else:
             paths = ["/services/{}", *(["/containers/{}/json"] if kind == "container" else [])]
@@ -476,10 +464,6 @@ class _ProjectNames:
 
     def _exists_elsewhere(self, kind: NameKind, name: str) -> bool:
         """The rest of `_exists`, which takes longer than reading the Compose file."""
-        from shoal.cli.containers.resolve_target import find_compose_target  # noqa: PLC0415 - lazy import
-        from shoal.client.all_nodes import query_all_nodes  # noqa: PLC0415 - lazy import
-        from shoal.client.connection.client import encode_filters, get_or_none  # noqa: PLC0415 - lazy import
-
         if kind in ("container", "object"):
             with suppress(ApiError):  # raised for a short name
                 target = find_compose_target(self._session.client, name)
@@ -523,6 +507,4 @@ class _ProjectNames:
         )
 
     def _get(self, path: str) -> Json:
-        from shoal.client.connection.client import get_or_none  # noqa: PLC0415 - lazy import for startup time
-
         return get_or_none(self._session.client, path, not_found_statuses=_NOT_FOUND_STATUSES)

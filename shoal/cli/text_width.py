@@ -7,6 +7,7 @@ misalign tables and let redrawn lines wrap.
 from __future__ import annotations
 
 import re
+lazy import unicodedata
 
 
 def display_width(text: str) -> int:
@@ -78,8 +79,6 @@ def wrap_prose(message: str, max_width: int) -> str:
 
 
 def _char_width(character: str) -> int:
-    import unicodedata  # noqa: PLC0415 - lazy import
-
     if unicodedata.combining(character):
         return 0
     return 2 if unicodedata.east_asian_width(character) in "WF" else 1

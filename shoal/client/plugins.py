@@ -15,6 +15,7 @@ from contextlib import nullcontext
 from shoal.client.connection.docker_config import read_config
 from shoal.client.connection.endpoint import Endpoint, check_token_transport
 from shoal.client.context import ClientContext
+lazy from shoal.client.connection.plugin_socket import forward_local_socket
 
 SYSTEM_PLUGIN_DIRS = tuple(
     f"/usr/{place}/docker/cli-plugins" for place in ("local/lib", "local/libexec", "lib", "libexec")
@@ -37,8 +38,6 @@ def run_plugin(
 ) -> subprocess.CompletedProcess[bytes]:
     """Run an installed plugin as a child process. `capture` collects its output and detaches its stdin."""
     plugin_path, daemon = find_plugin(session.config_dir, args[0]), session.endpoint
-    from shoal.client.connection.plugin_socket import forward_local_socket  # noqa: PLC0415 - lazy import
-
     check_token_transport(daemon)
     with (
         nullcontext(daemon) if daemon.is_usable_by_plugins else forward_local_socket(daemon) as endpoint,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from shoal.client.connection.client import Json, check_manager_usable
 from shoal.client.context import ClientContext
@@ -21,9 +21,7 @@ from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.names import NAMESPACE_LABEL
-
-if TYPE_CHECKING:
-    from stack_specs.compose.project import Project
+lazy from stack_specs.compose.project import Project
 
 TERMINAL_STATES = frozenset(("complete", "shutdown", "failed", "rejected", "remove", "orphaned"))
 """States from which a task never runs again."""

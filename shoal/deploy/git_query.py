@@ -11,6 +11,7 @@ import re
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
+lazy import tempfile
 
 from shoal.client.errors import CliError
 from shoal_common.text.escape import escape_control_chars
@@ -76,8 +77,6 @@ def ask_exported_repository(directory: str, *arguments: str, timeout: float) -> 
 
 def ask_without_repository(root: str, *arguments: str, stdin: bytes) -> Result:
     """Run a command in an extracted commit, with an empty repository."""
-    import tempfile  # noqa: PLC0415 - rarely needed
-
     with tempfile.TemporaryDirectory() as empty:
         if isinstance(result := _run(empty, ("-C", empty, "init", "--bare", "--template=")), Unknown):
             return result

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from shoal.client.context import ClientContext
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.plan import Plan
-
-if TYPE_CHECKING:
-    from shoal.deploy.project.files.resolve import ProjectFiles
+lazy from shoal.deploy.project.files.resolve import ProjectFiles
 
 
 class RenderedStack(NamedTuple):

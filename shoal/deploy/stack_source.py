@@ -20,6 +20,7 @@ from stack_specs.conversion import convert
 from stack_specs.errors import StackError
 from stack_specs.syntax.yaml_text import decode_yaml
 from stack_specs.writing.redact import make_secret_predicate
+lazy from stack_specs.loading.loader import load
 
 _MERGED_PREFIX = "# Merged by Shoal from "
 _VARIABLE_PATTERN = re.compile(r"(?<!\$)(?:\$\$)*\$\{?([A-Za-z_][A-Za-z0-9_]*)")
@@ -71,7 +72,6 @@ def build_stack_file(
     if len(sources) == 1:
         text = decode_yaml(*sources.values())
     else:
-        from stack_specs.loading.loader import load  # noqa: PLC0415 - Compose projects do not need it
 
         def read_without_values(path: str) -> bytes:
             """The loader would inline env files. The only other files that it reads are JSON profiles."""

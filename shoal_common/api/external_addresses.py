@@ -8,14 +8,11 @@ A host behind 1:1 NAT cannot see its public address, so a label of the node reco
 
 from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Address
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from shoal_common.api.network.wireguard import WireGuardStatus, is_public_address, parse_endpoint_host
-
-if TYPE_CHECKING:  # workers don't load the stored objects
-    from shoal_common.api.objects import Node
+lazy from shoal_common.api.objects import Node
 
 PUBLIC_ADDRESS_LABEL = "io.shoal.public-address"
 """Node label with the public IPv4 address that is translated to the node, with unchanged ports."""

@@ -14,12 +14,10 @@ import base64
 import json
 import re
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shoal_common.text.registries import normalize_registry, split_domain
-
-if TYPE_CHECKING:
-    from shoal_common.api.objects import Service
+lazy from shoal_common.api.objects import Service
 
 _ALL_LOGINS = "shoal-logins"
 _SECRET_FIELDS = ("password", "auth", "identitytoken", "registrytoken")

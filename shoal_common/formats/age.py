@@ -5,6 +5,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 
+lazy import pyrage
+
 from shoal_common.api.errors import InvalidArgument
 
 MAGIC = b"age-encryption.org/"
@@ -15,8 +17,6 @@ def parse_recipients(text: str) -> list[Any]:
 
     Lines that start with # are comments. Raises ValueError.
     """
-    import pyrage  # noqa: PLC0415 - lazy import, needed only for encryption
-
     keys = []
     for line in _parse_key_lines(text):
         key_type = pyrage.ssh if line.startswith("ssh-") else pyrage.x25519
@@ -35,8 +35,6 @@ def parse_recipients(text: str) -> list[Any]:
 
 def parse_identities(text: str) -> list[Any]:
     """Parse the private keys in an `age-keygen` key file. Raises ValueError."""
-    import pyrage  # noqa: PLC0415 - see parse_recipients
-
     try:
         return [pyrage.x25519.Identity.from_str(line) for line in _parse_key_lines(text)]
     except pyrage.IdentityError:
@@ -44,8 +42,6 @@ def parse_identities(text: str) -> list[Any]:
 
 
 def generate_identity() -> str:
-    import pyrage  # noqa: PLC0415 - see parse_recipients
-
     return str(pyrage.x25519.Identity.generate())
 
 
@@ -60,15 +56,11 @@ def derive_recipient(identity: str) -> str:
 
 def encrypt_stream(chunks: Iterable[bytes], output: BinaryIO, keys: Sequence[Any]) -> None:
     """Encrypt the chunks to `output`. Any one of the recipients in `keys` can decrypt the result."""
-    import pyrage  # noqa: PLC0415 - see parse_recipients
-
     pyrage.encrypt_io(_ChunkReader(iter(chunks)), output, keys)
 
 
 def decrypt_with_key_files(ciphertext: bytes, key_files: Sequence[Path]) -> bytes:
     """Decrypt `ciphertext` with the private keys in `key_files`. Raises InvalidArgument or OSError."""
-    import pyrage  # noqa: PLC0415 - see parse_recipients
-
     keys: list[Any] = []
     for path in key_files:
         with path.open("rb") as file:
@@ -91,8 +83,6 @@ def decrypt_with_key_files(ciphertext: bytes, key_files: Sequence[Path]) -> byte
 
 def decrypt(ciphertext: bytes, keys: Sequence[Any]) -> bytes:
     """Decrypt `ciphertext` with parsed identities. Raises InvalidArgument."""
-    import pyrage  # noqa: PLC0415 - see parse_recipients
-
     try:
         plaintext: bytes = pyrage.decrypt(ciphertext, keys)
     except pyrage.DecryptError as error:

@@ -7,6 +7,7 @@ error. The manifest describes one platform, so the absence of an image's other p
 import io
 from collections.abc import AsyncIterator, Sequence
 from posixpath import normpath
+lazy import tarfile
 
 import msgspec
 from msgspec import Struct
@@ -49,8 +50,6 @@ class ArchiveIndex:
 
     def read_manifest(self) -> ArchiveManifest:
         """Return the manifest after the last chunk. Raises IncompleteArchive if a listed entry is missing."""
-        import tarfile  # noqa: PLC0415 - an idle worker saves its memory
-
         try:
             with tarfile.open(fileobj=io.BytesIO(self._manifest_tar)) as archive:
                 file = archive.extractfile(_MANIFEST)

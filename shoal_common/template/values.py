@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
+lazy import base64
 
 
 class Stringer:
@@ -65,7 +66,5 @@ def to_json_value(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [to_json_value(item) for item in value]
     if isinstance(value, bytes):
-        import base64  # noqa: PLC0415 - rarely needed
-
         return base64.b64encode(value).decode()
     return value

@@ -8,6 +8,7 @@ about commands, names and options.
 from __future__ import annotations
 
 import re
+lazy import unicodedata
 
 _SPACES = "\u00a0\u1680\u2000-\u200a\u202f\u205f\u3000"
 _INVISIBLE = "\u00ad\u200b\u2060\ufeff"
@@ -41,8 +42,6 @@ def find_confusable_at_edges(text: str) -> str:
 def _describe_match(match: re.Match[str] | None) -> str:
     if match is None:
         return ""
-    import unicodedata  # noqa: PLC0415 - rarely needed
-
     name = unicodedata.name(match[0]).lower()
     article = "an" if name[0] in "aeio" else "a"
     return f"{article} {name} (U+{ord(match[0]):04X})"

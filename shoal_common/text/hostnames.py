@@ -6,6 +6,8 @@ Accepts input as users type or paste it, such as `https://App.Example.org./api/`
 import re
 from urllib.parse import quote
 
+lazy import idna
+
 _LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 _SCHEMES = ("", "http", "https", "ws", "wss")
 _PORTS = ("", "80", "443")
@@ -57,8 +59,6 @@ def normalize_hostname(text: str) -> str:
 def _to_idna(name: str) -> str:
     if name.isascii():
         return name
-    import idna  # noqa: PLC0415 - rarely needed and slow to import
-
     try:
         # UTS 46 normalization, as in browsers.
         return idna.encode(name, uts46=True).decode()

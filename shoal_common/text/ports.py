@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import NamedTuple
+lazy from ipaddress import ip_address
 
 PROTOCOLS = ("tcp", "udp", "sctp")
 MAX_PORT = 65535
@@ -102,8 +103,6 @@ def format_port_range(ports: range) -> str:
 
 def parse_host_ip(text: str) -> str:
     """Validate a host IP address and strip its brackets. Raises ValueError."""
-    from ipaddress import ip_address  # noqa: PLC0415 - lazy import for startup time
-
     host_ip = text[1:-1] if text.startswith("[") and text.endswith("]") else text
     try:
         ip_address(host_ip)

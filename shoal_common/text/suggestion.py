@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import takewhile
+lazy from shlex import join
 
 from shoal_common.text.escape import escape_control_chars
 
@@ -114,6 +115,4 @@ def repeat_flag(flag: str, values: Iterable[str]) -> list[str]:
 
 
 def join_words(*words: str) -> str:
-    from shlex import join  # noqa: PLC0415 - lazy import for startup time
-
     return escape_control_chars(join(words))

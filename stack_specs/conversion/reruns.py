@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from typing import Any
+lazy import hashlib
 
 import msgspec
 
@@ -30,8 +31,6 @@ def add_rerun_labels(
         return template, [config_data.get(reference["ConfigName"]) for reference in references]
 
     def add_label(job: ServiceRequest) -> ServiceRequest:
-        import hashlib  # noqa: PLC0415 - lazy import, rarely needed
-
         parts = [describe(job), *(describe(by_key[key]) for key in job.awaited_by if key in by_key)]
         digest = hashlib.sha256(msgspec.json.encode(parts, order="deterministic")).hexdigest()[:16]
         labels = {**job.body["Labels"], RUN_FOR_LABEL: digest}

@@ -3,6 +3,7 @@
 import re
 from contextlib import suppress
 from pathlib import Path
+lazy import tomllib
 
 import msgspec
 from msgspec.structs import replace
@@ -57,8 +58,6 @@ def read_host_resolv_conf(root: Path = Path("/")) -> str:
 
 def read_podman_dns(root: Path = Path("/")) -> DNSConfig:
     """Return Podman's default DNS settings for containers. Later files override earlier ones per key."""
-    import tomllib  # noqa: PLC0415 - only Podman needs it
-
     files = [root / "usr/share/containers/containers.conf", root / "etc/containers/containers.conf"]
     settings: dict[str, object] = {}
     for file in (*files, *sorted((root / "etc/containers/containers.conf.d").glob("*.conf"))):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Collection, Iterator
-from typing import IO, TYPE_CHECKING
+from typing import IO
+lazy import tarfile
 
 from msgspec.structs import replace
 
@@ -24,9 +25,6 @@ from shoal_common.api.stacks.project_files import (
 )
 from worker.project_files.spool import Spool
 
-if TYPE_CHECKING:
-    import tarfile
-
 _CHECKOUT_USER, _OTHER_USER = "shoal-checkout", "shoal-other"
 """User names that store the OWNED flag. Engines use only the numeric IDs."""
 _CHUNK_SIZE = 1 << 20
@@ -34,8 +32,6 @@ _CHUNK_SIZE = 1 << 20
 
 def iter_members(saved: IO[bytes]) -> Iterator[tuple[tarfile.TarInfo, Iterator[bytes]]]:
     """Yield the entries of the image in a `docker save` archive, each with its blocks."""
-    import tarfile  # noqa: PLC0415 - an idle worker saves its memory
-
     saved.seek(0)
     with tarfile.open(fileobj=saved, mode="r:") as archive:
         manifest = archive.extractfile("manifest.json")
@@ -124,8 +120,6 @@ def is_equivalent(local: Entries, base: Entries, listing: Listing) -> bool:
 
 def build_layer(entries: Entries, spool: Spool) -> Iterator[bytes]:
     """Yield a tar archive for `docker import`."""
-    import tarfile  # noqa: PLC0415 - an idle worker saves its memory
-
     types = {"file": tarfile.REGTYPE, "directory": tarfile.DIRTYPE, "link": tarfile.SYMTYPE}
     buffer = bytearray()
     for path in sorted(entries):

@@ -1,10 +1,7 @@
 """Setup of the passwordless login methods (OIDC and passkeys) from the cluster settings."""
 
-import asyncio
 from collections.abc import Callable, MutableMapping
-from importlib import import_module
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
 
 from manager.access.accounts.groups import has_groups
 from manager.access.accounts.oidc import OIDCClient
@@ -13,11 +10,10 @@ from manager.secrets.secret_consumers import get_usable_secret_data, parse_token
 from manager.store.snapshot import Snapshot
 from manager.web.routes import get_console_hostname
 from shoal_common.aio.clock import Clock
+from shoal_common.aio.lazy_import import load_modules
 from shoal_common.api.access.oidc_settings import OidcSettings, oidc_settings_from_labels
 from shoal_common.api.errors import FailedPrecondition, NotFound
-
-if TYPE_CHECKING:
-    from manager.access.accounts.passkeys import Passkeys
+lazy from manager.access.accounts.passkeys import Passkeys
 
 OIDC_CALLBACK_PATH = "/enter/company/back"
 """Path of the OIDC redirect URI on the console."""
@@ -85,7 +81,5 @@ async def load_passkeys(
             "passkeys require a console hostname. Set one with `shoal swarm update --console NAME`",
             code="console_not_configured",
         )
-    # fido2 takes 3 MB and is slow to import, so load it lazily in a thread.
-    module = await asyncio.to_thread(import_module, "manager.access.accounts.passkeys")
-    passkeys: Passkeys = module.Passkeys(host, secret, generate_secret, used_challenges)
-    return passkeys
+    await load_modules("manager.access.accounts.passkeys")  # fido2 takes 3 MB and is slow to import
+    return Passkeys(host, secret, generate_secret, used_challenges)

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
+lazy import jwt
 
 from shoal_common.aio.clock import Clock
 from shoal_common.api.access.accounts import Identity, Passkey, Password
@@ -308,8 +309,6 @@ def verify_id_token(token: str, jwks: Mapping[str, Any], client_id: str, issuer:
 
     The caller must check the nonce. Raises ValueError if the token is invalid.
     """
-    import jwt  # noqa: PLC0415 - few clusters use OIDC
-
     try:
         key_id = jwt.get_unverified_header(token).get("kid")
         signing_keys = jwt.PyJWKSet.from_dict(dict(jwks)).keys

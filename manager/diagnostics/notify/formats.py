@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, assert_never
 from urllib.parse import parse_qsl, unquote, urlsplit, urlunsplit
+lazy from email.message import EmailMessage
+lazy from email.policy import SMTP
 
 import msgspec
 
@@ -227,9 +229,6 @@ def _to_alertmanager_alert(alert: Alert, ends_at: int, *, is_problem: bool) -> d
 
 # -- Email ---------------------------------------------------------------------------------------------------
 def build_email(url: str, message: Notification, at: int) -> Mail:
-    from email.message import EmailMessage  # noqa: PLC0415 - most managers never send email
-    from email.policy import SMTP  # noqa: PLC0415
-
     sender, to_addresses = sender_address(url), parse_recipients(url)
     # A 7-bit body needs no 8BITMIME extension, so every server accepts it.
     mail = EmailMessage(policy=SMTP.clone(cte_type="7bit"))

@@ -12,14 +12,14 @@ import socket
 import ssl
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 from urllib.parse import unquote, urlsplit
+
+lazy import aiosmtplib
+lazy from aiosmtplib import SMTP, SMTPRecipientRefused, SMTPResponseException
 
 from shoal_common.api.operations.notifications import parse_smtp_query
 from shoal_common.http.dial import connect_socket, resolve_host
-
-if TYPE_CHECKING:
-    from aiosmtplib import SMTP, SMTPResponseException
 
 DEFAULT_PORTS = {"smtp": 25, "smtps": 465}
 _FQDN_TIMEOUT = 3.0
@@ -51,8 +51,6 @@ async def send_mail(url: str, mail: Mail, *, context: ssl.SSLContext) -> str:
 
     Raises MailRejected or OSError. The caller sets the deadline.
     """
-    import aiosmtplib  # noqa: PLC0415 - see the module docstring
-
     parts = urlsplit(url)
     fqdn = await _resolve_fqdn()
     sock = await connect_socket(
@@ -127,8 +125,6 @@ async def _start_session(client: SMTP, url: str) -> None:
 
 async def _submit(client: SMTP, mail: Mail) -> str:
     """Send the envelope and the content, skipping recipients that are permanently rejected."""
-    from aiosmtplib import SMTPRecipientRefused  # noqa: PLC0415 - see the module docstring
-
     await client.mail(mail.sender, encoding="latin-1")
     rejected: list[str] = []
     for recipient in mail.to:

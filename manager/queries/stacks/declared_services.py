@@ -2,6 +2,8 @@
 
 from functools import lru_cache
 
+lazy import yaml
+
 from shoal_common.api.specs import StackSpec
 
 _MAX_DEPTH = 100
@@ -14,8 +16,6 @@ def list_declared_services(spec: StackSpec) -> set[str]:
 
 @lru_cache(maxsize=8)
 def _read_service_keys(text: str) -> frozenset[str]:
-    import yaml  # noqa: PLC0415 - rarely needed
-
     keys = set[str]()
     # The keys and values so far of each open collection. Reading events expands no alias, and needs no tags.
     levels: list[list[str]] = [[]]

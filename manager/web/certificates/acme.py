@@ -19,6 +19,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
+lazy import jwt
 
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import ShoalError
@@ -204,8 +205,6 @@ def _sign_jws(
     payload: bytes, key: ec.EllipticCurvePrivateKey | bytes, algorithm: str, header: Mapping[str, object]
 ) -> dict[str, str]:
     """Return a JWS in the flattened JSON serialization (RFC 7515, section 7.2.2)."""
-    import jwt  # noqa: PLC0415 - only a leader that orders certificates needs it
-
     try:
         token = jwt.PyJWS().encode(payload, jwt.Key.load(key, algorithm), headers={**header, "typ": None})
     except jwt.InvalidKeyError as error:

@@ -6,7 +6,16 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
-from manager.web.certificates.dnspython import dns, load_dnspython
+lazy import dns.asyncquery
+lazy import dns.asyncresolver
+lazy import dns.exception
+lazy import dns.message
+lazy import dns.name
+lazy import dns.rcode
+lazy import dns.rdatatype
+lazy import dns.resolver
+
+from manager.web.certificates.dnspython import load_dnspython
 from manager.web.certificates.preflight import ValidationBlocked
 from manager.web.certificates.resolver import MAX_CNAME_DEPTH
 from shoal_common.aio.clock import Clock

@@ -10,6 +10,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+lazy import dns.asyncquery
+lazy import dns.asyncresolver
+lazy import dns.exception
+lazy import dns.flags
+lazy import dns.message
+lazy import dns.name
+lazy import dns.rcode
+lazy import dns.rdatatype
+lazy import dns.rrset
+lazy import dns.tsig
+lazy import dns.update
+
 from manager.web.certificates.dns_lookups import (
     QUERY_TIMEOUT,
     WildcardInUse,
@@ -19,7 +31,7 @@ from manager.web.certificates.dns_lookups import (
     wait_for_txt,
     would_hide_wildcard,
 )
-from manager.web.certificates.dnspython import dns, load_dnspython
+from manager.web.certificates.dnspython import load_dnspython
 from manager.web.certificates.preflight import ValidationBlocked
 from shoal_common.aio.clock import Clock
 from shoal_common.api.ingress.certificates import ChallengeRecord

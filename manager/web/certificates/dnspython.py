@@ -1,30 +1,10 @@
-"""The dnspython modules that certificate validation uses, loaded on demand.
+"""Loads the dnspython modules that certificate validation uses in a thread.
 
 They take 4 MiB and a tenth of the daemon's import time, and only a leader that orders a certificate needs
-them. Await `load_dnspython` before accessing an attribute of `dns`.
+them. Await `load_dnspython` before using a lazy import of `dns`.
 """
 
-from typing import TYPE_CHECKING
-
-import dns
-
 from shoal_common.aio.lazy_import import load_modules
-
-if TYPE_CHECKING:
-    import dns.asyncquery
-    import dns.asyncresolver
-    import dns.exception
-    import dns.flags
-    import dns.message
-    import dns.name
-    import dns.rcode
-    import dns.rdatatype
-    import dns.resolver
-    import dns.rrset
-    import dns.tsig
-    import dns.update  # noqa: TC004 - see `load_dnspython`
-
-__all__ = ["dns", "load_dnspython"]
 
 
 async def load_dnspython() -> None:

@@ -14,7 +14,16 @@ from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-from manager.web.certificates.dnspython import dns, load_dnspython
+lazy import dns.asyncquery
+lazy import dns.asyncresolver
+lazy import dns.exception
+lazy import dns.flags
+lazy import dns.message
+lazy import dns.rcode
+lazy import dns.rdatatype
+lazy import dns.resolver
+
+from manager.web.certificates.dnspython import load_dnspython
 from shoal_common.aio.clock import Clock
 from shoal_common.text.escape import escape_control_chars
 

@@ -7,8 +7,17 @@ from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
 from ipaddress import ip_address
 
+lazy import dns.asyncquery
+lazy import dns.asyncresolver
+lazy import dns.exception
+lazy import dns.flags
+lazy import dns.message
+lazy import dns.name
+lazy import dns.rcode
+lazy import dns.rdatatype
+
 from manager.web.certificates.dns_lookups import QUERY_TIMEOUT, resolve_name_servers
-from manager.web.certificates.dnspython import dns, load_dnspython
+from manager.web.certificates.dnspython import load_dnspython
 from manager.web.dns_records.records import ADDRESS_TYPES, Answers
 
 MAX_SERVERS = 6

@@ -5,8 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
 
+lazy import dns.flags
+lazy import dns.name
+lazy import dns.rcode
+lazy import dns.rdatatype
+lazy import dns.update
+
 from manager.web.certificates.dns_updates import Rfc2136Provider
-from manager.web.certificates.dnspython import dns, load_dnspython
+from manager.web.certificates.dnspython import load_dnspython
 from manager.web.certificates.preflight import ValidationBlocked
 from manager.web.dns_records.name_servers import query_name_servers
 from manager.web.dns_records.records import ADDRESS_TYPES, Answers, ProviderError, Record, RecordChange

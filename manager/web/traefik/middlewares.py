@@ -14,6 +14,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from msgspec.structs import replace
+lazy import yaml
 
 from shoal_common.api.ingress.web import RATE_LIMIT_WINDOW_SECONDS, WebLogin, WebRules
 from shoal_common.text.units import parse_duration
@@ -113,8 +114,6 @@ class TraefikFile(NamedTuple):
 
 def parse_traefik_file(data: bytes) -> TraefikFile:
     """Parse a YAML configuration file. Raises ValueError."""
-    import yaml  # noqa: PLC0415 - few clusters have such a file
-
     try:
         content = yaml.safe_load(data)
     except yaml.YAMLError as error:

@@ -21,13 +21,13 @@ from urllib.parse import urlencode
 
 from node_agent.docker_api.http.filters import Filters
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, EnginePassthrough, Json, Query
-from node_agent.docker_api.manager_types import Snapshot
 from node_agent.docker_api.passthrough.engine_proxy import RemoteResolver
 from node_agent.docker_api.passthrough.remote_containers import find_exited_container, list_named_tasks
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.interfaces import TASK_LABEL
+lazy from manager.store.snapshot import Snapshot
 
 _SERVICE_LABEL = "com.docker.swarm.service.id"
 _NAMED_PATH = re.compile(r"/containers/(?!(?:[0-9a-f]{64}|create|json|prune)(?:/|$))([\w.-]+)(/.+)?")

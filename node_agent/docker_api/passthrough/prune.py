@@ -18,7 +18,6 @@ from node_agent.docker_api.http.messages import (
     to_api_response,
 )
 from node_agent.docker_api.http.timestamps import parse_timestamp
-from node_agent.docker_api.manager_types import Network, Snapshot
 from node_agent.docker_api.passthrough.engine_emulations import is_anonymous, remove_volumes
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import NotSupported, ShoalError, Unavailable
@@ -28,6 +27,8 @@ from worker.data_plane.plan.object_names import NETWORK_LABEL
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.responses import EngineResponse
 from worker.interfaces import CLUSTER_LABEL
+lazy from manager.store.snapshot import Snapshot
+lazy from shoal_common.api.objects import Network
 
 _DANGLING = urlencode({"filters": '{"dangling":{"true":true}}'})
 ANONYMOUS_PRUNE_VERSION = (1, 42)

@@ -5,24 +5,11 @@ Team members get a `Swarm` that exposes only their own stacks (`teams.swarm`) an
 it cannot be built on a member's view.
 """
 
+from __future__ import annotations  # or defining a class would load the lazy types of its fields
+
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from typing import Protocol
 
-from node_agent.docker_api.manager_types import (
-    CheckImages,
-    Command,
-    Comparison,
-    Forecast,
-    ImageLocation,
-    LogRequest,
-    NodeStream,
-    Problem,
-    RepositoryBackup,
-    Snapshot,
-    TrafficHistory,
-    UrlChecker,
-    UsagePoint,
-)
 from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.api.assignment import LogChunk
 from shoal_common.api.contracts import AutoscaleReport, UsagePage
@@ -34,6 +21,19 @@ from shoal_common.api.operations.notifications import DeliveryTestResult
 from shoal_common.api.outcome import Outcome
 from shoal_common.api.storage.cluster_backups import RecoveryFile
 from shoal_common.api.storage.volume_backups import BackupStore
+lazy from manager.controlapi.stacks.rollback_images import CheckImages
+lazy from manager.diagnostics.problem import Problem
+lazy from manager.load.load_history import UsagePoint
+lazy from manager.load.utilization_history import Forecast
+lazy from manager.store.snapshot import Snapshot
+lazy from manager.streams.image_broker import ImageLocation
+lazy from manager.streams.logs.selection import LogRequest
+lazy from manager.streams.stream_broker import NodeStream
+lazy from manager.volumes.backups.nodes import RepositoryBackup
+lazy from manager.volumes.separation import Comparison
+lazy from manager.web.traffic import TrafficHistory
+lazy from manager.web.url_checks.checker import UrlChecker
+lazy from shoal_common.api.commands import Command
 
 
 class Swarm(Protocol):

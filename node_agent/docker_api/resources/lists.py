@@ -10,7 +10,7 @@ from itertools import islice
 import msgspec
 
 from node_agent.docker_api.http.messages import ApiResponse, Json
-from node_agent.docker_api.manager_types import Snapshot
+lazy from manager.store.snapshot import Snapshot
 
 ENCODE_BATCH_SIZE = 100
 """Rows encoded before yielding to the event loop. A batch takes milliseconds."""

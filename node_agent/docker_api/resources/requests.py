@@ -16,10 +16,11 @@ import msgspec
 from node_agent.docker_api.http.audit_context import AUDIT_ACTOR, parse_actor_name
 from node_agent.docker_api.http.listeners import format_peer_name
 from node_agent.docker_api.http.messages import MAX_BODY_BYTES, MAX_INTEGER, ApiRequest, parse_int64
-from node_agent.docker_api.manager_types import Snapshot, Task
 from shoal_common.api.errors import InvalidArgument, InvalidValue, NotFound, OutOfSequence
 from shoal_common.api.ids import Id
 from shoal_common.api.states import Kind, TaskState
+lazy from manager.store.snapshot import Snapshot
+lazy from shoal_common.api.objects import Task
 
 _SCALAR_TYPES = (str, bool, float, type(None))
 """JSON scalar types, except int, which needs a range check."""

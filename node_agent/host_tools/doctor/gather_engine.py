@@ -30,14 +30,12 @@ from worker.engines.docker.states import is_shoal_daemon, parse_engine_info
 from worker.engines.docker.versions import is_podman_response
 from worker.engines.lock import read_lock_holder
 from worker.interfaces import CLUSTER_LABEL, EngineError
+lazy from node_agent.host_tools.doctor.gather_containerd import inspect_containerd
 
 
 def inspect_engine(config: Config, daemon_pid: int) -> EngineFacts:
     """Discover and query the engine. `daemon_pid` is the shoald that uses it, or 0."""
     if is_containerd(config):
-        # Imported lazily, because it pulls in a fifth of all modules.
-        from node_agent.host_tools.doctor.gather_containerd import inspect_containerd  # noqa: PLC0415
-
         engine = inspect_containerd(config)
         return _add_claim_holder(engine, daemon_pid) if engine.engine_id else engine
     own_socket = config.runtime / "engine" / "docker.sock"

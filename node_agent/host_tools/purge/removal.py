@@ -32,6 +32,8 @@ from worker.engines.docker.client import EngineClient
 from worker.engines.docker.engine import DockerEngine
 from worker.engines.docker.networks import DockerNetworks
 from worker.interfaces import Engine, EngineError, EngineNetworks
+lazy from node_agent.engine_setup.containerd import build_containerd_config
+lazy from worker.engines.containerd.engine import ContainerdEngine
 
 ProgressCallback = Callable[[str], None]
 _LEAVE_TIMEOUT = 60.0
@@ -149,10 +151,6 @@ async def _clear_docker(config: Config, facts: HostFacts) -> None:
 
 async def _clear_containerd(config: Config, facts: HostFacts) -> None:
     """Remove everything in the containerd namespace, which Shoal owns exclusively."""
-    # Imported lazily, because they pull in a fifth of all modules.
-    from node_agent.engine_setup.containerd import build_containerd_config  # noqa: PLC0415
-    from worker.engines.containerd.engine import ContainerdEngine  # noqa: PLC0415
-
     engine = ContainerdEngine(
         build_containerd_config(config), clock=SystemClock(), generate_id=generate_container_id
     )

@@ -5,14 +5,12 @@ from __future__ import annotations
 from shoal.cli.framework.command import Command, CommandGroup
 from shoal.cli.session import Session
 from shoal.client.flags.parser import ParsedArguments
+lazy from shoal.cli.framework.completion import generate_completion_script
 
 
 def _make_shell_command(shell: str) -> Command:
 
     def act(session: Session, _: ParsedArguments) -> None:
-        # Imported lazily because it loads click, which `--help` does not need.
-        from shoal.cli.framework.completion import generate_completion_script  # noqa: PLC0415
-
         session.print_text(generate_completion_script(shell, "shoal"))
 
     return Command(

@@ -14,7 +14,8 @@ import sys
 import time
 import webbrowser
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+lazy import asyncio
+lazy import ssl
 
 from shoal.cli.framework.command import Command
 from shoal.cli.session import Session
@@ -22,9 +23,10 @@ from shoal.client.connection.client import check_manager_usable, fetch_swarm_inf
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, TEXT, UINT, Flag, Flags, ParsedArguments
 from shoal.client.images import registry_auth
-
-if TYPE_CHECKING:
-    import ssl
+lazy from shoal.console.api_client import DaemonClient
+lazy from shoal.console.auth.local import ConsoleSettings
+lazy from shoal.console.guards import LOOPBACK_HOSTS, AccessGuard
+lazy from shoal.console.server import serve
 
 DEFAULT_PORT = 7380
 """Tried first so that bookmarks and `ssh -L` keep working. If it is in use, an ephemeral port is chosen."""
@@ -37,13 +39,6 @@ def _console(session: Session, parsed: ParsedArguments) -> None:
     Once the port is bound, print the URL and, on a desktop, open a browser. Other users can read a
     browser's command line, so it gets no token, and signs in with a pairing code.
     """
-    import asyncio  # noqa: PLC0415 - lazy import, because completion only needs this module's flags
-
-    from shoal.console.api_client import DaemonClient  # noqa: PLC0415
-    from shoal.console.auth.local import ConsoleSettings  # noqa: PLC0415
-    from shoal.console.guards import LOOPBACK_HOSTS, AccessGuard  # noqa: PLC0415
-    from shoal.console.server import serve  # noqa: PLC0415
-
     flags = parsed.flags
     listen, tls = flags.text("listen", DEFAULT_LISTEN_ADDRESS), _load_tls_context(flags)
     check_listen_address(listen, has_tls=tls is not None)
@@ -141,8 +136,6 @@ def _load_tls_context(flags: Flags) -> ssl.SSLContext | None:
     cert, key = flags.text("cert"), flags.text("key")
     if not cert and not key:
         return None
-    import ssl  # noqa: PLC0415 - lazy import for startup time
-
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
         context.load_cert_chain(cert, key or None)

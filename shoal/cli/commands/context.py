@@ -24,6 +24,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags import values
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, FlagType, ParsedArguments
 from shoal.client.util.files import open_output_file, read_file, read_stdin
+lazy from stack_specs.syntax.limits import read_limited
 
 ENDPOINT_FIELDS = FlagType("fields", lambda text: values.parse_key_values(values.split_fields(text)))
 DESCRIPTION = Flag("description", TEXT, "Context description")
@@ -220,8 +221,6 @@ def _export(session: Session, parsed: ParsedArguments) -> None:
 
 def _import(session: Session, parsed: ParsedArguments) -> None:
     """Import a context. The archive is untrusted, so only known files are extracted."""
-    from stack_specs.syntax.limits import read_limited  # noqa: PLC0415 - lazy import for startup time
-
     contexts, (name, source) = _context_store(session), parsed.args
     _check_name_available(contexts, name)
     content = read_stdin(session.stdin) if source == "-" else read_file(source)

@@ -31,6 +31,8 @@ from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.util import humanize
 from shoal.client.util.files import read_path
 from shoal.client.util.names import natural_sort_key
+lazy from stack_specs.syntax.encrypted_files import detect_encryption_tool
+lazy from stack_specs.syntax.limits import FileTooLarge, describe_data_limit, read_limited
 
 TEMPLATE_DRIVER_FLAG = Flag("template-driver", TEXT, "Template driver")
 
@@ -40,10 +42,6 @@ def read_payload(session: Session, kind: str, path: str) -> bytes:
 
     Warns if another tool encrypted the content, which is easy to miss and rarely intended.
     """
-    # Imported lazily: only needed by commands that read a file.
-    from stack_specs.syntax.encrypted_files import detect_encryption_tool  # noqa: PLC0415
-    from stack_specs.syntax.limits import FileTooLarge, describe_data_limit, read_limited  # noqa: PLC0415
-
     try:
         data = read_limited(session.stdin) if path == "-" else read_path(path)
     except FileTooLarge:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.formatting.render import JSON_FORMAT, format_page, is_json_format
@@ -24,9 +23,8 @@ from shoal.client.errors import CliError, SilentExit
 from shoal.client.flags.parser import TEXT, Flag, ParsedArguments
 from shoal.client.util.humanize import format_decimal_size, format_time_ago, utc_now
 from shoal_common.text.humanize import format_count, humanize_future_time
-
-if TYPE_CHECKING:
-    from shoal.deploy.summary import StackSummary
+lazy from shoal.cli.views.timeline import print_timeline
+lazy from shoal.deploy.summary import StackSummary, build_services_request, build_summary, list_requests
 
 SINCE = Flag("since", TEXT, "Show what happened after a timestamp or relative time (e.g. 12h or yesterday)")
 MAX_SERVICE_NAMES = 10
@@ -125,8 +123,6 @@ def print_report(session: Session, report: Json) -> None:
 
 def print_summary(session: Session, name: str) -> bool:
     """Print a project's summary after a blank line. Returns False if the project is not deployed."""
-    from shoal.deploy.summary import build_services_request, build_summary, list_requests  # noqa: PLC0415 - lazy import
-
     services = session.client.get(*build_services_request(name))
     responses: dict[str, Json | CliError] = {}
     for subject, request in list_requests(name, services).items():
@@ -191,8 +187,6 @@ def _show_status(session: Session, parsed: ParsedArguments) -> None:
     """Print the status report, and exit with 1 if there are problems."""
     flags = parsed.flags
     if "since" in flags:
-        from shoal.cli.views.timeline import print_timeline  # noqa: PLC0415 - lazy import
-
         print_timeline(session, flags, stack=flags.text("stack"), service=flags.text("service"))
         return
     if flags.has_any("stack", "service"):

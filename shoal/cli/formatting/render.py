@@ -16,6 +16,12 @@ from shoal.client.connection.client import Json
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags
 from shoal_common.text.escape import escape_control_chars
+lazy from shoal.cli.formatting import template_types
+lazy from shoal.cli.formatting.table import format_terminal_table
+lazy from shoal.cli.formatting.template_types import escape_for_terminal
+lazy from shoal_common.template.evaluate import GoTemplate, reject_missing_key
+lazy from shoal_common.template.functions import DOCKER_FUNCTIONS, GO_FUNCTIONS, Function, to_json
+lazy from shoal_common.template.syntax import TemplateError
 
 FORMAT = Flag("format", TEXT, "Output format: 'table' (default), 'table TEMPLATE', 'json' or a Go template")
 """The --format flag for list commands."""
@@ -103,8 +109,6 @@ def format_fitted_table(session: Session, lines: Sequence[Sequence[str]], *, no_
     """Format a table for the session's output. On a terminal, it is colored and fitted to the width."""
     if not session.is_terminal:
         return format_table(lines)
-    from shoal.cli.formatting.table import format_terminal_table  # noqa: PLC0415 - lazy import
-
     complete = [[cell.full if isinstance(cell, Abbreviated) else cell for cell in line] for line in lines]
     max_width = 0 if no_trunc else get_terminal_width()
     return format_terminal_table(_escape_cells(complete), max_width=max_width, use_color=session.use_color)
@@ -171,11 +175,6 @@ def render_template(
     `defaults` supplies values for missing fields. With `on_terminal`, control characters in the object's
     strings are escaped.
     """
-    from shoal.cli.formatting import template_types  # noqa: PLC0415 - lazy import
-    from shoal_common.template.evaluate import GoTemplate  # noqa: PLC0415
-    from shoal_common.template.functions import DOCKER_FUNCTIONS  # noqa: PLC0415
-    from shoal_common.template.syntax import TemplateError  # noqa: PLC0415
-
     escape = template_types.escape_for_terminal if on_terminal else str
     dot = template_types.to_template_value(kind, {**(defaults or {}), **value}, escape)
     # {{json .}} prints the original object, without the defaults.
@@ -219,8 +218,6 @@ def _escape_rows_for_terminal(session: Session, rows: Sequence[Row]) -> Sequence
     """Escape row values if the output is a terminal."""
     if not session.is_terminal:
         return rows
-    from shoal.cli.formatting.template_types import escape_for_terminal  # noqa: PLC0415 - lazy import
-
     return [_escape_row(row, escape_for_terminal) for row in rows]
 
 
@@ -243,14 +240,6 @@ def _render_rows(output_format: str, rows: Sequence[Row], *, is_header: bool = F
     With `is_header`, the row holds table headers and formatting functions become no-ops, so the header for
     `{{upper .Name}}` is NAME.
     """
-    from shoal_common.template.evaluate import GoTemplate, reject_missing_key  # noqa: PLC0415 - lazy import
-    from shoal_common.template.functions import (  # noqa: PLC0415
-        DOCKER_FUNCTIONS,
-        GO_FUNCTIONS,
-        Function,
-        to_json,
-    )
-    from shoal_common.template.syntax import TemplateError  # noqa: PLC0415
 
     def row_to_json(value: Any) -> str:
         return _format_row_json(value) if isinstance(value, Mapping) else to_json(value)

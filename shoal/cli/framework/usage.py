@@ -7,9 +7,11 @@ flags, such as `service create`, list them in sections.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+lazy import textwrap
 
 from shoal.cli.output import get_terminal_width
 from shoal.client.flags.parser import Flag
+lazy from shoal.cli.framework.examples import NOTES, format_examples
 
 
 def format_command_help(
@@ -19,10 +21,6 @@ def format_command_help(
 
     Columns are aligned across all flag sections.
     """
-    import textwrap  # noqa: PLC0415 - lazy import
-
-    from shoal.cli.framework.examples import NOTES, format_examples  # noqa: PLC0415 - only help needs them
-
     parts, name = [_wrap(f"Usage:  {usage_line}", indent=10), _wrap(text)], path.partition(" ")[2]
     if name in NOTES:
         parts.append(NOTES[name])
@@ -92,8 +90,6 @@ def _format_flag_syntax(flag: Flag) -> str:
 
 def format_columns(rows: Iterable[tuple[str, str]], *, left_width: int = 0) -> str:
     """Format two columns. The first is at least `left_width` wide, and the second wraps to the terminal."""
-    import textwrap  # noqa: PLC0415 - lazy import
-
     pairs = list(rows)
     left_width = max(left_width, *(len(name) for name, _ in pairs), 0)
     # On a very narrow terminal, overflow rather than wrap after every word.
@@ -116,8 +112,6 @@ def format_flag_help(flag: Flag) -> str:
 
 def _wrap(text: str, *, indent: int = 0) -> str:
     """Wrap text to the terminal width, preserving existing line breaks."""
-    import textwrap  # noqa: PLC0415
-
     wrapper = textwrap.TextWrapper(_get_help_width(), subsequent_indent=" " * indent, break_on_hyphens=False)
     return "\n".join(map(wrapper.fill, text.splitlines()))
 

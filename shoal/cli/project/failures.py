@@ -34,6 +34,7 @@ from shoal_common.api.stacks.deployments import RevisionOutcome, format_rollback
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import fill_template
 from stack_specs.names import NAMESPACE_LABEL
+lazy from shoal.cli.services.mount_owners import explain_denied_writes
 
 STILL_STARTING = "Services continue to start in the background. To follow them, run `<project ps>`"
 _STOP_FIRST_HINT = (
@@ -292,7 +293,5 @@ def _print_task_log(session: Session, failure: Failure, name: str, service: Json
     except CliError as error:
         session.warn(error.message)  # the node may be down; the reason is still reported
         return
-    from shoal.cli.services.mount_owners import explain_denied_writes  # noqa: PLC0415 - only needed after a failure
-
     for text in explain_denied_writes(session.client, failure.task):
         session.warn_once(f"! {text}")

@@ -42,6 +42,7 @@ from shoal.deploy.revisions import describe_live, describe_url_check, iter_proba
 from shoal.deploy.wait import fetch_deployment, wait_for_deployment
 from shoal_common.text.escape import escape_control_chars
 from stack_specs.compose.project import Project
+lazy from shoal.cli.services.mount_owners import fetch_container_user
 
 INCIDENTAL_PROMPTS = (
     UNREACHABLE_DATA,
@@ -212,8 +213,6 @@ def _print_live_revision(
 def _warn_about_denied_writes(session: Session, pending: PendingDeployment) -> None:
     """The plan lacks this warning if a node has only now pulled the image that names the user."""
     if (files := pending.rendered.files) is not None and (keys := files.list_unknown_writers()):
-        from shoal.cli.services.mount_owners import fetch_container_user  # noqa: PLC0415 - rarely needed
-
         users = {key: fetch_container_user(session.client, f"{pending.plan.stack}_{key}") for key in keys}
         for warning in files.describe_denied_writes(users):
             session.warn_once(f"! {warning}")

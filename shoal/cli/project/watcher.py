@@ -20,6 +20,8 @@ from queue import Empty, SimpleQueue
 from threading import Event, Thread
 from typing import IO
 
+lazy from watchfiles import Change, watch
+
 from shoal.cli.containers.exec_result import fetch_finished_exec
 from shoal.cli.project.watch_rules import (
     WatchActions,
@@ -134,8 +136,6 @@ class ProjectWatcher:
 
         Sets `ready` once the watch is established.
         """
-        from watchfiles import Change, watch  # noqa: PLC0415 - only watch mode needs this import
-
         batches = watch(
             *paths,
             watch_filter=None,

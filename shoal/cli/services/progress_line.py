@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from math import ceil
-from typing import TYPE_CHECKING
+lazy import shutil
 
 from shoal.cli.session import Session
 from shoal.cli.text_width import wrap_to_width
 from shoal.client.util.redraw import format_redraw
 from shoal_common.text.escape import escape_control_chars
-
-if TYPE_CHECKING:
-    from shoal.deploy.progress import Result
+lazy from shoal.deploy.progress import Result
 
 DEADLINE_COUNTDOWN = "progress deadline in "
 
@@ -41,8 +39,6 @@ class ProgressDisplay:
     def show(self, text: str, brief: str = "") -> None:
         """Show `text` on a terminal. Otherwise, print `brief` (without counters) whenever it changes."""
         if self._session.is_terminal:
-            import shutil  # noqa: PLC0415 - the listing commands import this module
-
             columns, rows = shutil.get_terminal_size((80, 24))
             lines = wrap_to_width(escape_control_chars(text), columns - 1)[: rows - 1]
             self._session.out.write(format_redraw(self._lines_drawn, lines))

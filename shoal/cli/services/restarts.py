@@ -20,6 +20,7 @@ from shoal_common.api.services.progress import ProgressCode, ProgressState
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion
+lazy from shoal.cli.services.convergence import explain_failure
 
 
 class Affected(NamedTuple):
@@ -144,8 +145,6 @@ def print_result(session: Session, name: str, result: str) -> None:
 
 
 def _explain(session: Session, row: Progress) -> str:
-    from shoal.cli.services.convergence import explain_failure  # noqa: PLC0415 - only needed after a failure
-
     return row.message if row.code == PROGRESS_DEADLINE_EXCEEDED else explain_failure(session.client, row)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+lazy from datetime import timedelta
 
 from shoal.cli.formatting import render
 from shoal.cli.formatting.columns import format_unix_time_ago
@@ -168,8 +169,6 @@ def _format_acme_settings(labels: Mapping[str, str]) -> list[str]:
 
 def _humanize_nanoseconds(nanoseconds: int) -> str:
     """Format a duration in human-readable form, such as "3 months"."""
-    from datetime import timedelta  # noqa: PLC0415 - rarely needed
-
     return humanize_duration(timedelta(microseconds=nanoseconds // 1000))
 
 

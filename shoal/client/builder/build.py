@@ -49,6 +49,7 @@ from shoal.client.images.progress import display_progress, notify_if_slow
 from shoal.client.util.files import read_text_file
 from shoal.client.util.names import short_id
 from shoal_common.text.escape import escape_control_chars
+lazy from shoal.client.builder.session import serve_session, supports_sessions
 
 BUILD_FLAGS = (*QUERY_PARAMS, *OTHER_FLAGS, *BUILDX_FLAGS)
 
@@ -111,8 +112,6 @@ def should_use_buildx(session: ClientContext, flags: Flags, source: str) -> bool
     is_read_only = os.path.exists(session.config_dir) and not os.access(session.config_dir, os.W_OK)
     if not plugin_path or is_read_only or session.env.get(registry_auth.AUTH_CONFIG_ENV):
         return False
-    from shoal.client.builder.session import supports_sessions  # noqa: PLC0415 - lazy import, not needed for `--help`
-
     if flags.has_any(*BUILDKIT_SESSION_FLAGS):
         # buildx reports a connection error well, but would hide why a team member is refused.
         with suppress(CliError):
@@ -151,8 +150,6 @@ def run_buildx(
 
 def build_with_api(session: ClientContext, flags: Flags, source: str, stdin: BinaryIO, out: TextIO) -> None:
     """Build through the Engine API, writing progress and the image ID to `out`."""
-    from shoal.client.builder.session import serve_session  # noqa: PLC0415 - as above
-
     context = prepare_build_context(source, flags.text("file"), stdin)
     if context.archive is not None and source != "-" and session.endpoint.address.startswith("ssh://"):
         context = context._replace(archive=_compress(context.archive))

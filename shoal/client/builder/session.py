@@ -25,6 +25,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
+lazy import grpc
+
 from shoal.client.connection.client import Client
 from shoal.client.errors import CliError
 from shoal.client.images import registry_auth
@@ -59,8 +61,6 @@ class SessionServices:
 
     def service(self, call: Any) -> Any:
         """Return the handler of a call, or None if it is not implemented. grpcio defines this interface."""
-        import grpc  # noqa: PLC0415 - slow to import, and not needed with buildx
-
         if call.method == _FORWARD_AGENT:
             return grpc.stream_stream_rpc_method_handler(self._forward_agent)
         methods: dict[str, Callable[[str], bytes | None]] = {
@@ -187,8 +187,6 @@ def serve_session(
     ssh: Sequence[str] = (),
 ) -> Iterator[str]:
     """Serve a session for the duration of the block. Yields its ID, or "" if sessions are unsupported."""
-    import grpc  # noqa: PLC0415 - as above
-
     with ExitStack() as stack:
         services = SessionServices(
             credentials,

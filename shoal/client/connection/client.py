@@ -14,16 +14,16 @@ import json
 import re
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol
+lazy import ssl
 
 from shoal.client.connection.endpoint import ENABLE_TLS_HINT, Endpoint, TlsConfig, check_token_transport
 from shoal.client.connection.http import Connection, HttpError, Response, connect_unix
 from shoal.client.errors import UNSUPPORTED_DAEMON, ApiError, CliError, DaemonUnavailable, SshFailed
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.version import CLUSTER_UPGRADE_HINT, MIN_RELEASE, is_too_old
-
-if TYPE_CHECKING:
-    import ssl
+lazy from shoal.client.connection.ssh import dial, report_failure
+lazy from shoal_common.http.trust import apply_docker_verify_flags
 
 # API objects stay untyped so that unknown fields survive when the CLI prints them or sends them back.
 Json = Any
@@ -174,8 +174,6 @@ class Client:
         endpoint = self.endpoint
         check_token_transport(endpoint)
         if endpoint.address.startswith("ssh://"):
-            from shoal.client.connection.ssh import dial  # noqa: PLC0415 - lazy import
-
             sock = dial(endpoint, is_stream=is_stream)
             sock.settimeout(timeout)
             return sock
@@ -244,8 +242,6 @@ class Client:
         """
         address, tls = self.endpoint.address, self.endpoint.tls
         if address.startswith("ssh://"):
-            from shoal.client.connection.ssh import report_failure  # noqa: PLC0415 - lazy import
-
             report_failure(self.endpoint)
             return SshFailed(
                 address, f"the SSH connection or the daemon was interrupted ({_describe_error(error)})"
@@ -509,10 +505,6 @@ def create_tls_context(tls: TlsConfig) -> ssl.SSLContext:
 
     Raises CliError if a file is missing or invalid.
     """
-    import ssl  # noqa: PLC0415 - lazy import
-
-    from shoal_common.http.trust import apply_docker_verify_flags  # noqa: PLC0415 - lazy import
-
     # Start with an empty trust store: system CAs are not trusted for daemons.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     apply_docker_verify_flags(context)

@@ -10,6 +10,8 @@ import os
 from collections.abc import Container, Mapping
 from os import PathLike
 from typing import Any
+lazy import csv
+lazy import json
 
 from shoal.client.errors import CliError
 from shoal_common.text.bearer import is_team_token
@@ -33,8 +35,6 @@ def config_path(config_dir: str | PathLike[str]) -> str:
 
 def read_config(config_dir: str | PathLike[str]) -> Mapping[str, Any]:
     """Read config.json. Return an empty mapping if it is missing; raise CliError if it is unreadable."""
-    import json  # noqa: PLC0415 - lazy import for startup time
-
     path = config_path(config_dir)
     try:
         with open(path, "rb") as file:
@@ -79,8 +79,6 @@ def _parse_headers(text: str) -> list[tuple[str, str]] | None:
     """
     if not text:
         return None
-    import csv  # noqa: PLC0415 - lazy import
-
     headers = []
     for row in csv.reader([" ".join(text.split())], skipinitialspace=True):
         for entry in row:

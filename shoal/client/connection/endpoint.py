@@ -6,6 +6,8 @@ layers contexts on top of these rules.
 
 from collections.abc import Mapping
 from typing import NamedTuple
+lazy import socket
+lazy from ipaddress import ip_address
 
 from shoal.client.errors import CliError
 from shoal_common.text.bearer import parse_bearer_token
@@ -85,9 +87,6 @@ def check_token_transport(endpoint: Endpoint) -> None:
 
 
 def _is_loopback(host: str) -> bool:
-    import socket  # noqa: PLC0415 - lazy import for startup time
-    from ipaddress import ip_address  # noqa: PLC0415 - lazy import for startup time
-
     try:
         return all(ip_address(info[4][0]).is_loopback for info in socket.getaddrinfo(host, None))
     except OSError, ValueError:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from shoal.client.connection.endpoint import Endpoint, format_sibling_address, parse_endpoint
 from shoal.client.errors import CliError
+lazy from shoal.client.util.files import open_output_file
 
 
 class KnownManagers(NamedTuple):
@@ -73,8 +74,6 @@ def record_managers(
     endpoint: Endpoint, swarm: Any, promoted: Mapping[str, str], logins: Mapping[str, str]
 ) -> None:
     """Update the context from a manager's `/info`, unless it is read-only."""
-    from shoal.client.util.files import open_output_file  # noqa: PLC0415 - lazy import for startup time
-
     known = read_managers(endpoint.managers_file, endpoint.address)
     addresses, mesh = parse_remote_managers(swarm)
     merged = merge_managers(known, endpoint, {**promoted, **addresses}, logins, mesh)

@@ -29,11 +29,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+lazy import tempfile
 
 from shoal.client.connection.endpoint import DEFAULT_HOST, Endpoint
 from shoal.client.connection.http import Connection, HttpError, connect_unix
 from shoal.client.errors import CliError, DaemonUnavailable, SshFailed
 from shoal_common.text.escape import escape_control_chars
+lazy from shoal.client.connection import ssh_relay
 
 _DEFAULTS = {"controlpersist": "60", "serveraliveinterval": "10", "connecttimeout": "30"}
 """Seconds, unless the user's configuration has a value. `ssh` exits after three unanswered keepalives."""
@@ -241,10 +243,6 @@ class _Relay:
     """A session that runs `ssh_relay`, unless the login is restricted. Raises SshFailed."""
 
     def __init__(self, endpoint: Endpoint, build_command: Callable[[str], list[str]]) -> None:
-        import tempfile  # noqa: PLC0415 - not needed with a forwarded socket
-
-        from shoal.client.connection import ssh_relay  # noqa: PLC0415 - as above
-
         with open(ssh_relay.__file__, "rb") as file:
             call = f"serve({endpoint.path!a}, {DEFAULT_HOST.removeprefix('unix://')!a})"
             request = _PROBE + file.read() + call.encode()

@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Callable, Iterable
 from typing import Any
+lazy import ipaddress
 
 from shoal.client.flags.parser import SWITCH, Flag, FlagType
 from shoal.client.util.environment import Environment
@@ -64,8 +65,6 @@ def group_filters(entries: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
 # -- addresses and names -------------------------------------------------------------------------------------
 def parse_ip_address(text: str) -> str:
     """Parse and normalize an IP address, for example 0:0:0:0:0:0:0:1 to ::1."""
-    import ipaddress  # noqa: PLC0415 - lazy import
-
     try:
         return str(ipaddress.ip_address(text.strip()))
     except ValueError:

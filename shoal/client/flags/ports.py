@@ -16,6 +16,7 @@ from typing import Any
 from shoal.client.flags import values
 from shoal.client.flags.parser import FlagType
 from shoal_common.text.ports import PROTOCOLS, PortError, PortSpec, parse_port_spec
+lazy from shoal_common.api.services.spec_size import check_port_count
 
 _FEW_PORTS = 1000
 
@@ -27,8 +28,6 @@ def parse_service_ports(text: str) -> list[dict[str, Any]]:
 
 def _check_service_ports(count: int) -> None:
     if count > _FEW_PORTS:
-        from shoal_common.api.services.spec_size import check_port_count  # noqa: PLC0415 - lazy import for startup time
-
         check_port_count(count)
 
 

@@ -8,6 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+lazy import csv
+
+lazy from shoal_common.text import units
+lazy from shoal_common.text.units import round_to_float32
+lazy from stack_specs.syntax import shell_split
 
 _TRUE = frozenset(("1", "t", "T", "true", "TRUE", "True"))
 _FALSE = frozenset(("0", "f", "F", "false", "FALSE", "False"))
@@ -59,8 +64,6 @@ def _parse_bounded_int(text: str, go_function: str, *, minimum: int, maximum: in
 
 def parse_float32(text: str) -> float:
     """Parse a float and round it to the API's 32-bit precision, so that it equals the stored value."""
-    from shoal_common.text.units import round_to_float32  # noqa: PLC0415 - lazy import
-
     try:
         number = float(text)
         # Python accepts underscores and whitespace, but Go does not.
@@ -74,8 +77,6 @@ def parse_float32(text: str) -> float:
 # -- durations, sizes and CPUs -------------------------------------------------------------------------------
 def parse_duration(text: str) -> int:
     """Parse a duration such as 1h30m, 1.5s or 90d into nanoseconds."""
-    from shoal_common.text import units  # noqa: PLC0415 - lazy import
-
     try:
         return int(units.parse_duration(text))
     except units.DurationUnitError as error:
@@ -123,8 +124,6 @@ def parse_time_limit(text: str) -> float:
 
 def parse_size(text: str) -> int:
     """Parse a size such as 512m or 1.5GiB into bytes. k, m, g, t and p are powers of 1024."""
-    from shoal_common.text import units  # noqa: PLC0415 - lazy import
-
     try:
         return int(units.parse_size(text.strip()))
     except ValueError:
@@ -133,8 +132,6 @@ def parse_size(text: str) -> int:
 
 def parse_nano_cpus(text: str) -> int:
     """Parse a CPU count such as 0.5 or 1/2 into nano-CPUs."""
-    from shoal_common.text import units  # noqa: PLC0415 - lazy import
-
     try:
         return units.parse_nano_cpus(text)
     except units.CpuPrecisionError:
@@ -146,8 +143,6 @@ def parse_nano_cpus(text: str) -> int:
 # -- compound values -----------------------------------------------------------------------------------------
 def split_command(text: str) -> list[str]:
     """Split a command string using shell rules, as in --entrypoint 'sh -c "echo hi"'."""
-    from stack_specs.syntax import shell_split  # noqa: PLC0415 - lazy import
-
     try:
         return shell_split.split_command(text)
     except shell_split.IncompleteCommandError as error:
@@ -157,8 +152,6 @@ def split_command(text: str) -> list[str]:
 
 def split_fields(text: str) -> list[str]:
     """Split CSV fields. A field that contains a comma must be quoted: '"device=0,1",driver=nvidia'."""
-    import csv  # noqa: PLC0415 - lazy import
-
     try:
         return next(csv.reader([text], strict=True), []) if text else []
     except csv.Error:

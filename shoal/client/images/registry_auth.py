@@ -12,6 +12,7 @@ import binascii
 import json
 from collections.abc import Mapping
 from typing import Any
+lazy import subprocess
 
 from shoal.client.connection.docker_config import read_config
 from shoal.client.context import ClientContext
@@ -172,8 +173,6 @@ def run_credential_helper(name: str, action: str, stdin: str, server: str) -> st
 
     In Docker's helper protocol, the action is an argument, the payload is on stdin and errors go to stdout.
     """
-    import subprocess  # noqa: PLC0415 - lazy import
-
     executable = f"docker-credential-{name}"
     try:
         result = subprocess.run(

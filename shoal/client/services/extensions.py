@@ -31,6 +31,8 @@ from stack_specs.options.service_options import (
     parse_service_options,
     parse_x_shoal,
 )
+lazy from stack_specs.options.seccomp import inline_seccomp_profile
+lazy from stack_specs.options.web import remove_routes
 
 EXTENSIONS_HEADER = "X-Shoal-Extensions"
 REPLACE_ALL_HEADER = "X-Shoal-Whole"
@@ -83,8 +85,6 @@ def build_headers_from_flags(flags: Flags, current: Mapping[str, Any] | None = N
 
 def _remove_hostnames(current: Mapping[str, Any], removed: Sequence[str]) -> dict[str, Any]:
     """Return the HTTP ingress options without the hostnames passed to --web-rm."""
-    from stack_specs.options.web import remove_routes  # noqa: PLC0415 - only this flag needs it
-
     try:
         return remove_routes(current, removed)
     except ValueError as error:
@@ -97,8 +97,6 @@ def _read_flag_value(flags: Flags, name: str) -> Any:
     """Return a flag's value. Inlines seccomp profiles, because their files are on the client's host."""
     if name != "security-opt":
         return flags.value(name)
-    from stack_specs.options.seccomp import inline_seccomp_profile  # noqa: PLC0415 - only this flag needs it
-
     try:
         return [inline_seccomp_profile(option, read_file) for option in flags.get_list(name)]
     except ValueError as error:

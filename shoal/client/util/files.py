@@ -13,6 +13,7 @@ from shoal.client.errors import CliError
 from shoal_common.system import output_file
 from shoal_common.system.output_file import OutputIsTerminal
 from shoal_common.text.decoding import NotUtf8, decode_text
+lazy from stack_specs.syntax.limits import read_limited
 
 MAX_LINE_BYTES = 64 * 1024
 """For the answer to a prompt."""
@@ -20,8 +21,6 @@ MAX_LINE_BYTES = 64 * 1024
 
 def read_path(path: str) -> bytes:
     """Return the contents of a file or pipe. Raises OSError, also at the size limit."""
-    from stack_specs.syntax.limits import read_limited  # noqa: PLC0415 - lazy import for startup time
-
     with open(path, "rb") as file:
         return read_limited(file)
 
@@ -36,8 +35,6 @@ def read_file(name: str) -> bytes:
 
 def read_stdin(stdin: BinaryIO) -> bytes:
     """Like `read_file`, for standard input."""
-    from stack_specs.syntax.limits import read_limited  # noqa: PLC0415 - lazy import for startup time
-
     try:
         return read_limited(stdin)
     except OSError as error:

@@ -6,6 +6,7 @@ Scripts compare and parse this output, so it matches the Docker CLI exactly.
 from __future__ import annotations
 
 from datetime import UTC, datetime
+lazy from zoneinfo import ZoneInfo
 
 from shoal_common.text.humanize import humanize_duration
 
@@ -41,8 +42,6 @@ def format_time_in_zone(timestamp: str, zone: str) -> str:
 
     Falls back to UTC if the zone is unknown on this host.
     """
-    from zoneinfo import ZoneInfo  # noqa: PLC0415 - lazy import
-
     try:
         return datetime.fromisoformat(timestamp).astimezone(ZoneInfo(zone)).strftime("%Y-%m-%d %H:%M:%S %Z")
     except KeyError, ValueError, OSError:

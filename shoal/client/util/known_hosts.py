@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from urllib.parse import urlsplit
+lazy import subprocess
 
 from shoal.client.errors import CliError
 
@@ -18,8 +19,6 @@ def read_host_keys(url: str) -> str:
 
     `url` is `ssh://USER@HOST:PORT/PATH` or `USER@HOST:PATH`.
     """
-    import subprocess  # noqa: PLC0415 - up` imports this module but rarely needs subprocess
-
     if "://" not in url:
         url = f"ssh://{url.replace(':', '/', 1)}"
     parts = urlsplit(url)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import copy_context
+lazy from concurrent.futures import ThreadPoolExecutor
 
 MAX_CONCURRENT_REQUESTS = 50
 """Keeps a command with a thousand names from starving other clients of the daemon."""
@@ -20,8 +21,6 @@ def start_parallel[T](names: Sequence[str], action: Callable[[str], T]) -> Itera
     if len(names) <= 1:
         yield action
         return
-    from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - lazy import for startup time
-
     with ThreadPoolExecutor(min(len(names), MAX_CONCURRENT_REQUESTS)) as pool:
         futures = {name: pool.submit(copy_context().run, action, name) for name in names}
         yield lambda name: futures[name].result()

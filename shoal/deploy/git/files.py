@@ -15,6 +15,8 @@ from contextlib import closing
 from functools import cached_property
 from typing import NamedTuple
 
+lazy import pyrage
+
 from shoal.client.errors import CliError
 from shoal.deploy.git.checkout import (
     SUBMODULE_MODE,
@@ -27,6 +29,7 @@ from shoal.deploy.git.checkout import (
 from shoal.deploy.git.messages import RenderJob
 from shoal_common.api.storage.sticky_paths import is_subpath
 from stack_specs.syntax.encrypted_files import AGE_HEADERS, detect_encryption_tool
+lazy from shoal_common.formats.age import parse_identities
 
 CHECKOUT_DIRECTORY = "files"
 """Where a Compose project is extracted, relative to the working directory."""
@@ -215,10 +218,6 @@ class RepositoryFiles:
 
 def decrypt_age(data: bytes, age_key: str) -> bytes:
     """Decrypt an age-encrypted file. Raises OSError."""
-    import pyrage  # noqa: PLC0415 - needed only for encrypted files
-
-    from shoal_common.formats.age import parse_identities  # noqa: PLC0415
-
     if not age_key:
         raise OSError(
             errno.EINVAL,

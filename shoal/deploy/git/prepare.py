@@ -38,6 +38,12 @@ from shoal_common.api.stacks.variables import describe_unreviewed
 from shoal_common.api.storage.file_deliveries import format_paths
 from shoal_common.text.registries import summarize_html
 from stack_specs.names import STACK_IMAGE_LABEL
+lazy from shoal.deploy.git.project import (
+    ParsedProject,
+    build_commit_project,
+    list_base_images,
+    restore_project,
+)
 
 
 def prepare_commit(context: ClientContext, job: PrepareJob) -> PreparedCommit:
@@ -64,10 +70,8 @@ def _prepare(context: ClientContext, job: PrepareJob, holds: Holds) -> PreparedC
         registries = _list_registries(pending.manifest) if job.registry_auth else []
         preview = {**_format_preview(pending, builds), "Losses": losses, "Registries": registries}
         if builds:
-            from shoal.deploy.git import project  # noqa: PLC0415 - needed only for Compose projects
-
-            parsed = msgspec.json.decode(job.content, type=project.ParsedProject)
-            preview["BaseImages"] = project.list_base_images(project.restore_project(parsed))
+            parsed = msgspec.json.decode(job.content, type=ParsedProject)
+            preview["BaseImages"] = list_base_images(restore_project(parsed))
         return PreparedCommit(refusal=refusal, preview=preview)
     if refusal:
         return PreparedCommit(
@@ -83,8 +87,6 @@ def _render(context: ClientContext, job: PrepareJob, holds: Holds) -> tuple[Rend
         return RenderedStack(
             apply.with_registry_auth(context, manifest) if job.registry_auth else manifest
         ), ()
-    from shoal.deploy.git.project import build_commit_project  # noqa: PLC0415 - needed only for Compose projects
-
     with closing(RepositoryFiles(job.job)) as files:
         try:
             return build_commit_project(context, job, files, holds)
@@ -120,8 +122,6 @@ def _fetch_losses(
         return []
     rotated = []
     if job.job.is_project:
-        from shoal.deploy.git.project import ParsedProject  # noqa: PLC0415 - needed only for Compose projects
-
         project = msgspec.json.decode(job.content, type=ParsedProject)
         variables = project.environment
         rotated = [

@@ -32,6 +32,7 @@ from stack_specs.compose.files import DEFAULT_FILE_NAMES
 from stack_specs.paths import resolve_path
 from stack_specs.syntax.limits import MAX_MEMORY
 from stack_specs.syntax.yaml_text import decode_yaml
+lazy from shoal.deploy.git.project import find_first_file, list_build_images, parse_commit_project
 
 _MAX_SUGGESTIONS = 3
 """Maximum number of alternative files suggested in an error."""
@@ -71,8 +72,6 @@ def render_commit(job: RenderJob, files: RepositoryFiles) -> RenderedCommit:
 
 def _find_first_file(job: RenderJob, files: RepositoryFiles) -> str:
     if job.is_project and job.path.endswith("/"):
-        from shoal.deploy.git.project import find_first_file  # noqa: PLC0415 - needed only for Compose projects
-
         return find_first_file(job, files) or job.path.removeprefix("./")
     return next(iter(_list_stack_files(job)), job.path).lstrip("/")
 
@@ -84,8 +83,6 @@ def _list_stack_files(job: RenderJob) -> list[str]:
 def _parse(job: RenderJob, files: RepositoryFiles, result: RenderedCommit) -> RenderedCommit:
     """Add a parsed project or a stack's manifest to the result. Raises CliError."""
     if job.is_project:
-        from shoal.deploy.git.project import list_build_images, parse_commit_project  # noqa: PLC0415 - needed only for Compose projects
-
         project = parse_commit_project(job, files)
         return replace(
             result,

@@ -8,16 +8,13 @@ plans on the client.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
+lazy import builtins
 
 from shoal.client.connection.client import Client, Filters, Headers, Json, Query
 from shoal.client.errors import ApiError, CliError
 from shoal.client.util.parallel import start_parallel
-
-if TYPE_CHECKING:
-    import builtins
-
-    from shoal.client.context import ClientContext
+lazy from shoal.client.context import ClientContext
 
 Lookup = tuple[str, Headers | None]
 """The path and headers of a GET request."""

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from typing import NamedTuple
+lazy from difflib import get_close_matches
 
 from shoal_common.api.ingress.dns_key import (
     DEFAULT_TTL,
@@ -63,8 +64,6 @@ def parse_provider_setting(labels: Mapping[str, str], label: str) -> tuple[str, 
     provider, _, secret = labels.get(label, "").partition("=")
     providers = (RFC2136, *LEXICON_PROVIDERS)
     if provider and provider not in providers:
-        from difflib import get_close_matches  # noqa: PLC0415 - rarely needed
-
         similar = get_close_matches(provider[:80].lower(), providers, n=1)
         hint = f"Did you mean {similar[0]}?" if similar else f"Supported providers: {', '.join(providers)}"
         raise ValueError(

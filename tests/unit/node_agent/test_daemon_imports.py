@@ -1,5 +1,6 @@
 """A daemon loads optional subsystems only when it uses them, and never loads the CLI or the Compose loader."""
 
+import re
 import subprocess
 import sys
 
@@ -17,10 +18,24 @@ LOADED_ON_DEMAND = {
     "encrypted snapshots": {"pyrage"},
     "slow parts of the standard library": {"difflib", "importlib.metadata", "importlib.resources", "tomllib"},
 }
+MANAGER_CODE = re.compile(
+    r"(manager|shoal|lmdb|shoal_common\.api\.(commands|objects)|node_agent\.listeners\.manager_api)\b"
+)
+
+
+def list_loaded_modules(imports):
+    script = f"import sys, node_agent.main, node_agent.daemon, {imports}; print(*sys.modules)"
+    return subprocess.check_output([sys.executable, "-c", script], text=True).split()
+
+
+@pytest.mark.slow
+def test_worker_starts_without_the_managers_code():
+    """A lazy name is loaded by a class's fields, a default value or an alias that isn't a `type` statement."""
+    loaded = list_loaded_modules("node_agent.engine_setup.containerd, node_agent.listeners.node_metrics")
+    assert [*filter(MANAGER_CODE.match, loaded)] == []
 
 
 @pytest.mark.slow
 def test_daemon_starts_without_optional_subsystems():
-    script = "import sys, node_agent.main, node_agent.daemon, node_agent.manager_role; print(*sys.modules)"
-    loaded = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True, text=True).stdout
-    assert not NEVER_LOADED.union(*LOADED_ON_DEMAND.values()).intersection(loaded.split())
+    loaded = list_loaded_modules("node_agent.manager_role")
+    assert not NEVER_LOADED.union(*LOADED_ON_DEMAND.values()).intersection(loaded)

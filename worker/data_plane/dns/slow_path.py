@@ -4,16 +4,16 @@ dnspython takes 12 MiB and doubles the startup time, so it is imported on first 
 imported at startup: the process outlives upgrades, which can move or change the file.
 """
 
+lazy import dns.exception
+lazy import dns.message
+lazy import dns.opcode
+lazy import dns.rcode
+
 from worker.data_plane.dns import wire
 
 
 def build_rejection(packet: bytes) -> bytes:
     """Return a well-formed error response, or empty bytes if no response should be sent."""
-    import dns.exception  # noqa: PLC0415
-    import dns.message  # noqa: PLC0415
-    import dns.opcode  # noqa: PLC0415
-    import dns.rcode  # noqa: PLC0415
-
     try:
         message = dns.message.from_wire(packet, ignore_trailing=True)
     except dns.exception.DNSException, ValueError:

@@ -17,13 +17,14 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from node_agent.docker_api.manager_types import Snapshot
 from node_agent.docker_api.resources.events.event_merge import Event, LogPosition
 from node_agent.docker_api.resources.events.incidents import PROBLEM, IncidentArchive, classify
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.errors import Expired
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind
+lazy from manager.store.snapshot import Snapshot
+lazy from node_agent.docker_api.resources.events.swarm_events import derive_events
 
 MAX_EVENTS = 1_000
 MAX_TASK_EVENTS = 4_000
@@ -94,8 +95,6 @@ class EventLog:
         No snapshot may be skipped: a client may have listed a change that was later reverted. `get_time`
         dates a gap whose snapshot has no time of its own.
         """
-        from node_agent.docker_api.resources.events.swarm_events import derive_events  # noqa: PLC0415 - only on managers
-
         previous: Snapshot | None = None
         async for snapshot in snapshots:
             self._cluster_created_at = snapshot.cluster.created_at if snapshot.cluster else 0

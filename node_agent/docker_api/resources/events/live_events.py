@@ -11,7 +11,6 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from node_agent.docker_api.http.messages import ApiRequest, StreamingResponse, parse_int64
-from node_agent.docker_api.manager_types import Snapshot
 from node_agent.docker_api.resources.events.event_log import EventLog, LoggedEvent
 from node_agent.docker_api.resources.events.event_merge import Actor, Event
 from node_agent.docker_api.resources.events.events import EventQuery, parse_event_query
@@ -20,6 +19,7 @@ from shoal_common.api.errors import ConflictingFields, Expired, InvalidValue
 from shoal_common.api.ids import Id
 from shoal_common.api.operations.membership import ManagerView
 from shoal_common.api.specs import SECOND
+lazy from manager.store.snapshot import Snapshot
 
 HEARTBEAT_INTERVAL = 1.0
 """In seconds."""

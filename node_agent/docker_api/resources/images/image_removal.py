@@ -14,6 +14,7 @@ from shoal_common.api.images.image_gc import NodeImage, normalize_image_name
 from shoal_common.api.images.images import DIRECTORY_IMAGE_LABEL
 from shoal_common.api.specs import STACK_LABEL
 from worker.engines.docker.client import EngineClient
+lazy from manager.deployments.images import list_node_local_images
 
 
 def build_local_image_routes(swarm: AdminSwarm, engine: EngineClient) -> Sequence[Route]:
@@ -26,8 +27,6 @@ def build_local_image_routes(swarm: AdminSwarm, engine: EngineClient) -> Sequenc
 
 async def prune_local_images(swarm: AdminSwarm, engine: EngineClient, request: ApiRequest) -> Response:
     if (snapshot := swarm.local_snapshot()) is not None:
-        from manager.deployments.images import list_node_local_images  # noqa: PLC0415 - only on managers
-
         return await image_prune.prune_images(engine, request, list_node_local_images(snapshot))
     images = parse_engine_list(await engine.request_checked("GET", "/images/json"))
     needed = await _fetch_needed(swarm, images)

@@ -11,7 +11,8 @@ import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
+lazy import builtins
 
 import msgspec
 
@@ -35,11 +36,7 @@ from shoal_common.api.errors import Forbidden, InvalidArgument, NotFound, ShoalE
 from shoal_common.http.protocol import Headers
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.versions import DEFAULT_API_VERSION
-
-if TYPE_CHECKING:
-    import builtins
-
-    from shoal.deploy.planner.api import Lookup, PlannerApi
+lazy from shoal.deploy.planner.api import Lookup, PlannerApi
 
 T = TypeVar("T")
 

@@ -23,6 +23,8 @@ from shoal_common.api.specs import StackSpec
 from shoal_common.api.stacks.deployments import MAX_DEPLOY_BYTES
 from shoal_common.api.stacks.gitops import GitOpsState
 from shoal_common.api.values import Value
+lazy from node_agent.docker_api.resources.stacks.service_file import ServiceFileWriter
+lazy from node_agent.docker_api.resources.stacks.stack_drift import stack_file_to_json
 
 
 class StackFileBody(Value, frozen=True, kw_only=True):
@@ -61,8 +63,6 @@ class StackFileHandlers:
         `services=true` adds the services as deployed from the file, which `store` can restore.
         """
         await load_modules("node_agent.docker_api.resources.stacks.stack_drift")
-        from node_agent.docker_api.resources.stacks.stack_drift import stack_file_to_json  # noqa: PLC0415
-
         snapshot, name = await self._swarm.read(), request.params["name"]
         response = await asyncio.to_thread(stack_file_to_json, snapshot, name)  # slow for large stacks
         if request.query.get_bool("services") and name in snapshot.stacks:
@@ -120,8 +120,6 @@ class StackFileHandlers:
 
     async def write_service_change(self, request: ApiRequest) -> ApiResponse:
         await load_modules("node_agent.docker_api.resources.stacks.service_file")
-        from node_agent.docker_api.resources.stacks.service_file import ServiceFileWriter  # noqa: PLC0415
-
         return await ServiceFileWriter(self._swarm).write(request)
 
     async def remove(self, request: ApiRequest) -> ApiResponse:

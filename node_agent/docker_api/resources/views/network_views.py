@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from node_agent.docker_api.http.messages import Json
-from node_agent.docker_api.manager_types import Network
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import OverlayNetwork
 from shoal_common.api.network.lan import is_lan
@@ -15,6 +14,7 @@ from shoal_common.api.specs import IPAM, NetworkSpec
 from shoal_common.text.timestamps import format_rfc3339
 from worker.data_plane.plan.node_state import EndpointView, NodeNetworkState
 from worker.engines.docker.versions import ApiVersion
+lazy from shoal_common.api.objects import Network
 
 
 class WorkerNetwork(NamedTuple):

@@ -17,6 +17,8 @@ from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.flags.timestamps import parse_time_range
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
+lazy from shoal.cli.commands.services.service_logs import logs_command
+lazy from shoal.cli.project.logs import find_exited_predecessor
 
 FLAGS = (
     Flag("details", SWITCH, "Show extra attributes from the logging driver"),
@@ -78,8 +80,6 @@ def _logs(session: Session, parsed: ParsedArguments) -> None:
 
 def _explain_empty_log(session: Session, name: str, container: Json) -> None:
     """Point to the previous task's log in a crash loop, where Docker would have reused the container."""
-    from shoal.cli.project.logs import find_exited_predecessor  # noqa: PLC0415 - lazy import for startup time
-
     labels = container["Config"].get("Labels") or {}
     if not (service := labels.get("com.docker.swarm.service.name")):
         return
@@ -96,8 +96,6 @@ def _explain_empty_log(session: Session, name: str, container: Json) -> None:
 
 
 def _show_service_logs(session: Session, parsed: ParsedArguments) -> None:
-    from shoal.cli.commands.services.service_logs import logs_command  # noqa: PLC0415 - lazy import for startup time
-
     logs_command.handler(session, parsed)
 
 

@@ -20,6 +20,7 @@ from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArg
 from shoal.client.tasks import NO_SHELL_HINT
 from shoal.client.util.files import read_file
 from shoal_common.text.suggestion import fill_template
+lazy from shoal.client.services.create_spec import build_environment
 
 FLAGS = (
     Flag("detach", SWITCH, "Run the command in the background", short="d"),
@@ -81,8 +82,6 @@ def build_exec_request(
         if "=" in variable or variable in env
     ]
     if files := flags.get_list("env-file"):
-        from shoal.client.services.create_spec import build_environment  # noqa: PLC0415 - lazy import for startup time
-
         variables = build_environment(files, variables, read=read, env=env)
     return {
         "Cmd": command,

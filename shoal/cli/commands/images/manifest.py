@@ -15,12 +15,11 @@ from shoal.client.flags.parser import SWITCH, Flag, ParsedArguments
 from shoal.client.images import registry_auth
 from shoal.client.images.references import parse_reference
 from shoal_common.text.escape import escape_control_chars
+lazy from shoal.client.images.registry_client import RegistryClient
 
 
 def _inspect(session: Session, parsed: ParsedArguments) -> None:
     """Print the manifest, or with --verbose a list of per-platform manifests."""
-    from shoal.client.images.registry_client import RegistryClient  # noqa: PLC0415 - not needed for --help
-
     flags, (name,) = parsed.flags, parsed.args
     reference = parse_reference(name)
     credentials = registry_auth.load_credentials(session, registry_auth.normalize_server(reference.domain))

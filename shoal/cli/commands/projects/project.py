@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
@@ -30,10 +30,12 @@ from stack_specs.compose.project_loader import (
 )
 from stack_specs.errors import StackError
 from stack_specs.syntax.yaml_scalars import as_mapping
-
-if TYPE_CHECKING:
-    from shoal.deploy.project.stored_values import StoredView
-    from shoal_common.api.stacks.variables import StoredValues
+lazy from shoal.cli.project import stored_checks
+lazy from shoal.cli.project.identity import confirm_same_project
+lazy from shoal.deploy.git_query import ask_git, require_answer
+lazy from shoal.deploy.project.stored_values import StoredView, fetch_stored_values
+lazy from shoal_common.api.stacks.variables import StoredValues
+lazy from stack_specs.syntax.limits import read_limited
 
 TIMEOUT_FLAG = Flag("timeout", TIME_LIMIT, "Grace period before containers are killed", short="t")
 PROJECT_FLAGS = (
@@ -84,8 +86,6 @@ class _LocalFiles:
 
     def read(self, path: str) -> bytes:
         """Read a file, or stdin if `path` is "-"."""
-        from stack_specs.syntax.limits import read_limited  # noqa: PLC0415 - lazy import for startup time
-
         piped = self._session.piped_files
         if path in piped:
             return piped[path]
@@ -188,8 +188,6 @@ def load_with_stored_values(
             cwd=cwd,
             overrides=overrides,
         )
-        from shoal.cli.project import stored_checks  # noqa: PLC0415 - lazy import
-
         project = stored_checks.mark_local_inputs(session, view, view.load(reader))
         return project if is_deployed else stored_checks.check_stored_values(session, view, files, project)
 
@@ -215,8 +213,6 @@ def load_deployed_view[Content](
 
 
 def _fetch_stored_values(session: Session, name: str) -> StoredValues:
-    from shoal.deploy.project.stored_values import fetch_stored_values  # noqa: PLC0415 - lazy import
-
     if name not in session.stored_values:
         try:
             session.stored_values[name] = fetch_stored_values(session.client, name)
@@ -228,9 +224,6 @@ def _fetch_stored_values(session: Session, name: str) -> StoredValues:
 
 
 def create_stored_view(stored: StoredValues, options: ProjectOptions, **sources: Any) -> StoredView:
-    from shoal.deploy.git_query import ask_git, require_answer  # noqa: PLC0415 - lazy import
-    from shoal.deploy.project.stored_values import StoredView  # noqa: PLC0415
-
     def is_committed(path: str) -> bool:
         directory, name = os.path.split(os.path.realpath(path))
         return bool(
@@ -364,8 +357,6 @@ def confirm_project(session: Session, flags: Flags) -> None:
     """
     if get_explicit_project_name(session, flags) or (project := try_load_project(session, flags)) is None:
         return
-    from shoal.cli.project.identity import confirm_same_project  # noqa: PLC0415 - only needed by mutating commands
-
     confirm_same_project(session, project)
 
 

@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
+lazy import hashlib
 
 from shoal.cli.commands.projects.project import PROJECT_FLAGS, load_project_files, load_with_stored_values
 from shoal.cli.formatting.render import format_table
@@ -180,8 +181,6 @@ _LISTERS: dict[str, Callable[[Project], Iterable[str]]] = {
 
 def _hash_services(project: Project, names: str) -> Iterable[str]:
     """Yield "NAME HASH" for each named service, hashing its container configuration."""
-    import hashlib  # noqa: PLC0415 - only needed for `config --hash`
-
     services: dict[str, Any] = project.to_dict()["services"]
     selected = sorted(services) if names == "*" else names.split(",")
     for name in selected:

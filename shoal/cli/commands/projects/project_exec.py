@@ -46,6 +46,7 @@ from shoal.deploy.project.lifecycle import is_on_this_node
 from stack_specs.compose.files import find_project_files
 from stack_specs.compose.normalizing import resolve_assignments
 from stack_specs.names import NAMESPACE_LABEL
+lazy from shoal.cli.commands.containers.port_forward import port_forward as container_port_forward
 
 _INDEX_FLAG = Flag("index", UINT, "Container index, for services with multiple replicas")
 
@@ -151,8 +152,6 @@ def _attach(session: Session, parsed: ParsedArguments) -> None:
 
 
 def _port_forward(session: Session, parsed: ParsedArguments) -> None:
-    from shoal.cli.commands.containers.port_forward import port_forward as command  # noqa: PLC0415 - imports ssl
-
     name, *ports = parsed.args
     project = fetch_selected_project(session, parsed.flags)
     target = project.resolve_target(name)
@@ -160,7 +159,7 @@ def _port_forward(session: Session, parsed: ParsedArguments) -> None:
         name = f"{project.full_name(ProjectTarget(target.service))}-{target.slot}"
     else:
         name = project.full_name(target._replace(slot=str(parsed.flags.number("index") or target.slot)))
-    command.handler(session, parsed._replace(args=(name, *ports)))
+    container_port_forward.handler(session, parsed._replace(args=(name, *ports)))
 
 
 def _commit(session: Session, parsed: ParsedArguments) -> None:

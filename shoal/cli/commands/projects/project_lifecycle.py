@@ -53,6 +53,10 @@ from shoal_common.api.services.progress import RESTART_STABILITY_PERIOD
 from shoal_common.api.stacks.project_data import is_tree_volume
 from shoal_common.text.suggestion import Suggestion, fill_template
 from stack_specs.compose.project import Project
+lazy from shoal.cli.commands.projects.down import down
+lazy from shoal.cli.commands.projects.project_views import list_from_nodes
+lazy from shoal.cli.commands.projects.restart import restart_with_files
+lazy from shoal.deploy.project import removal
 
 
 def warn_timeout_ignored(session: Session, flags: Flags) -> None:
@@ -170,8 +174,6 @@ def start_as_deployed(session: Session, project: DeployedProject, names: Iterabl
 
 def _reject_paused(session: Session, project: DeployedProject, names: Iterable[str]) -> None:
     """Raise CliError for a paused container, whose task the managers report as running."""
-    from shoal.cli.commands.projects.project_views import list_from_nodes  # noqa: PLC0415 - only for `start`
-
     tasks = fetch_project_tasks(session, project, [ProjectTarget(name) for name in names])
     containers = list_from_nodes(session, project, tasks, "/containers/json")
     for task in tasks:
@@ -243,8 +245,6 @@ def _deploy_file_edits(
     """
     if local_project is None or not any(_has_project_files(project.services[name]) for name in specs):
         return False
-    from shoal.cli.commands.projects.restart import restart_with_files  # noqa: PLC0415 - only needed for services with files
-
     return restart_with_files(session, parsed.flags, local_project, project, specs, action=action)
 
 
@@ -346,8 +346,6 @@ def _scale(session: Session, parsed: ParsedArguments) -> None:
             continue
         targets[name] = Target.after(service)
     wait_until_running(session, project.name, targets, WaitOptions())
-    from shoal.deploy.project import removal  # noqa: PLC0415 - slow import
-
     removal.wait_for_removed_replicas(session, project.name, earlier)
 
 
@@ -442,8 +440,6 @@ def _wait(session: Session, parsed: ParsedArguments) -> None:
         session.print_line(f'container "{name}" exited with status code {code}')
         last_failure = code or last_failure
     if parsed.flags.is_enabled("down-project"):
-        from shoal.cli.commands.projects.down import down  # noqa: PLC0415 - only needed for this flag
-
         down.handler(session, ParsedArguments(parsed.flags.with_value("remove-orphans", True), ()))
     if last_failure:
         raise SilentExit(last_failure)
@@ -474,8 +470,6 @@ def _rm(session: Session, parsed: ParsedArguments) -> None:
     if not services:
         session.warn("No stopped containers")
         return
-    from shoal.deploy.project import removal  # noqa: PLC0415 - only needed by `rm`
-
     volumes = (
         removal.fetch_anonymous_volumes(session, project.name, services)
         if flags.is_enabled("volumes")

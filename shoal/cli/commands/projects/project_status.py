@@ -8,13 +8,12 @@ from shoal.cli.framework.command import Command
 from shoal.cli.session import Session
 from shoal.client.errors import SilentExit
 from shoal.client.flags.parser import ParsedArguments
+lazy from shoal.cli.views.timeline import print_timeline
 
 
 def _show_status(session: Session, parsed: ParsedArguments) -> None:
     name = resolve_project_name(session, parsed.flags)
     if "since" in parsed.flags:
-        from shoal.cli.views.timeline import print_timeline  # noqa: PLC0415 - lazy import
-
         print_timeline(session, parsed.flags, stack=name)
         return
     report = session.client.get("/shoal/status", {"urls": "wait"})

@@ -63,6 +63,7 @@ from shoal_common.api.network.publish_keys import format_address_key
 from shoal_common.text.images import split_reference, without_digest
 from shoal_common.text.suggestion import Suggestion
 from stack_specs.names import NAMESPACE_LABEL, STACK_IMAGE_LABEL
+lazy from shoal.deploy.project.removal import find_replica_volumes
 
 _ENGINE_COLUMNS = [
     column
@@ -511,8 +512,6 @@ def _list_volumes(session: Session, parsed: ParsedArguments) -> None:
     for part in project.resolve_targets(parsed.args):
         container = project.services[part.service]["Spec"]["TaskTemplate"]["ContainerSpec"]
         used |= {mount.get("Source") for mount in container.get("Mounts") or () if mount["Type"] == "volume"}
-    from shoal.deploy.project.removal import find_replica_volumes  # noqa: PLC0415 - only needed by `volumes`
-
     used |= find_replica_volumes(used, session.client.list("/shoal/volumes"))
     rows = []
     for node, response in query_all_nodes(session, "/volumes"):

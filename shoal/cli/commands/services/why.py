@@ -19,6 +19,7 @@ from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import UINT, Flag, ParsedArguments
 from shoal_common.text.suggestion import Suggestion
+lazy from shoal.cli.services.mount_owners import explain_denied_writes
 
 FLAGS = (
     JSON_FORMAT,
@@ -72,8 +73,6 @@ def _drop_repeated_causes(explanation: Json) -> None:
 def _add_mount_owners(session: Session, explanation: Json) -> None:
     tasks = explanation.get("Tasks", [explanation]) or ()
     if failed := next((task for task in tasks if task.get("State") in ("failed", "complete")), None):
-        from shoal.cli.services.mount_owners import explain_denied_writes  # noqa: PLC0415 - only needed after a failure
-
         owners = explain_denied_writes(session.client, failed["ID"])
         explanation["Reasons"] = [*(explanation.get("Reasons") or ()), *owners]
 

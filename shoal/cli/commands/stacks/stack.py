@@ -27,6 +27,8 @@ from shoal.client.flags.parser import SWITCH, Flag, ParsedArguments
 from shoal.client.util.names import natural_sort_key
 from shoal.deploy.stack_name import validate_stack_name
 from stack_specs.names import NAMESPACE_LABEL
+lazy from shoal.cli.commands.stacks.stack_gitops import describe_sync_problem, summarize_warnings
+lazy from shoal.deploy.removal import remove_stack, wait_for_stack_removal
 
 HEADERS = {
     "Name": "NAME",
@@ -66,9 +68,6 @@ def _build_gitops_columns(repository: Json) -> dict[str, str]:
     """Return the Commit, Repository and Problem columns, which are empty for non-GitOps stacks."""
     if repository is None:
         return {"Commit": "", "Repository": "", "Problem": ""}
-    # Imported lazily: only needed for GitOps stacks.
-    from shoal.cli.commands.stacks.stack_gitops import describe_sync_problem, summarize_warnings  # noqa: PLC0415
-
     source = f"{repository['URL']}#{repository['Ref']}:{repository['Path']}"
     return {
         "Commit": repository["Runs"].get("ID", "")[:7],
@@ -108,8 +107,6 @@ def _add_stack_filter(user_filters: dict[str, list[str]], stack: str) -> dict[st
 # -- rm ------------------------------------------------------------------------------------------------------
 def _rm(session: Session, parsed: ParsedArguments) -> None:
     """Remove stacks and wait for their tasks to stop. As in Docker, volumes are preserved."""
-    from shoal.deploy.removal import remove_stack, wait_for_stack_removal  # noqa: PLC0415 - only needed by `stack rm`
-
     errors = []
     for name in map(validate_stack_name, parsed.args):
         removed = remove_stack(session, name, in_order=not parsed.flags.is_enabled("detach"))

@@ -39,6 +39,8 @@ from stack_specs.conversion import convert
 from stack_specs.errors import StackError
 from stack_specs.loading import loader
 from stack_specs.paths import resolve_path
+lazy from shoal.cli.project.failures import print_logs_of_failed_tasks
+lazy from stack_specs.syntax.limits import read_limited
 
 COMPOSE_FILE_FLAG = Flag(
     "compose-file",
@@ -106,8 +108,6 @@ def _wait(session: Session, targets: Mapping[str, Target], options: WaitOptions,
     try:
         wait_for_convergence(session, targets, options, quiet=quiet, headings=True)
     except ConvergenceError as error:
-        from shoal.cli.project.failures import print_logs_of_failed_tasks  # noqa: PLC0415 - slow import
-
         is_timeout = isinstance(error.__cause__, ServicesFailed) and error.__cause__.timed_out
         if options.revision and not is_timeout:
             print_logs_of_failed_tasks(session, options.stack, options.revision)
@@ -228,8 +228,6 @@ class StackFileReader:
         self._session = session
 
     def read(self, path: str) -> bytes:
-        from stack_specs.syntax.limits import read_limited  # noqa: PLC0415 - lazy import for startup time
-
         if path == "-":
             data = read_limited(self._session.stdin)
         else:

@@ -18,6 +18,13 @@ from shoal.client.flags.parser import DURATION, LIST, SWITCH, TEXT, Flag, Flags,
 from shoal.client.waiting import Waiter
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
+lazy from shoal.cli.commands.stacks.sync_request import SyncRequest
+lazy from shoal.cli.project.failures import print_logs_of_failed_tasks
+lazy from shoal.cli.project.rollout import follow_revision
+lazy from shoal.cli.services.verdict import wait_for_verdict
+lazy from shoal.deploy.apply import load_logins
+lazy from shoal.deploy.git.build_logins import collect_build_logins
+lazy from shoal.deploy.wait import wait_for_deployment
 
 FLAG_GROUP = "GitOps options"
 GIT = Flag("git", TEXT, "Git source to deploy and keep in sync (URL[#BRANCH[:PATH]])", group=FLAG_GROUP)
@@ -88,10 +95,6 @@ def enable_gitops(
     For a Compose project, `stack` may be empty, and `announce` receives its name. Raises CliError if the
     commit is not deployed.
     """
-    # Imported lazily, because `up` imports this module just for its flags.
-    from shoal.cli.commands.stacks.sync_request import SyncRequest  # noqa: PLC0415 - slow import
-    from shoal.deploy.git.build_logins import collect_build_logins  # noqa: PLC0415 - slow import
-
     if "resolve-image" in flags:
         raise CliError("cannot use --resolve-image with --git: images are resolved for each commit")
     if not flags.value(ROLLBACK_FLAG.name, default=True):
@@ -142,8 +145,6 @@ def _fetch_preview(session: Session, stack: str, body: Json) -> Json:
 
 def _preview_with_logins(session: Session, stack: str, body: Json) -> tuple[Json, Json]:
     """Return the request with the user's registry logins, and its preview."""
-    from shoal.deploy.apply import load_logins  # noqa: PLC0415 - slow import
-
     preview = _fetch_preview(session, stack, body)
     if logins := load_logins(session, preview.get("Registries") or ()):
         offered = {**body, "Logins": logins}
@@ -218,22 +219,15 @@ def _fetch_stack(session: Session, name: str) -> Json:
 
 def _wait_for_rollout(session: Session, stack: str, revision: int, *, show_progress: bool = False) -> None:
     """Raise ConvergenceError unless the revision succeeds, after printing the logs of its failed tasks."""
-    from shoal.cli.services.verdict import wait_for_verdict  # noqa: PLC0415 - as below
-    from shoal.deploy.wait import wait_for_deployment  # noqa: PLC0415 - `stack ls` imports this module
-
     if not revision:
         return
     try:
         if show_progress:
-            from shoal.cli.project.rollout import follow_revision  # noqa: PLC0415 - slow import
-
             follow_revision(session, stack, revision)
         else:
             wait_for_deployment(session, stack, revision, until_promotion=True)
             wait_for_verdict(session, stack, revision)
     except ConvergenceError:
-        from shoal.cli.project.failures import print_logs_of_failed_tasks  # noqa: PLC0415 - slow import
-
         print_logs_of_failed_tasks(session, stack, revision)
         raise
 

@@ -41,6 +41,7 @@ from shoal_common.api.storage.sticky_paths import is_host_path
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import humanize_duration
 from shoal_common.text.suggestion import Suggestion
+lazy from shoal.cli.services import restarts
 
 COLUMNS = (
     Column("Driver", "DRIVER", lambda volume, _: volume.get("Driver", "")),
@@ -213,8 +214,6 @@ def _build_cluster_fields(copy: Mapping[str, Any], volume: Mapping[str, Any] | N
 # -- primary node and other commands -------------------------------------------------------------------------
 @with_first_replica_hint
 def _set_primary_node(session: Session, parsed: ParsedArguments) -> None:
-    from shoal.cli.services import restarts  # noqa: PLC0415 - `volume ls` imports this module
-
     name, node = parsed.args
     response = session.client.post(f"/shoal/volumes/{escape_path_segment(name)}/home", query={"node": node})
     session.print_line(name)

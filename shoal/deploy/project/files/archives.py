@@ -6,7 +6,10 @@ import os
 import weakref
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import IO, TYPE_CHECKING
+from typing import IO
+lazy import hashlib
+lazy import tarfile
+lazy import tempfile
 
 from shoal.client.connection.client import get_or_none, iter_json_stream
 from shoal.client.context import ClientContext
@@ -18,9 +21,6 @@ from shoal_common.api.images.images import (
     directory_image_repository,
 )
 
-if TYPE_CHECKING:
-    import tarfile
-
 _CHUNK_SIZE = 1 << 16
 
 
@@ -29,8 +29,6 @@ class DirectoryArchive:
 
     def __init__(self, owner: str, path: str) -> None:
         """`owner` is the project or volume that the image is named after. Raises CliError."""
-        import tempfile  # noqa: PLC0415 - lazy import
-
         self.owner, self.path = owner, path
         self._file = tempfile.TemporaryFile()  # noqa: SIM115 - closed with this object
         weakref.finalize(self, self._file.close)
@@ -82,8 +80,6 @@ def archive_directory(path: str, archive: IO[bytes]) -> str:
     Entries are sorted by name. File mtimes are preserved, because web servers use them for cache validation.
     Sockets are skipped.
     """
-    import hashlib  # noqa: PLC0415 - lazy import
-    import tarfile  # noqa: PLC0415
 
     def normalize(entry: tarfile.TarInfo) -> tarfile.TarInfo:
         entry.uname = entry.gname = ""

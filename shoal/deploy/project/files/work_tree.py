@@ -10,6 +10,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+lazy import tempfile
 
 STANDARD_UMASK = 0o022
 
@@ -48,8 +49,6 @@ def _can_store_modes(directory: Path, mode: int) -> bool:
         is_trusted = b"filemode = false" not in (directory / "config").read_bytes().lower()
     if is_plausible and is_trusted:
         return True
-    import tempfile  # noqa: PLC0415 - rarely needed
-
     with suppress(OSError), tempfile.NamedTemporaryFile(dir=directory, prefix=".shoal-") as probe:
         before = os.stat(probe.name).st_mode
         with suppress(OSError):

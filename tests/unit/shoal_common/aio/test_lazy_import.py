@@ -31,8 +31,12 @@ async def test_missing_library_is_named_and_not_blamed_on_an_upgrade(tmp_path, m
     assert "upgrade" not in str(raised.value)
 
 
-def test_load_dnspython_provides_every_module_that_it_declares():
+def test_load_dnspython_provides_every_module_that_the_manager_imports_lazily():
     """Needs a new interpreter, because other tests import these modules directly."""
-    declared = re.findall(r"import (dns\.\w+)", Path(dnspython.__file__).read_text())
+    sources = "".join(map(Path.read_text, Path(dnspython.__file__).parents[1].rglob("*.py")))
+    declared = set(re.findall(r"lazy import (dns\.\w+)", sources))
+    assert declared
     script = f"import asyncio; from {dnspython.__name__} import *; asyncio.run(load_dnspython()); "
-    subprocess.run([sys.executable, "-c", script + ", ".join(declared)], check=True)
+    subprocess.run(
+        [sys.executable, "-c", f"{script}import sys; assert {declared} <= sys.modules.keys()"], check=True
+    )

@@ -16,7 +16,9 @@ def test_login_is_sent_unless_it_causes_the_refusal(monkeypatch, without_login, 
         refusal = with_login if "Logins" in body["Repository"] else without_login
         return {"Registries": ["registry.test"], "Refusal": refusal}
 
-    monkeypatch.setattr("shoal.deploy.apply.load_logins", lambda _, names: dict.fromkeys(names, "token"))
+    monkeypatch.setattr(
+        "shoal.cli.commands.stacks.stack_gitops.load_logins", lambda _, names: dict.fromkeys(names, "token")
+    )
     warnings = []
     session = SimpleNamespace(client=SimpleNamespace(post=post), warn=warnings.append)
     body, preview = _preview_with_logins(session, "shop", {})
