@@ -404,7 +404,6 @@ def add_level_19_objects(cluster: Cluster, first: Daemon, directory: Path) -> No
 def unpack(sample: Path, node: str, into: Path) -> Path:
     """The state folder that a node of a sample had."""
     with tarfile.open(sample / f"{node}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none
         archive.extractall(into)
     return into
 

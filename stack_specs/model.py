@@ -5,7 +5,6 @@ is absent, which is distinct from an empty value. `grammar` derives the file's s
 """
 
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Annotated
 
 import msgspec
@@ -43,8 +42,6 @@ from stack_specs.syntax.grammar import (
 from stack_specs.syntax.schema import Either, Key, Keys, ListOf, MapOf, ScalarOf
 from stack_specs.syntax.yaml_scalars import Value
 
-EMPTY_MAPPING: Mapping[str, str] = MappingProxyType({})
-NO_EXTRAS: Mapping[str, Value] = MappingProxyType({})
 OPEN = Keys(open_since=0)
 """A mapping whose unknown keys Docker drops silently. Shoal warns about them."""
 
@@ -59,8 +56,8 @@ class Build(StackStruct, frozen=True, kw_only=True):
     context: str = ""
     """If set without `image`, the error explains that stacks do not build images."""
     dockerfile: str = ""
-    args: Mapping[str, str | None] = EMPTY_MAPPING
-    labels: Annotated[Mapping[str, str], Since(3)] = EMPTY_MAPPING
+    args: Mapping[str, str | None] = frozendict()
+    labels: Annotated[Mapping[str, str], Since(3)] = frozendict()
     cache_from: Annotated[tuple[str, ...], Since(2)] = ()
     extra_hosts: Annotated[tuple[str, ...], MAP_OR_LIST, Since(9)] = ()
     network: Annotated[str, Since(4)] = ""
@@ -185,7 +182,7 @@ class Deploy(StackStruct, frozen=True, kw_only=True):
     mode: str = ""
     """`replicated`, `global`, `replicated-job` or `global-job`."""
     replicas: int | None = None
-    labels: Mapping[str, str] = EMPTY_MAPPING
+    labels: Mapping[str, str] = frozendict()
     """Service labels. Container labels are in `Service.labels`."""
     update_config: Rollout | None = None
     rollback_config: Annotated[Rollout | None, Since(7)] = None
@@ -335,7 +332,7 @@ class Service(StackStruct, frozen=True, kw_only=True):
     container_name: str = ""
     """Ignored, because container names are generated per task."""
     credential_spec: Annotated[CredentialSpec, Since(3)] = CredentialSpec()
-    depends_on: Annotated[Mapping[str, Dependency | None], _DEPENDENCIES] = MappingProxyType({})
+    depends_on: Annotated[Mapping[str, Dependency | None], _DEPENDENCIES] = frozendict()
     """Services to start first, with None for a bare name. Docker ignores them in stacks."""
     deploy: Deploy = Deploy()
     devices: tuple[str, ...] = ()
@@ -344,7 +341,7 @@ class Service(StackStruct, frozen=True, kw_only=True):
     domainname: str = ""
     entrypoint: Annotated[tuple[str, ...], STRING_OR_LIST] = ()
     """Overrides the image's `ENTRYPOINT`."""
-    environment: Mapping[str, str | None] = EMPTY_MAPPING
+    environment: Mapping[str, str | None] = frozendict()
     """A name without a value inherits from the client's environment, if set there."""
     env_file: Annotated[tuple[str, ...], STRING_OR_SET] = ()
     """Env files, already merged into `environment`."""
@@ -360,13 +357,13 @@ class Service(StackStruct, frozen=True, kw_only=True):
     """Run an init process in the container. None uses the engine's default."""
     ipc: str = ""
     isolation: Annotated[str, Since(5)] = ""
-    labels: Mapping[str, str] = EMPTY_MAPPING
+    labels: Mapping[str, str] = frozendict()
     """Container labels. Service labels are in `Deploy.labels`."""
     links: tuple[str, ...] = ()
     logging: Logging | None = None
     mac_address: str = ""
     network_mode: str = ""
-    networks: Annotated[Mapping[str, ServiceNetwork | None], _ATTACHMENTS] = MappingProxyType({})
+    networks: Annotated[Mapping[str, ServiceNetwork | None], _ATTACHMENTS] = frozendict()
     """Attachments by network key. If empty, the service joins `default`."""
     oom_score_adj: Annotated[int, Since(13)] = 0
     """Sent by Shoal, though the Docker CLI drops it."""
@@ -383,16 +380,16 @@ class Service(StackStruct, frozen=True, kw_only=True):
     stop_grace_period: Duration | None = None
     """Time between the stop signal and SIGKILL."""
     stop_signal: str = ""
-    sysctls: Mapping[str, str] = EMPTY_MAPPING
+    sysctls: Mapping[str, str] = frozendict()
     tmpfs: Annotated[tuple[str, ...], STRING_OR_SET] = ()
     """Mounted by Shoal, though Docker ignores it in stacks."""
     tty: bool = False
-    ulimits: Annotated[Mapping[str, Ulimit], _ULIMITS] = MappingProxyType({})
+    ulimits: Annotated[Mapping[str, Ulimit], _ULIMITS] = frozendict()
     user: str = ""
     userns_mode: str = ""
     volumes: Annotated[tuple[Mount, ...], ListOf(item=derive_schema(Mount), unique_before=2)] = ()
     working_dir: str = ""
-    extras: Annotated[Mapping[str, Value], NOT_A_KEY] = NO_EXTRAS
+    extras: Annotated[Mapping[str, Value], NOT_A_KEY] = frozendict()
     """`x-` extension fields, such as `x-shoal`."""
 
 
@@ -445,8 +442,8 @@ class Network(StackStruct, frozen=True, kw_only=True):
     """Allow standalone containers to attach."""
     enable_ipv6: bool = False
     """The Docker CLI rejects this key."""
-    labels: Mapping[str, str] = EMPTY_MAPPING
-    extras: Annotated[Mapping[str, Value], NOT_A_KEY] = NO_EXTRAS
+    labels: Mapping[str, str] = frozendict()
+    extras: Annotated[Mapping[str, Value], NOT_A_KEY] = frozendict()
 
 
 class Volume(StackStruct, frozen=True, kw_only=True):
@@ -458,8 +455,8 @@ class Volume(StackStruct, frozen=True, kw_only=True):
     driver: str = ""
     driver_opts: Mapping[str, str] | None = None
     external: External = External()
-    labels: Mapping[str, str] = EMPTY_MAPPING
-    extras: Annotated[Mapping[str, Value], NOT_A_KEY] = NO_EXTRAS
+    labels: Mapping[str, str] = frozendict()
+    extras: Annotated[Mapping[str, Value], NOT_A_KEY] = frozendict()
     cluster_spec: Annotated[Mapping[str, Value] | None, NOT_A_KEY] = None
     """CSI cluster volume settings. Rendered, but not supported."""
 
@@ -477,8 +474,8 @@ class FileObject(StackStruct, frozen=True, kw_only=True):
     environment: str = ""
     """Name of the variable that has the data, used instead of a file."""
     external: Annotated[External, _LOOSE_EXTERNAL] = External()
-    labels: Mapping[str, str] = EMPTY_MAPPING
-    extras: Annotated[Mapping[str, Value], NOT_A_KEY] = NO_EXTRAS
+    labels: Mapping[str, str] = frozendict()
+    extras: Annotated[Mapping[str, Value], NOT_A_KEY] = frozendict()
     driver: Annotated[str, Since(8)] = ""
     """External secret driver, used instead of a file."""
     driver_opts: Annotated[Mapping[str, str] | None, Since(8)] = None

@@ -9,7 +9,6 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -17,8 +16,6 @@ from shoal_common.api.errors import ShoalError
 from testkit.commands import CommandFailed
 
 GOLDEN_DIR = Path(__file__).parent.parent / "tests" / "golden"
-
-X = TypeVar("X", bound=BaseException)
 
 
 def assert_code(error: object, code: str, /, **details: object) -> None:
@@ -68,7 +65,7 @@ class GoldenTable:
         )
 
     @contextmanager
-    def raises(self, cls: type[X], case: str) -> Iterator[pytest.ExceptionInfo[X]]:
+    def raises[X: BaseException](self, cls: type[X], case: str) -> Iterator[pytest.ExceptionInfo[X]]:
         """Like `pytest.raises`, but compare the error's message with its section."""
         with pytest.raises(cls) as caught:
             yield caught

@@ -6,34 +6,29 @@ Adapts gRPC's request and response iterators to a `send`/`received` interface. T
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Protocol, TypeVar
-
-Sent = TypeVar("Sent")
-Received = TypeVar("Received")
-Sent_contra = TypeVar("Sent_contra", contravariant=True)
-Received_co = TypeVar("Received_co", covariant=True)
+from typing import Protocol
 
 SEND_QUEUE_SIZE = 64
 """Messages buffered before `send` blocks."""
 
 
-class MessageStream(Protocol[Sent_contra, Received_co]):
+class MessageStream[Sent, Received](Protocol):
     """A bidirectional message stream.
 
     `received` ends when the peer closes the stream, and raises ShoalError if the connection fails.
     """
 
-    async def send(self, message: Sent_contra) -> None:
+    async def send(self, message: Sent) -> None:
         """Send a message, blocking under backpressure. Messages are dropped once the peer has closed."""
 
     async def finish(self) -> None:
         """Half-close the stream. The peer receives all messages sent so far, and then closes its side."""
 
-    def received(self) -> AsyncIterator[Received_co]:
+    def received(self) -> AsyncIterator[Received]:
         """Yield the peer's messages."""
 
 
-Exchange = Callable[[str, AsyncIterator[Sent]], AsyncIterator[Received]]
+type Exchange[Sent, Received] = Callable[[str, AsyncIterator[Sent]], AsyncIterator[Received]]
 """A streaming RPC: takes an address and a request iterator, and returns the response iterator.
 
 Closing the response iterator cancels the call.

@@ -7,7 +7,6 @@ orchestrator for unmet preconditions. This module only aggregates them per servi
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from math import ceil
-from types import MappingProxyType
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -114,7 +113,7 @@ class Cause(NamedTuple):
     code: str
     subject: str
     message: str
-    details: Details = MappingProxyType({})
+    details: Details = frozendict()
     """Shown unredacted to team members, so the details must describe only this service."""
 
     @property

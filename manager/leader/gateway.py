@@ -15,7 +15,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -67,9 +67,6 @@ from shoal_common.rpc.client import RpcError
 from shoal_common.rpc.expired_renewal import ExpiredRenewalRequest
 from shoal_common.rpc.pool import ConnectionPool
 from shoal_common.rpc.transfers import MAX_TRANSFER_SECONDS, TRANSFERS
-
-ResponseT = TypeVar("ResponseT")
-RequestT = TypeVar("RequestT")
 
 log = logging.getLogger(__name__)
 
@@ -194,7 +191,7 @@ class Gateway:
             partial(self._call_remote, method=ControlAPI.usage, request=request),
         )
 
-    async def _call_with_retry(
+    async def _call_with_retry[ResponseT](
         self,
         call_local: Callable[[LeaderState], Awaitable[ResponseT]],
         call_remote: Callable[[str], Awaitable[ResponseT]],
@@ -220,7 +217,7 @@ class Gateway:
         except TimeoutError as timeout_error:
             raise self._leader.timeout_error(_UNKNOWN_OUTCOME_HINT) from timeout_error
 
-    async def _call_leader(
+    async def _call_leader[ResponseT](
         self,
         call_local: Callable[[LeaderState], Awaitable[ResponseT]],
         call_remote: Callable[[str], Awaitable[ResponseT]],
@@ -235,7 +232,7 @@ class Gateway:
             raise NoLeader
         return await call_remote(address)
 
-    async def _call_remote(
+    async def _call_remote[RequestT, ResponseT](
         self, address: str, method: Callable[[Any, Caller, RequestT], Awaitable[ResponseT]], request: RequestT
     ) -> ResponseT:
         # `_call_with_retry` ends a call that stalls.
@@ -244,7 +241,9 @@ class Gateway:
             lambda: self._pool.get_client(address).unary(method, request, timeout=MAX_TRANSFER_SECONDS),
         )
 
-    async def _call_while_leader(self, address: str, call: Callable[[], Awaitable[ResponseT]]) -> ResponseT:
+    async def _call_while_leader[ResponseT](
+        self, address: str, call: Callable[[], Awaitable[ResponseT]]
+    ) -> ResponseT:
         """Call the manager at `address`. Raises NoLeader if the leader changes during the call."""
         # A failed leader sends no error, so the call would otherwise hang until it times out.
         leader_changed = asyncio.ensure_future(self._leader.wait_leader_change(address))

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
 
@@ -48,8 +48,6 @@ MAX_DEFERRAL, MAX_DEFERRED_ENTRIES = 0.25, 100
 
 NEVER = float("inf")
 
-K = TypeVar("K")
-
 
 class StoreDelta(Struct, frozen=True, gc=False):
     """The previous pass's snapshot and the store changes made since."""
@@ -66,7 +64,7 @@ class Proposal(Struct, frozen=True, gc=False):
     """Callback for controller state that must only be updated after the changes are committed."""
 
 
-class Controller(Protocol[K]):
+class Controller[K](Protocol):
     """A leader-only controller driven by `LeaderLoop`.
 
     A key identifies a unit of work, such as a task. Queued keys are hints: the controller skips any that need

@@ -12,13 +12,12 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from manager.raft.core.effects import Install, Persist
 from manager.raft.errors import StorageFull
 from manager.raft.interfaces import SnapshotSink, Storage
 
-T = TypeVar("T")
 Notify = Callable[..., object]
 """Schedules a callback with its arguments on the event loop."""
 RETRY_SECONDS = 1.0
@@ -57,11 +56,11 @@ class Writer(Protocol):
 
     def install(self, install: Install, sink: SnapshotSink) -> None: ...
 
-    async def submit(self, work: Callable[[], T], *, frees_space: bool = False) -> T:
+    async def submit[T](self, work: Callable[[], T], *, frees_space: bool = False) -> T:
         """Run `work` after all earlier writes. With `frees_space`, it bypasses the queue on a full disk."""
         ...
 
-    async def read(self, work: Callable[[], T]) -> T:
+    async def read[T](self, work: Callable[[], T]) -> T:
         """Run `work` concurrently with writes."""
         ...
 
@@ -201,12 +200,12 @@ class ThreadWriter:
     def install(self, install: Install, sink: SnapshotSink) -> None:
         self._jobs.put(_InstallJob(install, sink))
 
-    async def submit(self, work: Callable[[], T], *, frees_space: bool = False) -> T:
+    async def submit[T](self, work: Callable[[], T], *, frees_space: bool = False) -> T:
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._jobs.put(_CallJob(work, future, frees_space=frees_space))
         return await future  # type: ignore[return-value]
 
-    async def read(self, work: Callable[[], T]) -> T:
+    async def read[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._reader, work)
 
     def stop(self) -> None:
@@ -265,12 +264,12 @@ class LoopWriter:
     def install(self, install: Install, sink: SnapshotSink) -> None:
         self._put(_InstallJob(install, sink))
 
-    async def submit(self, work: Callable[[], T], *, frees_space: bool = False) -> T:
+    async def submit[T](self, work: Callable[[], T], *, frees_space: bool = False) -> T:
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._put(_CallJob(work, future, frees_space=frees_space))
         return await future  # type: ignore[return-value]
 
-    async def read(self, work: Callable[[], T]) -> T:
+    async def read[T](self, work: Callable[[], T]) -> T:
         return work()
 
     def stop(self) -> None:

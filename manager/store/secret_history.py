@@ -5,7 +5,6 @@ The data lives in a separate table, so that objects do not grow with their histo
 """
 
 from collections.abc import Collection
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -13,8 +12,6 @@ from manager.store.snapshot import DataKey, Snapshot
 from manager.store.tables import Map, TableDraft
 from shoal_common.api.objects import Config, Secret
 from shoal_common.api.services.secret_versions import DataVersions, PreviousDataVersion
-
-File = TypeVar("File", bound=Secret | Config)
 
 
 def get_version_data(snapshot: Snapshot, file: Secret | Config, number: int) -> bytes | None:
@@ -31,7 +28,7 @@ class SecretHistoryDraft:
         self._timestamp = at
         self._table = TableDraft(base)
 
-    def put(self, before: File | None, file: File) -> File:
+    def put[File: Secret | Config](self, before: File | None, file: File) -> File:
         """Return the object to store, creating a new version only if its data changed."""
         if before is None:
             return file
@@ -46,7 +43,7 @@ class SecretHistoryDraft:
         versions = replace(file.versions, number=current.number + 1, at=self._timestamp, earlier=history)
         return replace(file, versions=versions)
 
-    def prune(self, file: File, numbers: Collection[int]) -> File:
+    def prune[File: Secret | Config](self, file: File, numbers: Collection[int]) -> File:
         """Delete the given previous versions and return the updated object.
 
         The object's store version is unchanged, so concurrent client updates do not conflict.

@@ -7,7 +7,6 @@ that it touches, and finishes each draft once. The drafts of a rejected change s
 """
 
 from collections.abc import Iterator, Mapping, ValuesView
-from typing import TypeVar
 
 from immutables import Map, MapMutation
 
@@ -22,14 +21,12 @@ __all__ = [
     "TableDraft",
 ]
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 EMPTY: Map[str, bool] = Map()
 
 
 # -- index views ---------------------------------------------------------------------------------------------
-class IndexView(Mapping[str, V]):
+class IndexView[V](Mapping[str, V]):
     """Read-only view of the table objects selected by an index.
 
     The index holds only IDs, so updating an object modifies the table but not the index.
@@ -67,7 +64,7 @@ class IndexView(Mapping[str, V]):
         return f"Selected({dict(self)!r})"
 
 
-class _IndexValuesView(ValuesView[V]):
+class _IndexValuesView[V](ValuesView[V]):
     """Values view without per-key membership checks, because reconcile passes read thousands of objects."""
 
     _mapping: IndexView[V]
@@ -212,7 +209,7 @@ class ClaimsDraft[K]:
         return self._table.finish()
 
 
-class FirstClaimView(Mapping[K, str]):
+class FirstClaimView[K](Mapping[K, str]):
     """Read-only view of each key's first claimant, for planners that need only one."""
 
     __slots__ = ("_claims",)

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from manager.loops.commit import commit_with_retry, try_commit
 from manager.loops.leader_loop import Proposal
@@ -35,11 +35,8 @@ PROGRESS_INTERVAL = 3.0
 
 log = logging.getLogger(__name__)
 
-S = TypeVar("S")
-P = TypeVar("P")
 
-
-class StepPlanner(Protocol[S, P]):
+class StepPlanner[S, P](Protocol):
     """Interface of the modules that plan multi-step jobs: `moves.plan` and `backups.restores`.
 
     `S` is the step type and `P` the in-memory progress type.
@@ -147,7 +144,7 @@ class VolumeJobRunner:
             self._job_finished.set()
 
     # -- multi-step jobs -------------------------------------------------------------------------------------
-    async def run_steps(
+    async def run_steps[S, P](
         self,
         planner: StepPlanner[S, P],
         job_id: Id,
@@ -194,7 +191,7 @@ class VolumeJobRunner:
                     await self.try_propose(planner.update_progress(volumes, wait_reason=str(error)))
                 await self._clock.sleep(STEP_RETRY_DELAY)
 
-    async def _wait_superseded(self, planner: StepPlanner[S, P], volumes: Sequence[Volume]) -> None:
+    async def _wait_superseded[S, P](self, planner: StepPlanner[S, P], volumes: Sequence[Volume]) -> None:
         await self._store.latest.wait_until(lambda snapshot: planner.is_superseded(snapshot, volumes))
 
     # -- store updates ---------------------------------------------------------------------------------------

@@ -8,7 +8,6 @@ import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import TypeVar
 
 import msgspec
 
@@ -34,8 +33,6 @@ from worker.engines.containerd.registry_hosts import (
 )
 from worker.engines.docker.client import EngineClient
 from worker.interfaces import EngineError
-
-T = TypeVar("T")
 
 
 class ImageRegistries:
@@ -74,7 +71,7 @@ class ImageRegistries:
             image, auth, lambda client: run_in_registry_thread(_inspect, client, extract_digest(image))
         )
 
-    async def _query(
+    async def _query[T](
         self,
         image: str,
         auth: str,

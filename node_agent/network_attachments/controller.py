@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -37,7 +37,6 @@ from worker.data_plane.plane import DataPlane
 from worker.interfaces import AttachedContainer, EngineError, EngineNetworks, SandboxError
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 RECONCILE_INTERVAL = 10.0
 CREATE_TIMEOUT = 60.0
@@ -158,7 +157,7 @@ class NetworkAttachments:
         return False
 
     # -- addresses -------------------------------------------------------------------------------------------
-    async def _retry_after_releases(self, allocate: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_after_releases[T](self, allocate: Callable[[], Awaitable[T]]) -> T:
         for seconds in _RELEASE_WAITS:
             try:
                 return await allocate()

@@ -2,15 +2,13 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal_common.aio.blocking_thread import run_in_daemon_thread
 from shoal_common.aio.clock import Clock
 
 JOB_TIMEOUT = 300.0
 """In seconds."""
-
-T = TypeVar("T")
 
 
 class BlockingRunner:
@@ -20,7 +18,7 @@ class BlockingRunner:
         self._clock = clock
         self._last_job: asyncio.Future[Any] | None = None
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` and return its result.
 
         Raises TimeoutError (an OSError) if it times out or the previous call is still running.

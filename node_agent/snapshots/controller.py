@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from manager.store.frames import encode as snapshot_frames
 from manager.store.manifest import build_manifest
@@ -27,7 +27,6 @@ from shoal_common.version import VERSION
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 POLL_INTERVAL = 5.0
 RETRY_INTERVAL = 60.0
@@ -90,7 +89,7 @@ class StateSource(Protocol):
 class Runner(Protocol):
     """Runs blocking calls. See `BlockingRunner`."""
 
-    async def run(self, work: Callable[[], T]) -> T: ...
+    async def run[T](self, work: Callable[[], T]) -> T: ...
 
 
 class SnapshotController:

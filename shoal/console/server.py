@@ -350,8 +350,6 @@ async def run_server(
         await _listen(runner, settings)
         yield int(runner.addresses[0][1])
     finally:
-        # On Python 3.11, closing the server would leak connections that it has just accepted.
-        await asyncio.sleep(0)
         await runner.cleanup()
 
 

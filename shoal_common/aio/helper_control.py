@@ -58,7 +58,7 @@ class ControlSocket:
             listener.bind(str(self._path))
         finally:
             os.umask(old_umask)
-        # Avoid start_unix_server, which unlinks the socket on close since Python 3.13. The process must
+        # Avoid start_unix_server, which unlinks the socket on close. The process must
         # unlink it last, because that allows a replacement to start.
         return await asyncio.start_server(self._serve, sock=listener)
 

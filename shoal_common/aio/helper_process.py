@@ -14,7 +14,6 @@ import struct
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -28,7 +27,6 @@ _START_TIMEOUT = 10.0
 _RESPONSE_TIMEOUT = 5.0
 _MAX_FRAME_SIZE = 64 * 1024 * 1024
 _RETRYABLE_ERRORS = (EOFError, OSError, TimeoutError, ValueError)
-T = TypeVar("T")
 
 
 class HelperHello(msgspec.Struct, frozen=True, kw_only=True, tag="standing"):
@@ -239,7 +237,7 @@ class HelperProcess:
             self._reader = self._writer = None
             raise
 
-    async def call_with_retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def call_with_retry[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         """Call `operation`, which connects and exchanges messages, and retry once on failure.
 
         Raises HelperUnavailable if both attempts fail.

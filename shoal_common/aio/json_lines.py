@@ -1,7 +1,6 @@
 """Newline-delimited JSON messages on a byte stream, optionally followed by raw data."""
 
 from collections.abc import AsyncIterator
-from typing import TypeVar
 
 import msgspec
 
@@ -9,7 +8,6 @@ from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.api.errors import Unavailable
 
 MAX_LINE_BYTES = 1 << 20
-Message = TypeVar("Message")
 
 
 def encode_json_line(message: msgspec.Struct) -> bytes:
@@ -23,7 +21,7 @@ class JsonLineReader:
         self._stream = stream
         self._buffer = bytearray()
 
-    async def read_message(self, message_type: type[Message]) -> Message | None:
+    async def read_message[Message](self, message_type: type[Message]) -> Message | None:
         """Read and decode the next line, or return None at EOF.
 
         Raises Unavailable if the line is too long or is not a valid `message_type`.

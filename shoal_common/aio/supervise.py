@@ -26,40 +26,21 @@ async def background(*loops: Callable[[], Coroutine[Any, Any, None]]) -> AsyncIt
         yield
         return
     first, *others = loops
-    late_errors: list[Exception] = []
-    is_stopping = False
-
-    async def run() -> None:
-        try:
-            await _run_forever(first)
-        except Exception as error:
-            if not is_stopping:
-                raise
-            # The group is already waiting for this loop. Raising now would make it cancel the parent task,
-            # which Python 3.11 never uncancels. Defer the error until the group has exited.
-            late_errors.append(error)
-
     try:
         async with asyncio.TaskGroup() as group:
-            loop_task = group.create_task(run(), name=_loop_name(first))
+            loop_task = group.create_task(_run_forever(first), name=_loop_name(first))
             try:
                 # Use one TaskGroup per loop, because a group cancels its tasks in arbitrary order.
                 async with background(*others):
                     yield
             finally:
-                is_stopping = True
                 loop_task.cancel()
     except BaseExceptionGroup as error_group:
-        # In Python 3.11 and 3.12, a TaskGroup that is exiting with an error swallows a concurrent
-        # cancellation.
+        # A cancellation supersedes the errors, as in `run_shielded`.
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             raise asyncio.CancelledError from error_group
-        if not late_errors:
-            raise
-        raise BaseExceptionGroup(error_group.message, [*error_group.exceptions, *late_errors]) from None
-    if late_errors:
-        raise ExceptionGroup("background loop failed during shutdown", late_errors)
+        raise
 
 
 async def _run_forever(loop: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -8,11 +8,9 @@ help, because the event loop would wait for the GIL after every system call.
 import asyncio
 from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
-from typing import TypeVar, cast
+from typing import cast
 
-T = TypeVar("T")
-
-Steps = Generator[int, None, T]
+type Steps[T] = Generator[int, None, T]
 """A computation whose inputs must not change while it is paused."""
 
 BATCH_SIZE = 1_000

@@ -5,7 +5,7 @@
 """
 
 from collections.abc import AsyncIterator, Callable, Mapping
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec import Raw, Struct, field
 
@@ -31,13 +31,11 @@ from shoal_common.api.operations.recoveries import Recovery as RecoveryRecord
 from shoal_common.api.outcome import Outcome
 from shoal_common.api.states import Kind, Role
 
-Method = TypeVar("Method", bound=Callable[..., object])
-
 MANAGERS = frozenset({Role.MANAGER})
 NODES = frozenset({Role.MANAGER, Role.WORKER})
 
 
-def allow(roles: frozenset[Role]) -> Callable[[Method], Method]:
+def allow[Method: Callable[..., object]](roles: frozenset[Role]) -> Callable[[Method], Method]:
     """Declare the roles that may call a method. `shoal_common.rpc.server` enforces this."""
 
     def decorator(method: Method) -> Method:

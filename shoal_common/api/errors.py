@@ -6,7 +6,6 @@ change.
 """
 
 from collections.abc import Mapping
-from types import EllipsisType, MappingProxyType
 
 from shoal_common.api.truncate import MAX_WORD_LENGTH, truncate_message
 
@@ -14,6 +13,7 @@ Detail = str | int | float | bool | list[str] | None
 Details = Mapping[str, Detail]
 
 MAX_DETAIL_ITEMS = 20
+_OMITTED = sentinel("_OMITTED")
 
 
 # -- Errors by cause -----------------------------------------------------------------------------------------
@@ -25,7 +25,7 @@ class ShoalError(Exception):
     """
 
     code: str = "internal"
-    details: Details = MappingProxyType({})
+    details: Details = frozendict()
 
     def __init__(self, message: str = "", /, *, code: str = "", **details: Detail) -> None:
         super().__init__(message)
@@ -53,8 +53,8 @@ class InvalidValue(InvalidArgument):
 
     code = "invalid_value"
 
-    def __init__(self, message: str, field: str, value: Detail | EllipsisType = ..., /) -> None:
-        details: dict[str, Detail] = {} if isinstance(value, EllipsisType) else {"value": value}
+    def __init__(self, message: str, field: str, value: Detail | _OMITTED = _OMITTED, /) -> None:
+        details: dict[str, Detail] = {} if value is _OMITTED else {"value": value}
         super().__init__(message, code=self.code, field=field, **details)
 
 

@@ -7,7 +7,7 @@ import ssl
 def apply_docker_verify_flags(context: ssl.SSLContext) -> None:
     """Accept intermediate certificates as trust anchors, and disable strict X.509 checks.
 
-    Python 3.13 enables the strict checks by default, and would reject certificates created by following
+    Python enables the strict checks by default, and would reject certificates created by following
     Docker's documentation.
     """
     context.verify_flags = (context.verify_flags & ~ssl.VERIFY_X509_STRICT) | ssl.VERIFY_X509_PARTIAL_CHAIN

@@ -8,7 +8,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import msgspec
@@ -29,8 +29,6 @@ from shoal_common.rpc.transfers import LARGE_MESSAGE_BYTES
 
 log = logging.getLogger(__name__)
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 
 INITIAL_CONNECT_TIMEOUT, MAX_CONNECT_TIMEOUT = 1.0, 4.0
 """Seconds to wait for a connection before trying another manager. Doubles after each timeout."""
@@ -175,7 +173,7 @@ class RpcClient:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def unary(
+    async def unary[Request, Response](
         self,
         method: Callable[[Any, Caller, Request], Awaitable[Response]],
         request: Request,
@@ -206,7 +204,7 @@ class RpcClient:
             raise translate_grpc_error(grpc_error, self.address) from grpc_error
         return response
 
-    async def client_stream(
+    async def client_stream[Request, Response](
         self,
         method: Callable[[Any, Caller, AsyncIterator[Request]], Awaitable[Response]],
         requests: AsyncIterator[Request],
@@ -242,7 +240,7 @@ class RpcClient:
         except OSError as error:
             raise self._connection_error(error) from error
 
-    async def exchange(
+    async def exchange[Request, Response](
         self,
         method: Callable[[Any, Caller, AsyncIterator[Request]], AsyncIterator[Response]],
         requests: AsyncIterator[Request],

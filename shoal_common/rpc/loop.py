@@ -12,11 +12,9 @@ import functools
 import socket
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVarTuple
+from typing import Any
 
 import uvloop
-
-Arguments = TypeVarTuple("Arguments")
 
 
 class RpcLoop(uvloop.Loop):
@@ -29,7 +27,9 @@ class RpcLoop(uvloop.Loop):
         super().__init__()
         self.patched_readers = 0
 
-    def add_reader(self, fd: Any, callback: Callable[[*Arguments], Any], *args: *Arguments) -> None:
+    def add_reader[*Arguments](
+        self, fd: Any, callback: Callable[[*Arguments], Any], *args: *Arguments
+    ) -> None:
         if isinstance(fd, socket.socket) and _is_grpc_poller(callback):
             self.patched_readers += 1
             super().add_reader(fd, functools.partial(_drain_wakeups, fd, callback), *args)

@@ -10,7 +10,6 @@ dependencies, so that old and new versions of two services never wait on each ot
 
 import base64
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from types import MappingProxyType
 
 from msgspec.structs import replace
 
@@ -91,7 +90,7 @@ _Base64Reader = Callable[[tuple[str, str], FileObject], str]
 
 
 def build_stack_requests(
-    stack: Stack, *, name: str, read: Callable[[str], bytes], env: Mapping[str, str] = MappingProxyType({})
+    stack: Stack, *, name: str, read: Callable[[str], bytes], env: Mapping[str, str] = frozendict()
 ) -> StackRequests:
     """Return the requests that deploy `stack` under `name`. `read` and `env` supply secrets and configs."""
     # Like Docker, reject a name that consists only of quotes and whitespace.

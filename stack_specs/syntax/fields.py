@@ -6,7 +6,7 @@ stage: negative counts, dates where strings are expected, and invalid sizes or d
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import Any, TypeVar, get_args, get_origin
+from typing import Any, get_args, get_origin
 
 import msgspec
 
@@ -16,8 +16,6 @@ from stack_specs.errors import QUOTE_HINT, FieldError, KeyPath
 from stack_specs.syntax.grammar import UNSIGNED, get_field
 from stack_specs.syntax.limits import SizeBudget
 from stack_specs.syntax.yaml_scalars import Timestamp, Value, format_scalar
-
-T = TypeVar("T")
 
 
 class Fields:
@@ -113,7 +111,7 @@ class Fields:
             return Bytes(0)
         return self.parse_with(key, units.parse_size)
 
-    def parse_with(self, key: str, parse: Callable[[str], T]) -> T:
+    def parse_with[T](self, key: str, parse: Callable[[str], T]) -> T:
         """Apply `parse` to a string value, converting its ValueError to FieldError."""
         try:
             return parse(self.get_str(key))

@@ -21,9 +21,9 @@ from stack_specs.syntax.yaml_scalars import Value
 LATEST_MINOR = 13
 ALWAYS = LATEST_MINOR + 1
 """`unique_before` value for lists whose items must be unique in every version."""
-NOT_A_KEY = object()
+NOT_A_KEY = sentinel("NOT_A_KEY")
 """Annotates a field that the loader computes."""
-UNSIGNED = object()
+UNSIGNED = sentinel("UNSIGNED")
 """Annotates an integer that must not be negative."""
 
 _NAME = re.compile(r"[a-zA-Z0-9._-]+")

@@ -16,7 +16,7 @@ from typing import Protocol
 import msgspec
 from msgspec import Struct
 
-IMPOSSIBLE = object()
+IMPOSSIBLE = sentinel("IMPOSSIBLE")
 """Returned by `Model.step` if the recorded response is invalid in the given state."""
 
 

@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import TypeVar
 
 from shoal.client.connection.endpoint import parse_endpoint
 from shoal.console.api_client import DaemonClient
@@ -18,8 +17,6 @@ from shoal.console.guards import AccessGuard
 from shoal.console.server import run_server
 from testkit.console.fake_api_data import FakeApiData
 from testkit.console.scripted_daemon import ScriptedDaemon, serve_daemon
-
-T = TypeVar("T")
 
 
 class ScriptedConsole:
@@ -36,7 +33,7 @@ class ScriptedConsole:
     def port(self) -> int:
         return int(self.origin.rpartition(":")[2])
 
-    def script(self, action: Callable[[ScriptedDaemon], T]) -> T:
+    def script[T](self, action: Callable[[ScriptedDaemon], T]) -> T:
         """Call `action` on the daemon's thread and return its result."""
 
         async def run() -> T:

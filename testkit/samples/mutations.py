@@ -4,7 +4,7 @@ import copy
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-ABSENT = object()
+ABSENT = sentinel("ABSENT")
 INVALID_VALUES: tuple[Any, ...] = (ABSENT, None, "", [], {}, [None], [{}], -1, 10**30, "x" * 300)
 
 SERVICE: Mapping[str, Any] = {

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -13,8 +13,6 @@ from shoal_common.api.errors import ShoalError, Unavailable, error_from_wire, wi
 from shoal_common.rpc.client import RpcError
 from shoal_common.rpc.methods import Method, describe_method
 from tests.sim.network import Call, Network, Peer, Server
-
-T = TypeVar("T")
 
 
 class _End(msgspec.Struct):
@@ -51,7 +49,7 @@ class Client:
         except TimeoutError as error:
             raise RpcError(f"manager {self.address} cannot be reached within {timeout:g} s") from error
 
-    async def unary(
+    async def unary[T](
         self, method: Callable[[Any, Caller, Any], Awaitable[T]], request: object, *, timeout: float
     ) -> T:
         try:
@@ -60,12 +58,12 @@ class Client:
         except TimeoutError as error:
             raise RpcError(f"manager {self.address} did not answer within {timeout:g} s") from error
 
-    async def client_stream(
+    async def client_stream[T](
         self, method: Callable[..., Awaitable[T]], requests: AsyncIterator[Any], *, is_bulk: bool = False
     ) -> T:
         return await self._first(method, requests)
 
-    async def _first(
+    async def _first[T](
         self, method: Callable[..., Awaitable[T]], requests: AsyncIterator[Any] | list[Any]
     ) -> T:
         async with aclosing(self._call(method, requests)) as responses:
@@ -73,7 +71,7 @@ class Client:
                 return response
         raise RpcError(f"manager {self.address} ended the call without an answer")
 
-    def exchange(
+    def exchange[T](
         self, method: Callable[..., AsyncIterator[T]], requests: AsyncIterator[Any], **_: object
     ) -> AsyncIterator[T]:
         return self._call(method, requests)

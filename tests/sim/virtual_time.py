@@ -6,11 +6,9 @@ No test waits, none is late.
 import asyncio
 import selectors
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal_common.aio.clock import ManualClock
-
-T = TypeVar("T")
 
 
 class _Selector(selectors.SelectSelector):
@@ -39,7 +37,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._now
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         """Run the function without a thread, which virtual time would not wait for."""
 
         async def call() -> T:

@@ -15,7 +15,6 @@ from itertools import filterfalse
 from math import inf
 from pathlib import Path
 from random import sample
-from typing import TypeVar
 
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.helper_process import HelperUnavailable
@@ -54,7 +53,6 @@ from worker.data_plane.web.driver import lookup_proxy_user
 from worker.interfaces import BridgeNetwork
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 ADDRESS_GRACE = 8.0
 """Seconds before a missing address is reported, which moves tasks. It may return, or be replaced."""
 EXTERNAL_CHANGE_INTERVAL = 1.0
@@ -515,7 +513,7 @@ class KernelDatapath:
         except HelperUnavailable as error:
             return (f"{DNS_UNAVAILABLE_PREFIX}{error}",)
 
-    async def _run_in_worker(self, operation: Callable[[KernelReconciler], T]) -> T:
+    async def _run_in_worker[T](self, operation: Callable[[KernelReconciler], T]) -> T:
         """Run `operation` in the worker thread, creating the `KernelReconciler` on first use."""
 
         def run_operation() -> T:

@@ -13,7 +13,6 @@ import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import TypeVar
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -77,7 +76,6 @@ _MIN_FREE_FRACTION = 0.05
 _log = logging.getLogger(__name__)
 
 _Response = VolumeInfo | DataLocation | VolumeNames | DeliveryResult | OperationResult
-_RequestT = TypeVar("_RequestT", bound=ops.Request)
 
 
 class VolumeRequestHandler:
@@ -413,8 +411,8 @@ class VolumeRequestHandler:
         return OperationResult()
 
     # -- unary operations ------------------------------------------------------------------------------------
-    async def _handle_unary(
-        self, handler: Callable[[_RequestT], Awaitable[_Response]], request: _RequestT, stream: MemoryStream
+    async def _handle_unary[RequestT: ops.Request](
+        self, handler: Callable[[RequestT], Awaitable[_Response]], request: RequestT, stream: MemoryStream
     ) -> None:
         """Wait for the manager's confirmation, then run the handler and send its response or error."""
         response: _Response

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from itertools import chain
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -52,7 +52,6 @@ from shoal_common.api.states import Kind
 from shoal_common.api.storage.sticky_paths import is_host_path
 
 StackObject = Service | Secret | Config | Network | Stack
-Item = TypeVar("Item", Service, Config, Network, Stack)
 _VISIBLE_SETTINGS = frozenset(
     (ACME_EMAIL_LABEL, ACME_SERVER_LABEL, CONSOLE_LABEL, AUTO_UPDATE_AT, STICKY_VOLUMES_LABEL)
 )
@@ -279,7 +278,7 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
     """Return a snapshot with only the user's stacks, shared networks and basic node information."""
     patterns = get_stack_patterns(snapshot.cluster)
 
-    def filter_table(table: Mapping[Id, Item]) -> dict[Id, Item]:
+    def filter_table[Item: (Service, Config, Network, Stack)](table: Mapping[Id, Item]) -> dict[Id, Item]:
         return {
             item.id: item for item in table.values() if scope.can_view(match_object_stack(patterns, item))
         }

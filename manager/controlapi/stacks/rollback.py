@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Set
 from graphlib import TopologicalSorter
 from itertools import count
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -70,8 +70,6 @@ from shoal_common.api.stacks.deployments import (
 from shoal_common.api.stacks.gitops import IMAGE_MISSING, Commit, GitOpsState
 from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Suggestion
-
-T = TypeVar("T")
 
 
 class Rollback(NamedTuple):
@@ -179,7 +177,7 @@ def _keep_scaling(services: Services, released: Services, live: Services) -> Ser
 def _keep_definitions(content: RevisionContent, live: RevisionContent, names: Set[str]) -> RevisionContent:
     """Return the content with the current definitions of the services that the rollback leaves alone."""
 
-    def merge(old: Mapping[str, T], new: Mapping[str, T]) -> dict[str, T]:
+    def merge[T](old: Mapping[str, T], new: Mapping[str, T]) -> dict[str, T]:
         restored = {name: item for name, item in old.items() if name not in names}
         return restored | {name: item for name, item in new.items() if name in names}
 

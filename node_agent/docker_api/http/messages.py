@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -21,7 +21,6 @@ from worker.engines.docker.client import EngineClient
 from worker.engines.docker.responses import EngineResponse
 from worker.engines.docker.versions import ApiVersion
 
-T = TypeVar("T")
 Json = Mapping[str, Any]
 """An untyped JSON object."""
 
@@ -158,7 +157,7 @@ class ApiRequest:
         """Return the raw body."""
         return await self.body.read(max_bytes)
 
-    async def json(
+    async def json[T](
         self, into: type[T], *, max_bytes: int = MAX_BODY_BYTES, max_values: int = MAX_BODY_VALUES
     ) -> T:
         """Decode the JSON body into a type such as `dict[str, Any]` or a `msgspec.Struct`.

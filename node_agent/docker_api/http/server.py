@@ -152,7 +152,7 @@ class ApiServer:
                 try:
                     for listener in sockets:
                         factory = partial(_make_connection, hangup_monitor, on_connect, listener)
-                        # Also used for Unix sockets: since Python 3.13, create_unix_server unlinks the socket
+                        # Also used for Unix sockets: create_unix_server unlinks the socket
                         # on close, which would break systemd socket activation.
                         servers.append(await loop.create_server(factory, sock=listener.sock, backlog=BACKLOG))
                     # Block until cancelled.

@@ -4,7 +4,7 @@ Secret data is never returned, so clients post back specs without data. Such a s
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from manager.queries.services.secret_versions import find_held_back_services
 from manager.secrets.secret_consumers import iter_secret_consumers
@@ -43,7 +43,6 @@ from shoal_common.api.objects import Config, Secret
 from shoal_common.api.specs import ConfigSpec, SecretSpec
 from shoal_common.api.states import Kind
 
-T = TypeVar("T")
 _MAX_DATA_BYTES = {Kind.SECRET: 512_000, Kind.CONFIG: 1_024_000}
 """Size limits that the managers enforce."""
 _VIEWS: dict[Kind, Callable[[Any], dict[str, Any]]] = {
@@ -137,7 +136,7 @@ class SecretConfigHandlers:
             return ApiResponse(status=200)
         return json_response({"Warnings": outcome.warnings})
 
-    async def _read_spec(self, request: ApiRequest, spec_type: type[T]) -> T:
+    async def _read_spec[T](self, request: ApiRequest, spec_type: type[T]) -> T:
         """Read the spec from the request body.
 
         An oversized body is reported as a data size error, because users don't see the request size.

@@ -17,7 +17,6 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -27,7 +26,6 @@ from node_agent.state.durable import rewrite_file, write_file
 from shoal_common.api.values import Value
 from shoal_common.system.fsync import fsync_paths
 
-T = TypeVar("T")
 _RECORD_FILES = ("config.v2.json", "hostconfig.json")
 _MAX_PARALLEL_WRITES = 16
 """Parallel fsyncs take about as long as a single one."""
@@ -167,7 +165,7 @@ class EngineFiles:
             write_file(self._config_file, text, mode=0o644)
 
     @staticmethod
-    def _map_containers(directory: Path, function: Callable[[Path], T]) -> Mapping[str, T]:
+    def _map_containers[T](directory: Path, function: Callable[[Path], T]) -> Mapping[str, T]:
         """Call `function` on each container directory in parallel, and return the results by container ID."""
         if not directory.exists():
             return {}

@@ -9,7 +9,7 @@ import shlex
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -17,7 +17,6 @@ from msgspec import Struct
 from shoal_common.api.errors import InvalidValue, MissingField, ShoalError, Unavailable
 from shoal_common.system.python import build_python_command, build_python_environment
 
-T = TypeVar("T")
 # BatchMode: a user cannot respond to prompts from 32 concurrent logins.
 SSH_COMMAND = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=10 root@{address}"
 """Disconnects from a host that is unresponsive for 30 seconds."""
@@ -96,7 +95,7 @@ class StepRunner:
                 "startup files such as ~/.bashrc print nothing in non-interactive sessions"
             ) from error
 
-    def map_hosts(
+    def map_hosts[T](
         self, function: Callable[[Host], T], hosts: Sequence[Host] | None = None
     ) -> dict[Host, T | ShoalError]:
         """Call `function` for each host in parallel, and return each host's result or ShoalError."""

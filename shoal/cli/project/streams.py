@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from queue import SimpleQueue
 from threading import Thread
-from typing import TypeVar
 
 from shoal.cli.session import Session
 from shoal.client.connection.client import Client
 from shoal.client.errors import CliError
 
-T = TypeVar("T")
-Reader = Callable[[Client], Iterator[T]]
+type Reader[T] = Callable[[Client], Iterator[T]]
 
 
 def merge_streams[T](session: Session, readers: Sequence[Reader[T]]) -> Iterator[T]:

@@ -5,7 +5,7 @@ files are therefore carried over from the deployed services.
 """
 
 from collections.abc import Callable, Collection, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,7 +28,6 @@ VIRTUAL_DIR = "/project"
 """Placeholder project directory, used to recognize project-relative paths."""
 VIRTUAL_FILE = f"{VIRTUAL_DIR}/compose.yaml"
 ReadFile = Callable[[str], bytes]
-Item = TypeVar("Item", Secret, Config)
 
 
 class _VirtualFiles:
@@ -93,7 +92,7 @@ def _keep_existing_data(project: Project, existing: Mapping[str, Collection[str]
     """Use a deployed secret or config as it is if its variable has no value."""
     model, warnings = project.model, [*project.warnings]
 
-    def keep(kind: str, item: Item) -> Item:
+    def keep[Item: (Secret, Config)](kind: str, item: Item) -> Item:
         is_unset = item.environment and item.environment not in project.environment
         if not is_unset or item.name not in existing.get(kind, ()):
             return item

@@ -9,7 +9,7 @@ therefore fails its own stream, and not the session or the manager that relays i
 """
 
 from collections.abc import Mapping
-from typing import TypeVar, get_args
+from typing import get_args
 
 import msgspec
 from msgspec import Raw, Struct, field
@@ -18,8 +18,6 @@ from shoal_common.api.errors import InvalidArgument, NotSupported
 from shoal_common.api.ids import Id
 from shoal_common.api.storage.file_deliveries import DeliveryRequest
 from shoal_common.api.storage.volume_backups import BackupStore
-
-_TransferT = TypeVar("_TransferT", bound="Transfer")
 
 
 class Request(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag_field="does"):
@@ -93,7 +91,7 @@ class Transfer(LeaderRequest, frozen=True, kw_only=True):
     uses_checksums: bool = False
     """Don't trust the sizes and mtimes of the target's files."""
 
-    def convert(self, kind: type[_TransferT]) -> _TransferT:
+    def convert[TransferT: Transfer](self, kind: type[TransferT]) -> TransferT:
         """Return a request of another type, with the fields that the two have in common."""
         return kind(
             **{key: getattr(self, key) for key in self.__struct_fields__ if key in kind.__struct_fields__}

@@ -7,7 +7,6 @@ the current state.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -32,8 +31,7 @@ from worker.data_plane.plan.shards import ShardedMap, diff_maps
 from worker.data_plane.plan.vip import VipTranslation
 from worker.data_plane.plan.zone import ServiceNames
 
-V = TypeVar("V")
-OwnerChange = tuple[Id, V, V]
+type OwnerChange[V] = tuple[Id, V, V]
 """(owner ID, old value, new value)."""
 PortNumber = tuple[str, int]
 """(protocol, port number)."""

@@ -8,16 +8,14 @@ with ten thousand. A diff against a map's direct parent compares only the keys o
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain, compress, filterfalse
 from operator import is_not
-from typing import Any, TypeVar
+from typing import Any
 
-K = TypeVar("K")
-V = TypeVar("V")
 _SHARD_COUNT = 64
 _MAX_UNSHARDED_SIZE = 48
 """Most maps belong to a small service, and 64 dicts would multiply their memory."""
 
 
-class ShardedMap(Mapping[K, V]):
+class ShardedMap[K, V](Mapping[K, V]):
     """An immutable, copy-on-write map. Iteration order is unspecified, and values must not be None."""
 
     __slots__ = ("parent", "shards", "size", "token", "touched")

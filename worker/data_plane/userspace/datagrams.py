@@ -9,13 +9,12 @@ import socket
 import struct
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from shoal_common.aio.clock import Clock
 from worker.data_plane.userspace.proxy_protocol import RelayHeader
 from worker.data_plane.userspace.relay import Client, Target
 
-Key = TypeVar("Key")
 MAX_FLOWS = 1024
 """Beyond this limit, the least recently used flow is evicted."""
 FLOW_IDLE_TIMEOUT = 60.0
@@ -33,7 +32,7 @@ class Datagram(NamedTuple):
     content: bytes
 
 
-DatagramParser = Callable[[Key, bytes, Client], Datagram]
+type DatagramParser[Key] = Callable[[Key, bytes, Client], Datagram]
 """Parses (listener, data, sender) into a `Datagram`. Raises ValueError if the datagram is not allowed."""
 
 

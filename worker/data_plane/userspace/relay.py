@@ -14,14 +14,13 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from shoal_common.aio.accepting import accept
 from shoal_common.kernel.netns import enter_netns
 from worker.data_plane.plan.published_ports import PublishedPort
 from worker.data_plane.userspace.pump import copy_bidirectional, reset_on_close
 
-Key = TypeVar("Key")
 Client = tuple[str, int]
 DEFAULT_MAX_CONNECTIONS = 640
 """Connections beyond the limit wait in the listen backlog."""
@@ -49,7 +48,7 @@ class Target(NamedTuple):
 
 Attempts = Sequence[Target] | AsyncIterator[Sequence[Target]]
 """The targets in the order to try them, or an iterator that yields them again whenever all have failed."""
-SelectTargets = Callable[[Key, socket.socket, Client], Awaitable[Attempts]]
+type SelectTargets[Key] = Callable[[Key, socket.socket, Client], Awaitable[Attempts]]
 """Returns the targets for (listener, connection, client). Raises OSError."""
 
 

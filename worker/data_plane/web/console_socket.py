@@ -61,7 +61,7 @@ class ConsoleSocket:
         protocol_factory = partial(
             AsyncConnection, self._hangup_monitor, on_connect=self._accepted.put_nowait
         )
-        # Avoid create_unix_server: since Python 3.13 it unlinks the socket on close.
+        # Avoid create_unix_server: it unlinks the socket on close.
         self._server = await asyncio.get_running_loop().create_server(
             protocol_factory, sock=sock, backlog=BACKLOG
         )

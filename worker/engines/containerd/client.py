@@ -8,7 +8,7 @@ from copy import copy
 from pathlib import Path
 from types import TracebackType
 from typing import Any as AnyValue
-from typing import NoReturn, Self, TypeVar
+from typing import NoReturn, Self
 
 import grpc
 from msgspec.structs import replace
@@ -51,8 +51,6 @@ _CHANNEL_OPTIONS = (
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.use_local_subchannel_pool", 1),
 )
-RequestT = TypeVar("RequestT", bound=Message)
-ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 # -- errors --------------------------------------------------------------------------------------------------
@@ -112,7 +110,7 @@ class ContainerdClient:
     async def close(self) -> None:
         await self._channel.close()
 
-    async def call(
+    async def call[RequestT: Message, ResponseT: Message](
         self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout: float | None = None
     ) -> ResponseT:
         """Make a unary call. Cancellation propagates to containerd.
@@ -127,7 +125,7 @@ class ContainerdClient:
         except grpc.aio.AioRpcError as error:
             self._raise_translated(error, timeout=timeout)
 
-    async def stream(
+    async def stream[RequestT: Message, ResponseT: Message](
         self, method: Method[RequestT, ResponseT], request: RequestT
     ) -> AsyncGenerator[ResponseT]:
         """Yield the responses of a server-streaming call. Raises the same errors as `call`."""
@@ -305,7 +303,7 @@ class TransferStream:
     async def close_send(self) -> None:
         await self._call.done_writing()
 
-    async def receive(self, message_type: type[ResponseT]) -> ResponseT | None:
+    async def receive[ResponseT: Message](self, message_type: type[ResponseT]) -> ResponseT | None:
         """Return the next message, or None at the end of the stream."""
         try:
             received = await self._call.read()

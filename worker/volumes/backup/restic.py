@@ -23,7 +23,7 @@ from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -99,7 +99,6 @@ _EXIT_INCOMPLETE = 3
 """Some source files could not be read."""
 _LISTING_FAILED_PREFIX = "could not load snapshots:"
 """`restic snapshots` then prints an incomplete list, and exits with 0."""
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -654,7 +653,7 @@ class Restic:
             ) from None
 
     # -- locks -----------------------------------------------------------------------------------------------
-    async def _read(
+    async def _read[T](
         self, store: BackupStore, attempt: Callable[..., Awaitable[T]], on_progress: BackupProgressCallback
     ) -> T:
         """Run an operation that only reads, with a lock if possible. `attempt` takes restic options.
@@ -674,7 +673,7 @@ class Restic:
         except RepositoryLockFailed:
             return await attempt("--no-lock")
 
-    async def retry_on_lock(
+    async def retry_on_lock[T](
         self,
         store: BackupStore,
         attempt: Callable[[], Awaitable[T]],

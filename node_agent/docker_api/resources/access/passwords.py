@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import chain
-from typing import TypeVar
 
 from msgspec import Struct
 
@@ -36,7 +35,6 @@ log = logging.getLogger("shoal.accounts")
 MAX_PENDING_HASHES = 10
 """Queue limit per thread, about four seconds of work. Further attempts are rejected."""
 MAX_USERNAME_LENGTH = 63
-T = TypeVar("T")
 
 
 class RedactedBody(Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -53,7 +51,7 @@ class _HashWorker:
         self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="passwords")
         self._pending = 0
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` on the worker thread. Raises Unavailable if the queue is full."""
         if self._pending >= MAX_PENDING_HASHES:
             raise Unavailable(

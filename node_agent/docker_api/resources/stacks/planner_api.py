@@ -11,7 +11,7 @@ import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 lazy import builtins
 
 import msgspec
@@ -37,8 +37,6 @@ from shoal_common.http.protocol import Headers
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.versions import DEFAULT_API_VERSION
 lazy from shoal.deploy.planner.api import Lookup, PlannerApi
-
-T = TypeVar("T")
 
 MAX_CONCURRENT_PLANS = 8
 """Per node. Further plans wait, and the wait counts toward their deadline."""
@@ -81,7 +79,7 @@ class PlannerThreads:
         self._executor = ThreadPoolExecutor(limit, thread_name_prefix="planner")
         self._deadline = deadline
 
-    async def run(self, reads: ReadOnlyRoutes, plan: Callable[[PlannerApi], T]) -> T:
+    async def run[T](self, reads: ReadOnlyRoutes, plan: Callable[[PlannerApi], T]) -> T:
         """Return the result of `plan`. Raises Unavailable at the deadline, or if a read fails."""
         loop = asyncio.get_running_loop()
         api = _InProcessApi(reads, loop)
@@ -234,7 +232,7 @@ class _InProcessApi:
 
         return await asyncio.gather(*(get(*lookup) for lookup in lookups))
 
-    def _wait(self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+    def _wait[T](self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
         async def run() -> T:
             task = asyncio.current_task()
             if self._is_closed or task is None:

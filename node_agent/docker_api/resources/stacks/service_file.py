@@ -52,7 +52,7 @@ log = logging.getLogger(__name__)
 
 _MAX_WRITE_ATTEMPTS = 3
 """Attempts to write the file when other clients update it concurrently."""
-_MISSING: Any = object()
+_MISSING = sentinel("_MISSING")
 
 
 class RewrittenStackFile(NamedTuple):

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 from manager.dispatcher.dispatcher import LeaderDispatcher
 from manager.dispatcher.nodes import ORPHANED_AFTER
@@ -27,7 +26,6 @@ from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.states import NodeState, Role, TaskState
 from testkit.fakes.memory_proposer import MemoryProposer
 
-Message = TypeVar("Message")
 MANAGERS = (ManagerAddr(node_id="m1", addr="10.0.0.1:2377", leader=True),)
 
 
@@ -62,7 +60,7 @@ class Line:
         for message in messages:
             self._requests.put_nowait(message)
 
-    def pop_usage(self, kind: type[Message]) -> list[Message]:
+    def pop_usage[Message](self, kind: type[Message]) -> list[Message]:
         """The messages of a kind so far, all messages then forgotten."""
         found = [message for message in self.heard if isinstance(message, kind)]
         self.heard.clear()

@@ -5,7 +5,6 @@ more.
 from collections.abc import Callable
 from math import inf
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from msgspec.structs import replace
@@ -26,8 +25,6 @@ from shoal_common.api.storage.snapshot_settings import SNAPSHOT_DIR_LABEL, SNAPS
 from testkit.assertions import mentions
 from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 
-T = TypeVar("T")
-
 
 class AtOnce:
     """No thread, which a clock that is turned by hand would not wait for."""
@@ -35,7 +32,7 @@ class AtOnce:
     def __init__(self, _: Clock) -> None:
         pass
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         return work()
 
 

@@ -79,7 +79,7 @@ async def test_a_loop_that_fails_as_it_ends_is_no_cancellation(body_fails: bool)
 
     with pytest.raises(ExceptionGroup) as failed:
         await work()
-    assert [type(one) for one in failed.value.exceptions] == [*([ValueError] if body_fails else []), OSError]
+    assert [type(one) for one in failed.value.exceptions] == [OSError, *([ValueError] if body_fails else [])]
     task = asyncio.current_task()
     assert task is not None
     assert not task.cancelling()

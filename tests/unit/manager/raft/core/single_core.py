@@ -1,7 +1,5 @@
 """A test harness that feeds events to one Raft core, collects its effects, and controls disk writes."""
 
-from typing import TypeVar
-
 from manager.raft.core.configuration import Configuration, Member, MemberId
 from manager.raft.core.core import Core
 from manager.raft.core.effects import (
@@ -35,7 +33,6 @@ SETTINGS = Settings(
     max_entry_bytes=100,
     max_uncommitted_bytes=500,
 )
-E = TypeVar("E", bound=Effect)
 
 
 def commands(first: int, *terms: int) -> tuple[Entry, ...]:
@@ -63,7 +60,7 @@ class Bench:
         pending = self.core.state._pending_writes
         return self.step(Persisted(ticket=pending[-1][0])) if pending else []
 
-    def of(self, kind: type[E]) -> list[E]:
+    def of[E: Effect](self, kind: type[E]) -> list[E]:
         return [effect for effect in self.effects if isinstance(effect, kind)]
 
     def said(self) -> list[Message]:
