@@ -2,8 +2,10 @@
 
 import json
 import os
+import platform
 import re
 import shutil
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -89,6 +91,7 @@ def test_a_healthy_manager_and_worker_have_no_complaint(pair: Cluster) -> None:
     assert_doctor_is_clean(*pair.daemons.values())
     said = shoald(pair.daemons["w1"], "doctor").stdout
     assert mentions(said, "clock", "10.91.0.1:2377")
+    assert mentions(said, "Python", platform.python_version(), *ssl.OPENSSL_VERSION.split()[:2])
     assert mentions(said, "firewall", 3), "VXLAN, names and a published port"
     found = plain(pair.daemons["w1"], "doctor")
     assert (found.returncode, mentions(found.stdout, "daemon", pair.daemons["w1"].pid)) == (0, True), (

@@ -202,8 +202,10 @@ class HostFacts(Value, frozen=True, kw_only=True):
     haproxy_version: tuple[int, ...] = ()
     restic_version: tuple[int, ...] = ()
     """Empty if restic is missing or a custom build."""
-    python_prerelease: str = ""
-    """Python's version, unless it is a final release."""
+    python_version: str = ""
+    is_python_prerelease: bool = False
+    openssl_version: str = ""
+    """The name and version of the TLS library that Python uses."""
     missing_features: Mapping[str, str] = msgspec.field(default={}, name="Lacking")
     """Kernel error for each unavailable feature that the data plane needs."""
     unreachable_nodes: Mapping[str, str] = msgspec.field(default={}, name="Heard")

@@ -7,6 +7,7 @@ import os
 import platform
 import re
 import shutil
+import ssl
 import sys
 import time
 from collections.abc import Collection, Iterator, Sequence
@@ -100,7 +101,9 @@ def gather_facts(config: Config, daemons: Sequence[DaemonProcess], peers: Sequen
         required_peers=tuple(peers),
         haproxy_version=probe_version("haproxy"),
         restic_version=_read_restic_version(),
-        python_prerelease="" if sys.version_info.releaselevel == "final" else platform.python_version(),
+        python_version=platform.python_version(),
+        is_python_prerelease=sys.version_info.releaselevel != "final",
+        openssl_version=" ".join(ssl.OPENSSL_VERSION.split()[:2]),
         unwritable={path: problem for path, problem in write_errors.items() if problem},
         **probe_managers(member, swarm)._asdict(),
         **kernel._asdict(),

@@ -70,7 +70,13 @@ def _check_descriptors(daemon: DaemonFacts) -> Finding:
 
 
 def check_software(facts: HostFacts) -> Iterator[Finding]:
-    """Report outdated libraries and programs."""
+    """Show the versions of Python and OpenSSL, and report outdated libraries and programs."""
+    versions = f"Python {facts.python_version} with {facts.openssl_version}"
+    if facts.is_python_prerelease:
+        text = f"{versions}. This Python is a prerelease that lacks later fixes"
+        yield warn("software", text, "reinstall Shoal with PYTHON set to a final release")
+    else:
+        yield ok("software", versions)
     if libraries := facts.daemon.replaced_libraries:
         text = f"the daemon still uses libraries that an update has replaced, such as {libraries[0]}"
         yield warn("software", text, "systemctl restart shoald")
@@ -80,13 +86,6 @@ def check_software(facts: HostFacts) -> Iterator[Finding]:
         )
         remediation = f"install restic {needed} or later from restic.net as /usr/local/bin/restic"
         yield warn("software", f"restic {found} is too old for backups", remediation)
-    if facts.python_prerelease:
-        text = f"Shoal runs on Python {facts.python_prerelease}, a prerelease that lacks later fixes"
-        yield warn(
-            "software",
-            text,
-            "upgrade the distribution, or reinstall Shoal with PYTHON set to a final release",
-        )
 
 
 # -- engine --------------------------------------------------------------------------------------------------

@@ -693,8 +693,15 @@ def test_what_others_called_their_programs_is_text() -> None:
     )
 
 
-def test_the_restic_and_python_of_ubuntu_22_04_are_reported():
-    restic, python = check_software(HostFacts(restic_version=(0, 12), python_prerelease="3.11.0rc1"))
+def test_the_versions_of_python_and_openssl_are_shown():
+    facts = HostFacts(restic_version=(0, 14), python_version="3.15.3", openssl_version="OpenSSL 3.5.4")
+    (finding,) = check_software(facts)
+    assert (finding.text, finding.remediation) == ("Python 3.15.3 with OpenSSL 3.5.4", "")
+
+
+def test_an_old_restic_and_a_prerelease_of_python_are_reported():
+    facts = HostFacts(restic_version=(0, 12), python_version="3.15.0rc1", is_python_prerelease=True)
+    python, restic = check_software(facts)
     assert "0.14" in restic.remediation
-    assert "3.11.0rc1" in python.text
-    assert not list(check_software(HostFacts(restic_version=(0, 14))))
+    assert "3.15.0rc1" in python.text
+    assert "PYTHON" in python.remediation
