@@ -252,6 +252,6 @@ deb: setup  ## Release: Build packages for Debian 12, 13 and Ubuntu 24.04 in dis
 dist: setup  ## Release: Build the wheel, source archive, packages, SBOMs and apt repository in dist/ [SIGNING_KEY=id]
 	$(PY) packaging/dist.py $(if $(SIGNING_KEY),--signing-key "$(SIGNING_KEY)") $(if $(ARCH),--arch $(ARCH)) $(RELEASE)
 
-clean:  ## Tools: Remove .venv, unpacked engines, build output and caches
-	rm -rf .venv .engines .machines build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis *.egg-info
+clean:  ## Tools: Remove .venv, a downloaded Python, unpacked engines, build output and caches
+	rm -rf .venv .python .engines .machines build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis *.egg-info
 	find . -name __pycache__ -prune -exec rm -rf {} +

@@ -1,13 +1,14 @@
 #!/bin/sh
 # Install Shoal on this host: a venv in /opt/shoal (or PREFIX), shoal and shoald in /usr/local/bin, and the systemd units.
-# Run it again to upgrade the existing installation in place.
+# Run it again to upgrade the existing installation in place. If needed, it first installs Python in the directory
+# shoal-python next to PREFIX, and a C compiler. PYTHON selects an interpreter instead.
 #
 #     packaging/install.sh          from this checkout
 #     packaging/install.sh WHEEL    from a wheel. BUILD_ID, if set, is recorded once the installation is complete
 #
 # `shoal cluster upgrade` runs the two halves separately. Earlier versions call them, so they must keep working:
 #
-#     packaging/install.sh --files WHEEL    changes only PREFIX, and fails unless this version keeps STATE_FORMAT
+#     packaging/install.sh --files WHEEL    leaves the links and the units, and fails unless this version keeps STATE_FORMAT
 #     packaging/install.sh --units          changes only the links and the units
 set -eu
 umask 022
@@ -28,7 +29,7 @@ prefix=${PREFIX:-${before:-/opt/shoal}}
 prefix=${prefix%/}
 case $prefix in
     /*[!A-Za-z0-9/._+@,\ -]*) fail "PREFIX=$prefix contains characters that are not supported in a systemd unit: use only letters, digits and ._+@,-" ;;
-    /usr | /usr/local) fail "$prefix is shared with other software: use a dedicated directory, such as PREFIX=$prefix/shoal" ;;
+    /usr | /usr/local | /*/shoal-python | /shoal-python) fail "$prefix is shared with other software: use a dedicated directory, such as PREFIX=$prefix/shoal" ;;
     /*) ;;
     *) fail "PREFIX=$prefix is invalid: use the absolute path of a dedicated directory" ;;
 esac
@@ -39,36 +40,69 @@ if [ -n "$holds" ] && [ ! -e "$prefix/pyvenv.cfg" ]; then
     fail "$prefix exists and is not an empty directory: use a dedicated directory, such as PREFIX=$prefix/shoal"
 fi
 
+pythons=${prefix%/*}/shoal-python # an upgrade exchanges the whole prefix
+previous=$prefix/.previous
+
+remove_venv() { rm -rf "$prefix/bin" "$prefix/include" "$prefix/lib" "$prefix/lib64"; }
+restore_venv() { remove_venv && mv "$previous"/* "$prefix" && rmdir "$previous"; }
+
+# Moves a working venv aside, so that a failed installation leaves the host with the version that it had.
+save_venv() {
+    rm -rf "$previous"
+    mkdir "$previous"
+    cp -p "$prefix/pyvenv.cfg" "$previous"
+    mv "$prefix/lib" "$prefix/bin" "$previous"
+    if [ -e "$prefix/lib64" ] || [ -L "$prefix/lib64" ]; then mv "$prefix/lib64" "$previous"; fi
+    trap restore_venv EXIT
+    trap 'exit 1' HUP INT TERM
+}
+
+# Creates the venv if it is missing or incomplete, if a system upgrade removed its Python, or for another Python.
+prepare_venv() {
+    if "$prefix/bin/python" -m pip --version >/dev/null 2>&1 && [ ! -e "$prefix/lib/incomplete" ]; then
+        [ "$(resolve_python "$prefix/bin/python")" != "$python" ] || return 0
+        [ "$part" = --files ] || save_venv # an upgrade works on a copy
+    fi
+    remove_venv
+    mkdir -p "$prefix/lib"
+    touch "$prefix/pyvenv.cfg" "$prefix/lib/incomplete"
+    "$python" -m venv "$prefix"
+}
+
 install_files() {
     . packaging/python.sh
-    python=$(find_python python3 python3.15 python3.14 python3.13 python3.12 python3.11) || fail "$python"
-    program_of() { "$1" -c 'import os, sys; print(os.path.realpath(sys.executable))'; }
-    # Create the venv if it is missing or incomplete, if a system upgrade removed its Python, or if PYTHON selects another.
-    if ! "$prefix/bin/python" -m pip --version >/dev/null 2>&1 || [ -e "$prefix/lib/incomplete" ] ||
-        { [ -n "${PYTHON:-}" ] && [ "$(program_of "$prefix/bin/python")" != "$(program_of "$python")" ]; }; then
-        rm -rf "$prefix/bin" "$prefix/lib" "$prefix/lib64"
-        "$python" -m venv "$prefix"
-        touch "$prefix/lib/incomplete"
+    set -- "$prefix/bin/python"
+    if [ "$part" = --files ]; then
+        # The daemon passes its own interpreter, which may be too old, and waits for 900 s by default.
+        set -- ${PYTHON:+"$PYTHON"} "$@"
+        unset PYTHON
+        export APT_LOCK_TIMEOUT=180
     fi
+    select_python "$pythons" "$@"
+    prepare_venv
     echo "Installing Shoal and its Python packages in $prefix"
     pip_install() { "$prefix/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt "$@"; }
     rm -f "$prefix/lib/shoal-build-id"
+    require_compiler "$prefix/bin/python"
     if [ -n "$wheel" ]; then
-        pip_install "$wheel" immutables # see pyproject.toml
+        pip_install "$wheel"
         # pip skips a wheel whose version is installed, although the build may differ.
         [ -e "$prefix/lib/incomplete" ] || pip_install --force-reinstall --no-deps "$wheel"
     else
         "$prefix/bin/python" packaging/vendor.py shoal/console/vendor # in the checkout, so that copies for other hosts include it
         rm -rf build # pip would reuse stale files from another version
-        pip_install . immutables
+        pip_install .
     fi
-    "$prefix/bin/python" -P -c 'import node_agent.daemon, node_agent.manager_role, shoal.cli.main, worker.data_plane.dns.__main__' ||
+    # Without its compiled module, immutables would silently use Python code that is four times slower.
+    "$prefix/bin/python" -P -c 'import immutables._map, node_agent.daemon, node_agent.manager_role, shoal.cli.main, worker.data_plane.dns.__main__' ||
         fail "cannot import the daemon with $python: see the error above. Set PYTHON to another interpreter"
     # The previous version could not be restored after a migration.
     [ -z "${STATE_FORMAT:-}" ] ||
         [ "$STATE_FORMAT" = "$("$prefix/bin/python" -P -c 'from node_agent.state.directory import FORMAT_VERSION as v; print(v)')" ] ||
         fail "this version changes the state format, so it must be installed manually"
-    rm -f "$prefix/lib/incomplete"
+    trap - EXIT
+    rm -rf "$prefix/lib/incomplete" "$previous"
+    remove_unused_pythons "$pythons"
     mkdir -p "$prefix/share/doc"
     cp -r README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md docs "$prefix/share/doc/"
     cp packaging/purge.sh "$prefix/share/" # the host may have no checkout

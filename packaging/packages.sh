@@ -2,7 +2,7 @@
 # Install missing Debian or Ubuntu packages. Never removes a package, and never replaces a container engine.
 #
 #     packaging/packages.sh             what a node needs, with Docker if the host has no engine
-#     packaging/packages.sh GROUP...    what a make target needs: python, git, demo, smoke, browser, test, apps, bench, postgres or vm
+#     packaging/packages.sh GROUP...    what a make target needs: python, compiler, git, demo, smoke, browser, test, apps, bench, postgres or vm
 set -eu
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin:/snap/bin
 export DEBIAN_FRONTEND=noninteractive
@@ -13,7 +13,7 @@ FEATURES="haproxy rsync restic" # HTTP ingress, volume moves, backups
 SLOW_LINKS="vde-switch vde-wirefilter"
 TEST_SERVERS="openssh-server docker-registry"
 EXFAT="exfat-fuse exfatprogs"
-LOCK_TIMEOUT=900 # seconds
+LOCK_TIMEOUT=${APT_LOCK_TIMEOUT:-900} # seconds
 updated=""
 
 fail() { echo "packages.sh: $*" >&2; exit 1; }
@@ -60,15 +60,6 @@ install() {
     # Shoal runs its own HAProxy process. An HAProxy that was already installed, even manually, keeps its service.
     [ ! -e /etc/systemd/system/haproxy.service ] || return 0
     case "$missing " in *" haproxy "*) systemctl disable --now haproxy >/dev/null 2>&1 || true ;; esac
-}
-
-# Ubuntu 22.04 ships Python 3.10. From 3.14 on, pip compiles one dependency.
-install_python() {
-    install python3-venv
-    case $(python3 --version 2>&1) in
-        "Python 3.10."*) install python3.11-venv ;;
-        "Python 3.1"[45].*) install python3-dev gcc libc6-dev ;;
-    esac
 }
 
 # The restic of Ubuntu 22.04 is too old for backups, and that of Debian 12 has limits that the manual lists.
@@ -164,7 +155,7 @@ install_test_servers() {
 
 groups=$*
 if ! has_program dpkg-query; then
-    [ $# != 0 ] || fail "this script needs apt. Install a container engine, Python 3.11 to 3.15, and: $NETWORK $FEATURES"
+    [ $# != 0 ] || fail "this script needs apt. Install a container engine, Python 3 with venv, a C compiler, and: $NETWORK $FEATURES"
     exit 0 # tests report what they lack
 fi
 [ $# != 0 ] || is_root || fail "must run as root"
@@ -179,8 +170,9 @@ if has_program busybox || is_installed busybox; then busybox=""; else busybox=bu
 # shellcheck disable=SC2086
 for group in ${groups:-node}; do
     case $group in
-        node) install_python; install_features; install_engine ;;
-        python) install_python ;;
+        node) install python3-venv; install_features; install_engine ;;
+        python) install python3-venv ;; # fetches uv, if the host lacks Shoal's version of Python
+        compiler) install gcc libc6-dev ;;
         git) install git ;;
         demo) install $NETWORK $busybox; try_docker ;;
         smoke) install $NETWORK $FEATURES $busybox; try_docker ;;
@@ -208,6 +200,6 @@ for group in ${groups:-node}; do
             install $NETWORK haproxy $busybox pebble mmdebstrap qemu-system-x86 qemu-system-arm kmod e2fsprogs openssh-client
             install_docker
             ;;
-        *) fail "unknown group $group: use python, git, demo, smoke, browser, test, apps, bench, postgres or vm" ;;
+        *) fail "unknown group $group: use python, compiler, git, demo, smoke, browser, test, apps, bench, postgres or vm" ;;
     esac
 done

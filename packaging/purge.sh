@@ -33,10 +33,12 @@ case $prefix in
         # Remove only what install.sh created.
         (
             cd "$prefix"
-            rm -rf bin include lib lib64 pyvenv.cfg share/doc share/man share/purge.sh
+            rm -rf .previous bin include lib lib64 pyvenv.cfg share/doc share/man share/purge.sh
             if grep -qs '^# Created by venv' .gitignore; then rm .gitignore; fi # from Python 3.13 on
         )
         rmdir "$prefix/share" "$prefix" 2>/dev/null || true
+        # Installations in the same directory share their Python.
+        grep -qs /shoal-python/ "${prefix%/*}"/*/pyvenv.cfg || rm -rf "${prefix%/*}/shoal-python"
         ;;
 esac
 for left in "$prefix" /etc/shoal; do

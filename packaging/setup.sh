@@ -7,20 +7,21 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-# Prefer the newest Python, and then the distribution's, which is built with optimizations.
+fail() { echo "setup.sh: $*" >&2; exit 1; }
 . packaging/python.sh
-candidates="python3.15 /usr/bin/python3 python3.14 python3.13 python3.12 python3.11 python3"
-if [ -z "${PYTHON:-}" ] && ! check_python /usr/bin/python3 >/dev/null; then
-    # Another interpreter will do, unless system packages are about to be installed anyway.
-    # shellcheck disable=SC2086
-    if ! other=$(find_python $candidates) || { [ $# != 0 ] && [ -z "$("$other" -I testkit/privileges.py)" ]; }; then
-        packaging/packages.sh python
+
+stamp=.venv/.installed
+wanted=$(cat pyproject.toml shoal_common/version.py constraints.txt packaging/setup.sh packaging/vendor.py | cksum)${PYTHON:-}
+if [ -f "$stamp" ] && [ "$(cat "$stamp")" = "$wanted" ] && [ -x .venv/bin/python ]; then
+    is_current=yes python=.venv/bin/python
+else
+    is_current=""
+    if [ -e .venv ] && [ ! -w .venv ]; then
+        fail "cannot update .venv, which another user created. Remove it with \`sudo make clean\`, and try again"
     fi
+    # uv's default directory may be closed to the other users that the tests run as.
+    select_python "$PWD/.python" .venv/bin/python
 fi
-# shellcheck disable=SC2086
-python=$(find_python $candidates) || { echo "$python" >&2; exit 1; }
-# The tests also run as other users, who may be unable to follow a link in this user's home directory.
-python=$("$python" -c 'import os, sys; print(os.path.realpath(sys.executable))')
 
 needs_tools=yes
 case $* in
@@ -34,6 +35,13 @@ case $* in
         [ -z "$("$python" -I testkit/privileges.py)" ] || set --
         ;;
 esac
+
+if [ -z "$is_current" ]; then
+    echo "Installing Python packages into .venv"
+    "$python" -m venv --clear .venv # also removes the packages that are no longer needed
+    remove_unused_pythons "$PWD/.python"
+    require_compiler .venv/bin/python
+fi
 
 packages=""
 if [ $# != 0 ]; then
@@ -50,21 +58,13 @@ install_extras() {
     echo "$said" | grep -v -e '^WARNING: Location' -e '^$' || true
 }
 
-stamp=.venv/.installed
-wanted=$(cat pyproject.toml shoal_common/version.py constraints.txt packaging/setup.sh packaging/vendor.py | cksum)${PYTHON:-}
-if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$wanted" ]; then
-    if [ -e .venv ] && [ ! -w .venv ]; then
-        echo "Cannot update .venv, which another user created. Remove it with \`sudo make clean\`, and try again." >&2
-        exit 1
-    fi
-    echo "Installing Python packages into .venv"
-    "$python" -m venv --clear .venv  # what we need no more goes, too
+if [ -z "$is_current" ]; then
     # uv ignores pip's configuration, so it is not used if that selects a mirror or forbids the index.
     if ! .venv/bin/python -m pip config list | grep -qE '\.(index-url|no-index)='; then
         .venv/bin/python -m pip install --quiet --only-binary :all: -c constraints.txt uv >/dev/null 2>&1 || true
     fi
     install_extras test
-    .venv/bin/python -c 'import grpc, msgspec, lmdb, uvloop, pytest'
+    .venv/bin/python -c 'import grpc, immutables._map, msgspec, lmdb, uvloop, pytest'
     echo "$wanted" > "$stamp"
 fi
 if [ -n "$needs_tools" ] && [ ! -f .venv/.tools ]; then

@@ -5,14 +5,15 @@ only through its default route. The public range is reserved for documentation, 
 """
 
 import shutil
-import tomllib
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.containerd_rig import find_containerd
 from testkit.laptop import Laptop, install_client
 from testkit.netlab import Host, Lab
+from testkit.releases import extract_release
 from testkit.ssh_host import SshHost
 
 NEIGHBORS = ("10.0.0.50", "10.0.16.50", "10.0.32.50", "10.8.0.50")
@@ -69,6 +70,20 @@ class Cloud:
             lab.host(f"n{number}", f"{address}/20").run("ip", "route", "add", "default", "via", gateway)
         self._run_nft(_FIREWALL)
 
+    def install_release(self, version: str) -> Callable[..., str]:
+        """Install an earlier client on the laptop, with Debian's Python, and return a function that runs it."""
+        source = extract_release(version, self.directory / f"source-{version}")
+        venv = self.directory / f"venv-{version}"
+        run(("/usr/bin/python3", "-m", "venv", str(venv)), timeout=600)
+        # The servers reach no index, and this release has other versions of the dependencies.
+        pip, wheels = str(venv / "bin/pip"), str(self._downloads)
+        pins = ("-c", str(source / "constraints.txt"))
+        run((pip, "wheel", *pins, "-f", wheels, "-w", wheels, str(source)), timeout=900)
+        wheel = next(self._downloads.glob("shoal-*.whl"))
+        run((pip, "install", "--no-compile", "--no-index", *pins, "-f", wheels, str(wheel)), timeout=900)
+        wheel.unlink()
+        return partial(self.shoal, program=str(venv / "bin/shoal"))
+
     def close_ports(self, *ports: int) -> None:
         """Of the ports that any cluster may need, close exactly these. Of 7946, only UDP is closed."""
         elements = "".join(f"; add element bridge cloud closed {{ {port} }}" for port in ports)
@@ -94,9 +109,8 @@ class Cloud:
             host = self.lab.host(name, f"{public}/24")
             host.run("ip", "address", "add", f"{zone}.{10 + self._rented}/20", "dev", "eth0")
             host.run("ip", "route", "add", "default", "via", f"{zone}.1")
-        wheels = self._downloads if root is None else self._download_packages(root)
         server = SshHost(
-            host, name, self.directory / name, wheels=wheels, key=self._key, root=root or Path("/")
+            host, name, self.directory / name, wheels=self._downloads, key=self._key, root=root or Path("/")
         )
         server.address = public
         self.servers[name] = server
@@ -118,21 +132,6 @@ class Cloud:
         host = self.lab.host(name, f"{private}/20")
         host.run("ip", "route", "add", "default", "via", gateway)
         return host
-
-    def _download_packages(self, root: Path) -> Path:
-        """Download the dependencies for the Python of another root. Its server compiles those without a wheel."""
-        dependencies = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["dependencies"]
-        shutil.copy(REPOSITORY / "constraints.txt", root / "opt")
-        script = (
-            'python3 "$(ls /usr/share/python-wheels/pip-*.whl)/pip" download --quiet -c /opt/constraints.txt '
-            '-d /opt/wheels setuptools wheel immutables "$@"'
-        )
-        run(
-            ("chroot", str(root), "sh", "-c", script, "sh", *dependencies),
-            timeout=900,
-            env={"PATH": "/usr/sbin:/usr/bin"},
-        )
-        return root / "opt/wheels"
 
     def install(self, server: SshHost, package: str) -> None:
         """Install a Debian package on the server only. A firewall must never run on the test machine."""

@@ -13,7 +13,7 @@ _NODE = "docker.io nftables libnftables1 iproute2 conntrack haproxy netbase"
 def ensure_unstable_root() -> Path:
     """Return Debian unstable with sudo-rs and uutils in place of sudo and GNU coreutils, as on Ubuntu 26.04."""
     packages = (
-        f"{_NODE} sudo-rs rust-coreutils openssh-server mount procps passwd python3-venv python3-dev gcc "
+        f"{_NODE} sudo-rs rust-coreutils openssh-server mount procps passwd python3-venv gcc "
         "libc6-dev docker-cli curl ca-certificates rsync restic wireguard-go"
     )
     return _ensure_root("unstable-root", packages, ("--variant=apt", "unstable"), _prefer_rust_tools)

@@ -1,8 +1,8 @@
 """A user's computer on a lab host: the client as installed on macOS, and its own SSH configuration."""
 
-import os
 import shutil
 import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -12,11 +12,11 @@ from testkit import without_linux
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.netlab import Host
+from testkit.python_archive import build_once, write_python_downloads
 
 
-def install_client(directory: Path) -> tuple[Path, Path]:
-    """Install the client as pip would on macOS. Return its venv and the wheels that the servers need."""
-    source, wheels, venv = directory / "source", directory / "wheels", directory / "venv"
+def _build_wheels(directory: Path) -> None:
+    source = directory / "source"
     names = run(("git", "-C", str(REPOSITORY), "ls-files", "-z", "-co", "--exclude-standard")).split("\0")
     for name in (
         *names,
@@ -25,23 +25,39 @@ def install_client(directory: Path) -> tuple[Path, Path]:
         if (REPOSITORY / name).is_file():
             (source / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(REPOSITORY / name, source / name)
-    run(("/usr/bin/python3", "-m", "venv", str(venv)), timeout=600)
-    pip = (str(venv / "bin/pip"), "--quiet")
-    run((*pip, "wheel", "-c", str(source / "constraints.txt"), "-w", str(wheels), str(source)), timeout=900)
-    wheel = shutil.move(next(wheels.glob("shoal-*.whl")), directory)
+    options = ("--quiet", "-c", str(source / "constraints.txt"), "-w", str(directory))
+    run((sys.executable, "-m", "pip", "wheel", *options, str(source), "uv"), timeout=900)
+    # Everything that the servers get must come from the installed files.
+    shutil.rmtree(source)
+
+
+def install_client(directory: Path) -> tuple[Path, Path]:
+    """Install the client as on macOS. Return its venv, and the wheels and the Python that the servers need."""
+    built, wheels, venv = build_once("wheels", _build_wheels), directory / "wheels", directory / "venv"
+    shutil.copytree(built, wheels, ignore=shutil.ignore_patterns("shoal-*"))
+    write_python_downloads(wheels, seen_as=Path("/opt/wheels"))
     requirements = map(
-        Requirement, tomllib.loads((source / "pyproject.toml").read_text())["project"]["dependencies"]
+        Requirement, tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["dependencies"]
     )
     on_macos = [
         item.name
         for item in requirements
         if not item.marker or item.marker.evaluate({"sys_platform": "darwin"})
     ]
-    run((*pip, "install", "--no-index", "-f", str(wheels), *on_macos), timeout=900)
-    run((*pip, "install", "--no-deps", str(wheel)), timeout=900)
-    # Everything that the servers get must come from the installed files.
-    shutil.rmtree(source)
-    os.remove(wheel)
+    run((sys.executable, "-m", "venv", "--without-pip", str(venv)))
+    install = (
+        sys.executable,
+        "-m",
+        "uv",
+        "pip",
+        "install",
+        "--no-cache",
+        "--python",
+        str(venv),
+        "--no-index",
+    )
+    run((*install, "-f", str(wheels), *on_macos), timeout=900)
+    run((*install, "--no-deps", str(next(built.glob("shoal-*.whl")))), timeout=900)
     (directory / "macos").mkdir()
     shutil.copy(without_linux.__file__, directory / "macos/sitecustomize.py")
     return venv, wheels

@@ -1,7 +1,8 @@
 """A server to install Shoal on: a real sshd in its own network, mount and PID namespaces.
 
 Its root is a copy-on-write overlay of this machine's or of `root`, so it has the system packages, and nothing
-that it writes reaches the machine. It has no route out, so pip reads a directory of wheels. `systemctl` is a stand-in
+that it writes reaches the machine. Its only Python is the distribution's. It has no route out, so pip and uv
+read the directory `wheels`, which is its /opt/wheels. `systemctl` is a stand-in
 that runs the installed unit's `ExecStart` and waits for the daemon's readiness notification.
 """
 
@@ -75,6 +76,7 @@ mount --bind "$directory/state" var/lib/shoal # an engine cannot keep its layers
 mount --bind -o ro "$wheels" opt/wheels
 if [ -n "$python" ] && [ ! -d ".$python" ]; then mkdir -p ".$python"; mount --bind -o ro "$python" ".$python"; fi
 printf '[global]\\nno-index = true\\nfind-links = /opt/wheels\\n' >etc/pip.conf
+mkdir -p etc/uv; ln -sf /opt/wheels/uv.toml etc/uv/
 rm -f usr/bin/systemctl; install "$directory/systemctl" usr/bin/systemctl
 install -m 600 "$key" etc/ssh/test_key; install -m 644 "$key.pub" etc/ssh/test_key.pub
 mkdir .old; pivot_root . .old; umount -l /.old

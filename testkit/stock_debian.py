@@ -20,6 +20,7 @@ from testkit.commands import CommandFailed, output, run
 from testkit.netlab import Lab
 from testkit.ports import free_port
 from testkit.privileges import privilege_skip_reason
+from testkit.python_archive import write_python_downloads
 from testkit.waits import wait_until
 
 SUITES = ("bookworm", "trixie")
@@ -139,6 +140,9 @@ class StockDebian:
         self.accelerator = os.environ.get("ACCEL", "")
         """QEMU accelerator: kvm, or tcg for emulation. Detected on first boot unless already set."""
         run(("cp", "--sparse=always", "--reflink=auto", str(self._base / "disk"), str(self._disk)))
+        with self.files() as root:
+            (root / "etc/uv").mkdir()
+            write_python_downloads(root / "etc/uv", seen_as=Path("/etc/uv"))
 
     def address(self, port: int) -> tuple[str, int]:
         """Return the host address that forwards to a guest port."""

@@ -14,7 +14,6 @@ import pytest
 
 from integration.installation.test_provision import pytestmark, says
 from integration.storage.test_backup_repositories import RCLONE
-from integration.upgrades.test_cluster_upgrade_previous import install_client
 from testkit.cloud_lab import NEIGHBORS, Cloud
 from testkit.images import busybox_archive
 from testkit.netlab import Lab
@@ -208,7 +207,7 @@ class TestDefaults:
 class TestUndecidedCluster:
     def test_the_upgrade_offers_wireguard(self, cloud):
         cloud.close_ports()
-        old_client, first = install_client(cloud, PREVIOUS_RELEASE), cloud.rent("old1")
+        old_client, first = cloud.install_release(PREVIOUS_RELEASE), cloud.rent("old1")
         # That release did without WireGuard if it listened on one address.
         old_client("cluster", "create", f"root@{first.address}", "--listen-addr", f"{first.address}:2377")
         old_client("node", "add", f"root@{cloud.rent('old2').address}")

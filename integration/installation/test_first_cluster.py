@@ -12,7 +12,7 @@ from testkit.commands import run
 from testkit.images import busybox_archive
 from testkit.laptop import Laptop, install_client
 from testkit.netlab import Lab
-from testkit.ssh_host import SshHost
+from testkit.ssh_host import SUDO_USER, SshHost
 from testkit.waits import wait_until
 
 pytestmark = [
@@ -42,6 +42,7 @@ def site(tmp_path):
         laptop.trust(SERVER, host_key=Path(f"{key}.pub").read_text())
         server = SshHost(lab.host("one", f"{SERVER}/24"), "one", tmp_path / "one", wheels=wheels, key=key)
         try:
+            server.run("echo 'compile = false' >>/etc/pip.conf")
             yield laptop, server
         finally:
             server.power_off()
@@ -57,6 +58,9 @@ def test_application_keeps_serving_after_the_upgrade(site):
         )
 
     shoal("cluster", "create", f"root@{SERVER}")
+    python = server.run("readlink /proc/$(cat /run/unit.pid)/exe")
+    assert python.startswith("/opt/shoal-python/")
+    assert server.run(f"runuser -u {SUDO_USER} -- shoal --version") == shoal("--version").strip()
     shutil.copy(busybox_archive(shoal.directory), app / "root.tar")
     (app / "Dockerfile").write_text(DOCKERFILE)
     (app / "compose.yaml").write_text("services: {web: {build: ., ports: ['8080:80'], init: true}}\n")
@@ -66,6 +70,10 @@ def test_application_keeps_serving_after_the_upgrade(site):
     # The next version logs a line when its daemon starts.
     with next(shoal.venv.glob("lib/*/site-packages/node_agent/daemon.py")).open("a") as source:
         source.write('\nprint("the next version", flush=True)\n')
+    # Neither Python nor a dependency has changed, so the server needs no download.
+    for path in (shoal.directory / "wheels").iterdir():
+        if path.suffix in (".whl", ".gz"):
+            path.unlink()
     shoal("cluster", "upgrade")
     assert "the next version" in server.run("cat /var/log/shoald.log")
     assert fetch_start_id() == first

@@ -2,10 +2,12 @@
 was installed.
 
 Each runs in a mount namespace with its own /etc, /opt, /srv, /run and /usr/local, with a Python that stands
-in for pip and venv.
+in for pip and venv. The tests of how a host gets its Python use the real uv and interpreter.
 """
 
+import shutil
 import subprocess
+import sys
 import textwrap
 from pathlib import Path
 
@@ -13,22 +15,24 @@ import pytest
 
 from testkit.assertions import assert_lines, mentions
 from testkit.cluster_rig import REPOSITORY
-from testkit.runner import other_python
+from testkit.python_archive import write_python_downloads
 
 pytestmark = [pytest.mark.root]
 
 _PYTHON = """\
 #!/bin/sh
 # python -c ..., -m venv FOLDER, -m pip ...
-# version 1
 case "$1 $2" in
-    -c*realpath*) grep '^# version' "$0" ;;
+    -c*realpath*) readlink -f "$0" ;;
+    -c*fsyntax-only*) [ -e "${COMPILER:-/}" ] ;;
     "-m venv")
         [ -z "$REAL_VENV" ] || { mkdir -p "$3"; cp -a "$REAL_VENV/." "$3"; rm "$3/bin/python"; }
-        mkdir -p "$3/bin" "$3/lib"; cp "$0" "$3/bin/python"; touch "$3/pyvenv.cfg" ;;
+        mkdir -p "$3/bin" "$3/lib"; ln -s "$0" "$3/bin/python"; touch "$3/pyvenv.cfg" ;;
     "-m pip")
         [ -d "${0%/bin/*}/lib" ] || exit 1
         [ "$3" = install ] || exit 0
+        case $* in *--only-binary*) [ -n "$HAS_WHEEL" ]; exit ;; esac
+        [ -z "$NO_INDEX" ] || exit 1
         printf '#!/bin/sh\\necho "shoald $*, installed %s"\\n' "$(cat /version)" >"${0%/python}/shoald"
         cp "${0%/python}/shoald" "${0%/python}/shoal"; chmod +x "${0%/python}"/shoal* ;;
 esac
@@ -79,6 +83,15 @@ def host(tmp_path: Path) -> Host:
     return Host(tmp_path)
 
 
+@pytest.fixture(scope="module")
+def python(tmp_path_factory):
+    """A copy of this interpreter, which may be in a directory that the host hides."""
+    directory = tmp_path_factory.mktemp("python")
+    write_python_downloads(directory)
+    subprocess.run(("tar", "xf", "python.tar.gz"), cwd=directory, check=True)
+    return directory / "python/bin/python3"
+
+
 @pytest.mark.parametrize("prefix", ["/opt/shoal", "/srv/shoal", "/srv/my programs/shoal"])
 def test_the_unit_starts_the_program_that_was_installed(host: Host, prefix: str) -> None:
     said = host.run(f"""
@@ -121,37 +134,100 @@ def test_a_venv_that_lost_its_python_is_made_anew(host: Host) -> None:
     """) == ["shoald , installed 2"]
 
 
-def test_a_host_without_apt_is_told_to_use_its_own_package_manager(host: Host) -> None:
-    """Rocky Linux 9 ships Python 3.9."""
+def test_only_an_upgrade_may_name_an_old_python(host):
     output = host.run("""
-        mkdir /srv/bin; ln -s /bin/false /srv/bin/python3; ln -s /bin/false /srv/bin/dnf; unset PYTHON
-        . packaging/python.sh; (PATH=/srv/bin; find_python python3) || true
+        ln -s "$PYTHON" /usr/local/bin/python3.15; release 1; touch /srv/shoal.whl
+        printf '#!/bin/sh\\necho it is version 3.11\\nexit 1\\n' >/srv/old; chmod +x /srv/old
+        export PYTHON=/srv/old
+        packaging/install.sh /srv/shoal.whl
+        packaging/install.sh --files /srv/shoal.whl >/dev/null; /opt/shoal/bin/shoald; ls /opt
     """)
-    assert_lines(output, ["dnf install python3.12"])
+    assert_lines(output, ["/srv/old", "3.11", "3.15", "PYTHON"], "shoald , installed 1", "shoal")
 
 
-def test_an_unsupported_python_is_skipped_or_rejected_with_the_reason(host: Host) -> None:
-    """Ubuntu 22.04 ships Python 3.10."""
-    output = host.run("""
-        mkdir /srv/bin; PATH=/srv/bin:$PATH; cp "$PYTHON" /srv/fit; unset PYTHON
-        printf '#!/bin/sh\\necho it is version 3.10\\nexit 1\\n' >/srv/bin/python3
-        for version in 3.11 3.12 3.13 3.14 3.15; do cp /srv/bin/python3 /srv/bin/python$version; done
-        chmod +x /srv/bin/*; packaging/install.sh
-        cp /srv/fit /srv/bin/python3.12; release 1; packaging/install.sh
+def test_the_python_that_shoal_installed_follows_the_pinned_uv(host, tmp_path):
+    """Unused versions are removed, but not while an upgrade can return to one, or a process runs it."""
+    write_python_downloads(tmp_path)
+    shutil.copy(Path(sys.prefix, "bin/uv"), tmp_path)
+    output = host.run(f"""
+        mkdir -p /etc/uv /srv/bin; cp '{tmp_path}/uv.toml' /etc/uv; unset PYTHON
+        fail() {{ echo "$*"; exit 1; }}
+        . packaging/python.sh; cd /srv
+        select_with() {{
+            echo "uv==$1" >constraints.txt
+            mkdir -p /opt/shoal-python/uv-$1; ln -sf '{tmp_path}/uv' /opt/shoal-python/uv-$1
+            select_python /opt/shoal-python /opt/shoal/bin/python
+        }}
+        list() {{ remove_unused_pythons /opt/shoal-python; echo $(ls /opt/shoal-python 2>&-); }}
+        select_with 1; "$python" -m venv --without-pip /opt/shoal
+        /opt/shoal/bin/python -c 'import time; time.sleep(600)' & process=$!
+        mv /opt/shoal /opt/.shoal-upgrade; cp -a /opt/.shoal-upgrade /opt/shoal
+        select_with 2; "$python" -m venv --clear --without-pip /opt/shoal
+        mv /opt/.shoal-upgrade /srv; list
+        kill $process; wait
+        mv /srv/.shoal-upgrade /opt; list
+        rm -r /opt/.shoal-upgrade; list
+        rm '{tmp_path}/python.tar.gz'
+        select_with 2; [ "$python" -ef /opt/shoal/bin/python ] && echo unchanged
+        (select_with 3) 2>&1 | tail -n 1
     """)
     assert_lines(
-        output,
-        ["python3", "3.10", "3.11", "3.15", "packaging/packages.sh", "PYTHON="],
-        ["/opt/shoal"],
-        ["/opt/shoal", "shoald &"],
+        output, "uv-1 uv-2", "uv-1 uv-2", "uv-2", "unchanged", ["3.15", "python-install-mirror", "python3.15"]
     )
 
 
+_APT = """
+        export COMPILER=/srv/gcc; release 1; touch /srv/shoal.whl
+        printf '#!/bin/sh\\n' >/usr/local/bin/dpkg-query
+        printf '#!/bin/sh\\n[ $2 = install ] || exit 0; . /srv/apt\\n' >/usr/local/bin/apt-get
+        chmod +x /usr/local/bin/*
+"""
+"""A host without a compiler, whose `apt-get install` runs /srv/apt."""
+
+
+def test_a_compiler_is_installed_only_if_a_package_must_be_compiled(host):
+    output = host.run(f"""{_APT}
+        echo 'echo "$@" >/srv/gcc' >/srv/apt
+        HAS_WHEEL=1 packaging/install.sh /srv/shoal.whl >/dev/null; cat /srv/gcc 2>&- || echo none
+        packaging/install.sh /srv/shoal.whl >/dev/null; cat /srv/gcc
+    """)
+    assert_lines(output, "none", ["--no-remove", "gcc", "libc6-dev"])
+
+
+def test_the_last_two_lines_say_why_there_is_no_compiler_and_how_to_get_one(host):
+    """The daemon reports no more than these."""
+    output = host.run(f"""{_APT}
+        echo 'echo E: mirror unreachable >&2; exit 100' >/srv/apt
+        packaging/install.sh --files /srv/shoal.whl 2>&1 >/dev/null | tail -n 2
+    """)
+    assert_lines(output, "E: mirror unreachable", ["immutables", "apt-get install gcc libc6-dev"])
+
+
+def test_the_timeout_of_an_upgrade_does_not_interrupt_dpkg(host):
+    """The daemon kills the installer's process group, and stops reading its output."""
+    assert host.run(f"""{_APT}
+        mkfifo /srv/started /srv/killed
+        echo 'echo >/srv/started; read line </srv/killed; echo Setting up; echo Warning >&2; touch /srv/gcc' >/srv/apt
+        setsid sh -c 'echo $$ >/srv/group; packaging/install.sh --files /srv/shoal.whl 2>&1 | cat >/dev/null' &
+        read line </srv/started; kill -9 -$(cat /srv/group); wait 2>&-
+        timeout 60 sh -c 'echo >/srv/killed; until [ -e /srv/gcc ]; do sleep 0.1; done' && echo finished
+    """) == ["finished"]
+
+
+def test_a_failed_change_of_python_leaves_the_previous_installation(host):
+    assert host.run("""
+        release 1; packaging/install.sh >/dev/null
+        cp "$PYTHON" /srv/python; release 2
+        NO_INDEX=1 PYTHON=/srv/python packaging/install.sh >/dev/null || shoald
+        [ /opt/shoal/bin/python -ef "$PYTHON" ] && ls -A /opt/shoal
+    """) == ["shoald , installed 1", "bin", "lib", "pyvenv.cfg", "share"]
+
+
 @pytest.mark.parametrize("module", ["ctypes", "ssl", "ensurepip"])
-def test_a_python_without_a_required_module_is_rejected_before_anything_is_written(host, module):
+def test_a_python_without_a_required_module_is_rejected_before_anything_is_written(host, python, module):
     output = host.run(f"""
         mkdir /srv/lib; echo 'raise ImportError' >/srv/lib/{module}.py
-        PYTHONPATH=/srv/lib PYTHON=/usr/bin/python3 packaging/install.sh; ls /opt
+        PYTHONPATH=/srv/lib PYTHON='{python}' packaging/install.sh; ls /opt
     """)
     assert len(output) == 1
     assert mentions(output[0], module)
@@ -168,10 +244,10 @@ def test_dockers_socket_is_held_by_the_program_that_is_there(host: Host) -> None
 def test_an_upgrade_may_take_another_python(host: Host) -> None:
     assert host.run("""
         release 1; packaging/install.sh >/dev/null
-        sed 's/^# version 1/# version 2/' "$PYTHON" >/srv/python; chmod +x /srv/python
-        PYTHON=/srv/python packaging/install.sh >/dev/null; grep '^# version' /opt/shoal/bin/python
-        PYTHON= packaging/install.sh >/dev/null; grep '^# version' /opt/shoal/bin/python
-    """) == ["# version 2", "# version 2"]
+        cp "$PYTHON" /srv/python
+        PYTHON=/srv/python packaging/install.sh >/dev/null; readlink /opt/shoal/bin/python
+        PYTHON= packaging/install.sh >/dev/null; readlink /opt/shoal/bin/python; ls -A /opt/shoal
+    """) == ["/srv/python", "/srv/python", "bin", "lib", "pyvenv.cfg", "share"]
 
 
 @pytest.mark.parametrize(
@@ -228,19 +304,14 @@ def test_what_was_installed_goes_and_the_rest_is_named(host: Host) -> None:
     )
 
 
-@pytest.mark.parametrize("version", [other_python.OLDEST_VERSION, other_python.NEWEST_VERSION])
-def test_a_purged_folder_can_be_installed_to_again(host: Host, version: str, tmp_path: Path) -> None:
-    """With all that a version of Python puts into a venv. Earlier versions of purge.sh left some of it."""
-    python = other_python.find_interpreter(version)
-    if not python:
-        pytest.skip(other_python.SKIP_REASON.format(version))
-    # The interpreter may be in a directory that the host hides.
-    subprocess.run((python, "-m", "venv", "--without-pip", tmp_path / "venv"), check=True)
+def test_a_purged_folder_can_be_installed_to_again(host: Host, tmp_path: Path) -> None:
+    """With all that Python puts into a venv. Earlier versions of purge.sh left some of it."""
+    subprocess.run((sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"), check=True)
     said = host.run(f"""
         export REAL_VENV='{tmp_path}/venv'
         release 1; packaging/install.sh >/dev/null
         cp /opt/shoal/.gitignore /srv 2>/dev/null
-        packaging/purge.sh --yes; ls /opt
+        mkdir -p /opt/shoal-python/uv-1; packaging/purge.sh --yes; ls /opt
         mkdir /opt/shoal; cp /srv/.gitignore /opt/shoal 2>/dev/null
         packaging/install.sh >/dev/null; shoald
     """)

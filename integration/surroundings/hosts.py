@@ -3,6 +3,7 @@
 import json
 import re
 import socket
+import sys
 from copy import copy
 
 import pytest
@@ -14,7 +15,6 @@ from testkit.cloud_lab import Cloud
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
 from testkit.debian_roots import ensure_unstable_root
-from testkit.runner.other_python import NEWEST_VERSION, SKIP_REASON, ensure_interpreter
 from testkit.ssh_host import SUDO_USER, SshHost
 
 FINAL_REJECT = """
@@ -125,11 +125,10 @@ class RustTools(Surrounding):
 
 
 class NewLaptop(Surrounding):
-    """The newest Python, no compiler, and a clone of HEAD by a Git that converts to CRLF."""
+    """The README's `uv tool install`, in a clone of HEAD by a Git that converts to CRLF."""
 
     def arrange(self, site: Site) -> None:
-        python = ensure_interpreter(NEWEST_VERSION) or pytest.skip(SKIP_REASON.format(NEWEST_VERSION))
-        clone, venv = site.cloud.directory / "clone", site.cloud.directory / "new-venv"
+        clone, tools = site.cloud.directory / "clone", site.cloud.directory / "tools"
         run(
             (
                 "git",
@@ -142,10 +141,8 @@ class NewLaptop(Surrounding):
             )
         )
         assert b"\r" not in (clone / "packaging/install.sh").read_bytes()
-        run((python, "-m", "venv", str(venv)))
-        run(
-            (str(venv / "bin/pip"), "install", "--only-binary=:all:", "--no-compile", str(clone)), timeout=900
-        )
+        uv = ("env", f"UV_TOOL_DIR={tools}", f"UV_TOOL_BIN_DIR={tools}/bin", sys.executable, "-m", "uv")
+        run((*uv, "tool", "install", "--python", sys.executable, str(clone)), timeout=900)
         site.shoal = copy(site.shoal)
-        site.shoal.venv = venv
+        site.shoal.venv = tools / "shoal"
         assert site.shoal("-c", "import sys; print(sys.platform)", program="python") == "darwin\n"

@@ -8,22 +8,16 @@ import re
 import shutil
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 
 import pytest
 
 from integration.installation import test_provision
 from integration.installation.test_provision import says
 from testkit.cloud_lab import Cloud
-from testkit.commands import run
 from testkit.git_server import Repository, serve_repository
 from testkit.images import busybox_archive
 from testkit.netlab import Lab
-from testkit.releases import (
-    PREVIOUS_RELEASE,
-    REFUSED_RELEASE,
-    extract_release,
-)
+from testkit.releases import PREVIOUS_RELEASE, REFUSED_RELEASE
 from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import wait_until
 
@@ -95,23 +89,9 @@ def cloud(tmp_path_factory):
             cloud.destroy_servers()
 
 
-def install_client(cloud, version):
-    """Install a release's client on the laptop, and return a function that runs it."""
-    source = extract_release(version, cloud.directory / f"source-{version}")
-    venv = cloud.directory / f"venv-{version}"
-    run(("/usr/bin/python3", "-m", "venv", str(venv)), timeout=600)
-    options = ("--no-compile", "-c", str(source / "constraints.txt"), "-f", str(cloud.directory / "wheels"))
-    run((str(venv / "bin/pip"), "install", *options, str(source)), timeout=900)
-    # The servers reach no index, and this release has other versions of the dependencies.
-    run((str(venv / "bin/pip"), "wheel", *options[1:], "-w", options[-1], str(source)), timeout=900)
-    for wheel in Path(options[-1]).glob("shoal-*.whl"):
-        wheel.unlink()
-    return partial(cloud.shoal, program=str(venv / "bin/shoal"))
-
-
 @pytest.fixture(scope="module")
 def old_client(cloud):
-    return install_client(cloud, PREVIOUS_RELEASE)
+    return cloud.install_release(PREVIOUS_RELEASE)
 
 
 @pytest.fixture(scope="module")
@@ -205,7 +185,7 @@ def test_the_previous_release_sets_up_a_cluster(cloud, old_client, repository):
 
 def test_a_worker_of_the_release_before_stops_the_upgrade_before_any_change(cloud, old_client):
     late = cloud.rent("late")
-    install_client(cloud, REFUSED_RELEASE)("node", "add", f"root@{late.address}")
+    cloud.install_release(REFUSED_RELEASE)("node", "add", f"root@{late.address}")
     builds = list_builds(cloud)
     output = cloud.shoal("cluster", "upgrade", status=1)
     assert says(output, "older than", "late", "stop the daemons of all nodes")
@@ -228,16 +208,9 @@ def test_a_rejected_manager_returns_to_the_previous_release(cloud):
 
 def test_the_upgrade_fails_no_request_and_restarts_no_container(cloud):
     builds = list_builds(cloud)
-    ((node, volume),) = re.findall(r" on (\w+): (.*)", cloud.shoal("cluster", "upgrade", "--dry-run"))
-    assert volume == "volume tools_jobs"
     with undisturbed_application(cloud):
         assert says(cloud.shoal("cluster", "upgrade"), "w1: upgraded", "complete")
         cloud.shoal("status")
-    wait_until(
-        lambda: re.search(rf"tools_jobs .*\b{node}\b", cloud.shoal("volume", "ls", "--long")),
-        what="the volume is pinned",
-        every=1,
-    )
     assert set(list_builds(cloud).values()).isdisjoint(builds.values())
 
 

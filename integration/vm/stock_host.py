@@ -115,7 +115,7 @@ LEFT = """
 nft list tables | grep -i shoal
 ip -o link | grep -e shoal -e ': sb-'
 docker ps --all --quiet; docker network ls --quiet --filter name=shoal
-ls -d /opt/shoal /var/lib/shoal /run/shoal /etc/systemd/system/shoald* /usr/local/bin/shoal* 2>/dev/null
+ls -d /opt/shoal* /var/lib/shoal /run/shoal /etc/systemd/system/shoald* /usr/local/bin/shoal* 2>/dev/null
 ctr --address /run/containerd/containerd.sock namespaces ls --quiet | grep shoal
 true
 """

@@ -1,8 +1,9 @@
 """Installs a new version next to the running one, switches to it, and restores the previous one if it fails.
 
-The running daemon copies this file to its state directory, and the system's Python runs it there with only
-the standard library. The restore therefore depends on neither installation. `switch` runs as a systemd unit
-of its own, which starts again after a crash or a reboot, so each of its steps can be repeated.
+The running daemon copies this file to its state directory, and its own interpreter runs it there with only
+the standard library. That interpreter is outside the prefix, so the restore depends on neither installation.
+`switch` runs as a systemd unit of its own, which starts again after a crash or a reboot, so each of its steps
+can be repeated.
 
     DIRECTORY/record.json    the prepared installation. Once `switch` has restored the previous one, also why
     DIRECTORY/verdict        a symbolic link to KEEP, or to the reason for a restore
@@ -124,7 +125,8 @@ def _run(*command: str | Path, timeout: float | None = _COMMAND_TIMEOUT, **varia
 def prepare(directory: Path, record: Record) -> None:
     """Install the package in a copy of the running installation, which stays as it is.
 
-    pip finds the dependencies in the copy, so it needs a package index only for those that changed.
+    pip finds the dependencies in the copy, so it needs a package index only for those that changed. For
+    another interpreter, all of them are installed again.
     """
     prefix, files, archive = Path(record["prefix"]), directory / "files", Path(record["archive"])
     spare = get_spare(prefix)

@@ -104,7 +104,7 @@ def _find_distribution() -> Distribution:
     except PackageNotFoundError:
         raise CliError(
             "cannot build Shoal's wheel: this client runs from a checkout that is not installed. Install it "
-            "with `pipx install .`"
+            "with `uv tool install --python 3.15 .`"
         ) from None
 
 

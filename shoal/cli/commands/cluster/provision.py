@@ -570,11 +570,11 @@ def _plan_installation(session: Session, host: RemoteHost, facts: HostFacts, whe
             f"Make sure that `apt-get update` works on the host. {_INSTALL_LOG}",
         ),
         Step.INSTALL: _Action(
-            "Install Shoal and its Python packages",
+            "Install Shoal, with Python 3.15 and gcc if needed",
             lambda: host.run_step(
                 "reinstall" if facts.is_broken else "install", wheel.filename, wheel.build_id
             ),
-            f"Make sure that the host has Python 3.11 to 3.15 and reaches a package index. {_INSTALL_LOG}",
+            f"Make sure that the host reaches a package index and uv's downloads. {_INSTALL_LOG}",
         ),
         Step.START: _Action(
             "Start shoald", lambda: host.run_step("start"), "See `journalctl -u shoald` on the host"
