@@ -18,8 +18,8 @@ NOT_RUN = (
     ("image-updates.md", ["aws ecr"], "Needs an AWS account"),
     (
         "install.md",
-        ["pipx install"],
-        "The laptop gets the same wheel with pip, to omit the Linux dependencies",
+        ["uv tool install"],
+        "The laptop gets the same wheel in a venv, to omit the Linux dependencies",
     ),
     ("install-manually.md", ["apt install ./", "systemctl enable"], "Needs systemd; see vm/stock_host.py"),
     ("upgrade.md", ["packaging/install.sh"], "Needs systemd; see vm/stock_host.py"),

@@ -453,7 +453,11 @@ def test_upgrade(site):
     module = next(site.laptop.venv.glob("lib/*/site-packages/shoal_common/version.py"))
     with site.losing_no_request(site.place_order):
         with restarting_nothing(site):
-            site.follow("upgrade.md", "--dry-run", {"pipx install --force .": f"echo '# New' >>{module}"})
+            site.follow(
+                "upgrade.md",
+                "--dry-run",
+                {"uv tool install --python 3.15 --reinstall .": f"echo '# New' >>{module}"},
+            )
             site.shell("shoal up -d")
         site.shell("shoal stack rollback shop")
     site.version = "6"
