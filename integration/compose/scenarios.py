@@ -47,7 +47,6 @@ _DOCKERFILE = {
 _SSH_KEY = Ed25519PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())
 _OWN_IMAGE = "${REGISTRY}/${COMPOSE_PROJECT_NAME}"
 _FAILURE = {"code": 1, "difference": "Service failure during `up`", "shoal": {"exit code": 2}}
-_COMBINATION = {"code": 1, "difference": "Contradictory flags", "shoal": {"exit code": 0}}
 _UNCREATED = {"difference": "`create` and `up --no-start`", "shoal": {"volumes": []}}
 _INTERRUPTED = {"code": 130, "difference": "Ctrl+C", "shoal": {"exit code": 0}}
 _STATES = "ps --all --format '{{.Service}} {{.State}}'"
@@ -86,7 +85,7 @@ SCENARIOS: Mapping[str, Sequence[Step]] = {
         Step("up -d --no-deps web", env={"DB": "2", "WEB": "2"}),
         Step("stop"),
         Step("up --wait --wait-timeout 200 --no-recreate"),
-        Step("up -d --force-recreate --no-recreate", **_COMBINATION),
+        Step("up -d --force-recreate --no-recreate", code=1),
         Step("up -d -V --no-recreate", code=1),
         Step("up -d --pull alway", code=1),
         Step("down"),

@@ -658,8 +658,7 @@ class SwarmNode:
                 self._request_exit(ExitReason.ROLE_CHANGED if is_expected else ExitReason.FENCED)
 
     def _on_demoted(self) -> None:
-        # A recovered leader below feature level 18 gives the same answer to a manager that it has fenced.
-        self._is_demoted |= not self._rejoiner.is_fenced
+        self._is_demoted = True
         self._renewer.request_renewal()
 
     async def _request_certificate(self) -> Identity:

@@ -45,7 +45,7 @@ class Stop(msgspec.Struct, frozen=True, kw_only=True, tag="stop"):
     """Shutdown request, sent when the node leaves the cluster or the helper is upgraded."""
 
     is_final: bool = False
-    """False from a daemon of release 1.1.0, which may be about to pass the helper's listeners to another."""
+    """Always sent as true. Otherwise, a DNS server of 2.0.0 would wait for a successor."""
 
 
 _hello_decoder = msgspec.msgpack.Decoder(HelperHello)

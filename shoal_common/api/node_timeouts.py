@@ -1,7 +1,7 @@
 """The cluster setting that decides how long a silent node keeps its tasks."""
 
 from shoal_common.api.specs import SECOND, Labels
-from shoal_common.text.stored_durations import DOWN_AFTER
+from shoal_common.text.stored_durations import parse_stored_duration
 
 NODE_DOWN_AFTER_LABEL = "io.shoal.node-down-after"
 DEFAULT_DOWN_AFTER = 20.0
@@ -14,7 +14,7 @@ def parse_down_after(labels: Labels) -> float:
     text = labels.get(NODE_DOWN_AFTER_LABEL)
     if not text:
         return DEFAULT_DOWN_AFTER
-    if 1 <= (seconds := DOWN_AFTER.parse(text) / SECOND) <= _MAX_DOWN_AFTER:
+    if 1 <= (seconds := parse_stored_duration(text) / SECOND) <= _MAX_DOWN_AFTER:
         return seconds
     raise ValueError(
         f"invalid value {text[:80]!r} for label {NODE_DOWN_AFTER_LABEL}: expected a duration between 1s and "

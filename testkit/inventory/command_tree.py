@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import click
 
-from node_agent.commands import COMMAND_ALIASES
 from node_agent.main import main as shoald
 from shoal.cli.framework.command import Command, CommandGroup
 from shoal.cli.framework.examples import NOTES, format_examples
@@ -131,7 +130,7 @@ def _describe_click_command(context: click.Context) -> CommandHelp:
         summary=command.get_short_help_str(200),
         description=inspect.cleandoc(command.help or ""),
         usage=" ".join([path, *command.collect_usage_pieces(context)]),
-        aliases=[f"shoald {alias}" for alias, name in COMMAND_ALIASES.items() if path == f"shoald {name}"],
+        aliases=[],
         options={
             "Options": [
                 OptionHelp(*record, getattr(option, "aliases", ()))

@@ -4,5 +4,9 @@ from pathlib import Path
 
 (_RECORD,) = Path(__file__).parent.glob("*/offered.txt")
 RECORDED = set(_RECORD.read_text().splitlines())
-REMOVED: set[str] = set()
+REMOVED = {
+    *(line for line in RECORDED if line.startswith("shoald aside")),
+    "shoal service create --update-no-reserve",
+    "shoal service update --update-no-reserve",
+}
 """Each has an upgrade step in the changelog."""

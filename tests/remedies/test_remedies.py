@@ -9,7 +9,6 @@ from functools import cache
 
 import pytest
 
-from node_agent.commands import COMMAND_ALIASES
 from shoal.cli import main as cli
 from shoal.cli.framework.command import resolve_command
 from shoal.client.errors import UsageError
@@ -75,7 +74,6 @@ def _is_run(shape):
         f" (--({long.get(flag, flag)}){short.get(flag, '')})[ =]" for flag in shape.flags if flag != "help"
     ]
     spellings = [words, *([*words[:-1], alias] for alias in getattr(command, "aliases", ()))]
-    spellings += [[alias, *words[1:]] for alias, name in COMMAND_ALIASES.items() if words[:1] == [name]]
     names = [f" {' '.join(spelling)} " if spelling else " " for spelling in spellings]
     # In test_adopt_migration.py, for example, a helper adds the word `adopt`.
     group = (

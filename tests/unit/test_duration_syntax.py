@@ -1,19 +1,15 @@
-"""Every setting takes the same durations, and stores only spellings that version 1.5.0 reads."""
+"""Every setting takes the same durations."""
 
-import re
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from manager.controlapi.specs.validate_extensions import check_extensions
 from manager.jobs.cron import parse_schedule_or_never, validate_schedule
 from node_agent.docker_api.http.timestamps import parse_timestamp
 from shoal.client.flags import parser
 from shoal.client.flags.swarm import SETTINGS, merge_swarm_flags
-from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.node_timeouts import parse_down_after
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.log_retention import LogLimits, log_limits_from_labels, parse_log_limits
@@ -21,7 +17,6 @@ from shoal_common.api.services.schedules import Schedule
 from shoal_common.api.specs import ReplicatedJobMode, ServiceMode, ServiceSpec
 from shoal_common.api.storage.snapshot_settings import snapshot_settings_from_labels
 from shoal_common.api.storage.volume_replicas import replication_settings_from_labels
-from shoal_common.text.stored_durations import respell_settings
 from stack_specs.options.service_options import parse_service_options
 from tests.unit.stack_specs.compose.compose_projects import project
 from tests.unit.stack_specs.stack_files import container
@@ -45,24 +40,17 @@ def read_schedule(expression: str) -> float:
 
 
 class Setting(NamedTuple):
-    old_syntax: str
-    """What version 1.4.0 accepts."""
     read_seconds: Callable[[Mapping[str, str]], object]
     prefix: str = ""
 
 
 STORED = {
-    "node-down-after": Setting(r"(\d{1,9}h)?(\d{1,9}m)?(\d{1,9}(\.\d+)?s)?", parse_down_after),
+    "node-down-after": Setting(parse_down_after),
     "snapshot-every": Setting(
-        r"(\d+d)?(\d+h)?(\d+m)?(\d+s)?",
         lambda labels: getattr(snapshot_settings_from_labels(labels), "every", 0),
     ),
-    "keep-logs": Setting(
-        r"\d{1,5}[hdw]", lambda labels: getattr(log_limits_from_labels(labels), "seconds", 0)
-    ),
-    "auto-update-at": Setting(
-        r"@every (\d{1,9}(\.\d{1,9})?[hms]){1,3}", lambda labels: read_schedule(*labels.values()), "@every "
-    ),
+    "keep-logs": Setting(lambda labels: getattr(log_limits_from_labels(labels), "seconds", 0)),
+    "auto-update-at": Setting(lambda labels: read_schedule(*labels.values()), "@every "),
 }
 
 
@@ -99,54 +87,32 @@ def test_every_setting_reads_a_duration_alike(text: str, seconds: int) -> None:
     )
 
 
-_PARTS = st.tuples(
-    st.sampled_from(["1", "36", "1.5", ".25", "0"]), st.sampled_from(["ms", "s", "m", "h", "d", "w"])
+@pytest.mark.parametrize(
+    ("flag", "text", "seconds"),
+    [
+        ("snapshot-every", "90.5s", 91),
+        ("keep-logs", "1.5h", 2 * HOUR),
+        ("keep-logs", "99999w", 99999 * 168 * HOUR),
+    ],
 )
+def test_a_setting_is_stored_as_written_and_read_with_its_precision(flag, text, seconds):
+    assert store(flag, text) == {f"io.shoal.{flag}": text}
+    assert STORED[flag].read_seconds(store(flag, text)) == seconds
 
 
 @pytest.mark.parametrize("flag", STORED)
-@given(st.lists(_PARTS.map("".join), min_size=1, max_size=4).map("".join))
-def test_a_manager_stores_only_what_the_previous_release_reads(flag: str, text: str) -> None:
-    """This holds whether or not the client has converted the value."""
-    setting = STORED[flag]
-    for sent in (store(flag, setting.prefix + text), {f"io.shoal.{flag}": setting.prefix + text}):
-        labels = respell_settings(sent)  # as the leader stores them
-        try:
-            setting.read_seconds(labels)
-        except ValueError:
-            continue
-        assert re.fullmatch(setting.old_syntax, *labels.values())
+@pytest.mark.parametrize("text", ["-2h", "2", "h"])
+def test_no_setting_reads_an_invalid_duration(flag, text):
+    with pytest.raises(ValueError):
+        STORED[flag].read_seconds({f"io.shoal.{flag}": STORED[flag].prefix + text})
 
 
 @pytest.mark.parametrize(
-    ("flag", "text", "stored"),
+    "options",
     [
-        ("node-down-after", "90s", "90s"),
-        ("node-down-after", "1.5h", "1h30m"),
-        ("snapshot-every", "1d12h", "1d12h"),
-        ("snapshot-every", "1w", "168h"),
-        ("snapshot-every", "off", "off"),
-        ("keep-logs", "2w, 1.5GiB", "2w, 1.5GiB"),
-        ("keep-logs", "500M,1d12h", "500M,36h"),
-        ("keep-logs", "1.5h", "2h"),
-        ("keep-logs", "14d,500m", "14d,500m"),
-        ("auto-update-at", "@every 1.5h", "@every 1.5h"),
-        ("auto-update-at", "TZ=UTC @every 1d", "TZ=UTC @every 24h"),
+        Extensions(keep_logs="1.5h"),
+        Extensions(schedule=Schedule(expression="@every 1d")),
     ],
 )
-def test_only_new_spellings_are_converted(flag: str, text: str, stored: str) -> None:
-    assert store(flag, text) == {f"io.shoal.{flag}": stored}
-
-
-@pytest.mark.parametrize(
-    ("options", "stored"),
-    [
-        (Extensions(keep_logs="1.5h"), "2h"),
-        (Extensions(schedule=Schedule(expression="@every 1d")), "@every 24h"),
-        (Extensions(backup_schedule="@every 1d"), "@every 24h"),
-    ],
-)
-def test_a_service_option_needs_a_spelling_that_the_previous_release_reads(options, stored) -> None:
-    spec = ServiceSpec(name="job", mode=ServiceMode(replicated_job=ReplicatedJobMode()))
-    with pytest.raises(InvalidArgument, match=f"as {stored},"):
-        check_extensions(spec, options)
+def test_a_service_option_is_admitted_in_any_spelling(options):
+    check_extensions(ServiceSpec(name="job", mode=ServiceMode(replicated_job=ReplicatedJobMode())), options)

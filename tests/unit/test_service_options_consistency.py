@@ -435,9 +435,9 @@ def test_flag_label_and_key_ask_for_the_same(
 
 def test_every_option_is_held_against_the_others() -> None:
     labelled = {name for labels, _, _ in SAME for name in labels}
-    assert labelled == LABELS.keys() - {"memory-swap"}
+    assert labelled == LABELS.keys() - {"memory-swap", "update-no-reserve"}  # these have no flag of their own
     written = {key.partition(":")[0].replace("-", "_") for _, _, keys in SAME for key in keys}
-    assert written >= KEYS.keys() - {"memory_swap"}, (
+    assert written >= KEYS.keys() - {"memory_swap", "update_no_reserve"}, (
         "swap alone is what a service has, and both together what Compose has"
     )
 

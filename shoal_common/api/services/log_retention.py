@@ -8,7 +8,7 @@ from msgspec import Struct
 from shoal_common.api.ids import Id
 from shoal_common.api.specs import SECOND
 from shoal_common.api.values import Value
-from shoal_common.text.stored_durations import LOG_AGE
+from shoal_common.text.stored_durations import parse_stored_duration
 from shoal_common.text.units import parse_size
 
 KEEP_LOGS = "io.shoal.keep-logs"
@@ -48,7 +48,7 @@ def _parse_limit(part: str) -> tuple[str, int]:
     """Parse one limit into a `LogLimits` field name and value."""
     size = _STORED_SIZE.fullmatch(part)
     is_ambiguous = re.fullmatch(r"[\d.]+m", part)  # minutes or megabytes
-    if size is None and not is_ambiguous and (age := LOG_AGE.parse(part)):
+    if size is None and not is_ambiguous and (age := parse_stored_duration(part, step=3600 * SECOND)):
         return "seconds", age // SECOND
     if size is None or part.endswith("m"):
         raise ValueError(

@@ -9,7 +9,7 @@ import msgspec
 
 from shoal_common.api.specs import SECOND
 from shoal_common.api.values import Value
-from shoal_common.text.stored_durations import SNAPSHOT_INTERVAL
+from shoal_common.text.stored_durations import parse_stored_duration
 
 SNAPSHOT_INTERVAL_LABEL, SNAPSHOT_KEEP_LABEL, SNAPSHOT_DIR_LABEL, SNAPSHOT_KEY_LABEL = (
     f"io.shoal.snapshot-{name}" for name in ("every", "keep", "to", "key")
@@ -50,7 +50,7 @@ def snapshot_settings_from_labels(labels: Mapping[str, str]) -> SnapshotSettings
     # Checked after validation, so that invalid values are rejected even while snapshots are disabled.
     if every.lower() in ("", "0", "off"):
         return None
-    seconds = SNAPSHOT_INTERVAL.parse(every) // SECOND
+    seconds = parse_stored_duration(every, step=SECOND) // SECOND
     if seconds < _MIN_INTERVAL_SECONDS:
         raise ValueError(
             f"label {SNAPSHOT_INTERVAL_LABEL}: invalid interval {every!r}: expected a duration of at least "

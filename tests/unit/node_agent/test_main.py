@@ -70,5 +70,5 @@ def test_a_subcommand_keeps_grpc_from_writing_to_the_terminal(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("GRPC_VERBOSITY", "DEBUG")
-    CliRunner().invoke(main, ["--config-file", "/dev/null", "--data-root", str(tmp_path), "aside"])
+    CliRunner().invoke(main, ["--config-file", "/dev/null", "--data-root", str(tmp_path), "quarantine"])
     assert os.environ["GRPC_VERBOSITY"] == "NONE"

@@ -26,15 +26,12 @@ from shoal.deploy.project.render import COMPOSE_POLICIES, UpOptions
 from stack_specs.compose.project import Project
 
 _RESOLVE_IMAGE_BY_PULL: Mapping[str, ResolveImage] = {"always": "always", "never": "never"}
-_OVERRIDES = (
+_CONFLICTS = (
     ("no-recreate", "force-recreate"),
     ("no-build", "build"),
     ("attach", "attach-dependencies"),
     ("abort-on-container-exit", "abort-on-container-failure"),
     *((first, second) for first in ("detach", "wait") for second in ("attach", "attach-dependencies")),
-)
-"""Pairs that Compose rejects, but that Shoal 1.2 accepted. The first flag wins."""
-_CONFLICTS = (
     *(("no-recreate", other) for other in ("always-recreate-deps", "renew-anon-volumes")),
     *(("watch", other) for other in ("detach", "wait", "no-start")),
     *(
@@ -46,13 +43,10 @@ _CONFLICTS = (
 
 
 def check_flags(session: Session, flags: Flags) -> Flags:
-    """Warn about overridden flags, and return the flags in one spelling. Raises CliError for a conflict."""
+    """Warn about ineffective flags, and return the flags in one spelling. Raises CliError for a conflict."""
     for first, second in _CONFLICTS:
         if flags.is_enabled(first) and flags.is_enabled(second):
             raise CliError(f"--{first} cannot be used with --{second}. Omit one of them")
-    for first, second in _OVERRIDES:
-        if flags.is_enabled(first) and flags.is_enabled(second):
-            session.warn(f"WARNING: --{first} overrides --{second}. Docker Compose rejects this combination")
     if flags.is_enabled("watch") and flags.is_enabled("no-build"):
         session.warn("WARNING: --no-build applies only to the start, because --watch rebuilds images")
     if flags.is_enabled("compatibility"):
@@ -76,7 +70,7 @@ def select_attached(project: Project, parsed: ParsedArguments) -> set[str]:
     """Return the services whose logs are shown. Raises CliError if --attach names another service."""
     flags, services = parsed.flags, project.model.services
     attached = {*flags.get_list("attach")}
-    if (unknown := attached - services.keys()) and not flags.has_any("detach", "wait"):
+    if unknown := attached - services.keys():
         raise CliError(f"invalid value {min(unknown)} for --attach: this command starts no such service")
     if not attached:
         names = () if flags.is_enabled("attach-dependencies") else parsed.args
@@ -138,7 +132,7 @@ def parse_exit_condition(session: Session, project: Project, flags: Flags) -> Ex
         elif flags.has_any("abort-on-container-exit", "abort-on-container-failure"):
             session.warn("WARNING: the --abort-on-container flags are ignored with --detach or --wait")
             return ExitPolicy()
-    if flags.is_enabled("abort-on-container-failure") and not flags.is_enabled("abort-on-container-exit"):
+    if flags.is_enabled("abort-on-container-failure"):
         return ExitPolicy(ExitCondition.FIRST_FAILED, code_from)
     if code_from or flags.is_enabled("abort-on-container-exit"):
         return ExitPolicy(ExitCondition.FIRST_EXITED, code_from)

@@ -4,16 +4,13 @@ from asyncio import sleep
 
 import pytest
 
-from manager.queries.availability import reserves
-from manager.queries.services.rollback_decisions import get_hold
 from shoal_common.aio.supervise import background
 from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import TaskState
 from tests.unit.manager.deployments.rig import ONE_SHOT, service, with_rig
-from tests.unit.manager.deployments.test_holds import DEFAULTS, assert_held, release_by_default
+from tests.unit.manager.deployments.test_holds import assert_held, release_by_default
 from tests.unit.manager.deployments.test_late_rollback import create_ingress, release, web
-from tests.unit.manager.deployments.test_reserves import get_reserve
 
 pytestmark = pytest.mark.slow
 DEFAULT = {"update_reserve": False}
@@ -118,36 +115,3 @@ async def test_requested_rollback_undoes_a_release_that_has_answered(rig, case):
         await release(rig, case, "close-20", **DEFAULT)
         await sleep(60)
     assert rig.serving("web") == ["v1"]
-
-
-async def release_before_the_upgrade(rig, image, *changed):
-    """Release 1.5 kept a reserve for a service without the option."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(reserves, "_is_requested", lambda *_: True)
-        await release_by_default(rig, image, *changed, **DEFAULT)
-        await sleep(8)
-    await rig.change_leader()
-    assert get_reserve(rig)
-
-
-@with_rig
-async def test_reserve_from_before_the_upgrade_lasts_for_its_release(rig):
-    await release_before_the_upgrade(rig, "v2")
-    await rig.deploy(web("v2", **DEFAULT), **DEFAULTS)
-    await sleep(30)
-    assert list_web_images(rig) == ["v1", "v2"]
-    await sleep(100)
-    assert list_web_images(rig) == ["v2"]
-
-
-@with_rig
-async def test_reserve_from_before_the_upgrade_serves_a_hold_until_the_fix_does(rig):
-    await release_before_the_upgrade(rig, "close-20", service("worker", "v2"))
-    await sleep(200)
-    assert (bool(get_hold(rig.get("web"))), rig.serving("web")) == (True, ["v1"])
-    await rig.deploy(web("slow", **DEFAULT), **DEFAULTS)
-    await sleep(20)
-    assert rig.serving("web") == ["v1"]
-    rig.held.clear()
-    await sleep(3)
-    assert "v1" not in list_web_images(rig)

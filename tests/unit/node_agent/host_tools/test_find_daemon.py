@@ -29,7 +29,7 @@ OLDER = DaemonProcess(pid=8, flags=("--data-root", "/srv/my shoal"))
         ("/usr/local/bin/shoald", ()),
         ("/opt/shoal/bin/python /opt/shoal/bin/shoald --data-root /x purge --yes", None),
         ("shoald adopt host look", None),
-        ("shoald aside ls", None),
+        ("shoald quarantine ls", None),
         ("journalctl -u shoald -f", None),
         ("vim shoald.service", None),
         ("python -m worker.data_plane.dns --control /run/shoal/network/dns.sock", None),

@@ -3,10 +3,8 @@
 import shlex
 from unittest.mock import MagicMock
 
-import click
 import pytest
 
-from node_agent.main import main as shoald
 from shoal.cli.framework.command import resolve_command
 from shoal.cli.main import RootCommand
 from shoal.client.flags.parser import parse_args
@@ -25,19 +23,11 @@ def volume_request(words):
     return session.client.post.call_args_list
 
 
-def daemon_call(words):
-    command = shoald
-    while isinstance(command, click.Group):
-        command, words = command.get_command(click.Context(command), words[0]), words[1:]
-    return command.callback, command.make_context(command.name, words).params
-
-
 @pytest.mark.parametrize(
     ("build", "line", "old", "new", "expected"),
     [
         (volume_request, "volume {} -d data", "copy", "replicate", "/volumes/data/copy"),
         (volume_request, "volume {} data w1", "home", "set-primary", "/volumes/data/home"),
-        (daemon_call, "{} restore log1", "aside", "quarantine", "'name': 'log1'"),
     ],
 )  # fmt: skip
 def test_old_and_new_spellings_build_the_same_request(build, line, old, new, expected):

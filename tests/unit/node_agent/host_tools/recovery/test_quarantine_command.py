@@ -20,7 +20,7 @@ GOLDEN = GoldenTable("recovery")
 
 
 def shoald_aside(root: Path, *arguments: str, given: str = "") -> Result:
-    return shoald(root, "aside", *arguments, given=given)
+    return shoald(root, "quarantine", *arguments, given=given)
 
 
 def removed(root: Path, *, locked: bool = False) -> InitialState:

@@ -191,7 +191,7 @@ def test_a_log_that_was_set_aside_and_has_more_is_named_and_brought_back(tmp_pat
     assert shoald(other, "force-new-cluster", "--overrule").exit_code == 0
     add(other, config("since"))
     (other / "swarm").rename(root / "swarm")
-    listed = shoald(root, "aside").output
+    listed = shoald(root, "quarantine").output
     assert "HISTORY" in listed
     assert "force-recovered" not in listed
     said = recover(root)

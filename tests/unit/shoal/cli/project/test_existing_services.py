@@ -93,13 +93,17 @@ def test_what_is_not_applied_or_finished_is_reported(shoal):
     assert "rollback history" in shoal("project rm --stop --force")
 
 
-@pytest.mark.parametrize("line", ["--force-recreate --no-recreate", "--build --no-build", "-d --attach web"])
-def test_combination_that_used_to_work_gets_a_warning(line):
-    check_flags(session := MagicMock(), up.parse(line.split()).flags)
-    session.warn.assert_called_once()
-
-
-@pytest.mark.parametrize("line", ["-V --no-recreate", "--pull alway", "--no-start --exit-code-from web"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--force-recreate --no-recreate",
+        "--build --no-build",
+        "-d --attach web",
+        "-V --no-recreate",
+        "--pull alway",
+        "--no-start --exit-code-from web",
+    ],
+)
 def test_contradiction_is_rejected(line):
     with pytest.raises(CliError):
         check_flags(MagicMock(), up.parse(line.split()).flags)

@@ -74,7 +74,7 @@ def test_data_that_was_written_elsewhere_is_named_while_the_service_runs_and_cho
     used, written = ({"Kind": "folder", "Size": 2_000_000, "Changed": time} for time in (5, 9))
     home = {"ID": "id-w1", "Name": "w1", "Fits": ["web"], "Homes": [DATA], "Paths": {DATA: used}}
     other = {"ID": "id-w2", "Name": "w2", "Fits": ["web"], "Decided": {DATA: 7}, "Paths": {DATA: written}}
-    nodes: Any = Nodes({**home, "KeepsPaths": True}, {**other, "KeepsPaths": True})
+    nodes: Any = Nodes(home, other)
     with pytest.raises(CliError, match=r"w1 \(2MB.* w2 .*--primary-node NODE"):
         check_data_location(
             Plan(stack="shop", placement=placed(nodes, there, "id-w1")), " or --primary-node NODE"

@@ -1,22 +1,18 @@
 """A DNS server process is replaced without a gap, and keeps serving if its successor cannot start."""
 
 import asyncio
-import errno
 import os
 import signal
 import socket
 import struct
 from contextlib import ExitStack
 from pathlib import Path
-from unittest.mock import Mock
 
 import dns.message
-import msgspec
 import pytest
 
-from shoal_common.aio.helper_process import HelperUnavailable, Stop, _duplicate_listeners
+from shoal_common.aio.helper_process import HelperUnavailable
 from testkit.waits import WAIT_TIMEOUT, eventually
-from worker.data_plane.dns.__main__ import serve
 from worker.data_plane.dns.client import DnsServerClient
 from worker.data_plane.dns.handover import create_listener, take_over
 from worker.data_plane.plan.zone import NetworkZone, Zone
@@ -111,46 +107,3 @@ async def test_predecessor_does_not_outlive_a_killed_successor(tmp_path, restart
     finally:
         await new.stop()
     await wait_for_exit(first)
-
-
-async def test_server_exits_at_once_if_no_successor_can_share_its_listeners(tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        "worker.data_plane.dns.handover.pidfd_getfd", Mock(side_effect=OSError(errno.ENOSYS, ""))
-    )
-    control, client = tmp_path / "dns.sock", build_client(tmp_path, _build="")
-
-    async def is_listening() -> bool:
-        return control.exists()
-
-    async with asyncio.timeout(WAIT_TIMEOUT), asyncio.TaskGroup() as group:
-        server = group.create_task(serve(control, tmp_path / "none", (), None))
-        await eventually(is_listening, what="the server has started")
-        await client.update(ZONE)
-        with pytest.raises(EOFError):
-            await client._process.exchange(msgspec.msgpack.encode(Stop()))
-        await client.close()
-    assert server.result(), "the server waited for a successor"
-
-
-async def test_server_that_an_older_daemon_stops_answers_until_its_successor_starts(tmp_path):
-    client = build_client(tmp_path)
-    await client.update(ZONE)
-    pid = find_pid(tmp_path)
-    try:
-        with _duplicate_listeners(pid, (client.port,)) as (_, listeners):
-            for listener in listeners:
-                os.set_blocking(listener, True)  # as that daemon does
-        assert_answers(client.port)
-        with pytest.raises(EOFError):
-            await client._process.exchange(msgspec.msgpack.encode(Stop()))
-        await client._process.close()
-
-        async def has_no_control_socket() -> bool:
-            return not (tmp_path / "dns.sock").exists()
-
-        await eventually(has_no_control_socket, what="the daemon may start a successor")
-        assert_answers(client.port)
-    finally:
-        (tmp_path / "dns.sock").touch()
-    await wait_for_exit(pid)
-    assert (tmp_path / "dns.sock").exists()
