@@ -173,7 +173,7 @@ async def request_join(
     remotes: Sequence[str],
     token: JoinToken,
     *,
-    resolve_addresses: Callable[[], tuple[str, str, str]],
+    resolve_addresses: Callable[[str], tuple[str, str, str]],
     prepare: Callable[[WireGuardAssignment], WireGuardSetup],
     clock: Clock,
     feature_level: int = FEATURE_LEVEL,
@@ -181,8 +181,8 @@ async def request_join(
 ) -> JoinResult:
     """Send a join request to each manager until one accepts it. Raises the last error if none does.
 
-    `resolve_addresses` returns the listen, advertise and data path addresses. If the cluster uses WireGuard,
-    `prepare` is called with the mesh's subnet and port instead.
+    `resolve_addresses` returns the listen, advertise and data path addresses, given the manager's host. If
+    the cluster uses WireGuard, `prepare` is called with the mesh's subnet and port instead.
     """
     key = generate_private_key()
     request = NodeJoinRequest(
@@ -212,7 +212,7 @@ async def request_join(
                     Identity(key=key, certificate=response.certificate, roots=response.roots),
                     address,
                 )
-            listen, advertise, data_path = resolve_addresses()
+            listen, advertise, data_path = await asyncio.to_thread(resolve_addresses, split_port(remote)[0])
             addressed = replace(request, addr=split_port(advertise)[0], data_path_addr=data_path)
             response = await bootstrap_client.request_join(address, roots, addressed, timeout=15)
         except ClockSkewError as error:

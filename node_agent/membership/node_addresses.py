@@ -3,6 +3,7 @@
 from node_agent.host.addresses import (
     check_tcp_ports_free,
     choose_advertise_address,
+    find_source_address,
     read_interface_addresses,
     resolve_address,
     split_port,
@@ -14,10 +15,13 @@ from shoal_common.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
 WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})
 
 
-def resolve_node_addresses(listen: str, advertise: str, data_path: str) -> tuple[str, str, str]:
+def resolve_node_addresses(
+    listen: str, advertise: str, data_path: str, manager_host: str = ""
+) -> tuple[str, str, str]:
     """Return the listen address (host:port), advertise address (host:port) and data path address.
 
-    Each defaults to the preceding one.
+    Each defaults to the preceding one. As in Swarm, a joining node that listens on all addresses advertises
+    the one from which it reaches `manager_host`.
     """
     listen_host, port = split_port(listen or "0.0.0.0")
     interfaces = read_interface_addresses()
@@ -44,7 +48,10 @@ def resolve_node_addresses(listen: str, advertise: str, data_path: str) -> tuple
     if advertise:
         host, advertised_port = resolve_address(advertise, description="advertise address", default_port=port)
     elif is_wildcard:
-        host = choose_advertise_address(interfaces)
+        host = find_source_address(manager_host) if manager_host else ""
+        # No other node reaches a loopback address, as that of a tunnel to the manager.
+        if not host or host.startswith("127."):
+            host = choose_advertise_address(interfaces)
     data_path_host = host
     if data_path:
         data_path_host, _ = resolve_address(data_path, description="data path address")

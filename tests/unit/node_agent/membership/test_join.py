@@ -71,7 +71,7 @@ async def test_both_clocks_are_named_when_they_keep_a_host_from_joining(ahead: t
     asked = request_join(
         [address],
         token,
-        resolve_addresses=lambda: ("0.0.0.0:1", "127.0.0.1:1", ""),
+        resolve_addresses=lambda _: ("0.0.0.0:1", "127.0.0.1:1", ""),
         prepare=lambda _: pytest.fail("there is no tunnel"),
         clock=ManualClock(wall=int(here) * SECOND),
     )
