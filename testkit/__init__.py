@@ -18,14 +18,15 @@ The packages hold the tools of one subject:
 The modules in this directory are for tests on real hosts and clusters, or for any test:
 
     clusters     cluster_rig, adoption_rig, cloud_lab, console_rig, multi_site_rig, remote_checkout
-    hosts        netlab, laptop, ssh_host, sshd, stock_debian, debian_roots, node_disk, exfat, without_linux
+    hosts        netlab, laptop, ssh_host, sshd, stock_debian, debian_roots, node_disk, exfat, without_linux,
+                 kernel_mounts
     engines      engine_choice, worker_rig, containerd_rig, containerd_wrapper, podman, images, tool_versions
     data plane   plane_rig, plane_nodes, plane_tasks, plane_traffic, packet_capture, pings, spread
     services     registry, git_server, pebble, certificates, postgres, restic_repository, notification_sink
     workloads    traffic, wrk, recording_clients, graceful_server, versioned_site
     faults       drain_rig, pause_drill, slow_link, crash_injection, file_corruption
     programs     commands, api_client, forked_cli, forked_daemon, profiled_daemon, pseudo_terminal
-    checks       assertions, waits, host_state, invariants, doctor, stack_objects
+    checks       assertions, waits, host_state, invariants, doctor, stack_objects, own_files
     the manual   guides, transcripts
     upgrades     releases
     store state  snapshots, virtual_nodes

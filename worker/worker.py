@@ -35,6 +35,7 @@ from worker.interfaces import (
 from worker.logs.retention import is_task_requested
 from worker.tasks.container_plan import HostInfo, InvalidTaskError
 from worker.tasks.context import RunnerContext, WorkerDependencies
+from worker.tasks.engine_slots import EngineSlots
 from worker.tasks.engine_watch import EngineWatcher
 from worker.tasks.fencing import Fencing
 from worker.tasks.lifecycle import has_stale_files, is_exclusive, stop_grace_period
@@ -112,8 +113,8 @@ class Worker:
             **asdict(deps),
             host=host,
             fencing=self.fencing,
-            create_semaphore=asyncio.Semaphore(max(4, 2 * cores)),
-            start_semaphore=asyncio.Semaphore(max(8, 4 * cores)),
+            create_slots=EngineSlots(max(4, 2 * cores), deps.clock),
+            start_slots=EngineSlots(max(8, 4 * cores), deps.clock),
             propagated_version=self._propagated_version,
             leader_reachable=self._leader_reachable,
             is_disconnected=lambda: self._is_disconnected,

@@ -22,6 +22,7 @@ from testkit.api_client import Connection
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
 from testkit.containerd_rig import IMAGE, isolated_containerd, load_image, needs_containerd
+from testkit.own_files import check_own_files
 from testkit.waits import wait_until
 from worker.engines.containerd.files import helper
 from worker.engines.containerd.files.access import build_filesystem_view
@@ -306,3 +307,9 @@ def test_tasks_on_containerd_and_on_docker_reach_one_another(places: tuple[Place
         assert terminal.wait() == 5
     assert "sh -c" in docker.docker("top", on_bare)
     assert bare.docker("exec", on_docker, "hostname") == on_docker[:12]
+
+
+def test_a_services_own_file_replaces_the_one_that_is_provided(
+    places: tuple[Place, Place], tmp_path: Path
+) -> None:
+    check_own_files(places[0].node, IMAGE, tmp_path, nodes=2)

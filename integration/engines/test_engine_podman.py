@@ -28,6 +28,7 @@ from testkit.engines.engine_conformance import assert_canceled_exec_leaves_no_pr
 from testkit.engines.image_archives import pack, pack_image
 from testkit.images import saved_image
 from testkit.netlab import engine_skip_reason, run_parallel
+from testkit.own_files import check_own_files
 from testkit.podman import Podman, podman_skip_reason
 from testkit.registry import push, serve_registry
 from testkit.waits import engine_start_lock, wait_until
@@ -167,6 +168,11 @@ def test_both_nodes_serve_every_task_by_port_and_by_name(swarm: Swarm) -> None:
         )
     said = swarm.manager.docker("service", "logs", "--raw", "web").splitlines()
     assert {f"{task.split()[0]} begins" for task in tasks(swarm)} <= set(said)
+
+
+@pytest.mark.soak
+def test_a_services_own_file_replaces_the_one_that_is_provided(swarm: Swarm, tmp_path: Path) -> None:
+    check_own_files(swarm.manager, IMAGE, tmp_path, nodes=2)
 
 
 def test_doctor_is_clean(swarm: Swarm) -> None:

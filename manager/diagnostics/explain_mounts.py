@@ -26,6 +26,8 @@ def suggest_mount_fix(snapshot: Snapshot, task: Task) -> Remediation:
     node = format_node_ref(snapshot, snapshot.nodes[task.node_id])
     if not (mount_point := task.status.mount_wait.absent):
         text = f"Repair the disk or share on {node}, and the task starts by itself"
+        if task.status.mount_wait.remote:
+            text = f"Check that {node} reaches the storage. The task starts by itself once that responds"
         return Remediation(code="repair_mount", text=text, details={"node": node})
     return Remediation(
         code="forget_mount",

@@ -69,6 +69,7 @@ from worker.tasks.secrets_configs import TaskFileManager, ensure_tmpfs
 from worker.volumes.backup.handler import BackupRequestHandler
 from worker.volumes.backup.restic import Restic
 from worker.volumes.cluster_backup_handler import ClusterBackupHandler
+from worker.volumes.file_swap import recover_disks
 from worker.volumes.handler import VolumeRequestHandler
 from worker.volumes.host_volumes import HostPathVolumeStore
 from worker.volumes.rsync import RsyncCopier
@@ -323,6 +324,7 @@ def _build_worker(
         kept_logs=retained_logs,
         watchdog=WatchdogClient(deps.runtime / "fencing", deps.clock),
         host_mounts=deps.mounts,
+        recover_disks=recover_disks,
         report_volumes=deps.inventory.request_refresh,
         has_oom_kills=has_oom_kills,
         is_process_gone=is_process_gone,

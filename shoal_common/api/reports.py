@@ -18,6 +18,7 @@ from shoal_common.api.services.extensions import Readiness
 from shoal_common.api.services.roles import PRIMARY, REPLICA
 from shoal_common.api.specs import DriverConfig, Labels, Platform, PortConfig, Reservations
 from shoal_common.api.states import TaskState
+from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.api.values import Value
 
 # Node problems are stored as text, and managers of all versions match on these strings. Do not reword them.
@@ -155,17 +156,26 @@ class Standby(Value, frozen=True, kw_only=True):
 
 
 class MountWait(Value, frozen=True, kw_only=True):
-    """A host path that keeps a task from starting."""
+    """Storage that keeps a task from starting."""
 
     path: str
+    """A host path, unless `remote` is set."""
     absent: str = ""
     """The mount point that held the path's data. Empty if the filesystem doesn't respond."""
+    is_covered: bool = False
+    """Whether another filesystem is mounted in place of the absent share."""
+    remote: tuple[str, ...] = ()
+    """The volumes and shared host paths of a container that the engine takes too long to create or start."""
 
     @property
     def message(self) -> str:
+        if self.remote:
+            names = " or ".join(map(describe_volume, self.remote))
+            return f"the engine is still mounting {names}, whose storage may not be responding"
         if not self.absent:
             return f"the filesystem of host path {self.path} is not responding"
-        return f"the data of host path {self.path} is missing, because {self.absent} is not mounted"
+        cause = "has a local filesystem instead of its share" if self.is_covered else "is not mounted"
+        return f"the data of host path {self.path} is missing, because {self.absent} {cause}"
 
 
 class TaskStatus(Value, frozen=True, kw_only=True):

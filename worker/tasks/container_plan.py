@@ -20,7 +20,7 @@ from shoal_common.api.services.templates import (
     expand_template,
 )
 from shoal_common.api.specs import ContainerSpec, Mount, VolumeOptions
-from shoal_common.api.storage.system_paths import is_engine_socket
+from shoal_common.api.storage.system_paths import clean_path, is_engine_socket
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.api.values import Value
 from worker.interfaces import CLUSTER_LABEL, NODE_LABEL, TASK_LABEL, ContainerPlan, SandboxPlan
@@ -103,6 +103,19 @@ def build_container_plan(
         hostname=spec.hostname,
         files=tuple(files),
     )
+
+
+def collect_mount_targets(plan: ContainerPlan) -> set[str]:
+    """Return the normalized paths of the service's mounts, secrets and configs."""
+    targets = (*(mount.target for mount in plan.spec.mounts), *(target for _, target, _ in plan.files))
+    return set(map(clean_path, targets))
+
+
+def without_replaced_files(plan: ContainerPlan) -> ContainerPlan:
+    """Leave out Shoal's own files, such as resolv.conf, where the service mounts something else."""
+    targets = collect_mount_targets(plan)
+    binds = tuple((source, target) for source, target in plan.sandbox.binds if target not in targets)
+    return replace(plan, sandbox=replace(plan.sandbox, binds=binds))
 
 
 def build_resource_env(task: AssignedTask) -> tuple[str, ...]:

@@ -1,7 +1,6 @@
 """Dependencies and node-wide state shared by all task runners."""
 
-import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 
 from msgspec import Struct, field
@@ -10,11 +9,13 @@ from shoal_common.aio.clock import Clock
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.api.network.endpoint import OverlayNetwork
+from shoal_common.api.specs import Mount
 from worker.images import TaskImageProvider
 from worker.interfaces import Engine, HostMounts, Sandbox
 from worker.logs.retention import RetainedLogs
 from worker.reporter import StatusReporter
 from worker.tasks.container_plan import HostInfo
+from worker.tasks.engine_slots import EngineSlots
 from worker.tasks.fencing import Fencing, Watchdog
 from worker.tasks.journal import Journal
 from worker.tasks.secrets_configs import TaskFileManager
@@ -40,6 +41,8 @@ class WorkerDependencies(Struct, frozen=True, kw_only=True):
     kept_logs: RetainedLogs | None = None
     watchdog: Watchdog | None = None
     host_mounts: HostMounts | None = None
+    recover_disks: Callable[[Sequence[Mount]], Awaitable[None]] | None = None
+    """Finishes or undoes the file swaps that a crash has interrupted on the mounts' disks."""
     report_volumes: Callable[[], None] = lambda: None
     """Called when a container mounts a volume that the node's description must list, to update it at once."""
     has_oom_kills: Callable[[int, str], bool] = lambda _pid, _container_id: False
@@ -52,9 +55,9 @@ class RunnerContext(WorkerDependencies, frozen=True, kw_only=True):
 
     host: HostInfo
     fencing: Fencing
-    create_semaphore: asyncio.Semaphore
+    create_slots: EngineSlots
     """Limits concurrent container creation. Engines slow down beyond about two per core."""
-    start_semaphore: asyncio.Semaphore
+    start_slots: EngineSlots
     """Limits concurrent container starts.
 
     The limit is twice the creation limit, because a start mostly waits on other processes. It is separate so

@@ -6,13 +6,12 @@ becomes an extra host. The default hostname is the container's short ID, which i
 exists, so such a task gets a file of its own, which is written between creation and start.
 """
 
-import posixpath
-
 from msgspec.structs import replace
 
 from shoal_common.api.assignment import AssignedTask
 from shoal_common.formats.hosts import DEFAULT_HOSTS, HOST_GATEWAY
 from worker.interfaces import ContainerPlan, SandboxPlan
+from worker.tasks.container_plan import collect_mount_targets
 
 HOSTS_FILE = "/etc/hosts"
 _SHORT_ID_LENGTH = 12
@@ -33,8 +32,7 @@ def with_hostname_entry(plan: ContainerPlan) -> ContainerPlan:
 
 def can_replace_hosts_file(plan: ContainerPlan) -> bool:
     """Return False if the service mounts its own file, or has an entry that only the engine can resolve."""
-    targets = (*(mount.target for mount in plan.spec.mounts), *(target for _, target, _ in plan.files))
-    is_mounted = any(posixpath.normpath(target) in (HOSTS_FILE, "/etc") for target in targets)
+    is_mounted = not collect_mount_targets(plan).isdisjoint((HOSTS_FILE, "/etc"))
     return not is_mounted and not any(HOST_GATEWAY in entry.split() for entry in plan.spec.hosts)
 
 

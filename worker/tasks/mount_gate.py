@@ -1,31 +1,38 @@
-"""Holds a task back while the disk or share that held one of its writable host paths isn't mounted.
+"""Holds a task back while its storage is absent or silent, and reports what it waits for.
 
-The task waits instead of failing, so that it starts when the mount is back, whatever its restart policy.
+A host path is checked before the engine sees it. The task waits instead of failing, so that it starts when
+the mount is back, whatever its restart policy. Only the engine mounts a remote volume, so its silence shows
+as a call that doesn't return.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 
-from shoal_common.aio.supervise import wait_first
+from shoal_common.aio.supervise import scoped_task, wait_first
 from shoal_common.api.reports import MountWait
 from shoal_common.api.services.templates import TemplateError
 from shoal_common.api.specs import Mount
-from shoal_common.api.storage.volume_options import get_bound_path, get_host_path
+from shoal_common.api.storage.volume_options import get_bound_path, get_host_path, is_local_volume
 from worker.interfaces import EngineError, HostMounts
 from worker.tasks.container_plan import InvalidTaskError, expand_container_spec
 from worker.tasks.context import RunnerContext
+from worker.tasks.engine_slots import EngineSlots
 from worker.tasks.recorder import TaskRecorder
 from worker.volumes.host_paths import FILESYSTEM_TIMEOUT
 
 POLL_INTERVAL = 1.0
 """In seconds."""
+REMOTE_REPORT_DELAY = 10.0
+"""Seconds after which a task whose engine call hasn't returned names its remote storage."""
 
 
 class MountGate:
     def __init__(self, recorder: TaskRecorder, context: RunnerContext) -> None:
         self._recorder = recorder
         self._context = context
-        self._paths: Mapping[str, str] | None = None
+        self._paths: Sequence[tuple[Mount, str]] | None = None
+        self._remote: set[str] = set()
+        """The volumes that have a driver or options, and the host paths that are on a share."""
 
     async def is_open(self, wait_stop_requested: Callable[[], Awaitable[None]]) -> bool:
         """Return True if the task may use its host paths. Otherwise, report why, and pause before a retry.
@@ -33,27 +40,57 @@ class MountGate:
         Raises EngineError, InvalidTaskError or TemplateError.
         """
         mounts, clock = self._context.host_mounts, self._context.clock
-        if mounts is None or not self._recorder.task.spec.container.mounts:
+        if not self._recorder.task.spec.container.mounts:
             return True
-        for source, path in (await self._find_paths()).items():
-            if (wait := await self._check(mounts, source, path)) is not None:
+        for mount, path in await self._find_paths():
+            if mounts is not None and (wait := await self._check(mounts, mount, path)) is not None:
                 self._recorder.report_mount_wait(wait)
                 await wait_first(wait_stop_requested, lambda: clock.sleep(POLL_INTERVAL))
                 return False
         self._recorder.report_mount_wait(None)
         return True
 
-    async def _check(self, mounts: HostMounts, source: str, path: str) -> MountWait | None:
-        share = self._recorder.task.expected_shares.get(source, "")
+    @asynccontextmanager
+    async def hold_slot(self, slots: EngineSlots) -> AsyncIterator[None]:
+        """Wait for a slot for an engine call that mounts the task's storage. Call `is_open` first."""
+        if not self._remote:
+            async with slots.hold(()):
+                yield
+            return
+        # Templates aren't expanded, because the volumes of a service's replicas share a server.
+        sources = tuple(mount.source for mount in self._recorder.task.spec.container.mounts)
+        async with self._reporting_delay(), slots.hold(sources):
+            yield
+
+    @asynccontextmanager
+    async def _reporting_delay(self) -> AsyncIterator[None]:
+        async def report() -> None:
+            await self._context.clock.sleep(REMOTE_REPORT_DELAY)
+            self._recorder.report_mount_wait(MountWait(path="", remote=tuple(sorted(self._remote))))
+
+        try:
+            async with scoped_task(report()):
+                yield
+        finally:
+            self._recorder.report_mount_wait(None)
+
+    async def _check(self, mounts: HostMounts, mount: Mount, path: str) -> MountWait | None:
+        """A read-only path has no data to lose, so it only has to respond."""
+        is_written = not mount.read_only
+        share = self._recorder.task.expected_shares.get(mount.source, "") if is_written else ""
         try:
             async with self._context.clock.timeout(FILESYSTEM_TIMEOUT):
-                mount = await mounts.check(path, remember=True, share=share)
-            wait = MountWait(path=path, absent=mount.absent) if mount.absent else None
-            share = share if mount.absent else mount.share
+                found = await mounts.check(path, remember=is_written, share=share)
+            wait = None
+            if found.absent and is_written:
+                wait = MountWait(path=path, absent=found.absent, is_covered=found.is_covered)
+            share = share if found.absent else found.share
         except TimeoutError:
             wait = MountWait(path=path)
-        # A task that is replaced while it waits passes the share on.
-        self._recorder.report_share(source, share)
+        if share:
+            self._remote.add(mount.source)
+        if is_written:  # a task that is replaced while it waits passes the share on
+            self._recorder.report_share(mount.source, share)
         return wait
 
     async def remember_running(self) -> None:
@@ -61,21 +98,26 @@ class MountGate:
         if (mounts := self._context.host_mounts) is None:
             return
         with suppress(EngineError, InvalidTaskError, TemplateError):
-            for source, path in (await self._find_paths()).items():
-                await self._check(mounts, source, path)
+            for mount, path in await self._find_paths():
+                if not mount.read_only:
+                    await self._check(mounts, mount, path)
 
-    async def _find_paths(self) -> Mapping[str, str]:
-        """Return the writable host paths, by the source of their mounts."""
+    async def _find_paths(self) -> Sequence[tuple[Mount, str]]:
+        """Return the mounts of host paths, each with its path."""
         if self._paths is None:
             mounts = expand_container_spec(self._recorder.task, self._context.host).mounts
-            paths = {mount.source: await self._find_path(mount) for mount in mounts if not mount.read_only}
-            self._paths = {source: path for source, path in paths.items() if path}
+            self._paths = [(mount, path) for mount in mounts if (path := await self._find_path(mount))]
         return self._paths
 
     async def _find_path(self, mount: Mount) -> str:
         """A volume that exists keeps its own options, whatever the service asks for."""
-        if mount.type == "volume" and mount.source:
-            options = await self._context.engine.get_volume_options(mount.source)
-            if options is not None:
-                return get_bound_path(options)
-        return get_host_path(mount)
+        engine = self._context.engine
+        if mount.type != "volume" or (not mount.source and mount.driver is None):
+            return get_host_path(mount)
+        if is_local_volume(mount) and not await engine.is_volume_remote(mount.source):
+            return ""
+        self._remote.add(mount.source or f"at {mount.target}")
+        # A plugin, or Docker before 23, asks the volume's server even for this.
+        async with self._reporting_delay():
+            options = await engine.get_volume_options(mount.source) if mount.source else None
+        return get_host_path(mount) if options is None else get_bound_path(options)

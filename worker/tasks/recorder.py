@@ -135,7 +135,7 @@ class TaskRecorder:
             self._context.reporter.report(self.task.id, self.record.status)
 
     def report_mount_wait(self, wait: MountWait | None) -> None:
-        """Report the host path that the task is waiting for, if that has changed."""
+        """Report the storage that the task is waiting for, if that has changed."""
         if wait == self.record.status.mount_wait:
             return
         status = replace(self.record.status, mount_wait=wait, err="" if wait is None else wait.message)

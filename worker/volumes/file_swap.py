@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from shoal_common.aio.blocking_thread import run_in_daemon_thread
 from shoal_common.api.specs import Mount
 from shoal_common.kernel.mountinfo import find_containing_mount, read_process_mounts
 
@@ -236,6 +237,17 @@ def _try_rename_exchange(first: Path, second: Path) -> bool:
     """Atomically exchange two directories. Return False if the filesystem does not support it."""
     libc = ctypes.CDLL(None, use_errno=True)
     return not libc.renameat2(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), _RENAME_EXCHANGE)
+
+
+async def recover_disks(mounts: Sequence[Mount]) -> None:
+    """Recover from interrupted swaps. Uses its own thread, because a path may be on a silent file server."""
+
+    def recover() -> None:
+        for disk in find_disks_to_recover(mounts):
+            disk.recover()
+
+    if any(mount.type == "bind" for mount in mounts):
+        await run_in_daemon_thread(recover, name="host files")
 
 
 def find_disks_to_recover(mounts: Iterable[Mount]) -> Sequence[VolumeFiles]:

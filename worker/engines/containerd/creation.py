@@ -5,7 +5,7 @@ any container with a record as complete.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -109,8 +109,7 @@ class ContainerCreator:
                         images=image_mounts,
                         host=host,
                     )
-                    # Defer cancellation, or files could be written after the directory is removed.
-                    spec = await run_shielded(asyncio.to_thread(_prepare_bundle, plan, config, context))
+                    spec = await _access_storage(partial(_prepare_bundle, plan, config, context))
                     # Finish the network first: a restarted daemon treats a container with a record as
                     # complete, and only detects a missing rootfs.
                     await network_setup
@@ -216,25 +215,30 @@ class ContainerCreator:
         requested = list_required_volumes(plan, config)
         if not requested:
             return {}
-        # Use a dedicated thread, so that an unresponsive file server cannot exhaust the shared pool.
-        future = run_in_daemon_thread(
-            partial(self._volumes.prepare, requested, container_dir=directory), name="volumes"
+        directories = await _access_storage(
+            partial(self._volumes.prepare, requested, container_dir=directory)
         )
-        await run_shielded(asyncio.wait([future]))
-        directories = future.result()
-        if empty := find_volumes_to_populate(requested, directories):
+        if empty := await _access_storage(partial(find_volumes_to_populate, requested, directories)):
             async with self._images.mount_readonly(content) as root:
                 for volume in empty:
-                    # Cancellation must not unmount the image during the copy.
-                    await run_shielded(
-                        asyncio.to_thread(
-                            populate_volume, directories[volume.target], root=root, target=volume.target
-                        )
+                    await _access_storage(
+                        partial(populate_volume, directories[volume.target], root=root, target=volume.target)
                     )
         return {target: str(path) for target, path in directories.items()}
 
 
 # -- helpers -------------------------------------------------------------------------------------------------
+async def _access_storage[T](access: Callable[[], T]) -> T:
+    """Run a call that touches a task's volumes or host paths.
+
+    It gets its own thread, so that an unresponsive file server cannot exhaust the shared pool. Cancellation
+    is deferred, or it could remove the container's directory or unmount the image during the call.
+    """
+    future = run_in_daemon_thread(access, name="volumes")
+    await run_shielded(asyncio.wait([future]))
+    return future.result()
+
+
 def build_container_metadata(plan: ContainerPlan, config: ImageConfig, image_id: str) -> ContainerMetadata:
     """Collect the container settings that containerd has no fields for."""
     return ContainerMetadata(

@@ -321,8 +321,13 @@ class NamedVolumeStore:
         directory = self._directory / name
         try:
             validate_volume_name(name)
-            created_at = (directory / DATA_DIR).stat().st_ctime_ns
+            entries = os.listdir(directory)
+            # A stat of a mount point would hang if its server is unresponsive.
+            marker = OPTIONS_FILE if OPTIONS_FILE in entries else DATA_DIR
+            created_at = (directory / marker).stat().st_ctime_ns
         except OSError, EngineError:
+            return None
+        if DATA_DIR not in entries:
             return None
         return NamedVolume(
             name=name,
@@ -340,13 +345,14 @@ class NamedVolumeStore:
         if existing is not None:
             return existing
         directory = self._directory / name
-        create_volume_dir(directory, parse_volume_options(options), labels)
+        mount = parse_volume_options(options)
+        create_volume_dir(directory, mount, labels)
         return NamedVolume(
             name=name,
             path=str(directory / DATA_DIR),
             labels=labels,
             options=options,
-            created_at=(directory / DATA_DIR).stat().st_ctime_ns,
+            created_at=(directory / (OPTIONS_FILE if mount else DATA_DIR)).stat().st_ctime_ns,
         )
 
     def adopt(self, directory: Path, name: str, labels: Mapping[str, str]) -> None:

@@ -9,11 +9,13 @@ import logging
 import os
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlencode
 
 from msgspec.structs import replace
 
+from shoal_common.aio.blocking_thread import run_in_daemon_thread
 from shoal_common.aio.clock import Clock
 from shoal_common.api.assignment import LogRange
 from shoal_common.api.specs import Mount
@@ -205,7 +207,9 @@ class DockerEngine:
         for volume in build_volume_requests(plan.spec.mounts):
             await self._client.request_checked("POST", "/volumes/create", json=volume)
         if await self._client.is_local():
-            check_bind_sources(plan.spec.mounts, exists=os.path.lexists)
+            # A source may be on a silent file server.
+            check = partial(check_bind_sources, plan.spec.mounts, exists=os.path.lexists)
+            await run_in_daemon_thread(check, name="host files")
 
     async def _create(self, plan: ContainerPlan, body: Json) -> str:
         """Send the create request and log the engine's warnings."""

@@ -273,9 +273,12 @@ def _build_ps_row(
         label = NOT_READY
     if label and task.is_running and status_text.startswith(("Up", "Running")):
         status_text += f" ({label})"
-    # The node mounts this file itself.
+    # The node mounts this file itself, unless the service does.
+    own_file = f"/{task.task['ID']}/resolv.conf"
     mounts = [
-        mount for mount in container.get("Mounts") or () if mount.get("Destination") != "/etc/resolv.conf"
+        mount
+        for mount in container.get("Mounts") or ()
+        if mount.get("Destination") != "/etc/resolv.conf" or not mount.get("Source", "").endswith(own_file)
     ]
     container = {**container, "Mounts": mounts}
     # The engine knows an overlay network only by the name of its bridge.
