@@ -325,7 +325,7 @@ class Inventory:
             self._host_volumes, self._volume_stacks = host_volumes, volume_stacks
             mounts = read_process_mounts() if host_volumes else ()
             self._named_volumes = {
-                volume.name: classify_volume(volume, mounts)
+                volume.name: classify_volume(volume, mounts, (self._named_volumes or {}).get(volume.name))
                 for volume in volumes
                 if not _ANONYMOUS_VOLUME.fullmatch(volume.name)
             }

@@ -1,14 +1,14 @@
 """Remembers the mount points that have held tasks' data on this host, in order to notice when one is absent.
 
 A directory still exists while its disk or share isn't mounted, and a task would take it for empty data. Only
-mount points are compared: device IDs change between boots, and a marker file would be part of the data.
+mount points are compared, and whether they are shares: device IDs change between boots, and a marker file
+would be part of the data. A container guest, for example, has a share's mount point even if its host doesn't.
 """
 
 import asyncio
 import logging
 import os
 from collections.abc import Collection, Iterable
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -19,7 +19,8 @@ from shoal_common.api.errors import NotFound
 from shoal_common.api.storage.sticky_paths import is_subpath, is_system_path
 from shoal_common.kernel.mountinfo import MountEntry, find_containing_mount, read_process_mounts
 from worker.interfaces import HostMount
-from worker.volumes.host_paths import is_shared_filesystem
+from worker.volumes.host_paths import is_shared_filesystem, trigger_automount
+from worker.volumes.locations import is_local_filesystem
 
 _log = logging.getLogger(__name__)
 
@@ -36,12 +37,14 @@ def find_absent_mount(path: str, current: str, known: Iterable[str]) -> str:
 
 
 class MountLedger:
-    """A `worker.interfaces.HostMounts` that is stored in one file."""
+    """A `worker.interfaces.HostMounts` that is stored in `file`, and in `shares.json` beside it."""
 
     def __init__(self, file: Path) -> None:
-        self._file = file
+        self._file, self._shares_file = file, file.with_name("shares.json")
         self._known = _load(file)
-        self._saved = frozenset(self._known)
+        self._shares = _load(self._shares_file) & self._known
+        """The known mount points that have had a shared filesystem."""
+        self._saved = {self._file: frozenset(self._known), self._shares_file: frozenset(self._shares)}
         self._save_lock = asyncio.Lock()
         self._awaited: set[str] = set()
         """The absent mount points that only other nodes have had."""
@@ -59,13 +62,20 @@ class MountLedger:
         current, is_shared = mount.mount_point, is_shared_filesystem(mount.type)
         if absent := find_absent_mount(real_path, current, self._known):
             return HostMount(absent=absent)
-        if not is_shared and find_absent_mount(real_path, current, {share} - self._forgotten):
-            self._awaited.add(share)
-            return HostMount(absent=share)
+        if not is_shared and current in self._shares:
+            return HostMount(absent=current, is_covered=True)
+        if not is_shared and share not in self._forgotten:
+            # Another node may get the same share through a filesystem of an unknown kind.
+            is_covered = share == current != "/" and is_local_filesystem(mount.type)
+            if is_covered or find_absent_mount(real_path, current, [share]):
+                self._awaited.add(share)
+                return HostMount(absent=share, is_covered=is_covered)
         if current == "/" or not current.isprintable():
             return HostMount()
         if remember:
             self._known.add(current)
+            if is_shared:
+                self._shares.add(current)
             try:
                 await self._save()
             except OSError as error:  # a full disk must not stop tasks, and the next one tries again
@@ -82,21 +92,22 @@ class MountLedger:
                 name=mount_point,
             )
         self._known.discard(mount_point)
+        self._shares.discard(mount_point)
         self._awaited.discard(mount_point)
         self._forgotten.add(mount_point)
         await self._save()
 
     async def _save(self) -> None:
         async with self._save_lock:
-            if (known := frozenset(self._known)) != self._saved:
-                await asyncio.to_thread(write_file, self._file, _encode(known))
-                self._saved = known
+            for file, points in ((self._shares_file, self._shares), (self._file, self._known)):
+                if (current := frozenset(points)) != self._saved[file]:
+                    await asyncio.to_thread(write_file, file, _encode(current))
+                    self._saved[file] = current
 
 
 def _look_up(path: str) -> tuple[str, MountEntry]:
     """Return the real path and its mount."""
-    with suppress(OSError):
-        os.stat(f"{path}/.")  # without the dot, an automounter would not mount the directory itself
+    trigger_automount(path)
     real_path = os.path.realpath(path)
     return real_path, find_mount(real_path, read_process_mounts())
 

@@ -13,6 +13,7 @@ import posixpath
 import shutil
 import stat
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from itertools import islice
 
 from shoal_common.aio import blocking_thread
@@ -60,6 +61,8 @@ async def inspect_host_paths(
         _validate_path(path)
 
     def inspect_all() -> dict[str, HostPathInfo]:
+        for path in paths:
+            trigger_automount(path)
         mounts = read_process_mounts()
         limits = dict.fromkeys(ctime_paths, MAX_FILES_FOR_CTIME) | dict.fromkeys(unscanned, 0)
         return {path: _inspect_path(path, mounts, limits.get(path, MAX_FILES_FOR_SIZE)) for path in paths}
@@ -73,6 +76,12 @@ async def inspect_host_paths(
             f"filesystem did not respond within {FILESYSTEM_TIMEOUT:g} s: {', '.join(paths)}",
             code="filesystem_timeout",
         ) from error
+
+
+def trigger_automount(path: str) -> None:
+    """Make an idle automount appear in the mount table, which must be read afterwards. May block."""
+    with suppress(OSError):
+        os.stat(f"{path}/.")  # without the dot, an automounter would not mount the directory itself
 
 
 async def ensure_host_directory(path: str) -> None:

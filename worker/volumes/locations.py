@@ -23,14 +23,25 @@ _LOCAL_FILESYSTEMS = frozenset(
 ) | {"ramfs", "reiserfs", "tmpfs", "vfat", "xfs", "zfs"}
 
 
-def classify_volume(volume: LocalVolume, mounts: Sequence[MountEntry]) -> VolumeKind:
-    """Tell from the volume's driver and options whether other nodes can have its files. No I/O."""
+def is_local_filesystem(type_: str) -> bool:
+    return type_ in _LOCAL_FILESYSTEMS
+
+
+def classify_volume(
+    volume: LocalVolume, mounts: Sequence[MountEntry], previous: VolumeKind | None = None
+) -> VolumeKind:
+    """Tell from the volume's driver and options whether other nodes can have its files. No I/O.
+
+    An idle automount hides its filesystem, so a volume on it stays shared if its `previous` kind was.
+    """
     if volume.driver != "local":
         return VolumeKind.SHARED
     if not volume.options:
         return VolumeKind.PLAIN
     path = get_bound_path(volume.options)
     filesystem = find_containing_mount(path, mounts).type if path else volume.options.get("type", "")
+    if filesystem == "autofs" and previous is VolumeKind.SHARED:
+        return previous
     return VolumeKind.SHARED if is_shared_filesystem(filesystem) else VolumeKind.MOUNTED
 
 

@@ -24,6 +24,7 @@ _SHOAL_ENTRIES = frozenset(
         "containerd",
         "images.json",
         "mounts.json",
+        "shares.json",
         "repositories",
         "upgrade",
     )

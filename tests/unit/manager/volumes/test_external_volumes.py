@@ -106,3 +106,13 @@ def test_an_existing_plain_volume_stays_in_use_and_is_reported():
 def test_a_node_tells_shared_volumes_from_its_own(driver, options, kind):
     mounts = [MountEntry("/", "/nas", (), "nfs4", "nas:/", "")]
     assert classify_volume(LocalVolume(name="data", path="", driver=driver, options=options), mounts) is kind
+
+
+@pytest.mark.parametrize(
+    ("filesystem", "kind"), [("autofs", VolumeKind.SHARED), ("ext4", VolumeKind.MOUNTED)]
+)
+def test_a_volume_stays_shared_while_its_automount_is_idle(filesystem, kind):
+    volume = LocalVolume(name="data", path="", options={"type": "none", "o": "bind", "device": "/nas/db"})
+    mounts = [MountEntry("/", "/nas", (), filesystem, "systemd-1", "")]
+    assert classify_volume(volume, mounts, VolumeKind.SHARED) is kind
+    assert classify_volume(volume, mounts, VolumeKind.MOUNTED) is VolumeKind.MOUNTED

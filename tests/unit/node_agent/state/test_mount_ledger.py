@@ -1,5 +1,7 @@
 """A host remembers the mount points that held data, and notices when one is absent."""
 
+from contextlib import contextmanager
+
 import pytest
 
 from node_agent.state.mount_ledger import MountLedger, find_absent_mount, find_mount
@@ -7,6 +9,8 @@ from shoal_common.api.errors import NotFound
 from shoal_common.kernel.mountinfo import MountEntry
 from testkit.assertions import raises_code
 from testkit.commands import run
+from testkit.kernel_mounts import empty_share
+from worker.interfaces import HostMount
 
 
 @pytest.mark.parametrize(
@@ -57,3 +61,39 @@ async def test_a_share_that_only_another_node_has_had_is_awaited_until_it_is_for
     assert (await ledger.check(f"{share}/cache")).absent == ""
     await ledger.forget(share)
     assert (await ledger.check(f"{share}/db", share=share)).absent == ""
+
+
+@contextmanager
+def local_disk(directory):
+    run(("mount", "-t", "tmpfs", "none", str(directory)))
+    try:
+        yield
+    finally:
+        run(("umount", str(directory)))
+
+
+@pytest.mark.root
+async def test_a_local_filesystem_does_not_pass_for_the_share_that_was_mounted_there(tmp_path):
+    file, nas = tmp_path / "mounts.json", tmp_path / "nas"
+    path, covered = f"{nas}/db", HostMount(absent=str(nas), is_covered=True)
+    with empty_share(nas):
+        assert await MountLedger(file).check(path, remember=True) == HostMount(share=str(nas))
+    with local_disk(nas):
+        assert await MountLedger(file).check(path, remember=True) == covered
+    with empty_share(nas):
+        assert await MountLedger(file).check(path) == HostMount(share=str(nas))
+    with local_disk(nas):
+        await MountLedger(file).forget(str(nas))
+        for _ in range(2):
+            assert await MountLedger(file).check(path, remember=True) == HostMount()
+
+
+@pytest.mark.root
+async def test_a_local_filesystem_does_not_pass_for_another_nodes_share(tmp_path):
+    ledger, nas = MountLedger(tmp_path / "mounts.json"), tmp_path / "nas"
+    with empty_share(nas, "fuse.unknown"):
+        assert not (await ledger.check(f"{nas}/db", share=str(nas))).absent
+    with local_disk(nas):
+        assert (await ledger.check(f"{nas}/db", share=str(nas))).absent == str(nas)
+        await ledger.forget(str(nas))
+        assert not (await ledger.check(f"{nas}/db", share=str(nas))).absent

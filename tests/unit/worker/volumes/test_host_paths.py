@@ -1,14 +1,17 @@
 """A node says truthfully what lies at a path: an error must not look like an empty place."""
 
 import os
+from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from shoal_common.api.errors import InvalidArgument, Unavailable
 from shoal_common.api.stacks.project_data import HostPathInfo
 from shoal_common.kernel.mountinfo import parse_mountinfo
 from testkit.assertions import raises_code
+from testkit.kernel_mounts import empty_share
 from worker.volumes.host_paths import ensure_host_directory, inspect_host_paths, resolve_network_share
 
 NFS = b"""22 1 8:1 / / rw - ext4 /dev/sda1 rw
@@ -74,3 +77,20 @@ async def test_unscanned_directory_is_only_checked_for_existence(tmp_path: Path)
     paths = [str(tmp_path)]
     (info,) = (await inspect_host_paths(paths, paths, unscanned=paths)).values()
     assert (info.kind, info.size) == ("folder", 0)
+
+
+@pytest.mark.root
+async def test_an_idle_automount_is_a_share_at_the_first_look(tmp_path, monkeypatch):
+    """Not every kernel has autofs, so the first access below the directory stands in for it."""
+    nas, real_stat = tmp_path / "nas", os.stat
+    nas.mkdir()
+    with ExitStack() as mounts:
+
+        def mount_and_stat(path, **options):
+            if str(path).startswith(f"{nas}/"):
+                monkeypatch.undo()
+                mounts.enter_context(empty_share(nas))
+            return real_stat(path, **options)
+
+        monkeypatch.setattr(os, "stat", mount_and_stat)
+        assert (await inspect_host_paths([str(nas)]))[str(nas)].share == "nas:/export"
