@@ -5,10 +5,12 @@ Two hosts: `one` founds swarms, `two` joins them. Each test begins and ends with
 """
 
 import json
+import os
 import shutil
 import signal
 import socket
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -23,7 +25,9 @@ from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import CommandFailed
 from testkit.host_state import containers, find_leftovers
 from testkit.images import FOREVER
+from testkit.kernel_mounts import silent_share
 from testkit.waits import WAIT_TIMEOUT, wait_until
+from worker.data_plane.peer_monitor import PROBE_TIMEOUT
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 IMAGE = "shoal-lab"
@@ -157,6 +161,20 @@ def test_a_failed_join_leaves_the_node_outside_and_clean(founded: Daemon, two: D
 
 
 @pytest.mark.soak
+def test_a_host_with_several_interfaces_joins_with_the_address_that_reaches_the_manager(
+    founded: Daemon, two: Daemon
+) -> None:
+    two.host.run("ip", "link", "add", "a-public", "type", "bridge")
+    try:
+        two.host.run("ip", "address", "add", "198.51.100.7/24", "dev", "a-public")
+        two.host.run("ip", "link", "set", "a-public", "up")
+        token = founded.get("/swarm")["JoinTokens"]["Worker"]
+        two.enter("join", "--token", token, f"{founded.address}:2377")
+        assert founded.get("/nodes/two")["Status"]["Addr"] == two.address
+    finally:
+        two.host.run("ip", "link", "delete", "a-public")
+
+
 def test_pending_join_completes_when_the_manager_responds(founded: Daemon, two: Daemon) -> None:
     token = founded.docker("swarm", "join-token", "-q", "worker")
     founded.pause()
@@ -331,6 +349,94 @@ def test_a_host_that_goes_off_ends_its_tasks_and_is_not_waited_for(founded: Daem
     assert two.engine("ps", "--format", "{{.Names}}") == "not-ours"
     two.engine("rm", "--force", "not-ours")
     founded.docker("service", "rm", "db")
+
+
+def start_on_two(manager: Daemon, ledger: Path, **services: tuple[str, ...]) -> None:
+    """Start services that add a line to their file in `ledger` at each start. They may move later."""
+    manager.docker("node", "update", "--availability", "pause", "one")
+    for name, flags in services.items():
+        manager.docker(
+            *("service", "create", "--detach", "--no-resolve-image", "--stop-grace-period", "0s", *flags),
+            *("--name", name, "--mount", f"type=bind,source={ledger},target=/ledger", IMAGE),
+            *("sh", "-c", f"echo started >> /ledger/{name}; exec sleep 1d"),
+        )
+    wait_until(lambda: count_starts(ledger) == dict.fromkeys(services, 1), what="the tasks have started")
+    wait_until(
+        lambda: [task["Status"]["State"] for task in manager.get("/tasks")] == ["running"] * len(services),
+        what="the manager knows that",
+    )
+
+
+def count_starts(ledger: Path) -> dict[str, int]:
+    return {file.name: len(file.read_text().split()) for file in ledger.iterdir()}
+
+
+@pytest.mark.parametrize(
+    ("has_mesh", "patience"),
+    [
+        (True, 0),
+        *(pytest.param(has_mesh, 3 * PROBE_TIMEOUT, marks=pytest.mark.soak) for has_mesh in (True, False)),
+    ],
+)
+def test_an_only_writer_is_replaced_when_its_host_is_gone_but_not_when_its_daemon_is(
+    cluster: Cluster, founded: Daemon, two: Daemon, tmp_path: Path, *, has_mesh: bool, patience: float
+) -> None:
+    if not has_mesh:
+        founded.docker("network", "rm", "ingress", stdin=b"y\n")
+    Cluster.join(two, founded, "worker")
+    founded.set_down_after("5s")
+    start_on_two(founded, tmp_path, store=())
+    founded.docker("node", "update", "--availability", "active", "one")
+    two.kill()
+    wait_until(lambda: founded.get("/nodes/two")["Status"]["State"] == "down", what="the node is down")
+    time.sleep(patience)
+    assert "shoal node rm --force two" in founded.shoal("service", "why", "store")
+    assert len(founded.problems("task_node_down")) == 1
+    assert count_starts(tmp_path) == {"store": 1}
+
+    cluster.lab.unplug("two")
+    try:
+        wait_until(lambda: count_starts(tmp_path) == {"store": 2}, what="the task fails over")
+    finally:
+        cluster.lab.plug("two")
+
+
+@pytest.mark.soak
+def test_a_reboot_repeats_only_the_work_that_may_be_retried(
+    founded: Daemon, two: Daemon, tmp_path: Path
+) -> None:
+    Cluster.join(two, founded, "worker")
+    never = ("--restart-condition", "none")
+    start_on_two(founded, tmp_path, once=never, job=(*never, "--mode", "replicated-job"), server=())
+    assert two.process is not None
+    two.process.send_signal(signal.SIGPWR)
+    two.process.wait(WAIT_TIMEOUT)
+    two.start()
+    wait_until(lambda: count_starts(tmp_path)["server"] == 2, what="the server is back")
+    for name in ("once", "job"):
+        wait_until(lambda name=name: "not restarted" in founded.shoal("service", "why", name), what=name)
+    assert count_starts(tmp_path) == {"once": 1, "job": 1, "server": 2}
+
+
+@pytest.mark.soak
+def test_a_silent_file_server_stops_only_the_tasks_that_use_it(one: Daemon, tmp_path: Path) -> None:
+    create = ("service", "create", "--detach", "--no-resolve-image", "--stop-grace-period", "0s")
+    # The engine blocks while it looks up the device.
+    options = f"volume-opt=type=ext4,volume-opt=device={tmp_path}/nas/disk"
+    count = str(8 + 4 * (os.cpu_count() or 1))
+    one.enter_by_api("init", AdvertiseAddr=one.address)
+    with silent_share(tmp_path / "nas"):
+        for name, target in (("created", "/bin"), ("started", "/media")):
+            mount = f"source={name}-files,target={target},{options}"
+            one.docker(*create, "--name", name, "--replicas", count, "--mount", mount, IMAGE, *FOREVER)
+            wait_until(
+                lambda name=name: f"volume {name}-files" in one.shoal("service", "why", name),
+                what="the volume is named",
+            )
+            one.docker(*create, "--name", f"beside-{name}", IMAGE, *FOREVER)
+            one.wait_running(f"beside-{name}", 1)
+            assert f"volume {name}-files" in str(one.get("/shoal/status")["Troubles"])
+            one.docker("service", "rm", name)
 
 
 # -- a socket that outlives the daemon -----------------------------------------------------------------------

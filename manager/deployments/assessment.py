@@ -17,6 +17,7 @@ from manager.queries.lifecycle.drift import (
     make_up_to_date_predicate,
 )
 from manager.queries.lifecycle.policies import allows_clean_exit, get_restart_policy
+from manager.queries.lifecycle.retries import will_resume
 from manager.queries.lifecycle.sidecar_slots import get_sidecar_template
 from manager.queries.lifecycle.working_version import has_left_port_unserved, has_quit, is_routine_exit
 from manager.queries.nodes.messages import Message
@@ -164,7 +165,9 @@ def is_failure(snapshot: Snapshot, task: Task) -> bool:
 
 
 def is_own_failure(snapshot: Snapshot, task: Task) -> bool:
-    """Return True for a failure that can fail a deployment: neither the node nor the main task caused it."""
+    """Return True for a failure that can fail a deployment. An interruption that is made up for can't."""
     return has_quit(snapshot, task) or (
-        task.state in FAILED_STATES and not task.was_interrupted and not is_orphaned_sidecar(snapshot, task)
+        task.state in FAILED_STATES
+        and not will_resume(snapshot, task)
+        and not is_orphaned_sidecar(snapshot, task)
     )

@@ -11,6 +11,7 @@ from manager.queries.availability.lost_tasks import (
     awaits_lease,
     find_previous_writer,
     is_held,
+    is_sole_writer,
     is_unrepeatable,
 )
 from manager.store.snapshot import Snapshot
@@ -58,6 +59,13 @@ def _explain_wait(snapshot: Snapshot, service: Service, task: Task) -> NodeWait:
         )
         if service.runs is not None and service.runs.schedule is not None:
             outlook += ", unless the next scheduled run has started by then"
+    elif not is_sole_writer(snapshot, task):
+        risk = "a second task could corrupt its data"
+        outlook += ", or elsewhere once that host stops answering"
+        text = f"Start shoald on {node.called}, or power that host off"
+        remediation = suggest_removal(
+            snapshot, node, f"{text}. If the task's container has stopped, remove the node", fallback=text
+        )
     elif has_local_data(snapshot, task):
         risk = "no other node has its data"
         text = f"If {node.called} is lost for good, remove it to start the task elsewhere without its data"

@@ -5,7 +5,6 @@ from manager.data.volumes import is_bound_to_primary
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
-from manager.queries.availability.lost_tasks import forbids_retry
 from manager.queries.lifecycle.policies import (
     ANY,
     CRASH_LOOP_THRESHOLD,
@@ -17,16 +16,12 @@ from manager.queries.lifecycle.policies import (
     get_restart_delay,
     get_restart_policy,
 )
+from manager.queries.lifecycle.retries import is_interrupted_for_good
 from manager.queries.lifecycle.working_version import has_crashed
 from manager.store.indexes import Slot, slot_of
 from manager.store.sidecars import is_orphaned_sidecar, is_started_one_off
 from shoal_common.api.objects import Service, Task
-from shoal_common.api.services.exit_reasons import (
-    ENDED_BY_ENGINE,
-    ENDED_BY_RESTART,
-    ENDED_UNKNOWN,
-    NODE_DISCONNECTED,
-)
+from shoal_common.api.services.exit_reasons import ENDED_BY_RESTART, ENDED_UNKNOWN
 from shoal_common.api.services.sidecars import is_one_off
 from shoal_common.api.specs import SECOND, Mode, RestartPolicy
 from shoal_common.api.states import TaskState
@@ -54,14 +49,10 @@ def should_restart(policy: RestartPolicy, task: Task, context: ReconcileContext)
     if is_started_one_off(context.snapshot, task):
         return False
     service = context.snapshot.services.get(task.service_id)
-    if (
-        task.end_cause in (ENDED_BY_ENGINE, ENDED_BY_RESTART)
-        and service is not None
-        and is_one_off(service.spec)
-    ):
+    if task.end_cause == ENDED_BY_RESTART and service is not None and is_one_off(service.spec):
         return False  # a user's command is not repeated behind their back
-    if NODE_DISCONNECTED in task.status.err and forbids_retry(context.snapshot, task):
-        return False  # it was stopped because its node was silent
+    if is_interrupted_for_good(context.snapshot, task):
+        return False
     if task.state not in (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED) or task.was_interrupted:
         return True  # stopped by the orchestrator, lost with its node, or restarted by an operator
     if task.end_cause == ENDED_UNKNOWN:

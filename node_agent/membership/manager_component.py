@@ -25,7 +25,7 @@ from node_agent.console_server import ConsoleServer, open_console
 from node_agent.dependencies import NodeDependencies
 from node_agent.engine_setup.old_images import OldImageRemover
 from node_agent.host.addresses import is_local_address, split_port
-from node_agent.host.probe import probe_host
+from node_agent.host.probe import ping_host, probe_host
 from node_agent.manager_client import call_leader, make_raft_dialer
 from node_agent.membership.autolock import AutolockController
 from node_agent.membership.manager_discovery import (
@@ -264,6 +264,7 @@ def _build_manager(
             open_registries=deps.open_registries,
             open_console=partial(open_console, deps.runtime),
             probe_host=probe_host,
+            ping_host=ping_host,
             resolve_hostname=HttpPreflight(deps.clock).resolve,
             check_url=build_url_check(node.advertise_addr, store, deps.clock),
             resolve_image=partial(_resolve_image, deps.open_registries),

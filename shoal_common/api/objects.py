@@ -102,7 +102,7 @@ class NodeStatus(Value, frozen=True, kw_only=True):
     restart_window: int = field(default=0, name="Away")
     """Duration of an announced restart in ns; 0 once the node is back. Each new leader restarts the timer."""
     outage: NodeOutage | None = None
-    """Set while the node is down, if it has a task with a lease or is a replicated volume's primary."""
+    """Set while the node is down, if it has a lease, a presumed writer or a replicated volume's primary."""
     silent_since: int = 0
     """Unix time in ns at which a ready node had missed its heartbeats; 0 once it is back or down."""
 
@@ -583,7 +583,7 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
 
     @property
     def was_interrupted(self) -> bool:
-        """True if the task is meant to go on, so it is replaced at once, whatever its restart policy."""
+        """True if the task is meant to go on, so it is replaced at once, unless it may not be retried."""
         return self.was_stopped_by_node or self.end_cause == ENDED_BY_RESTART
 
     def advance(self, status: TaskStatus) -> Task:

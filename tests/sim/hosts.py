@@ -448,6 +448,7 @@ class Daemon(Process):
                 generate_key=lambda: host.rng.randbytes(32),
                 signer=RoleSigner(),
                 probe_host=self._probe_host,
+                ping_host=self._probe_host,
             )
         )
 

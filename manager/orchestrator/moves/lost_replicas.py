@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Step, StopReason, stop
 from manager.queries.availability.identity import is_on_down_node
-from manager.queries.availability.lost_tasks import is_sole_writer
+from manager.queries.availability.lost_tasks import blocks_successor
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import TaskState
 
@@ -27,8 +27,8 @@ def plan(service: Service, context: ReconcileContext) -> Step:
 
 
 def plan_slot(tasks: Iterable[Task], context: ReconcileContext) -> Step:
-    """Like `plan`, for sole writers. After an eviction, nothing would show that they could not start."""
-    return _release(tasks, lambda task: is_sole_writer(context.snapshot, task), context)
+    """Like `plan`, for other writers. After an eviction, nothing would show that they could not start."""
+    return _release(tasks, lambda task: blocks_successor(context.snapshot, task), context)
 
 
 def _release(tasks: Iterable[Task], would_block: Callable[[Task], bool], context: ReconcileContext) -> Step:

@@ -1,15 +1,17 @@
 """Which tasks wait for a down node instead of being replaced. Pure.
 
-Silence doesn't show that a task has stopped, so two kinds of task keep their slot, like stateful replicas
+Silence doesn't show that a task has stopped, so three kinds of task keep their slot, like stateful replicas
 (`identity`):
 
 - A *sole writer* has data that another node could mount, or would find empty: a replica of a database, or
   a task with `--on-disconnect stop` that writes to a host path or a remote volume. A pinned task is no such
   writer, because its volume already keeps its replacement on the node.
 - An *unrepeatable* task does work that its user doesn't want retried.
+- A *presumed writer* is an only replica of any image that writes to a host path or a remote volume. It waits
+  only while its host answers, because containers outlive their daemon (`manager.volumes.host_watch`).
 
-Every proof that such a task has stopped is written as a terminal state: its node's report, the end of its
-lease (`manager.volumes.shared_storage`), or the removal of its node.
+Every proof that a task of the first two kinds has stopped is written as a terminal state: its node's report,
+the end of its lease (`manager.volumes.shared_storage`), or the removal of its node.
 """
 
 from collections.abc import Iterator
@@ -17,13 +19,15 @@ from collections.abc import Iterator
 from manager.data.external_volumes import is_node_volume
 from manager.data.fencing import get_fence_timeout
 from manager.data.pins import has_local_data
-from manager.data.replicas import get_project_id
+from manager.data.shareable_mounts import writes_outside_node
 from manager.data.volumes import get_pinned_volumes, is_slot_pinned
+from manager.queries.availability.disruption import get_main_service
 from manager.queries.availability.identity import is_on_down_node
+from manager.queries.lifecycle.retries import forbids_retry
 from manager.store.snapshot import Snapshot
-from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.ids import Id
+from shoal_common.api.objects import Node, Service, Task, Template
 from shoal_common.api.services.fencing import ON_DISCONNECT_STOP
-from shoal_common.api.services.replicas import NO_RESTART_LABEL
 from shoal_common.api.specs import ContainerSpec
 from shoal_common.api.states import TaskState
 from shoal_common.api.storage.databases import (
@@ -43,7 +47,7 @@ def is_held(snapshot: Snapshot, task: Task) -> bool:
     return (
         is_on_down_node(snapshot, task)
         and may_have_started(task)
-        and (is_unrepeatable(snapshot, task) or is_sole_writer(snapshot, task))
+        and (is_unrepeatable(snapshot, task) or blocks_successor(snapshot, task))
     )
 
 
@@ -58,23 +62,36 @@ def is_unrepeatable(snapshot: Snapshot, task: Task) -> bool:
     return task.is_desired and forbids_retry(snapshot, task)
 
 
-def forbids_retry(snapshot: Snapshot, task: Task) -> bool:
-    service, template = snapshot.services.get(task.service_id), snapshot.template_of(task)
-    # A sidecar follows its main task, and a pre-start hook has its own deadline.
-    if service is None or task.main_task_id or service.hook_run is not None:
-        return False
-    policy = template.spec.restart_policy
-    if policy is None:
-        return service.runs is not None and service.runs.schedule is not None
-    if service.job_status is not None:
-        is_last_attempt = not policy.window and 0 < (policy.max_attempts or 0) <= task.restarts
-        return policy.condition == "none" or is_last_attempt
-    # In a project, this condition is also Compose's default.
-    is_explicit = NO_RESTART_LABEL in template.service_labels or not get_project_id(snapshot, template)
-    return policy.condition == "none" and is_explicit
-
-
 # -- data with one writer ------------------------------------------------------------------------------------
+def blocks_successor(snapshot: Snapshot, task: Task) -> bool:
+    """Return True if the task's data forbids a successor for as long as the task may be running."""
+    return is_sole_writer(snapshot, task) or _awaits_host(snapshot, task)
+
+
+def is_host_presumed_up(node: Node | None) -> bool:
+    """Return True if the node is down, and its presumed writers wait for its host to stop answering."""
+    return node is not None and node.status.outage is not None and node.status.outage.host_presumed_up
+
+
+def has_presumed_writer(snapshot: Snapshot, node_id: Id) -> bool:
+    tasks = snapshot.tasks_on(node_id).values()
+    return any(may_have_started(task) and is_presumed_writer(snapshot, task) for task in tasks)
+
+
+def is_presumed_writer(snapshot: Snapshot, task: Task) -> bool:
+    """Return True for an only replica whose replacement could write to the same files, if no pin stops it."""
+    if not task.slot or not writes_outside_node(snapshot, task):
+        return False
+    # A removed service may be created again. Only an only replica waits for its tasks.
+    service = snapshot.services.get(task.service_id)
+    is_alone = service is None or has_one_replica(get_main_service(snapshot, service).spec)
+    return is_alone and not get_pinned_volumes(snapshot, task)
+
+
+def _awaits_host(snapshot: Snapshot, task: Task) -> bool:
+    return is_host_presumed_up(snapshot.nodes.get(task.node_id)) and is_presumed_writer(snapshot, task)
+
+
 def is_sole_writer(snapshot: Snapshot, task: Task) -> bool:
     """Return True if no successor may start while the task may be running, and no pin ensures that."""
     service, container = snapshot.services.get(task.service_id), snapshot.template_of(task).spec.container
@@ -104,6 +121,24 @@ def find_previous_writer(snapshot: Snapshot, service: Service, slot: int) -> Tas
     """Return a task that must stop before the slot starts another one, or None."""
     if not slot or not service.spec.task_template.container.mounts:
         return None
+    return _find_sole_writer(snapshot, service, slot) or _find_presumed_writer(snapshot, service)
+
+
+def _find_presumed_writer(snapshot: Snapshot, service: Service) -> Task | None:
+    """An only replica can change slots, and its service can be removed and created again."""
+    if not has_one_replica(get_main_service(snapshot, service).spec):
+        return None
+    writers = (
+        task
+        for node in filter(is_host_presumed_up, snapshot.nodes.values())
+        for task in snapshot.tasks_on(node.id).values()
+        if snapshot.template_of(task).service_name == service.spec.name
+        if may_have_started(task) and is_presumed_writer(snapshot, task)
+    )
+    return min(writers, key=lambda task: task.id, default=None)
+
+
+def _find_sole_writer(snapshot: Snapshot, service: Service, slot: int) -> Task | None:
     is_server = bool(list_database_mounts(service.spec))
     if not is_server and service.extensions.on_disconnect != ON_DISCONNECT_STOP:
         return None

@@ -37,6 +37,7 @@ from manager.queries.lifecycle.drift import (
     is_task_unschedulable,
 )
 from manager.queries.lifecycle.policies import is_paused
+from manager.queries.lifecycle.retries import will_resume
 from manager.queries.services.builds import get_build, has_gone_back_without, has_same_build
 from manager.queries.services.stopped import is_stopped
 from manager.queries.stacks.revisions import is_revisioned
@@ -250,7 +251,9 @@ def _has_run_and_exited(snapshot: Snapshot, service: Service) -> bool:
     Tasks that were stopped do not count, so services start in order again after a `stop` or a reboot.
     """
     return any(
-        _has_exited(task) and not task.never_ran and has_equivalent_template(snapshot, task, service)
+        _has_exited(snapshot, task)
+        and not task.never_ran
+        and has_equivalent_template(snapshot, task, service)
         for task in _list_last_ended_tasks(snapshot, service)
     )
 
@@ -263,11 +266,11 @@ def _has_ended_for_good(snapshot: Snapshot, service: Service) -> bool:
     ):
         return False
     ended = _list_last_ended_tasks(snapshot, service)
-    return bool(ended) and all(map(_has_exited, ended))
+    return bool(ended) and all(_has_exited(snapshot, task) for task in ended)
 
 
-def _has_exited(task: Task) -> bool:
-    return task.state in (TaskState.COMPLETE, TaskState.FAILED) and not task.was_interrupted
+def _has_exited(snapshot: Snapshot, task: Task) -> bool:
+    return task.state in (TaskState.COMPLETE, TaskState.FAILED) and not will_resume(snapshot, task)
 
 
 def _list_last_ended_tasks(snapshot: Snapshot, service: Service) -> list[Task]:

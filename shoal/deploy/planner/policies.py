@@ -13,7 +13,7 @@ from shoal.client.services.extensions import LABEL_PREFIX, preserve_autoscaled_r
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.plan import KEEP, PlanStep
 from shoal.deploy.planner.existing import ExistingStack
-from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.services.replicas import NO_RESTART_LABEL, RUN_OF
 from shoal_common.api.specs import Mount
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL, build_stopped_spec, is_stopped_json
 from shoal_common.api.storage.volume_backups import BACKUP_OPTIONS
@@ -193,6 +193,18 @@ def keep_rerun_digest(request: ServiceRequest, deployed: Json) -> ServiceRequest
     body["Labels"].pop(RUN_FOR_LABEL, None)
     if digest := (deployed["Spec"].get("Labels") or {}).get(RUN_FOR_LABEL):
         body["Labels"][RUN_FOR_LABEL] = digest
+    return replace(request, body=body)
+
+
+def keep_restart_label(request: ServiceRequest, deployed: Json) -> ServiceRequest:
+    """Return a job with the deployed job's mark of `restart: "no"`. Other services are returned unchanged."""
+    value = (deployed["Spec"].get("Labels") or {}).get(NO_RESTART_LABEL)
+    is_job = request.body["Mode"].keys() & {"ReplicatedJob", "GlobalJob"}
+    if not is_job or value == request.body["Labels"].get(NO_RESTART_LABEL):
+        return request
+    body = copy_body(request)
+    if body["Labels"].pop(NO_RESTART_LABEL, None) is None:
+        body["Labels"][NO_RESTART_LABEL] = value
     return replace(request, body=body)
 
 

@@ -35,3 +35,5 @@ class NodeOutage(Value, frozen=True, kw_only=True):
     """Maps each volume to the name of a service whose task is not confirmed to self-fence."""
     host_responds: bool = False
     """True if failover is due, but the host responded to a probe or could not be probed."""
+    host_presumed_up: bool = False
+    """True if the node has an only replica that writes to shareable storage, until a probe gets no answer."""

@@ -87,14 +87,11 @@ def build_service_spec(
     ):
         labels[RESTARTS_AFTER_LABEL] = ",".join(restart_triggers)
     mode = _service_mode(model, name, service, deploy)
-    if mode.keys() & {"Replicated", "Global"}:  # a changed label would rerun a job
-        if service.expose:
-            labels[EXPOSE_LABEL] = ",".join(sorted(service.expose))
-        if (service.restart if deploy.restart_policy is None else deploy.restart_policy.condition) in (
-            "no",
-            "none",
-        ):
-            labels[NO_RESTART_LABEL] = "true"
+    if service.expose and mode.keys() & {"Replicated", "Global"}:  # a changed label would rerun a job
+        labels[EXPOSE_LABEL] = ",".join(sorted(service.expose))
+    restart = service.restart if deploy.restart_policy is None else deploy.restart_policy.condition
+    if restart in ("no", "none"):
+        labels[NO_RESTART_LABEL] = "true"
     body: dict[str, Json] = {
         "Name": f"{model.name}_{name}",
         "Labels": {**labels},

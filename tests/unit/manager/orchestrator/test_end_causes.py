@@ -13,11 +13,16 @@ NEVER = RestartPolicy(condition="none")
 
 
 @pytest.mark.parametrize(
-    ("cause", "labels", "running"),
-    [(ENDED_BY_ENGINE, {}, 1), (ENDED_BY_ENGINE, {RUN_OF: "web"}, 0), (ENDED_BY_OPERATOR, {}, 0)],
+    ("cause", "policy", "labels", "running"),
+    [
+        (ENDED_BY_ENGINE, None, {}, 1),
+        (ENDED_BY_ENGINE, None, {RUN_OF: "web"}, 0),
+        (ENDED_BY_ENGINE, NEVER, {}, 0),
+        (ENDED_BY_OPERATOR, NEVER, {}, 0),
+    ],
 )
-def test_job_stopped_by_engine_runs_again_unless_it_is_a_one_off(world, make_web, cause, labels, running):
-    job = make_web(restart_policy=NEVER, mode=ServiceMode(replicated_job=ReplicatedJobMode()))
+def test_job_stopped_by_engine_runs_again_only_if_it_may(world, make_web, *, cause, policy, labels, running):
+    job = make_web(restart_policy=policy, mode=ServiceMode(replicated_job=ReplicatedJobMode()))
     world.create(replace(job, labels=labels))
     world.settle()
     world.report(world.tasks()[0].id, TaskState.FAILED, end_cause=cause)

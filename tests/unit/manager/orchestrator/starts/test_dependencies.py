@@ -331,10 +331,12 @@ def test_finished_dependency_does_not_block_restarts(world, make_web, at_once, s
     assert len(world.running()) == 1
 
 
-@pytest.mark.parametrize("err", [START_FAILED + "no such file", HOST_SHUTDOWN])
-def test_dependency_that_did_not_exit_by_itself_is_awaited(world, make_web, err) -> None:
+@pytest.mark.parametrize(
+    ("err", "condition"), [(START_FAILED + "no such file", "none"), (HOST_SHUTDOWN, "on-failure")]
+)
+def test_dependency_that_did_not_exit_by_itself_is_awaited(world, make_web, err, condition) -> None:
     world.script = _runs
-    world.create(make_web(name="db", restart_policy=RestartPolicy(condition="none")), "s2")
+    world.create(make_web(name="db", restart_policy=RestartPolicy(condition=condition)), "s2")
     world.create(make_web(), extensions=after("db"))
     world.settle()
     world.report(world.tasks("s2")[0].id, TaskState.FAILED, err=err)

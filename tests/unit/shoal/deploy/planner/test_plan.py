@@ -9,6 +9,7 @@ from shoal.deploy.data import DataRequirements, MountSource
 from shoal.deploy.manifest import Location
 from shoal.deploy.plan import PlanRequest
 from shoal_common.api.objects import Node
+from shoal_common.api.services.replicas import NO_RESTART_LABEL
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
 from shoal_common.api.stacks.project_data import RESTARTS_AFTER_LABEL, HostPathInfo, NodeDataReport
 from stack_specs.conversion.reruns import RUN_FOR_LABEL
@@ -345,3 +346,16 @@ async def test_credentials_must_be_base64(tmp_path):
         plan = await rig.plan(replace(shop(), registry_auth={"web": "two\nlines"}))
         assert plan.rejection.code == "invalid_manifest"
         assert not rig.engine.lookups
+
+
+async def test_a_job_is_marked_as_unrepeatable_only_when_it_runs_anyway(tmp_path):
+    def with_job(definition):
+        return project_manifest(f"services: {{setup: {{{definition}, deploy: {{mode: replicated-job}}}}}}")
+
+    async with plan_rig(tmp_path) as rig:
+        await rig.apply(with_job("image: app"))
+        assert not (await rig.plan(with_job("image: app, restart: 'no'"))).has_changes
+        assert NO_RESTART_LABEL not in rig.service("setup").spec.labels
+        await rig.apply(with_job("image: app, restart: 'no', command: migrate"))
+        assert NO_RESTART_LABEL in rig.service("setup").spec.labels
+        assert not (await rig.plan(with_job("image: app, command: migrate"))).has_changes
