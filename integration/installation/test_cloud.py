@@ -316,17 +316,18 @@ class TestHostMaintenance:
             print map { $rules->{$_} } grep { "shoald.service" =~ $_ } keys %$rules"""
         assert server.run(f"perl -e '{script}'") == "0"
 
-    def test_a_new_openssl_reaches_every_process(self, cloud, server):
+    def test_a_new_library_reaches_every_process(self, cloud, server):
+        """Unlike OpenSSL, this library is the host's in Shoal's own Python too."""
         proxy, dns = list_helpers(server)
-        server.run('file=$(ls /usr/lib/*/libssl.so.3); cp "$file" "$file.new"; mv "$file.new" "$file"')
+        server.run('file=$(ls /usr/lib/*/libm.so.6); cp "$file" "$file.new"; mv "$file.new" "$file"')
         wait_until(lambda: list_helpers(server)[0] - proxy, what="HAProxy is replaced", every=1)
         wait_until(
             lambda: "systemctl restart shoald" in cloud.shoal("status"), what="status reports it", every=5
         )
-        assert says(server.run("shoal doctor"), "libssl.so.3")
+        assert says(server.run("shoal doctor"), "libm.so.6")
         server.run("systemctl restart shoald")
         wait_until(lambda: not list_helpers(server)[1] & dns, what="the DNS server is replaced", every=1)
-        assert "libssl" not in server.run("shoal doctor || true")
+        assert "libm.so" not in server.run("shoal doctor || true")
 
     @pytest.mark.parametrize(
         ("name", "old", "new", "fault"),

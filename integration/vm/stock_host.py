@@ -94,7 +94,7 @@ systemctl is-enabled shoald.service shoald.socket
 systemctl restart shoald
 shoal info
 dpkg --verify shoal
-rm -r /opt/shoal
+rm -rf /opt/shoal /opt/shoal-python
 systemctl restart shoald
 shoal info
 readlink -f "$(command -v shoald)"
