@@ -2,10 +2,12 @@
 
 from shlex import quote
 
+from manager.data.directories import DataDirectories
 from manager.data.external_volumes import lacks_volume, list_defining_nodes
+from manager.data.pins import allows_node
 from manager.diagnostics.node_removal import format_node_ref
 from manager.diagnostics.problem import Remediation
-from manager.scheduler.explain import get_candidate_nodes
+from manager.scheduler.explain import find_data_node_id, get_candidate_nodes
 from manager.scheduler.feasibility_cache import is_schedulable
 from manager.scheduler.filters import Filter, check_node_filters
 from manager.scheduler.requirements import build_task_requirements
@@ -35,6 +37,25 @@ def suggest_mount_fix(snapshot: Snapshot, task: Task) -> Remediation:
         "accept what the path contains now",
         command=Suggestion("node forget-mount", node, mount_point),
         details={"node": node, "mount": mount_point},
+    )
+
+
+def suggest_own_directory(snapshot: Snapshot, task: Task) -> Remediation | None:
+    """Return the remedy for a pending task whose only nodes have another server on its data directory."""
+    if task.state is not TaskState.PENDING or task.service_id not in snapshot.services:
+        return None
+    if not (occupied := DataDirectories(snapshot, find_data_node_id).find_occupied(task)):
+        return None
+    if only := task.node_id or find_data_node_id(snapshot, task):
+        nodes = [only]
+    else:
+        placement = snapshot.template_of(task).spec.placement
+        active = (node.id for node in snapshot.nodes.values() if is_schedulable(node))
+        nodes = [node_id for node_id in active if allows_node(snapshot, placement, node_id)]
+    if not nodes or not occupied.keys() >= {*nodes} or (occupant := occupied[min(nodes)]).is_unreported:
+        return None
+    return Remediation(
+        code="separate_data", text=occupant.remedy, details={"volume": occupant.directory.source}
     )
 
 

@@ -13,7 +13,12 @@ from manager.controlapi.storage.rebuild import can_rebuild
 from manager.data.pins import find_own_copy
 from manager.data.volumes import format_node_name, is_same_host
 from manager.diagnostics.admission import can_set_primary
-from manager.diagnostics.explain_mounts import is_awaiting_mount, suggest_creating_volume, suggest_mount_fix
+from manager.diagnostics.explain_mounts import (
+    is_awaiting_mount,
+    suggest_creating_volume,
+    suggest_mount_fix,
+    suggest_own_directory,
+)
 from manager.diagnostics.make_room import MAX_CANDIDATES, suggest_making_room
 from manager.diagnostics.problem import Remediation
 from manager.diagnostics.pull_failures import suggest_pull_fix
@@ -28,8 +33,7 @@ from manager.queries.lifecycle.working_version import has_left_port_unserved, ha
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.nodes.messages import Message
 from manager.queries.services.first_health_check import describe_health_wait
-from manager.scheduler.data_directories import DataDirectories
-from manager.scheduler.explain import find_data_node_id, lacks_generic_resources
+from manager.scheduler.explain import lacks_generic_resources
 from manager.scheduler.volume_affinity import VolumeAffinityResolver, format_primary_node, must_wait_for
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
@@ -288,8 +292,9 @@ def suggest_volume_recovery(snapshot: Snapshot, task: Task) -> Iterator[str]:
     """Yield recovery options for a task that is pending because of a volume's node affinity."""
     if task.state is not TaskState.PENDING or not task.status.err:
         return
-    if find_data_node_id(snapshot, task) in DataDirectories(snapshot).find_occupied(task):
-        return  # another replica's server would follow the volume
+    if (fix := suggest_own_directory(snapshot, task)) is not None:
+        yield _format_fix(fix)  # after a move, the other server would follow the volume
+        return
     affinity = VolumeAffinityResolver(snapshot)
     placement = affinity.resolve(task)
     # After a cluster recovery, the recorded primary node may not have the latest data, so the user must

@@ -8,6 +8,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
+from manager.data.directories import settles_directory
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta
 from manager.scheduler.feasibility_cache import FeasibilityCache
 from manager.scheduler.node_failures import FailureTracker
@@ -161,5 +162,7 @@ def may_free_capacity(snapshot: Snapshot, previous: Snapshot, changes: Changes) 
         if old is None or not old.node_id:
             continue
         if task is None or task.state.is_terminal or task.desired_state is not old.desired_state:
+            return True
+        if settles_directory(snapshot, old, task):
             return True
     return False

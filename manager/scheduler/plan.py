@@ -12,6 +12,7 @@ from operator import attrgetter
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
+from manager.data.directories import DataDirectories, awaits_removed_server
 from manager.data.pins import find_own_copy, find_owner
 from manager.data.volumes import (
     get_pinned_volumes_with_sidecars,
@@ -19,7 +20,6 @@ from manager.data.volumes import (
     is_awaiting_volume_move,
     may_be_pinned,
 )
-from manager.queries.availability.lost_tasks import awaits_removed_server
 from manager.queries.availability.unconfirmed_tasks import (
     find_unconfirmed_nodes,
     format_unconfirmed_reason,
@@ -27,7 +27,7 @@ from manager.queries.availability.unconfirmed_tasks import (
     may_have_unconfirmed_task,
 )
 from manager.queries.availability.update_order import is_rolling_back, should_start_first
-from manager.scheduler.data_directories import DataDirectories
+from manager.scheduler.explain import find_data_node_id
 from manager.scheduler.feasibility_cache import FeasibilityCache, is_schedulable
 from manager.scheduler.filters import Filter, check_node_filters, format_scheduling_error
 from manager.scheduler.host_affinity import HostAffinityResolver
@@ -279,7 +279,7 @@ class _SchedulingPass:
         self.deferred: list[Id] = []
         self.volume_affinities = VolumeAffinityResolver(snapshot)
         self._host_affinities = HostAffinityResolver(snapshot)
-        self._directories = DataDirectories(snapshot)
+        self._directories = DataDirectories(snapshot, find_data_node_id)
         self._snapshot = snapshot
         self._node_set = node_set
         self._predecessors = predecessors
@@ -442,6 +442,8 @@ class _SchedulingPass:
         # Two concurrent tasks would corrupt the data.
         if last_started is None or holds_resources(last_started) or slot_tasks[-1].was_rejected:
             return False
+        if last_started.node_id in self._directories.find_occupied(task):
+            return False
         if self._check_node(last_started.node_id, task, requirements) is not None:
             return False
         self._assign(
@@ -468,18 +470,22 @@ class _SchedulingPass:
         self, task: Task, affinity: VolumeAffinity, node_id: Id, named_resources: tuple[NamedResource, ...]
     ) -> None:
         """Assign the task to a node, which also becomes the primary node of its new volumes."""
-        if self._wait_if_silent(task, node_id):
+        if self._wait_if_silent(task, node_id) or self._wait_if_occupied(task, node_id):
             return
-        if reason := self._directories.find_occupied(task).get(node_id):
-            self._mark_unschedulable(task, f"no suitable node ({reason})")
-            return
-        self._directories.assigned[task.id] = node_id
         self.volume_affinities.record_assignment(task, affinity, node_id)
         if (owner := find_owner(self._snapshot, task)) is not None:
             self._replica_nodes[owner[0].id, owner[1]] = node_id
         self.changes.append(
             TaskChange(id=task.id, node_id=node_id, status=ASSIGNED, resources=named_resources or UNSET)
         )
+
+    def _wait_if_occupied(self, task: Task, node_id: Id) -> bool:
+        """Leave the task pending if another server has its directory on the node, or else reserve it."""
+        if (occupant := self._directories.find_occupied(task).get(node_id)) is not None:
+            self._mark_unschedulable(task, occupant.reason)
+            return True
+        self._directories.assigned[task.id] = node_id
+        return False
 
     def _assign_to_primary_node(
         self, task: Task, requirements: Requirements, affinity: VolumeAffinity
@@ -596,7 +602,7 @@ class _SchedulingPass:
             if not self._take_reserved_room(task, requirements, task.node_id):
                 self._mark_unschedulable(task, format_scheduling_error({failed_filter: 1}))
             return
-        if self._wait_if_silent(task, task.node_id):
+        if self._wait_if_silent(task, task.node_id) or self._wait_if_occupied(task, task.node_id):
             return
         named_resources = self._node_set.add_task(task.service_id, task.node_id, requirements)
         self.changes.append(TaskChange(id=task.id, status=CONFIRMED, resources=named_resources or UNSET))

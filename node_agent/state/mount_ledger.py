@@ -16,11 +16,11 @@ import msgspec
 from node_agent.state.durable import write_file
 from shoal_common.aio.blocking_thread import run_in_daemon_thread
 from shoal_common.api.errors import NotFound
+from shoal_common.api.storage.filesystems import is_local_filesystem, is_shared_filesystem
 from shoal_common.api.storage.sticky_paths import is_subpath, is_system_path
 from shoal_common.kernel.mountinfo import MountEntry, find_containing_mount, read_process_mounts
 from worker.interfaces import HostMount
-from worker.volumes.host_paths import is_shared_filesystem, trigger_automount
-from worker.volumes.locations import is_local_filesystem
+from worker.volumes.host_paths import trigger_automount
 
 _log = logging.getLogger(__name__)
 
@@ -70,8 +70,9 @@ class MountLedger:
             if is_covered or find_absent_mount(real_path, current, [share]):
                 self._awaited.add(share)
                 return HostMount(absent=share, is_covered=is_covered)
+        is_opaque = current != "/" and not is_local_filesystem(mount.type)
         if current == "/" or not current.isprintable():
-            return HostMount()
+            return HostMount(is_opaque=is_opaque)
         if remember:
             self._known.add(current)
             if is_shared:
@@ -80,7 +81,7 @@ class MountLedger:
                 await self._save()
             except OSError as error:  # a full disk must not stop tasks, and the next one tries again
                 _log.error("cannot save %s: %s", self._file, error)
-        return HostMount(share=current if is_shared else "")
+        return HostMount(share=current) if is_shared else HostMount(is_opaque=is_opaque)
 
     async def forget(self, mount_point: str) -> None:
         """Accept that paths below the mount point are on whichever filesystem has them now."""

@@ -208,6 +208,8 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension."""
     shares: Mapping[str, str] = {}
     """Shoal extension: the host mount points of shared filesystems, by the source of a writable mount."""
+    opaque_mounts: tuple[str, ...] = ()
+    """Shoal extension: the sources of writable mounts whose filesystem isn't known to be local or shared."""
     port_mismatch: PortMismatch | None = None
     """Shoal extension: exposed ports on which the running task refuses connections."""
     open_ports: tuple[int, ...] = ()

@@ -78,19 +78,20 @@ class MountGate:
         """A read-only path has no data to lose, so it only has to respond."""
         is_written = not mount.read_only
         share = self._recorder.task.expected_shares.get(mount.source, "") if is_written else ""
+        is_opaque = mount.source in self._recorder.record.status.opaque_mounts
         try:
             async with self._context.clock.timeout(FILESYSTEM_TIMEOUT):
                 found = await mounts.check(path, remember=is_written, share=share)
             wait = None
             if found.absent and is_written:
                 wait = MountWait(path=path, absent=found.absent, is_covered=found.is_covered)
-            share = share if found.absent else found.share
+            share, is_opaque = share if found.absent else found.share, found.is_opaque
         except TimeoutError:
             wait = MountWait(path=path)
         if share:
             self._remote.add(mount.source)
         if is_written:  # a task that is replaced while it waits passes the share on
-            self._recorder.report_share(mount.source, share)
+            self._recorder.report_share(mount.source, share, is_opaque=is_opaque)
         return wait
 
     async def remember_running(self) -> None:

@@ -188,6 +188,7 @@ def build_task_status(
         new_volumes=record.status.new_volumes,
         oom_kills=record.status.oom_kills,
         shares=record.status.shares,
+        opaque_mounts=record.status.opaque_mounts,
         anonymous_volumes=record.status.anonymous_volumes,
         anonymous_targets=record.status.anonymous_targets
         if container is None

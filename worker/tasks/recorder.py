@@ -143,10 +143,15 @@ class TaskRecorder:
         if not self.unassigned:
             self._context.reporter.report(self.task.id, status)
 
-    def report_share(self, source: str, mount_point: str) -> None:
+    def report_share(self, source: str, mount_point: str, *, is_opaque: bool = False) -> None:
         """Report the shared filesystem that has one of the task's mounts, or that none does."""
         shares = {**self.record.status.shares, source: mount_point}
-        status = replace(self.record.status, shares={key: point for key, point in shares.items() if point})
+        opaque = {*self.record.status.opaque_mounts, source} - (set() if is_opaque else {source})
+        status = replace(
+            self.record.status,
+            shares={key: point for key, point in shares.items() if point},
+            opaque_mounts=tuple(sorted(opaque)),
+        )
         if status != self.record.status:
             self.save(self.record.advance(status))
             if not self.unassigned:

@@ -19,6 +19,7 @@ from itertools import islice
 from shoal_common.aio import blocking_thread
 from shoal_common.api.errors import InvalidArgument, Unavailable
 from shoal_common.api.stacks.project_data import HostPathInfo
+from shoal_common.api.storage.filesystems import is_shared_filesystem
 from shoal_common.kernel.mountinfo import MountEntry, find_containing_mount, read_process_mounts
 from shoal_common.text.timestamps import format_unix_timestamp
 from worker.subprocesses import spawn_subprocess
@@ -29,24 +30,6 @@ MAX_FILES_FOR_CTIME = 100_000
 """The higher scan limit used when the caller needs the latest change time."""
 FILESYSTEM_TIMEOUT = 5.0
 """In seconds."""
-_SHARED_FILESYSTEMS = frozenset(
-    [
-        "9p",
-        "beegfs",
-        "ceph",
-        "cifs",
-        "fuse.ceph",
-        "fuse.glusterfs",
-        "fuse.sshfs",
-        "gfs2",
-        "lustre",
-        "nfs",
-        "nfs4",
-        "ocfs2",
-        "smb3",
-    ]
-)
-"""Filesystem types that several hosts can mount at the same time."""
 
 
 async def inspect_host_paths(
@@ -216,14 +199,10 @@ def _walk_files(root: str) -> Iterable[str]:
         yield from (os.path.join(directory, name) for name in names)
 
 
-def is_shared_filesystem(type_: str) -> bool:
-    return type_ in _SHARED_FILESYSTEMS
-
-
 def resolve_network_share(path: str, mounts: Iterable[MountEntry]) -> str:
     """Return a path's location on its network share, or an empty string if the path is local."""
     mount = find_containing_mount(path, mounts)
-    if mount.type not in _SHARED_FILESYSTEMS:
+    if not is_shared_filesystem(mount.type):
         return ""
     relative_path = posixpath.relpath(path, mount.mount_point)
     return posixpath.normpath("/".join((mount.source, mount.root.strip("/"), relative_path)))

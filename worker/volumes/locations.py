@@ -11,20 +11,13 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from shoal_common.api.reports import VolumeKind
+from shoal_common.api.storage.filesystems import is_local_filesystem, is_shared_filesystem
 from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.storage.volume_options import get_bound_path
 from shoal_common.api.storage.volume_transfer import DataLocation
 from shoal_common.kernel.mountinfo import MountEntry, find_containing_mount
 from worker.interfaces import LocalVolume
-from worker.volumes.host_paths import is_shared_filesystem, resolve_network_share
-
-_LOCAL_FILESYSTEMS = frozenset(
-    ("bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "jfs", "ntfs3", "overlay")
-) | {"ramfs", "reiserfs", "tmpfs", "vfat", "xfs", "zfs"}
-
-
-def is_local_filesystem(type_: str) -> bool:
-    return type_ in _LOCAL_FILESYSTEMS
+from worker.volumes.host_paths import resolve_network_share
 
 
 def classify_volume(
@@ -64,7 +57,7 @@ def locate_volume(
         )
         share = resolve_network_share(root, mounts)
         places.append(f"//{share}" if share else f"/{boot_id}/{os.stat(root).st_dev}{inner_path}")
-        if mount.type not in _LOCAL_FILESYSTEMS:
+        if not is_local_filesystem(mount.type):
             is_local, is_opaque = False, is_opaque or not share
     directories = _list_marker_directories(volume.path, mounts)
     return DataLocation(

@@ -1,21 +1,28 @@
-"""Rejects a second database server on a data directory, unless the stack's file declares both. Pure.
+"""Rejects a second database server on a data directory, unless one stack's file declares both. Pure.
 
 Two servers on one directory lose committed data, and their lock files do not work across containers. The
-usual cause is a renamed service whose old name keeps running as an orphan. The rule looks only at the
-resulting services, so it doesn't matter what else has changed. Plans, admission and `status` share it.
+usual causes are a renamed service whose old name keeps running as an orphan, and a file with a fixed volume
+name that is deployed under a second name. The rule looks only at the resulting services, so it doesn't matter
+what else has changed. Plans, admission and `status` share it.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import NamedTuple
 
+from manager.controlapi.storage.shared_volumes import predict_pins
+from manager.data.directories import DataDirectories, Occupant, has_same_program, list_served_directories
+from manager.data.pins import allows_node
 from manager.queries.lifecycle.drift import get_placement_constraints
 from manager.queries.services.stopped import is_stopped
 from manager.queries.stacks.declared_services import list_declared_services
+from manager.scheduler.explain import find_data_node_id
 from manager.store.snapshot import Snapshot
+from manager.store.templates import build_task_template
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.constraints import matches_constraints
 from shoal_common.api.errors import Conflict
+from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import (
     STACK_LABEL,
@@ -44,39 +51,34 @@ class ServerPair(NamedTuple):
         return frozenset((self.first.spec.name, self.second.spec.name))
 
 
-def list_served_directories(spec: ServiceSpec) -> list[DataDirectory]:
-    directories = recognize_database(spec.task_template.container).list_directories(Protection.ONE_WRITER)
-    return [directory for directory in directories if "{{" not in directory.source]
-
-
-def is_certain_server(spec: ServiceSpec) -> bool:
+def _is_certain_server(spec: ServiceSpec) -> bool:
     return recognize_database(spec.task_template.container).gets(Protection.REFUSE_SECOND_SERVER)
 
 
 def iter_server_pairs(snapshot: Snapshot, services: Iterable[Service]) -> Iterator[ServerPair]:
     """Yield the pairs of services that may run a database server on the same directory, or on nested ones."""
-    users: dict[tuple[str, str], list[Service]] = {}
-    directories: dict[tuple[str, str], DataDirectory] = {}
+    users: dict[tuple[tuple[str, ...], str], list[Service]] = {}
+    directories: dict[tuple[tuple[str, ...], str], DataDirectory] = {}
     for service in filter(_is_meant_to_run, services):
         for directory in list_served_directories(service.spec):
-            key = directory.location, directory.family
+            key = directory.locations, directory.family
             directories[key] = directory
             users.setdefault(key, []).append(service)
     for key, own in sorted(users.items()):
         directory = directories[key]
         overlapping = (other for other in users if directory.overlaps(directories[other]))
         nearby = {item.spec.name: item for other in overlapping for item in users[other]}
-        servers = {item.id for item in nearby.values() if is_certain_server(item.spec)}
+        servers = {item.id for item in nearby.values() if _is_certain_server(item.spec)}
         for first, second in combinations((nearby[name] for name in sorted(nearby)), 2):
             if first not in own:
                 continue  # the pair belongs to another directory
             if servers and servers.isdisjoint((first.id, second.id)):
                 continue  # scripts beside the actual server
             if not (directory.is_local and _are_kept_apart(snapshot, first, second)):
-                is_certain = servers >= {first.id, second.id} or _get_program(first) == _get_program(second)
-                is_nested = all(
-                    other.location != directory.location for other in list_served_directories(second.spec)
+                is_certain = servers >= {first.id, second.id} or has_same_program(
+                    first.spec.task_template.container, second.spec.task_template.container
                 )
+                is_nested = not any(map(directory.is_same, list_served_directories(second.spec)))
                 yield ServerPair(first, second, directory, is_certain, is_nested)
 
 
@@ -87,7 +89,10 @@ def check_deployment(
     deployed: Collection[str],
     unselected: Collection[str] = (),
 ) -> None:
-    """Raise Conflict if one of the `deployed` services ends up on the data directory of an orphan."""
+    """Raise Conflict if a `deployed` service ends up on the directory of an orphan or of another stack."""
+    for service in after.services_of_stack(file.name).values():
+        if service.spec.name in deployed:
+            _check_other_stacks(after, service, before.services.get(service.id))
     if not (pairs := [*iter_server_pairs(after, after.services_of_stack(file.name).values())]):
         return
     declared = list_declared_services(file) or {*deployed, *unselected}
@@ -107,6 +112,7 @@ def check_service_change(snapshot: Snapshot, changes: Sequence[Change]) -> None:
     for change in changes:
         if not isinstance(change, Put) or not isinstance(service := change.object, Service):
             continue
+        _check_other_stacks(snapshot, service, snapshot.services.get(service.id))
         if not (stack := service.spec.labels.get(STACK_LABEL)) or not list_served_directories(service.spec):
             continue
         services = {**snapshot.services_of_stack(stack), service.id: service}
@@ -118,6 +124,38 @@ def check_service_change(snapshot: Snapshot, changes: Sequence[Change]) -> None:
             # Docker's client sends no file, and creates the services of a new stack in quick succession.
             if any(task.has_run for task in snapshot.tasks_of(other.id).values()):
                 raise _build_error(pair, other.spec.name)
+
+
+def _check_other_stacks(snapshot: Snapshot, service: Service, before: Service | None) -> None:
+    """Reject a new server that has no node with a copy of its own. The scheduler keeps the others apart."""
+    if (
+        not _is_meant_to_run(service)
+        or not recognize_database(service.spec.task_template.container).directories
+    ):
+        return
+    occupied = _find_occupied(snapshot, service)
+    if not occupied or (before and _is_meant_to_run(before) and _find_occupied(snapshot, before)):
+        return
+    pinned = (snapshot.volumes.get(name) for name in predict_pins(snapshot, service, 1))
+    placement = service.spec.task_template.placement
+    nodes = {volume.primary_node for volume in pinned if volume is not None and volume.primary_node} or {
+        node_id for node_id in snapshot.nodes if allows_node(snapshot, placement, node_id)
+    }
+    if nodes and nodes <= occupied.keys():
+        occupant = occupied[min(nodes)]
+        raise Conflict(
+            f"another stack or service runs a database on {describe_volume(occupant.directory.source)}, and "
+            f"{service.spec.name} would corrupt it as a second server. {occupant.remedy}",
+            code="volume_in_use",
+            volume=occupant.directory.source,
+            service=service.spec.name,
+        )
+
+
+def _find_occupied(snapshot: Snapshot, service: Service) -> Mapping[Id, Occupant]:
+    template = build_task_template(service.spec, service.extensions)
+    slot = int(service_mode(service.spec) is Mode.REPLICATED)
+    return DataDirectories(snapshot, find_data_node_id).find_other_stacks(service, template, slot)
 
 
 def is_declared(snapshot: Snapshot, stack: str, pair: ServerPair) -> bool:
@@ -151,11 +189,6 @@ def _is_meant_to_run(service: Service) -> bool:
     if service_mode(service.spec) is Mode.REPLICATED:
         return replica_count(service.spec) > 0
     return service_mode(service.spec) is Mode.GLOBAL and not is_stopped(service.spec)
-
-
-def _get_program(service: Service) -> tuple[str, ...]:
-    container = service.spec.task_template.container
-    return (container.short_image.partition(":")[0], *container.command, *container.args)[:3]
 
 
 def _are_kept_apart(snapshot: Snapshot, first: Service, second: Service) -> bool:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from manager.controlapi.storage.second_servers import list_served_directories
+from manager.data.directories import list_served_directories
 from manager.data.pins import allows_node
 from manager.data.replicas import has_replica_volumes
 from manager.data.volumes import (
@@ -61,7 +61,7 @@ def find_shared_volumes(
             yield SharedVolumeWarning(message, ends_exclusive_use=is_exclusive)
 
 
-def _predict_pins(snapshot: Snapshot, service: Service, slot: int) -> tuple[str, ...]:
+def predict_pins(snapshot: Snapshot, service: Service, slot: int) -> tuple[str, ...]:
     """Return the volumes that pin the slot once this version of the service is stored."""
     if service.id not in snapshot.services:
         service = replace(service, created_at=NEVER)
@@ -77,7 +77,7 @@ def _has_copy_per_node(snapshot: Snapshot, service: Service, name: str) -> bool:
     return (
         len(snapshot.nodes) > 1
         and name in local_volume_names(template.spec.container.mounts)
-        and any(name not in _predict_pins(snapshot, service, slot) for slot in (1, 2))
+        and any(name not in predict_pins(snapshot, service, slot) for slot in (1, 2))
     )
 
 
@@ -86,7 +86,7 @@ def warn_separate_copies(snapshot: Snapshot, service: Service) -> Iterator[str]:
     if len(snapshot.nodes) < 2 or not _has_one_place(service):
         return
     template = build_task_template(service.spec, service.extensions)
-    pinned = _predict_pins(snapshot, service, 1)
+    pinned = predict_pins(snapshot, service, 1)
     for mount in filter(is_local_volume, template.spec.container.mounts):
         if mount.source in pinned or "{{" in mount.source or get_sticky_label(mount):
             continue
@@ -122,7 +122,7 @@ def _count_writers(snapshot: Snapshot, service: Service) -> dict[str, int]:
     if not mounts:
         return {}
     template = build_task_template(service.spec, service.extensions)
-    pinned_volumes = _predict_pins(snapshot, service, 1)
+    pinned_volumes = predict_pins(snapshot, service, 1)
     placement = service.spec.task_template.placement
     max_per_node = 0 if placement is None else placement.max_replicas
     writers = {}

@@ -16,6 +16,7 @@ the end of its lease (`manager.volumes.shared_storage`), or the removal of its n
 
 from collections.abc import Iterator
 
+from manager.data.directories import iter_removed_tasks, list_named_directories
 from manager.data.external_volumes import is_node_volume
 from manager.data.fencing import get_fence_timeout
 from manager.data.pins import has_local_data
@@ -28,16 +29,12 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Task, Template
 from shoal_common.api.services.fencing import ON_DISCONNECT_STOP
-from shoal_common.api.specs import ContainerSpec
 from shoal_common.api.states import TaskState
 from shoal_common.api.storage.databases import (
-    DataDirectory,
-    Protection,
     has_one_replica,
     list_data_mounts,
     list_database_mounts,
     list_server_mounts,
-    recognize_database,
 )
 from shoal_common.api.storage.volume_options import is_local_volume
 
@@ -182,40 +179,12 @@ def _iter_leftovers(snapshot: Snapshot, template: Template) -> Iterator[Task]:
     """Yield the tasks of removed services that have the template's name or one of its shared directories."""
     container = template.spec.container
     shared = {mount.source for mount in container.mounts if not is_local_volume(mount)}
-    directories = [directory for directory in _list_directories(container) if directory.source in shared]
-    for task in _iter_removed_tasks(snapshot):
+    directories = [directory for directory in list_named_directories(container) if directory.source in shared]
+    for task in iter_removed_tasks(snapshot):
         other = snapshot.template_of(task)
         if other.service_name == template.service_name or any(
             directory.overlaps(one)
-            for one in _list_directories(other.spec.container)
+            for one in list_named_directories(other.spec.container)
             for directory in directories
         ):
             yield task
-
-
-def _list_directories(container: ContainerSpec) -> list[DataDirectory]:
-    directories = recognize_database(container).list_directories(Protection.AWAIT_REMOVED_SERVER)
-    return [directory for directory in directories if "{{" not in directory.source]
-
-
-def _iter_removed_tasks(snapshot: Snapshot) -> Iterator[Task]:
-    for service_id in snapshot.indexes.by_service:
-        if service_id not in snapshot.services:
-            yield from snapshot.tasks_of(service_id).values()
-
-
-def awaits_removed_server(snapshot: Snapshot, container: ContainerSpec) -> bool:
-    """Return True while a removed service is still shutting down on one of the container's directories.
-
-    A database writes its last data then, which a renamed successor would miss or overwrite.
-    """
-    if not (directories := _list_directories(container)):
-        return False
-    return any(
-        directory.overlaps(other)
-        for task in _iter_removed_tasks(snapshot)
-        if TaskState.STARTING <= task.state <= TaskState.RUNNING
-        if task.node_id in snapshot.nodes and not is_on_down_node(snapshot, task)
-        for other in _list_directories(snapshot.template_of(task).spec.container)
-        for directory in directories
-    )

@@ -70,6 +70,20 @@ def get_host_path(mount: Mount) -> str:
     return _normalize_path(mount.source) if mount.type == "bind" else ""
 
 
+def get_device(mount: Mount) -> str:
+    """Return the storage that a volume's options name: a host path, or a server and its export."""
+    driver = mount.driver
+    if mount.type != "volume" or driver is None or driver.name not in ("", "local"):
+        return ""
+    device = driver.options.get("device", "")
+    if "{{" in device:
+        return ""
+    if not device or not driver.options.get("type", "").startswith(NETWORK_FILE_SYSTEMS):
+        return get_bound_path(driver.options)
+    options = dict(option.partition("=")[::2] for option in driver.options.get("o", "").split(","))
+    return (options.get("addr", "") if device.startswith(":") else "") + device
+
+
 def get_bound_path(options: DriverOptions) -> str:
     """Return the host path that the local driver's options bind, or ""."""
     is_bound = not {"bind", "rbind"}.isdisjoint(options.get("o", "").split(","))

@@ -18,7 +18,11 @@ from manager.diagnostics.checks.services.placement import (
 )
 from manager.diagnostics.checks.services.registry_login import suggest_ecr_login
 from manager.diagnostics.checks.services.slot_scan import SlotScan, TaskIssues
-from manager.diagnostics.explain_mounts import suggest_creating_volume, suggest_mount_fix
+from manager.diagnostics.explain_mounts import (
+    suggest_creating_volume,
+    suggest_mount_fix,
+    suggest_own_directory,
+)
 from manager.diagnostics.explain_service import (
     explain_insufficient_capacity,
     explain_task_state,
@@ -510,7 +514,9 @@ def _check_pending_tasks(
                     f"{format_name_list(names, overflow_label='more services')}"
                 )
         remediation = _suggest_service_why("View details", *names)
-        if tasks and any(
+        if tasks and (fix := suggest_own_directory(snapshot, tasks[0])):
+            remediation = fix
+        elif tasks and any(
             suggest_volume_recovery(snapshot, tasks[0])
         ):  # pinned to a volume, so capacity would not help
             remediation = _suggest_service_why("View recovery options", *names, goal="recover_volume")
@@ -581,7 +587,8 @@ def _unschedulable_problem(
     if rejections and (competitors := describe_competitors(snapshot, tasks[0], rejections[0].node_id)):
         reason = f"{reason}; {competitors}"
     # Some recovery options lose data, so let the user choose instead of suggesting a single command.
-    move = suggest_making_room(snapshot, tasks[0]) if rejections else None
+    move = suggest_own_directory(snapshot, tasks[0])
+    move = move or (suggest_making_room(snapshot, tasks[0]) if rejections else None)
     move = move or suggest_creating_volume(snapshot, tasks[0])
     subject = _format_task_name(snapshot, tasks[0]) if len(tasks) == 1 else name
     fix = suggest_placement_fix(snapshot, service, subject, rejections)

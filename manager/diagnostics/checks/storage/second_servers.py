@@ -23,6 +23,9 @@ def check_second_servers(snapshot: Snapshot) -> Iterator[Problem]:
         )
         if not (first and second) or (pair.directory.is_local and first.isdisjoint(second)):
             continue
+        # In one stack, the older service is the orphan. Otherwise, it is production.
+        stack = older.spec.labels.get(STACK_LABEL)
+        surplus = older if stack and stack == newer.spec.labels.get(STACK_LABEL) else newer
         names = older.spec.name, newer.spec.name
         yield Problem(
             type_key="second-server",
@@ -33,10 +36,10 @@ def check_second_servers(snapshot: Snapshot) -> Iterator[Problem]:
             remediation=Remediation(
                 code="stop_second_server",
                 text="Dump the data from both servers first. Then stop one, and restore what is missing",
-                command=Suggestion("service scale", f"{older.spec.name}=0")
-                if older.spec.mode.replicated
+                command=Suggestion("service scale", f"{surplus.spec.name}=0")
+                if surplus.spec.mode.replicated
                 else "",
-                details={"service": older.spec.name},
+                details={"service": surplus.spec.name},
             ),
             details={"services": [*names], "volume": pair.directory.source},
         )

@@ -445,6 +445,8 @@ def test_no_setting_gathers_the_replicas_on_one_directory(world):
 
 @each_shared
 def test_each_replica_has_one_writer_on_shared_storage(world, mount):
+    if mount.driver is not None and (device := mount.driver.options.get("device")):
+        mount = volume("local", **{**mount.driver.options, "device": device + "-{{.Task.Slot}}"})
     mount = replace(mount, source=mount.source + "-{{.Task.Slot}}")
     world.deploy(postgres(mount, replicas=3, update_config=START_FIRST))
     first, second, _ = world.running()
