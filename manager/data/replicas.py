@@ -21,6 +21,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
+from manager.data.external_volumes import is_on_shared_storage
 from manager.store.indexes import Slot, slot_of
 from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
@@ -45,7 +46,7 @@ from shoal_common.api.services.templates import (
 )
 from shoal_common.api.specs import STACK_LABEL, Mode, Mount, VolumeOptions, service_mode
 from shoal_common.api.states import TaskState
-from shoal_common.api.storage.databases import is_exempt, recognize_database
+from shoal_common.api.storage.databases import Protection, is_data_directory, is_exempt, recognize_database
 from shoal_common.api.storage.volume_options import is_local_volume
 from shoal_common.api.storage.volumes import STICKY_LABEL
 
@@ -185,13 +186,72 @@ def get_replica_mounts(snapshot: Snapshot, template: Template, slot: Slot) -> Se
     if not volumes:
         return mounts
     mounted = {posixpath.normpath(mount.target) for mount in mounts}
-    options = VolumeOptions(labels={STICKY_LABEL: "true"})
+    database, moves = (
+        recognize_database(template.spec.container),
+        _has_shared_database(snapshot, template, slot),
+    )
+    sticky, loose = (VolumeOptions(labels={STICKY_LABEL: value}) for value in ("true", "false"))
     image_mounts = [
-        Mount(type="volume", source=name, target=target, volume_options=options)
+        Mount(
+            type="volume",
+            source=name,
+            target=target,
+            volume_options=loose if moves and database.is_auxiliary(target) else sticky,
+        )
         for target, name in sorted(volumes.items())
         if target not in mounted
     ]
     return (*mounts, *image_mounts)
+
+
+def _has_shared_database(snapshot: Snapshot, template: Template, slot: Slot) -> bool:
+    """Return True if the replica's data is on shared storage, so that logs and scripts must not pin it."""
+    directories = recognize_database(template.spec.container).list_directories(Protection.ONE_WRITER)
+    if not directories or has_replica_volumes(snapshot, template):
+        return False
+    tasks = snapshot.tasks_of_slot(*slot)
+    return all(
+        any(is_on_shared_storage(snapshot, task, task.node_id, item.mount) for task in tasks)
+        for item in directories
+    )
+
+
+def find_data_path(snapshot: Snapshot, task: Task, volumes: Mapping[str, str]) -> str:
+    """Return where a database needs a volume if its image declares none, or "".
+
+    `volumes` are the anonymous volumes that the task inherits. Even a cache keeps one that it already has.
+    """
+    service, template = snapshot.services.get(task.service_id), snapshot.template_of(task)
+    database = recognize_database(template.spec.container)
+    if service is None or not database.evidence or database.directories:
+        return ""
+    is_needed = is_anonymous_database(service, template) or database.data_path in volumes
+    return database.data_path if is_needed else ""
+
+
+def keeps_data_in_container(snapshot: Snapshot, task: Task) -> bool:
+    """Return True for a database that should have a volume, and runs without any."""
+    service, template = snapshot.services.get(task.service_id), snapshot.template_of(task)
+    if service is None or not is_anonymous_database(service, template) or task.status.container is None:
+        return False
+    database = recognize_database(template.spec.container)
+    mounted = (mount.target for mount in template.spec.container.mounts if not mount.read_only)
+    targets = (*mounted, *task.status.anonymous_volumes, *task.status.anonymous_targets)
+    return all(map(database.is_auxiliary, targets))
+
+
+def list_guarded_targets(snapshot: Snapshot, task: Task, volumes: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the targets of the inherited `volumes` that may hold a database, which must not start empty."""
+    service = snapshot.services.get(task.service_id)
+    if not volumes or service is None or is_exempt(service.spec):
+        return ()
+    database = recognize_database(snapshot.template_of(task).spec.container, service.spec.name)
+    return tuple(
+        target
+        for target in sorted(volumes)
+        if database.gets(Protection.HOLD_CHANGED_VOLUME) or is_data_directory(target)
+        if not database.is_auxiliary(target)
+    )
 
 
 # -- hostnames -----------------------------------------------------------------------------------------------

@@ -162,6 +162,7 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
         ("volume_copy_removal_failed", "A stale copy can't be removed.", "copy-stays"),
         ("volume_primary_lost", "A volume's node is down or was removed.", "primary-lost"),
         ("volume_path_changed", "A service no longer uses the data in its volume.", "volume-path-changed"),
+        ("database_without_volume", "A database keeps its data in its container.", "data-in-container"),
         ("database_directory_shared", "Two services run a database on the same directory.", "second-server"),
     ),
     "Replication": (

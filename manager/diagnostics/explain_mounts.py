@@ -15,6 +15,7 @@ from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Task
 from shoal_common.api.states import TaskState
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -25,6 +26,16 @@ def is_awaiting_mount(snapshot: Snapshot, task: Task) -> bool:
 
 def suggest_mount_fix(snapshot: Snapshot, task: Task) -> Remediation:
     assert task.status.mount_wait is not None
+    if volume := task.status.mount_wait.dropped:
+        return Remediation(
+            code="migrate_data",
+            text="Deploy the previous image, and export the data. To start empty and leave the old volume on "
+            "disk, add this label until the new task runs",
+            command=Suggestion(
+                "service update --label-add", f"{STICKY_LABEL}=false", snapshot.template_of(task).service_name
+            ),
+            details={"volume": volume},
+        )
     node = format_node_ref(snapshot, snapshot.nodes[task.node_id])
     if not (mount_point := task.status.mount_wait.absent):
         text = f"Repair the disk or share on {node}, and the task starts by itself"

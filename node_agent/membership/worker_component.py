@@ -71,6 +71,7 @@ from worker.volumes.backup.restic import Restic
 from worker.volumes.cluster_backup_handler import ClusterBackupHandler
 from worker.volumes.file_swap import recover_disks
 from worker.volumes.handler import VolumeRequestHandler
+from worker.volumes.host_paths import has_files
 from worker.volumes.host_volumes import HostPathVolumeStore
 from worker.volumes.rsync import RsyncCopier
 from worker.volumes.snapshot_runner import VolumeSnapshotter
@@ -325,6 +326,7 @@ def _build_worker(
         watchdog=WatchdogClient(deps.runtime / "fencing", deps.clock),
         host_mounts=deps.mounts,
         recover_disks=recover_disks,
+        has_files=lambda name: has_files(deps.volumes, name),
         report_volumes=deps.inventory.request_refresh,
         has_oom_kills=has_oom_kills,
         is_process_gone=is_process_gone,

@@ -123,6 +123,10 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """True for a Compose project replica, which uses Compose semantics for volumes and health checks."""
     anonymous_volumes: Mapping[str, str] = {}
     """Anonymous volumes inherited from the replica's earlier tasks, keyed by mount target."""
+    data_path: str = ""
+    """For a database, the path that gets a volume if its image declares none."""
+    guarded_targets: tuple[str, ...] = ()
+    """The keys of `anonymous_volumes` that may hold a database. The task waits if it would mount none."""
     has_replica_volumes: bool = False
     """True outside projects if the task's anonymous volumes belong to a replica of a stateful service."""
     # The node's API resolves the next two names to the container.

@@ -19,6 +19,7 @@ from shoal_common.api.services.roles import PRIMARY, REPLICA
 from shoal_common.api.specs import DriverConfig, Labels, Platform, PortConfig, Reservations
 from shoal_common.api.states import TaskState
 from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.api.values import Value
 
 # Node problems are stored as text, and managers of all versions match on these strings. Do not reword them.
@@ -159,16 +160,24 @@ class MountWait(Value, frozen=True, kw_only=True):
     """Storage that keeps a task from starting."""
 
     path: str
-    """A host path, unless `remote` is set."""
+    """A host path, unless `remote` or `dropped` is set."""
     absent: str = ""
     """The mount point that held the path's data. Empty if the filesystem doesn't respond."""
     is_covered: bool = False
     """Whether another filesystem is mounted in place of the absent share."""
     remote: tuple[str, ...] = ()
     """The volumes and shared host paths of a container that the engine takes too long to create or start."""
+    dropped: str = ""
+    """The volume with a database's files, if the task's image has no VOLUME at its target, `path`."""
 
     @property
     def message(self) -> str:
+        if self.dropped:
+            return (
+                f"the database would start empty: its data is in volume {self.dropped}, and this image "
+                f"has no VOLUME at {self.path}. Go back to the previous image and export the data. To start "
+                f"without it, label the service {STICKY_LABEL}=false"
+            )
         if self.remote:
             names = " or ".join(map(describe_volume, self.remote))
             return f"the engine is still mounting {names}, whose storage may not be responding"

@@ -43,6 +43,8 @@ class WorkerDependencies(Struct, frozen=True, kw_only=True):
     host_mounts: HostMounts | None = None
     recover_disks: Callable[[Sequence[Mount]], Awaitable[None]] | None = None
     """Finishes or undoes the file swaps that a crash has interrupted on the mounts' disks."""
+    has_files: Callable[[str], Awaitable[bool]] | None = None
+    """Returns False if a volume is missing or empty. Without it, every volume counts as having files."""
     report_volumes: Callable[[], None] = lambda: None
     """Called when a container mounts a volume that the node's description must list, to update it at once."""
     has_oom_kills: Callable[[int, str], bool] = lambda _pid, _container_id: False

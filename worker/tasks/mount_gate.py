@@ -18,6 +18,7 @@ from worker.tasks.container_plan import InvalidTaskError, expand_container_spec
 from worker.tasks.context import RunnerContext
 from worker.tasks.engine_slots import EngineSlots
 from worker.tasks.recorder import TaskRecorder
+from worker.volumes.anonymous import find_dropped_volumes
 from worker.volumes.host_paths import FILESYSTEM_TIMEOUT
 
 POLL_INTERVAL = 1.0
@@ -35,20 +36,36 @@ class MountGate:
         """The volumes that have a driver or options, and the host paths that are on a share."""
 
     async def is_open(self, wait_stop_requested: Callable[[], Awaitable[None]]) -> bool:
-        """Return True if the task may use its host paths. Otherwise, report why, and pause before a retry.
+        """Return True if the task may use its storage. Otherwise, report why, and pause before a retry.
 
         Raises EngineError, InvalidTaskError or TemplateError.
         """
-        mounts, clock = self._context.host_mounts, self._context.clock
-        if not self._recorder.task.spec.container.mounts:
-            return True
-        for mount, path in await self._find_paths():
+        wait = await self._check_paths() or await self._check_image_volumes()
+        self._recorder.report_mount_wait(wait)
+        if wait is not None:
+            await wait_first(wait_stop_requested, lambda: self._context.clock.sleep(POLL_INTERVAL))
+        return wait is None
+
+    async def _check_paths(self) -> MountWait | None:
+        mounts = self._context.host_mounts
+        for mount, path in await self._find_paths() if self._recorder.task.spec.container.mounts else ():
             if mounts is not None and (wait := await self._check(mounts, mount, path)) is not None:
-                self._recorder.report_mount_wait(wait)
-                await wait_first(wait_stop_requested, lambda: clock.sleep(POLL_INTERVAL))
-                return False
-        self._recorder.report_mount_wait(None)
-        return True
+                return wait
+        return None
+
+    async def _check_image_volumes(self) -> MountWait | None:
+        """A database doesn't start empty because its new image has dropped or moved its VOLUME."""
+        task, record, context = self._recorder.task, self._recorder.record, self._context
+        if not task.guarded_targets or record.container_id:
+            return None
+        image = task.spec.container.image
+        if record.image:
+            image = await context.images.resolve_reference(record.image, image)
+        declared = await context.images.get_volumes(record.image, image)
+        for target, name in find_dropped_volumes(task, declared).items():
+            if context.has_files is None or await context.has_files(name):
+                return MountWait(path=target, dropped=name)
+        return None
 
     @asynccontextmanager
     async def hold_slot(self, slots: EngineSlots) -> AsyncIterator[None]:

@@ -22,6 +22,7 @@ from shoal_common.api.stacks.project_data import HostPathInfo
 from shoal_common.api.storage.filesystems import is_shared_filesystem
 from shoal_common.kernel.mountinfo import MountEntry, find_containing_mount, read_process_mounts
 from shoal_common.text.timestamps import format_unix_timestamp
+from worker.interfaces import VolumeStore
 from worker.subprocesses import spawn_subprocess
 
 MAX_FILES_FOR_SIZE = 5_000
@@ -93,6 +94,22 @@ def ensure_host_file(path: str) -> None:
     os.makedirs(os.path.dirname(path), exist_ok=True)
     with open(path, "ab"):
         pass
+
+
+async def has_files(store: VolumeStore, name: str) -> bool:
+    """Return False only if the volume is known to be missing or empty."""
+    if (volume := await store.find(name)) is None:
+        return False
+    try:
+        size, _ = await asyncio.to_thread(_scan_visible_directory, volume.path)
+    except OSError:
+        return True
+    return bool(size)
+
+
+def _scan_visible_directory(path: str) -> tuple[int, int]:
+    os.scandir(path).close()  # an unreadable directory would otherwise appear empty
+    return _scan_directory(path, 1)
 
 
 async def find_changed_file(path: str, since: int) -> str:

@@ -43,6 +43,35 @@ async def test_image_volumes_get_names_unless_something_is_mounted_there(stage):
     assert set(stage.engine.volumes) == {"web.1_data", "old"}
 
 
+@pytest.mark.parametrize(
+    ("declared", "targets"), [([], {"/db"}), (["/logs"], {"/db", "/logs"}), (["/data"], {"/data"})]
+)
+async def test_a_database_gets_a_volume_if_its_image_declares_none_for_its_data(stage, declared, targets):
+    stage.engine.declared_volumes["app"] = declared
+    async with stage.daemon() as daemon:
+        await daemon.complete(replace(replica(), data_path="/db"))
+        assert stage.last("t1").anonymous_volumes.keys() == targets
+
+
+@pytest.mark.parametrize(
+    ("inherited", "is_empty", "waits"),
+    [({"/old": "a"}, False, True), ({"/old": "a"}, True, False), ({"/old": "a", "/data": "b"}, False, False)],
+    ids=["moved", "empty", "moved earlier"],
+)
+async def test_a_database_waits_instead_of_leaving_its_files_behind(stage, inherited, is_empty, waits):
+    async def has_files(_name):
+        return not is_empty
+
+    stage.has_files = has_files
+    task = replica(anonymous_volumes=inherited)
+    async with stage.daemon() as daemon:
+        await daemon.complete(replace(task, guarded_targets=(*inherited,)), settle=5)
+        assert stage.last("t1").state is (TaskState.PREPARING if waits else TaskState.RUNNING)
+        assert bool(stage.engine.containers()) != waits
+        await daemon.complete(task, settle=5)
+        assert (stage.last("t1").state, stage.last("t1").err) == (TaskState.RUNNING, "")
+
+
 @pytest.mark.parametrize("has_crashed", [False, True])
 async def test_an_existing_container_is_adopted_before_its_end_is_reported(stage, has_crashed):
     async with stage.daemon() as daemon:

@@ -37,6 +37,7 @@ class Stage:
         self.host = HOST
         self.watchdog = None
         self.host_mounts: HostMounts | None = None
+        self.has_files = None
         self.clock = ManualClock()
         self.standstills = FreezeTracker(self.clock)
         self.engine = MemoryEngine(self.clock, images=["app"], behave=behave)
@@ -95,6 +96,7 @@ class Daemon:
             kept_logs=kept_logs,
             watchdog=stage.watchdog,
             host_mounts=stage.host_mounts,
+            has_files=stage.has_files,
             has_oom_kills=lambda _pid, _container_id: stage.has_oom_kills,
             is_process_gone=lambda _pid: stage.is_process_gone,
         )

@@ -1,4 +1,4 @@
-"""Finds data that a replica left behind because its new image declares another VOLUME path. No I/O.
+"""Finds data that a replica's image leaves without a volume, or behind in an earlier VOLUME. No I/O.
 
 A plan cannot tell, because the paths are known only once a node has pulled the image.
 """
@@ -6,12 +6,39 @@ A plan cannot tell, because the paths are known only once a node has pulled the 
 from collections.abc import Iterator
 from posixpath import normpath
 
+from manager.data.replicas import is_anonymous_database, keeps_data_in_container
 from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
-from shoal_common.api.states import Kind
+from shoal_common.api.states import Kind, TaskState
 
 
 def check_image_volumes(snapshot: Snapshot) -> Iterator[Problem]:
+    yield from _check_changed_paths(snapshot)
+    yield from _check_missing_volumes(snapshot)
+
+
+def _check_missing_volumes(snapshot: Snapshot) -> Iterator[Problem]:
+    for service_id, service in sorted(snapshot.services.items()):
+        if not is_anonymous_database(service, snapshot.templates[service_id, service.template_version]):
+            continue
+        tasks = (task for task in snapshot.tasks_of(service_id).values() if task.state is TaskState.RUNNING)
+        if any(keeps_data_in_container(snapshot, task) for task in tasks):
+            yield Problem(
+                type_key="data-in-container",
+                kind=Kind.SERVICE,
+                ids=(service_id,),
+                title=f"{service.spec.name} keeps its database in its container",
+                reason="its image declares no VOLUME, so the data is lost when the task is replaced",
+                remediation=Remediation(
+                    code="migrate_data",
+                    text="Export the data, mount a volume at the data directory, and import it again",
+                ),
+                is_note=True,
+                details={"service": service.spec.name},
+            )
+
+
+def _check_changed_paths(snapshot: Snapshot) -> Iterator[Problem]:
     for (name, slot), volumes in sorted(snapshot.indexes.anonymous_volumes.items()):
         if len(volumes) < 2 or (service := snapshot.get_by_name(Kind.SERVICE, name)) is None:
             continue

@@ -89,6 +89,18 @@ async def test_a_local_filesystem_does_not_pass_for_the_share_that_was_mounted_t
 
 
 @pytest.mark.root
+async def test_only_a_known_filesystem_counts_as_local_or_shared(tmp_path):
+    nas = tmp_path / "nas"
+    for mount, expected in (
+        (empty_share(nas, "fuse.ceph-fuse"), HostMount(share=str(nas))),
+        (empty_share(nas, "fuse.juicefs"), HostMount(is_opaque=True)),
+        (local_disk(nas), HostMount()),
+    ):
+        with mount:
+            assert await MountLedger(tmp_path / "mounts.json").check(f"{nas}/db") == expected
+
+
+@pytest.mark.root
 async def test_a_local_filesystem_does_not_pass_for_another_nodes_share(tmp_path):
     ledger, nas = MountLedger(tmp_path / "mounts.json"), tmp_path / "nas"
     with empty_share(nas, "fuse.unknown"):
