@@ -343,7 +343,8 @@ def test_a_second_server_waits_instead_of_opening_the_same_directory(mount, repl
     first = world.deploy(postgres(mount, replicas=replicas))
     world.change(postgres(mount, replicas=2))
     assert (world.alive(), first.slot) == ([first], 1)
-    assert mentions(max(task.status.err for task in world.wanted()), "replica 1", mount.source)
+    source = mount.source.replace("{{.Service.Name}}", "db")
+    assert mentions(max(task.status.err for task in world.wanted()), "replica 1", source)
     explained = of_service(world.now, world.now.services[first.service_id]).tasks
     assert not [reason for task in explained for reason in task.reasons if "volume move" in reason]
     world.change(postgres(mount, replicas=2, image="postgres:15.1"))
