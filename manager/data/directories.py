@@ -27,7 +27,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, Template
 from shoal_common.api.services.stateful_mounts import to_replica_mount
 from shoal_common.api.specs import STACK_LABEL, ContainerSpec, Mount, ServiceSpec
-from shoal_common.api.states import NodeState, TaskState
+from shoal_common.api.states import TaskState
 from shoal_common.api.storage.databases import DataDirectory, Protection, recognize_database
 from shoal_common.api.storage.filesystems import is_local_filesystem
 from shoal_common.api.storage.sticky_paths import describe_volume
@@ -354,36 +354,6 @@ def _get_start(task: Task) -> int:
 
 def _get_end(task: Task) -> int:
     return task.status.timestamp if task.state.is_terminal else _FOREVER
-
-
-# -- removed services ----------------------------------------------------------------------------------------
-def awaits_removed_server(snapshot: Snapshot, container: ContainerSpec) -> bool:
-    """Return True while a removed service is still shutting down on one of the container's directories.
-
-    A database writes its last data then, which a renamed successor would miss or overwrite.
-    """
-    if not (directories := list_named_directories(container)):
-        return False
-    return any(
-        directory.overlaps(other)
-        for task in iter_removed_tasks(snapshot)
-        if TaskState.STARTING <= task.state <= TaskState.RUNNING
-        if (node := snapshot.nodes.get(task.node_id)) and node.status.state is not NodeState.DOWN
-        for other in list_named_directories(snapshot.template_of(task).spec.container)
-        for directory in directories
-    )
-
-
-def list_named_directories(container: ContainerSpec) -> list[DataDirectory]:
-    """Like `list_served_directories`, but also for a tool."""
-    directories = recognize_database(container).list_directories(Protection.AWAIT_REMOVED_SERVER)
-    return [directory for directory in directories if "{{" not in directory.source]
-
-
-def iter_removed_tasks(snapshot: Snapshot) -> Iterator[Task]:
-    for service_id in snapshot.indexes.by_service:
-        if service_id not in snapshot.services:
-            yield from snapshot.tasks_of(service_id).values()
 
 
 # -- the index -----------------------------------------------------------------------------------------------

@@ -4,16 +4,11 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from manager.data.pins import has_local_data
+from manager.data.writers import find_previous_writer, is_sole_writer
 from manager.diagnostics.node_removal import suggest_removal
 from manager.diagnostics.problem import Remediation
 from manager.queries.availability.identity import is_on_down_node
-from manager.queries.availability.lost_tasks import (
-    awaits_lease,
-    find_previous_writer,
-    is_held,
-    is_sole_writer,
-    is_unrepeatable,
-)
+from manager.queries.availability.lost_tasks import awaits_lease, is_held, is_unrepeatable
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.states import TaskState

@@ -12,7 +12,7 @@ from operator import attrgetter
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from manager.data.directories import DataDirectories, awaits_removed_server
+from manager.data.directories import DataDirectories
 from manager.data.pins import find_own_copy, find_owner
 from manager.data.volumes import (
     get_pinned_volumes_with_sidecars,
@@ -20,6 +20,7 @@ from manager.data.volumes import (
     is_awaiting_volume_move,
     may_be_pinned,
 )
+from manager.data.writers import awaits_removed_server
 from manager.queries.availability.unconfirmed_tasks import (
     find_unconfirmed_nodes,
     format_unconfirmed_reason,

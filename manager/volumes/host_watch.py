@@ -11,8 +11,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from manager.data.writers import has_presumed_writer, is_host_presumed_up
 from manager.loops.commit import try_commit
-from manager.queries.availability.lost_tasks import has_presumed_writer, is_host_presumed_up
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store

@@ -10,8 +10,9 @@ from manager.controlapi.networks import release_node_attachments
 from manager.controlapi.storage.rebuild import can_rebuild
 from manager.data.external_volumes import list_sole_definitions
 from manager.data.volumes import has_fixed_primary, has_replica_on, may_be_last_copy
+from manager.data.writers import may_have_started
 from manager.queries.availability.identity import iter_replica_nodes
-from manager.queries.availability.lost_tasks import is_unrepeatable, may_have_started
+from manager.queries.availability.lost_tasks import is_unrepeatable
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Expect, RecordRequest, Remove, TaskChange
 from shoal_common.api.commands import RemoveNode, UpdateNode

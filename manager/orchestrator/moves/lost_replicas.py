@@ -6,10 +6,10 @@ lease does not prove otherwise: the host may have lost its watchdog together wit
 
 from collections.abc import Callable, Iterable
 
+from manager.data.writers import blocks_successor
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Step, StopReason, stop
 from manager.queries.availability.identity import is_on_down_node
-from manager.queries.availability.lost_tasks import blocks_successor
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import TaskState
 

@@ -1,42 +1,20 @@
 """Which tasks wait for a down node instead of being replaced. Pure.
 
-Silence doesn't show that a task has stopped, so three kinds of task keep their slot, like stateful replicas
-(`identity`):
+Silence doesn't show that a task has stopped, so some tasks keep their slot, like stateful replicas
+(`identity`): the writers of `manager.data.writers`, and an *unrepeatable* task, which does work that its user
+doesn't want retried.
 
-- A *sole writer* has data that another node could mount, or would find empty: a replica of a database, or
-  a task with `--on-disconnect stop` that writes to a host path or a remote volume. A pinned task is no such
-  writer, because its volume already keeps its replacement on the node.
-- An *unrepeatable* task does work that its user doesn't want retried.
-- A *presumed writer* is an only replica of any image that writes to a host path or a remote volume. It waits
-  only while its host answers, because containers outlive their daemon (`manager.volumes.host_watch`).
-
-Every proof that a task of the first two kinds has stopped is written as a terminal state: its node's report,
-the end of its lease (`manager.volumes.shared_storage`), or the removal of its node.
+Every proof that a sole writer or an unrepeatable task has stopped is written as a terminal state: its node's
+report, the end of its lease (`manager.volumes.shared_storage`), or the removal of its node.
 """
 
-from collections.abc import Iterator
-
-from manager.data.directories import iter_removed_tasks, list_named_directories
-from manager.data.external_volumes import is_node_volume
 from manager.data.fencing import get_fence_timeout
 from manager.data.pins import has_local_data
-from manager.data.shareable_mounts import writes_outside_node
-from manager.data.volumes import get_pinned_volumes, is_slot_pinned
-from manager.queries.availability.disruption import get_main_service
+from manager.data.writers import blocks_successor, may_have_started
 from manager.queries.availability.identity import is_on_down_node
 from manager.queries.lifecycle.retries import forbids_retry
 from manager.store.snapshot import Snapshot
-from shoal_common.api.ids import Id
-from shoal_common.api.objects import Node, Service, Task, Template
-from shoal_common.api.services.fencing import ON_DISCONNECT_STOP
-from shoal_common.api.states import TaskState
-from shoal_common.api.storage.databases import (
-    has_one_replica,
-    list_data_mounts,
-    list_database_mounts,
-    list_server_mounts,
-)
-from shoal_common.api.storage.volume_options import is_local_volume
+from shoal_common.api.objects import Task
 
 
 def is_held(snapshot: Snapshot, task: Task) -> bool:
@@ -48,57 +26,9 @@ def is_held(snapshot: Snapshot, task: Task) -> bool:
     )
 
 
-def may_have_started(task: Task) -> bool:
-    """Return True if the task's node may have been told to start it, and has not reported its end."""
-    return TaskState.ASSIGNED <= task.state <= TaskState.RUNNING and task.desired_state > TaskState.READY
-
-
-# -- work that may not be retried ----------------------------------------------------------------------------
 def is_unrepeatable(snapshot: Snapshot, task: Task) -> bool:
     """Return True if the task is still wanted, and its restart policy allows no further attempt."""
     return task.is_desired and forbids_retry(snapshot, task)
-
-
-# -- data with one writer ------------------------------------------------------------------------------------
-def blocks_successor(snapshot: Snapshot, task: Task) -> bool:
-    """Return True if the task's data forbids a successor for as long as the task may be running."""
-    return is_sole_writer(snapshot, task) or _awaits_host(snapshot, task)
-
-
-def is_host_presumed_up(node: Node | None) -> bool:
-    """Return True if the node is down, and its presumed writers wait for its host to stop answering."""
-    return node is not None and node.status.outage is not None and node.status.outage.host_presumed_up
-
-
-def has_presumed_writer(snapshot: Snapshot, node_id: Id) -> bool:
-    tasks = snapshot.tasks_on(node_id).values()
-    return any(may_have_started(task) and is_presumed_writer(snapshot, task) for task in tasks)
-
-
-def is_presumed_writer(snapshot: Snapshot, task: Task) -> bool:
-    """Return True for an only replica whose replacement could write to the same files, if no pin stops it."""
-    if not task.slot or not writes_outside_node(snapshot, task):
-        return False
-    # A removed service may be created again. Only an only replica waits for its tasks.
-    service = snapshot.services.get(task.service_id)
-    is_alone = service is None or has_one_replica(get_main_service(snapshot, service).spec)
-    return is_alone and not get_pinned_volumes(snapshot, task)
-
-
-def _awaits_host(snapshot: Snapshot, task: Task) -> bool:
-    return is_host_presumed_up(snapshot.nodes.get(task.node_id)) and is_presumed_writer(snapshot, task)
-
-
-def is_sole_writer(snapshot: Snapshot, task: Task) -> bool:
-    """Return True if no successor may start while the task may be running, and no pin ensures that."""
-    service, container = snapshot.services.get(task.service_id), snapshot.template_of(task).spec.container
-    if not task.slot or not container.mounts:
-        return False
-    is_server = bool(
-        list_server_mounts(container) if service is None else list_database_mounts(service.spec, container)
-    )
-    is_leased = _may_share_data(snapshot, task) and bool(get_fence_timeout(snapshot, task))
-    return (is_server or is_leased) and not get_pinned_volumes(snapshot, task)
 
 
 def awaits_lease(snapshot: Snapshot, task: Task) -> bool:
@@ -107,84 +37,3 @@ def awaits_lease(snapshot: Snapshot, task: Task) -> bool:
     if template.stateful or not get_fence_timeout(snapshot, task) or is_unrepeatable(snapshot, task):
         return False
     return not has_local_data(snapshot, task)
-
-
-def _may_share_data(snapshot: Snapshot, task: Task) -> bool:
-    mounts = list_data_mounts(snapshot.template_of(task).spec.container)
-    return not all(is_node_volume(snapshot, task, mount) for mount in mounts)
-
-
-def find_previous_writer(snapshot: Snapshot, service: Service, slot: int) -> Task | None:
-    """Return a task that must stop before the slot starts another one, or None."""
-    if not slot or not service.spec.task_template.container.mounts:
-        return None
-    return _find_sole_writer(snapshot, service, slot) or _find_presumed_writer(snapshot, service)
-
-
-def _find_presumed_writer(snapshot: Snapshot, service: Service) -> Task | None:
-    """An only replica can change slots, and its service can be removed and created again."""
-    if not has_one_replica(get_main_service(snapshot, service).spec):
-        return None
-    writers = (
-        task
-        for node in filter(is_host_presumed_up, snapshot.nodes.values())
-        for task in snapshot.tasks_on(node.id).values()
-        if snapshot.template_of(task).service_name == service.spec.name
-        if may_have_started(task) and is_presumed_writer(snapshot, task)
-    )
-    return min(writers, key=lambda task: task.id, default=None)
-
-
-def _find_sole_writer(snapshot: Snapshot, service: Service, slot: int) -> Task | None:
-    is_server = bool(list_database_mounts(service.spec))
-    if not is_server and service.extensions.on_disconnect != ON_DISCONNECT_STOP:
-        return None
-    if is_slot_pinned(snapshot, service, slot):
-        return None
-    if is_server:
-        tasks = [*_iter_same_replica(snapshot, service, slot)]
-    else:
-        tasks = [task for task in snapshot.tasks_of_slot(service.id, slot) if is_on_down_node(snapshot, task)]
-    writers = (task for task in tasks if _may_write(snapshot, task) and is_sole_writer(snapshot, task))
-    return min(writers, key=lambda task: task.id, default=None)
-
-
-def _iter_same_replica(snapshot: Snapshot, service: Service, slot: int) -> Iterator[Task]:
-    """Yield the tasks that may have the data of a database's replica. An only replica can change slots."""
-    leftovers = _iter_leftovers(snapshot, snapshot.templates[service.id, service.template_version])
-    yield from snapshot.tasks_of_slot(service.id, slot)
-    yield from (task for task in leftovers if task.slot == slot or _may_inherit(snapshot, service, task))
-    if has_one_replica(service.spec):
-        yield from (
-            task for task in snapshot.tasks_of(service.id).values() if _may_inherit(snapshot, service, task)
-        )
-
-
-def _may_inherit(snapshot: Snapshot, service: Service, task: Task) -> bool:
-    """Return True if the service's only replica could mount what the task of another slot writes to."""
-    template = snapshot.template_of(task)
-    is_numbered = all(".Task.Slot" in mount.source for mount in list_server_mounts(template.spec.container))
-    return has_one_replica(service.spec) and not is_numbered and not has_local_data(snapshot, task)
-
-
-def _may_write(snapshot: Snapshot, task: Task) -> bool:
-    node = snapshot.nodes.get(task.node_id)
-    if node is None or not may_have_started(task):
-        return False
-    is_stranded = node.description.engine_unavailable and task.state < TaskState.STARTING
-    return not is_stranded or is_on_down_node(snapshot, task)
-
-
-def _iter_leftovers(snapshot: Snapshot, template: Template) -> Iterator[Task]:
-    """Yield the tasks of removed services that have the template's name or one of its shared directories."""
-    container = template.spec.container
-    shared = {mount.source for mount in container.mounts if not is_local_volume(mount)}
-    directories = [directory for directory in list_named_directories(container) if directory.source in shared]
-    for task in iter_removed_tasks(snapshot):
-        other = snapshot.template_of(task)
-        if other.service_name == template.service_name or any(
-            directory.overlaps(one)
-            for one in list_named_directories(other.spec.container)
-            for directory in directories
-        ):
-            yield task

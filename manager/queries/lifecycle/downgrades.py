@@ -11,6 +11,7 @@ tells the user so.
 from collections.abc import Sequence
 from itertools import takewhile
 
+from manager.data.earlier_versions import list_data_sources, uses_data_of
 from manager.queries.availability.readiness_checks import has_check
 from manager.queries.lifecycle.dependencies import creation_order
 from manager.queries.lifecycle.working_version import (
@@ -30,7 +31,7 @@ from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF
 from shoal_common.api.specs import SECOND, ServiceSpec
 from shoal_common.api.stacks.deployments import Revision
 from shoal_common.api.states import TaskState
-from shoal_common.api.storage.databases import Protection, list_data_mounts, recognize_database
+from shoal_common.api.storage.databases import Protection, recognize_database
 from shoal_common.text.suggestion import Suggestion
 
 MIN_UNCHECKED_UPTIME = 5 * SECOND
@@ -65,7 +66,7 @@ def find_upgrading_task(
     started = (
         task
         for task in tasks
-        if (_has_started(task) or (is_strict and task.has_run)) and _uses_data_of(snapshot, task, target)
+        if (_has_started(task) or (is_strict and task.has_run)) and uses_data_of(snapshot, task, target)
     )
     newer = [*takewhile(lambda task: not _has_image_of(snapshot, task, target), started)]
     # Once a version has exited, its restarts prove nothing until one of them becomes ready.
@@ -122,7 +123,7 @@ def find_earlier_build(snapshot: Snapshot, task: Task) -> str | None:
     last = max(started, key=creation_order, default=None)
     template = snapshot.template_of(task)
     spec = ServiceSpec(name=template.service_name, task_template=template.spec)
-    if last is None or _has_image_of(snapshot, last, spec) or not _uses_data_of(snapshot, last, spec):
+    if last is None or _has_image_of(snapshot, last, spec) or not uses_data_of(snapshot, last, spec):
         return None
     return _get_build(snapshot, last)
 
@@ -161,7 +162,7 @@ def find_converting_task(snapshot: Snapshot, service: Service, slot: Slot) -> Ta
     newer = set(builds[builds.index(current) :]) - set(builds[: builds.index(current) + 1])
     found = []
     for task in sorted(snapshot.tasks_of_slot(*slot), key=creation_order, reverse=True):
-        if not _has_started(task) or not _uses_data_of(snapshot, task, service.spec):
+        if not _has_started(task) or not uses_data_of(snapshot, task, service.spec):
             continue
         if _get_build(snapshot, task) in newer:
             found.append(task)
@@ -181,7 +182,7 @@ def _is_database(service: Service) -> bool:
 
 def _has_own_data(service: Service, failed: Service) -> bool:
     """Return True if the service may be an unknown database, rather than a part of the failed application."""
-    own, shared = _list_sources(service.spec), _list_sources(failed.spec)
+    own, shared = list_data_sources(service.spec), list_data_sources(failed.spec)
     if not own or not own.isdisjoint(shared):
         return False
     if has_same_build(service, failed):
@@ -191,18 +192,7 @@ def _has_own_data(service: Service, failed: Service) -> bool:
     )
 
 
-def _list_sources(spec: ServiceSpec) -> set[str]:
-    return {mount.source for mount in list_data_mounts(spec.task_template.container)}
-
-
 # -- tasks ---------------------------------------------------------------------------------------------------
-def _uses_data_of(snapshot: Snapshot, task: Task, spec: ServiceSpec) -> bool:
-    template = snapshot.template_of(task)
-    if (template.stateful or task.status.anonymous_volumes) and template.service_name == spec.name:
-        return True
-    return any(mount.source in _list_sources(spec) for mount in list_data_mounts(template.spec.container))
-
-
 def _has_image_of(snapshot: Snapshot, task: Task, spec: ServiceSpec) -> bool:
     return _get_build(snapshot, task) == get_build(spec)
 
