@@ -28,7 +28,7 @@ _INSTALL_SUBCOMMANDS = {
 }
 """The install subcommand of each package manager."""
 _STDERR_TAIL_LINES = 8
-_GO_STACK_FRAME = re.compile(r"[\w./()*-]+\.[\w.()*]+(:\d+)?")
+_GO_STACK_FRAME = re.compile(r"[\w./()*-]+\.(?:[\w()*]+\.?|\.)(:\d+)?")
 """Matches a Go stack trace line. restic prints dozens of them after an error message."""
 
 

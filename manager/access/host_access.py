@@ -5,8 +5,10 @@ could let a task gain root on the host or read another service's data, so admini
 Options that are not known to be safe count as host access.
 """
 
+import glob
 import re
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 
 from manager.store.snapshot import Snapshot
 from shoal_common.api.access.host_paths import (
@@ -56,7 +58,8 @@ _SAFE_SECURITY_OPT = re.compile(
     r"|writable-cgroups[=:]false"
 )
 _TIME_ZONE_FILES = ("/etc/localtime", "/etc/timezone")
-_SERVICE_NAME, _TEMPLATE = "{{.Service.Name}}", re.compile(r"\{\{.*?\}\}")
+_SERVICE_NAME = "{{.Service.Name}}"
+_TEMPLATE = re.compile(r"\{\{.*?(?:\}\}|\Z)", re.DOTALL)
 
 
 def find_host_access(spec: ServiceSpec, extensions: Extensions) -> Iterator[HostAccess]:
@@ -155,11 +158,10 @@ def _find_existing_volume_access(snapshot: Snapshot, spec: ServiceSpec) -> Itera
     if not names:
         return
     # Templates are expanded on the node, so treat them as wildcards.
-    patterns = [".*".join(map(re.escape, _TEMPLATE.split(name))) for name in names]
-    name_pattern = re.compile("|".join(patterns))
+    globs = ["*".join(map(glob.escape, _TEMPLATE.split(name))) for name in names]
     for node in snapshot.nodes.values():
         for name, driver in node.description.host_volumes.items():
-            if name_pattern.fullmatch(name):
+            if any(fnmatchcase(name, pattern) for pattern in globs):
                 access = host_access_for_volume(driver)
                 if access is not None:
                     yield access

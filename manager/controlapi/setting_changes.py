@@ -117,7 +117,7 @@ def _redact_label(name: str, value: str) -> str:
     if not name.startswith(_PREFIX) or "\n" in value:
         return _CHANGED
     # Strip the userinfo and query string from URLs.
-    return re.sub(r"(?<=//).*@|\?.*", "", value)
+    return re.sub(r"(//)(?:.*@)?([^?\n]*)|\?.*", r"\1\2", value)
 
 
 def _format_setting(name: str, value: str) -> str:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from shoal_common.api.images.image_updates import PINNED_VERSION_COMPONENTS
 
 _NUMBER = re.compile(r"[0-9]+")
-_COMMIT = re.compile(r"(?=[0-9a-f]*[a-f])(?=[a-f]*[0-9])[0-9a-f]{7,}")
+_COMMIT = re.compile(r"(?<![0-9a-f])(?=[0-9a-f]*[a-f])(?=[a-f]*[0-9])[0-9a-f]{7,}")
 """A commit hash, whose digits are not a version."""
 _VERSION_PATTERNS = tuple(
     re.compile(pattern)

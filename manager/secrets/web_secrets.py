@@ -2,6 +2,7 @@
 
 import re
 from base64 import b64encode
+from collections.abc import Iterator
 from functools import lru_cache
 from hashlib import sha256
 from typing import NamedTuple
@@ -13,8 +14,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from shoal_common.api.specs import SECOND
 from shoal_common.text.decoding import decode_text
 
-_PEM_BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----.+?-----END \1-----", re.DOTALL)
-"""Matches a PEM block and captures its label."""
+_PEM_BEGIN = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----")
+_PEM_END = re.compile(rb"-----END ([A-Z0-9 ]+)-----")
 _HTPASSWD_HASH = re.compile(r"\$(?:apr1|2[aby]|5|6)\$|\{SHA\}")
 """Matches `htpasswd` password hashes.
 
@@ -52,15 +53,26 @@ def get_allowed_auth_digests(data: bytes | None) -> tuple[str, ...]:
         return (_DENY_ALL_DIGEST,)
 
 
+def _iter_pem_blocks(data: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the label and the text of each complete block."""
+    last_ends = {match[1]: match for match in _PEM_END.finditer(data)}
+    position = 0
+    while begin := _PEM_BEGIN.search(data, position):
+        position = begin.end()
+        if (last := last_ends.get(begin[1])) and last.start() > position:
+            position = data.index(last[0], position + 1) + len(last[0])
+            yield begin[1], data[begin.start() : position]
+
+
 @lru_cache(maxsize=1024)
 def parse_certificate_bundle(data: bytes) -> bytes:
     """Return the PEM chain, leaf first, followed by the private key. Raises ValueError if invalid."""
     keys, chain = [], []
-    for match in _PEM_BLOCK.finditer(data):
-        if match[1].endswith(b"PRIVATE KEY"):
-            keys.append(match[0])
-        elif match[1] == b"CERTIFICATE":
-            chain.append(match[0])
+    for label, block in _iter_pem_blocks(data):
+        if label.endswith(b"PRIVATE KEY"):
+            keys.append(block)
+        elif label == b"CERTIFICATE":
+            chain.append(block)
     # Multiple keys would be ambiguous.
     if not chain or len(keys) != 1:
         raise ValueError("expected a certificate chain and one private key in PEM format")

@@ -39,7 +39,7 @@ _OPEN_MIDDLEWARES = (
     *("compress", "buffering", "ratelimit", "inflight", "retry", "circuitbreaker", "passtlsclientcert"),
 )
 """Prefixes of the middleware types that admit every visitor."""
-_CLIENT_MATCHERS = re.compile(r"!?\b(?:ClientIP|Header|Query)\w*\([^)]*\)", re.IGNORECASE)
+_CLIENT_MATCHERS = re.compile(r"!?\b(?:ClientIP|Header|Query)\w*\([^)]*\)?", re.IGNORECASE)
 
 
 class _Rule(NamedTuple):

@@ -56,7 +56,7 @@ def revert_live_restore(content: bytes, original: bytes | None, *, path: object 
         settings.pop(LIVE_RESTORE_KEY, None)
         # Also remove the trailing comma, or the preceding one if this is the last key.
         return _verify_edit(
-            re.sub(rf"{_KEY_PATTERN}\w+\s*,\s*|,?\s*{_KEY_PATTERN}\w+", "", text, count=1), settings
+            re.sub(rf"{_KEY_PATTERN}\w+\s*,\s*|,?(?<!\s)\s*{_KEY_PATTERN}\w+", "", text, count=1), settings
         )
     return _verify_edit(
         re.sub(rf"({_KEY_PATTERN})\w+", rf"\1{json.dumps(original_value)}", text),

@@ -42,7 +42,7 @@ def wrap_to_width(text: str, max_width: int, *, indent: int = 0) -> list[str]:
 def split_words(text: str, *, keep_code: bool = False) -> list[str]:
     """Split `text` before spaces and after the commas of a list. Each part keeps its leading spaces."""
     code = "`[^`]*`|" if keep_code else ""
-    return re.findall(rf" *(?:(?:{code}[^ ,]|,(?=\d))+,*|,+)", text)
+    return re.findall(rf"(?<! ) *(?:(?:{code}[^ ,]|,(?=\d))+,*|,+)", text)
 
 
 def wrap_words(text: str, max_width: int, *, indent: int = 0, keep_code: bool = True) -> list[str]:

@@ -57,7 +57,9 @@ _WRITE_PATHS = {
     ),
 }
 _READ_PATTERN = re.compile("|".join(_READ_PATHS), re.ASCII)
-_WRITE_PATTERNS = {method: re.compile("|".join(paths), re.ASCII) for method, paths in _WRITE_PATHS.items()}
+_WRITE_MATCHERS = {
+    method: re.compile("|".join(paths), re.ASCII).fullmatch for method, paths in _WRITE_PATHS.items()
+}
 
 
 def is_allowed_read(method: str, path: str) -> bool:
@@ -67,7 +69,7 @@ def is_allowed_read(method: str, path: str) -> bool:
 
 def is_allowed_write(method: str, path: str) -> bool:
     """Return True if the request is an allowlisted write. A read-only console rejects these."""
-    return method in _WRITE_PATTERNS and _WRITE_PATTERNS[method].fullmatch(path) is not None
+    return method in _WRITE_MATCHERS and _WRITE_MATCHERS[method](path) is not None
 
 
 def parse_distribution_image(path: str) -> str:

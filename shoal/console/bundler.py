@@ -36,9 +36,9 @@ STYLE_SHEETS = (
 )
 """In cascade order: later sheets override earlier ones."""
 
-_IMPORT = re.compile(r'^import (?:\* as )?([^"]+) from "(\.[^"]+)";$', re.MULTILINE)
+_IMPORT = re.compile(r'^import (?:\* as )?((?:(?!^import )[^"])+) from "(\.[^"]+)";$', re.MULTILINE)
 _EXPORT = re.compile(r"^export ((?:async )?(?:function\*?|const|class) (\w+))", re.MULTILINE)
-_COMMENT = re.compile(r"^ *(?://.*|/\*\*(?:[^*]|\*(?!/))*\*/)\n", re.MULTILINE)
+_COMMENT = re.compile(r"^ *(?://.*|/\*\*(?:(?!^ */\*\*)[^*]|\*(?!/))*\*/)\n", re.MULTILINE)
 """Matches full-line comments, which make up a fifth of the source size."""
 
 

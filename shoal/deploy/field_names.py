@@ -47,7 +47,7 @@ _DETAILED_KEYS: Mapping[str, str] = {
 _RENAMED_FIELDS: Mapping[str, str] = {"MemoryBytes": "memory", "NanoCPUs": "cpus"}
 _USER_KEYED_FIELDS = ("Env.", "Labels.", "Options.", "Sysctls.", "Headers.", "Annotations.", "StorageOpt.")
 """What follows these parts of a path is the user's own key."""
-_FIELD = re.compile(r"\[[^]]*\]|(?<=\.)[A-Z]\w*")
+_FIELD = re.compile(r"\[[^]]*\]?|(?<=\.)[A-Z]\w*")
 _SPEC_PREFIXES = ("TaskTemplate.ContainerSpec.", "TaskTemplate.", "Shoal.Run.", "Shoal.")
 """Spec path prefixes with no Compose counterpart."""
 _DURATION = re.compile(

@@ -23,7 +23,7 @@ _INHERITED = ("GIT_CONFIG_", "GIT_EXEC_PATH")
 """Git's other variables, which it exports to aliases and hooks, select a repository or reinterpret paths."""
 _QUESTIONS = frozenset(("check-ignore", "--verify"))
 """With these arguments, a silent exit with code 1 means "no"."""
-_UNREADABLE_RULES = re.compile(rb"unable to access '([^/].*/)?\.gitignore': Permission denied")
+_UNREADABLE_RULES = re.compile(rb"^(?>.*?unable to access ')([^/].*/)?\.gitignore': Permission denied")
 """Git only warns about this, and then answers as if the file were empty."""
 
 

@@ -19,7 +19,7 @@ _PLAIN_KEYS = frozenset(
     {"node.id", "node.hostname", "node.ip", "node.role", "node.platform.os", "node.platform.arch"}
 )
 _LABEL_PREFIXES = ("node.labels.", "engine.labels.")
-_EXPRESSION = re.compile(r"\s*([^=!]*?)\s*(==|!=)\s*(.*?)\s*\Z", re.DOTALL)
+_EXPRESSION = re.compile(r"([^=!]*)(==|!=)(.*)", re.DOTALL)
 _KEY = re.compile(r"[A-Za-z_][A-Za-z0-9_.\-/]*\Z")
 _VALUE = re.compile(r"[A-Za-z0-9:\-_\s.*()?+\[\]\\^$|/,@]+\Z")
 
@@ -47,7 +47,7 @@ def parse_constraint(expression: str) -> Constraint:
     parts = _EXPRESSION.match(expression)
     if parts is None:
         raise InvalidConstraint(expression, "expected KEY==VALUE or KEY!=VALUE")
-    key, operator, value = parts.groups()
+    key, operator, value = map(str.strip, parts.groups())
     if not _KEY.match(key):
         raise InvalidConstraint(expression, f"key '{key}' is invalid")
     if not _VALUE.match(value):
@@ -83,10 +83,10 @@ def parse_constraint_list(text: str) -> tuple[Constraint, ...]:
 def has_malformed_address(expression: str) -> bool:
     """Return True for a `node.ip` constraint whose value is neither an address nor a subnet."""
     parts = _EXPRESSION.match(expression)
-    if parts is None or parts[1].lower() != "node.ip":
+    if parts is None or parts[1].strip().lower() != "node.ip":
         return False
     try:
-        ip_network(parts[3], strict=False)
+        ip_network(parts[3].strip(), strict=False)
     except ValueError:
         return True
     return False

@@ -25,6 +25,7 @@ _URL_CREDENTIALS = re.compile(
     r"(?<=://)(?<!sftp://)[^\s/,]+(?=@)"  # the user, which can be a token. SFTP needs its user's name
     r"|(?:(?<=://)|(?<=^s3:))[^\s/:@]*:(?!/|\d+[/,])\S*(?=@)"  # a user and password, but no port or scheme
     r"|(?<=\?)\S+"
+    r"|(?<=://)(?P<plain>[^\s/:@?]*:(?!/|\d+[/,])[^\s?]*)"  # no @ follows, so don't look for one again
 )
 _RECEIVER_URL = re.compile(r"(?P<scheme>[^:/]+://)(?P<user>[^/?#]*@)?(?P<host>[^/?#]*)(?P<rest>.*)")
 _PUBLIC_LOG_OPTIONS = frozenset({"compress", "max-buffer-size", "max-file", "max-size", "mode", "tag"})
@@ -36,7 +37,7 @@ _Conceal = Callable[[str], str]
 def conceal_url(text: str, conceal: _Conceal = lambda _: "xxxxx") -> str:
     """Replace the user, password and query of a URL in the text."""
     has_url = "://" in text or text.startswith("s3:")
-    return _URL_CREDENTIALS.sub(lambda match: conceal(match[0]), text) if has_url else text
+    return _URL_CREDENTIALS.sub(lambda match: match["plain"] or conceal(match[0]), text) if has_url else text
 
 
 def mask_credentials(cluster: Cluster) -> ClusterSpec:

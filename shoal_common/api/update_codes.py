@@ -42,7 +42,9 @@ class UpdateFailure(NamedTuple):
 
 
 _LEGACY_MESSAGES = {
-    UpdateCode.PRE_START_FAILED: re.compile(r" because \S+ failed in step .* of task (\w+)", re.DOTALL),
+    UpdateCode.PRE_START_FAILED: re.compile(
+        r"^(?>.*? because \S+ failed in step ).* of task (\w+)", re.DOTALL
+    ),
     UpdateCode.TASK_FAILED: re.compile(r" due to failure(?: or early termination of task (\w+))?"),
 }
 """Failure messages written by Docker, and by builds before 1.0, which stored no code."""

@@ -10,9 +10,9 @@ from collections.abc import Callable
 TAR_BLOCK_SIZE = 512
 _EXTENSION_TYPES = b"xLK"
 """Type flags of entries that describe the next entry: PAX records and GNU long names."""
-_PAX_SIZE = re.compile(rb"\d+ size=(\d+)\n")
+_PAX_SIZE = re.compile(rb"\d size=(\d+)\n")
 """PAX record for a file size that does not fit in the standard header."""
-_PAX_PATH = re.compile(rb"\d+ path=([^\n]*)\n")
+_PAX_PATH = re.compile(rb"(?m)^(?>.*?\d path=)(.*)\n")
 
 
 class TarFilter:

@@ -47,9 +47,9 @@ _MAX_REDIRECTS = 10
 _RETRYABLE_STATUSES = (408, 429, 500, 502, 503, 504)
 _REDIRECT_STATUSES = (301, 302, 303, 307, 308)
 _BEARER = re.compile(r"\bbearer\s+(.*)", re.IGNORECASE)
-_CHALLENGE_PARAMETER = re.compile(r'(\w+)=(?:"([^"]*)"|([^\s,"]+))')
+_CHALLENGE_PARAMETER = re.compile(r'\b(\w+)=(?:"([^"]*)"|([^\s,"]+))')
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
-_NEXT_LINK = re.compile(r'<([^>]*)>\s*;\s*rel="?next\b')
+_NEXT_LINK = re.compile(r'<([^<>]*)>\s*;\s*rel="?next\b')
 """Matches the URL of the next page in a `Link` header."""
 
 

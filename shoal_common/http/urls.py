@@ -40,7 +40,7 @@ def strip_url_credentials(url: str) -> str:
 def parse_url(url: str, *, schemes: Collection[str] = ("https",)) -> ParsedUrl:
     """Parse a URL whose scheme is one of `schemes`. Raises InvalidArgument."""
     # In an invalid URL, the password can contain any character, and the parser's error can quote it.
-    shown = re.sub(r"(?<=//).*@", "", url)
+    shown = re.sub(r"(//)(?:.*@)?(.*)", r"\1\2", url)
     try:
         parts = urlsplit(url)
         if parts.scheme not in schemes or not parts.hostname:

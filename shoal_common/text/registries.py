@@ -15,7 +15,7 @@ HUB_NAMES = (HUB, HUB_HOST, _LEGACY_HUB)
 _HUB_ALIASES = (*HUB_NAMES, "registry.hub.docker.com", "hub.docker.com")
 
 _ACCESS_DENIED = (
-    r"unauthorized|access denied|authoriz\w+ failed|no basic auth|authentication required"
+    r"unauthorized|access denied|authoriz\w{1,20} failed|no basic auth|authentication required"
     r"|incorrect username or password|(?<!permission )denied(:|$)|403 forbidden|token has expired"
 )
 _RATE_LIMITED = r"too ?many ?requests|rate limit|(status|status code|HTTP):? 429\b"

@@ -107,7 +107,7 @@ def addressing(reader: Reader) -> Iterator[None]:
 
 def fill_template(template: str) -> str:
     """Format a constant, such as "use `<up -d>`". Constants are defined before there is a reader."""
-    return re.sub(r"(?<=`)<(.+?)>(?=`)", lambda match: str(Suggestion(match[1])), template)
+    return re.sub(r"(?<=`)<([^`]+)>(?=`)", lambda match: str(Suggestion(match[1])), template)
 
 
 def repeat_flag(flag: str, values: Iterable[str]) -> list[str]:

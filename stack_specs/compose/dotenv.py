@@ -25,7 +25,7 @@ UnsetCallback = Callable[[str, str], None]
 
 _SPACE = r"[ \t\v\f\x85\xa0]"
 """Whitespace other than a line end. Unlike in Compose, a lone CR also ends a line."""
-_BLANKS_AND_COMMENTS = re.compile(r"(?:\s+|#[^\r\n]*)*")
+_BLANKS_AND_COMMENTS = re.compile(r"(?:\s+|#[^\r\n]*)*+")
 _NAME = re.compile(rf"(?:export{_SPACE}+)?(?P<name>[^=:\r\n]*)(?P<end>[=:\r\n]|$){_SPACE}*")
 _REST_OF_LINE = re.compile(r"[^\r\n]*")
 _VALID_NAME = re.compile(r"[\w.\[\]-]*")

@@ -11,7 +11,7 @@ from posixpath import normpath
 
 from stack_specs.syntax.yaml_scalars import Value
 
-_SECTION = re.compile(r"((?:[^\W\d_]:(?=.))?(?:\$\{[^}]*\}|[^:])*)(?::|$)")
+_SECTION = re.compile(r"((?:[^\W\d_]:(?=.))?(?:\$\{[^}]{0,1024}+\}|[^:])*)(?::|$)")
 """One colon-separated section. Colons after a drive letter or inside `${...}` are not separators."""
 _DRIVE = re.compile(r"[^\W\d_]:")
 _PROPAGATION_MODES = ("rprivate", "private", "rshared", "shared", "rslave", "slave")

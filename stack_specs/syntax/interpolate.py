@@ -25,11 +25,12 @@ from stack_specs.syntax.yaml_scalars import Value
 _REFERENCE = r"[_A-Za-z][_A-Za-z0-9]*(?::?[-?][^}]*)?"
 """A variable name with an optional operator and operand."""
 _VARIABLE = re.compile(
-    rf"\$(?:(?P<escaped>\$)|(?P<named>{_REFERENCE})|\{{(?P<braced>{_REFERENCE})\}}|(?P<invalid>))"
+    rf"\$(?:(?P<escaped>\$)|(?P<named>{_REFERENCE})|\{{(?P<braced>{_REFERENCE})\}}"
+    rf"|(?P<invalid>(?:\{{[_A-Za-z][_A-Za-z0-9]*:?[-?][^}}]*)?))"
 )
-"""Any `$` expression, including invalid ones."""
+"""Any `$` expression, including invalid ones. An operand without its closing brace takes the rest."""
 _INTEGER = re.compile(r"[-+]?[0-9]+")
-_FLOAT = re.compile(r"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
+_FLOAT = re.compile(r"[-+]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 
 Cast = Callable[[str], Value]
 """Converts a string or raises ValueError."""

@@ -30,8 +30,8 @@ _SMART_QUOTES = "“”„‟‘’‚‛«»"
 """Typographic quotes, as inserted by word processors."""
 _KEY = r"(?:\"[^\"]*\"|'[^']*'|[\w.-]+)"
 """A plain or quoted mapping key."""
-_VALUE = re.compile(rf"\s*(?:- +)*(?:{_KEY}:(?: +|$))?(?P<value>.*?)(?:\s+#.*)?\s*")
-"""Captures a line's value, without its key and comment."""
+_VALUE = re.compile(rf"\s*(?:- +)*(?:{_KEY}:(?: +|$))?(?P<value>.*)", re.DOTALL)
+"""Captures a line's value and comment."""
 _MISSING_SPACE = re.compile(r"\s*(?:- +)*([\w.-]+):([^\s:/]\S*)\s*")
 """`key:value` without a space after the colon. Does not match URLs such as http://host."""
 _ESCAPE_ERRORS = ("unknown escape character", "hexdecimal")
@@ -206,7 +206,7 @@ def _iter_quoted_scalars(source: bytes) -> Iterator[ScalarToken]:
 def _diagnose_line(lines: list[str], line_index: int, error: MarkedYAMLError) -> Diagnosis | None:
     """Diagnose mistakes that are visible on the error line or the previous one."""
     parts = _VALUE.fullmatch(lines[line_index])
-    value = parts["value"] if parts else ""
+    value = re.split(r"\s#", parts["value"])[0].rstrip() if parts else ""
     if value and _has_reserved_prefix(value, error.context or ""):
         return Diagnosis(
             line_index + 1,

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping
 from urllib.parse import unquote
 
 _SENSITIVE_NAME = re.compile("pass|secret|token|key|credential", re.IGNORECASE)
-_URL_CREDENTIALS = re.compile(r"://[^/@\s]*:([^/@\s]+)@")
+_URL_CREDENTIALS = re.compile(r"://(?=[^/@\s]*@)[^/@\s]*:([^/@\s]+)@")
 """Credentials in a URL, such as postgres://shop:swordfish@db."""
 
 

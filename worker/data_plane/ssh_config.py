@@ -103,7 +103,7 @@ def _read_settings(root: Path, lines: Sequence[str], depth: int) -> Iterator[tup
 
 def _parse_address(text: str, ports: Sequence[str]) -> list[SshListener]:
     """Parse `HOST[:PORT]`. A hostname counts as all addresses, because it could resolve to any of them."""
-    if match := re.fullmatch(r"(\[.*\]|[^:]*):(\w+)(%.*)?", text):
+    if match := re.fullmatch(r"(?s)(\[.*\]|[^:]*):(\w+)(%.*)?", text):
         text, ports = match[1], (match[2],)
     host = ""
     with suppress(ValueError):

@@ -32,7 +32,7 @@ from worker.volumes.host_paths import find_changed_file, measure_changed_size
 
 _CAPABILITIES_PATTERN = re.compile(r"-[a-zA-Z]*e\.([a-zA-Z]*)")
 """Extracts the capability flags from the arguments that rsync passes to its remote shell."""
-_PROGRESS_PATTERN = re.compile(rb"\s*(\d+)\s+\d+%")
+_PROGRESS_PATTERN = re.compile(rb"(?<!\d)(\d+)\s+\d+%")
 _EXACT_MTIME_FLAG = "--modify-window=-1"
 """Compare mtimes to the nanosecond. By default, rsync misses a second change within the same second."""
 _SMALL_BLOCK_SIZE = 8192

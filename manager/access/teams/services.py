@@ -635,7 +635,9 @@ def _build_source_pattern(source: str) -> str:
     # Any other template can produce arbitrary text. Many wildcards would make matching slow.
     if len(literals) > _MAX_PLACEHOLDERS + 1 or any("{{" in literal for literal in literals):
         return f"{re.escape(prefix)}.*"
-    return "[^_]*".join(map(re.escape, literals))
+    # The earliest match of an inner literal leaves the most for the rest, so no other needs to be tried.
+    first, *inner, last = map(re.escape, literals)
+    return f"{first}{''.join(f'(?>[^_]*?{literal})' for literal in inner)}[^_]*{last}"
 
 
 def _mounts_volume(service: Service, source: str) -> bool:
@@ -756,7 +758,7 @@ def select_mounted_volumes(snapshot: Snapshot, service: Service, names: Collecti
             with suppress(TemplateError):
                 literals = expand_template(source, TemplateContext(data=data), where="mount").split(_WILDCARD)
                 if len(literals) <= _MAX_PLACEHOLDERS + 1:
-                    patterns.add(r"[1-9]\d*".join(map(re.escape, literals)))
+                    patterns.add(r"[1-9]\d{0,9}".join(map(re.escape, literals)))
     matcher = re.compile(rf"({'|'.join(sorted(patterns))})(\.\d+)?")
     return set(filter(matcher.fullmatch, names))
 

@@ -32,7 +32,7 @@ from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path,
 from shoal_common.api.storage.volume_options import is_local_volume, local_volume_names
 from shoal_common.api.storage.volumes import STICKY_LABEL
 
-_PER_TASK_TEMPLATE = re.compile(r"\{\{[^}]*\.Task\.")
+_PER_TASK_TEMPLATE = re.compile(r"\{\{(?:(?!\{\{)[^}])*\.Task\.")
 _JOB_MODES = (Mode.REPLICATED_JOB, Mode.GLOBAL_JOB)
 
 

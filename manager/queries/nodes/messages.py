@@ -34,8 +34,10 @@ class Message(enum.Enum):
     PULL_RATE_LIMITED = exit_reasons.PULL_RATE_LIMITED
 
     def __init__(self, template: str) -> None:
-        pattern = re.sub(r"\\{(\w+)\\}", r"(?P<\1>.*?)", re.escape(template))
-        self.match = re.compile(pattern + r"\Z" * template.endswith("}"), re.DOTALL).match
+        # A field ends where the text after it first occurs.
+        pattern = re.escape(template) + r"\Z" * template.endswith("}")
+        pattern = re.sub(r"\\{(\w+)\\}((?:(?!\\{).)*)", r"(?>(?P<\1>.*?)\2)", pattern)
+        self.match = re.compile(pattern, re.DOTALL).match
 
     def find_all(self, node: Node) -> list[re.Match[str]]:
         """Return the node's problems of this kind, with the template's fields as groups."""

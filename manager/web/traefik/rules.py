@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from shoal_common.text.hostnames import normalize_hostname, normalize_route_path
 
-_TOKENS = re.compile(r"""\s*(&&|\|\||[(),!]|[A-Za-z]+|`[^`]*`|"[^"]*"|\S)""")
+_TOKENS = re.compile(r"""&&|\|\||[(),!]|[A-Za-z]+|`[^`]*`|"[^"]*"|\S""")
 _QUOTES = ("`", '"')
 _MAX_NESTING = 100
 _MAX_SCOPES = 100
@@ -214,12 +214,16 @@ def _find_literal_suffix(pattern: str) -> str:
     Accepts Traefik 3 syntax (`^.+[.]example[.]org$`) and Traefik 2 syntax (`{name:[a-z]+}.example.org`).
     """
     # In Traefik 3, `{4}` is a quantifier rather than a named placeholder.
-    if template := re.fullmatch(r".*\{[a-zA-Z_]\w*(?::.*)?\}([\w.-]*)", pattern):
-        return template[1].lower()
-    top_level = re.sub(r"\\.|\[[^\]]*\]", "", pattern)
-    while (reduced := re.sub(r"\([^()]*\)", "", top_level)) != top_level:
-        top_level = reduced
-    suffix = re.search(r"(\\?)((?:\\\.|[\w-])+)\$$", pattern)
-    if suffix is None or set("|()") & set(top_level):
+    head, brace, tail = pattern.rpartition("}")
+    if re.fullmatch(r"[\w.-]*", tail) and re.search(r"\{[a-zA-Z_]\w*(?::|\}\Z)", head + brace):
+        return tail.lower()
+    depth = 0
+    for character in re.sub(r"\\.|\[[^\]]*\]|(\[[^\]]*)", r"\1", pattern):
+        depth += (character == "(") - (character == ")")
+        if depth < 0 or (character == "|" and not depth):
+            return ""
+    literals = re.finditer(r"(\\?)((?:\\\.|[\w-])++)(\$$)?", pattern)
+    suffix = next((literal for literal in literals if literal[3]), None)
+    if suffix is None or depth:
         return ""
     return suffix[2][len(suffix[1]) :].replace("\\.", ".").lower()

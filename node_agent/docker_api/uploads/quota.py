@@ -48,7 +48,7 @@ def list_uploads(images: Iterable[Mapping[str, Any]], is_own: Callable[[str], bo
         labels, tags = image.get("Labels") or {}, image.get("RepoTags") or ()
         stack, name = labels.get(STACK_LABEL, ""), labels.get(UPLOAD_NAME_LABEL, "")
         if is_own(stack) and is_upload_of(stack, name) and name in map(normalize_image_name, tags):
-            layers = re.findall(r"(\w+):([0-9]{1,18}):?([0-9]{0,18})", labels.get(UPLOAD_LAYERS_LABEL, ""))
+            layers = re.findall(r"\b(\w+):([0-9]{1,18}):?([0-9]{0,18})", labels.get(UPLOAD_LAYERS_LABEL, ""))
             sizes = {key: int(size) for key, size, _ in layers}
             tar_sizes = {key: int(size) for key, _, size in layers if size}
             uploads.append(StoredUpload(image["Id"], name, tags, sizes, tar_sizes))

@@ -31,8 +31,8 @@ _POLL_INTERVAL, _MAX_POLLS = 0.05, 1200
 _NO_HOSTS = StepRunner(())
 _TEMPLATE_ERROR = re.compile(r"failed to expand templated secret (\w+)")
 _MISSING_REFERENCE_PATTERNS = {
-    "secret_targets": re.compile(r"secret target (.+) not found"),
-    "config_targets": re.compile(r"config target (.+) not found"),
+    "secret_targets": re.compile(r"(?m)^(?>.*?secret target )(.+) not found"),
+    "config_targets": re.compile(r"(?m)^(?>.*?config target )(.+) not found"),
     "labels": re.compile(r'map has no entry for key "(.+)"'),
 }
 """Patterns for unresolved template references, keyed by the TaskInputs field that supplies them."""

@@ -24,7 +24,7 @@ from shoal_common.api.errors import FailedPrecondition, Unavailable
 SECRET_DUMP_PATH = "/shoal-secrets"
 """Path in the container of the concatenated secrets."""
 _SLEEP_SECONDS = 60
-_LDD_LIBRARY = re.compile(r"(/\S+) \(0x")
+_LDD_LIBRARY = re.compile(r"(?<!\S)[^\s/]*(/\S+) \(0x")
 _DEFAULT_ENGINE = "unix:///var/run/docker.sock"
 
 

@@ -26,7 +26,7 @@ _DOCKER_RULE = re.compile(
 
 
 _FORWARDING_SYSCTL = re.compile(
-    r"^\s*-?net[./]ipv4[./](ip_forward|conf[./]all[./]forwarding)\s*=\s*1\s*$", re.MULTILINE
+    r"^[^\S\n]*-?net[./]ipv4[./](ip_forward|conf[./]all[./]forwarding)\s*=\s*1\s*$", re.MULTILINE
 )
 
 

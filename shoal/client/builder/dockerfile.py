@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from shoal.client.builder.dockerignore import IgnoreMatcher
 
-_ESCAPE_DIRECTIVE = re.compile(r"(?i)(?:#.*=.*\n)*?#\s*escape\s*=\s*`")
+_ESCAPE_DIRECTIVE = re.compile(r"(?i)(?:#[^=\n]*=.*\n)*?#\s*escape\s*=\s*`")
 _INSTRUCTION = re.compile(r"\s*(\w+)((?:\s+--\S+)*)\s*(\S*)(?:\s+(?i:AS)\s+(\S+))?")
 _FROM_OPTION = re.compile(r"""(?:--|[=,"'])from=["']?([^\s,"']+)""")
 _HEREDOC = re.compile(r"""(?<!\S)\d*<<-?["']?([A-Za-z_][\w.-]*)""")
@@ -117,7 +117,7 @@ def _parse_stages(text: str, build_args: Mapping[str, str | None]) -> list[_Stag
 
     def expand(word: str) -> str:
         word = _VARIABLE.sub(lambda use: "**" if use[3] else values.get(use[1] or use[2], "**"), word)
-        return re.sub(r"\$\{.*\}", "**", word).strip("\"'")
+        return re.sub(r"(?m)^(?>(.*?)\$\{).*\}", r"\1**", word).strip("\"'")
 
     for _, instruction in _iter_instructions(text):
         line = re.sub(r"(?i)^\s*ONBUILD\s", "", instruction)
@@ -149,7 +149,7 @@ def _iter_reads(keyword: str, flags: str, arguments: str) -> Iterator[tuple[str,
         yield from ((origin[1] if origin else "", word) for word in words[:-1])
     elif keyword == "RUN":
         for mount in re.findall(r"--mount=(\S+)", flags):
-            options = dict(re.findall("([^,=]+)=([^,]*)", mount))
+            options = dict(re.findall("(?<![^,=])([^,=]+)=([^,]*)", mount))
             if options.get("type", "bind") == "bind" or "from" in options:
                 yield options.get("from", ""), options.get("source") or options.get("src") or "."
 

@@ -9,11 +9,11 @@ import re
 
 _TOKEN = re.compile(
     r"\\."  # an escape sequence, such as \w
-    r"|(\[\^?)(\]?(?:\[[:.=].*?[:.=]\]|[^\]])*)\]"  # a bracket expression, which may start with ]
+    r"|(\[\^?)(\]?(?:\[[:.=].{0,32}?[:.=]\]|[^\]])*)(\]?)"  # a bracket expression, which may start with ]
     r"|.",
     re.DOTALL,
 )
-_BRACKET_ITEM = re.compile(r"\[[:.=].*?[:.=]\]|.-.|.", re.DOTALL)
+_BRACKET_ITEM = re.compile(r"\[[:.=].{0,32}?[:.=]\]|.-.|.", re.DOTALL)
 """An item in a bracket expression: a class such as [:alpha:], a range or a single character."""
 
 
@@ -25,7 +25,7 @@ def make_case_insensitive(pattern: str) -> str:
 def _expand_token(token: re.Match[str]) -> str:
     opening, items, text = token[1], token[2], token[0]
     if opening:
-        return f"{opening}{_expand_bracket_items(items)}]"
+        return f"{opening}{_expand_bracket_items(items)}{token[3]}"
     swapped = _swap_case(text)
     return f"[{text}{swapped}]" if swapped and len(text) == 1 else text
 

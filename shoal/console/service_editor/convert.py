@@ -30,7 +30,8 @@ _OPTION_CHOICES = [
     for option, is_named in EDITABLE_OPTIONS.items()
 ]
 _GO_ERROR = re.compile(
-    r'strconv\.Parse(?P<type>\w+): parsing ".*": (?P<cause>invalid syntax|value out of range)'
+    r'strconv\.Parse(?P<type>\w+): parsing "(?:(?!strconv\.).)*": '
+    r"(?P<cause>invalid syntax|value out of range)"
 )
 
 

@@ -22,7 +22,7 @@ from shoal.deploy.stack_source import find_used_variables, list_merged_files
 from stack_specs.compose.project import list_source_names
 from stack_specs.names import STACK_IMAGE_LABEL
 
-_BARE_NAME = re.compile(r"""\b(\w+)["']?(?:: *(?:null|~)?)?[ \t]*(?=[,}\]#\r\n]|$)""")
+_BARE_NAME = re.compile(r"""\b(\w+)["']?(?:: *+(?:null|~)?)?[ \t]*(?=[,}\]#\r\n]|$)""")
 """Matches an entry without a value, as in `args: [TOKEN]`, which takes the variable of that name."""
 
 

@@ -19,7 +19,9 @@ from stack_specs.compose.model import Build
 from stack_specs.compose.project import Project
 from stack_specs.errors import FieldError
 
-_SYNTAX_DIRECTIVE = re.compile(r"""(?im)^\s*(?:#|//)\s*syntax\s*=\s*(\S+)|\A\s*\{.*"syntax"\s*:\s*"([^"]*)""")
+_SYNTAX_DIRECTIVE = re.compile(
+    r"""(?im)^[^\S\n]*(?:#|//)\s*syntax\s*=\s*(\S+)|\A\s*\{.*"syntax"\s*:\s*"([^"]*)"""
+)
 _OFFICIAL_FRONTEND = re.compile(r"(docker\.io/)?docker/dockerfile(-upstream)?([:@].*)?")
 _ARCHITECTURES = ("amd64", "arm64", "arm")
 _SHORT_HEXADECIMAL = re.compile("[0-9a-f]{1,11}")
@@ -56,11 +58,11 @@ def _iter_references(text: str, build: Build) -> Iterator[str]:
     """Read the Dockerfile in each way that a builder might. An image that no node has is harmless."""
     yield from (source.partition("docker-image://")[2] for source in build.additional_contexts.values())
     yield from (cache.removeprefix("type=registry,ref=") for cache in build.cache_from)
-    escape = "`" if re.match(r"(?i)(?:#.*=.*\n)*?#\s*escape\s*=\s*`", text) else "\\"
+    escape = "`" if re.match(r"(?i)(?:#[^=\n]*=.*\n)*?#\s*escape\s*=\s*`", text) else "\\"
     # A line can continue in the middle of a word.
     joined = re.sub(r"(?m)^[^\S\n]*(#.*)?\n", "", text)
     joined = re.sub(rf"{re.escape(escape)}[^\S\n]*\n", "", joined)
-    joined = re.sub(r"(?im)^\s*ONBUILD\s", "", joined)
+    joined = re.sub(r"(?im)^[^\S\n]*ONBUILD\s", "", joined)
     for predefined in ({}, *map(_list_platform_arguments, _ARCHITECTURES)):
         declared = "".join(f"ARG {name}\n" for name in predefined)
         arguments = {**predefined, **{name: value for name, value in build.args.items() if value is not None}}

@@ -16,7 +16,7 @@ from stack_specs.compose.model import Build, Service
 from stack_specs.compose.selecting import build_dependencies
 from stack_specs.errors import FieldError
 
-_REFERENCE = re.compile(r"""(?im)(?:^\W*FROM\s+(?:--\S+\s+)*|\bfrom=|\bsyntax\s*=\s*)["']?([^\s,"']+)""")
+_REFERENCE = re.compile(r"""(?im)(?:^[^\w\n]*FROM\s+(?:--\S+\s+)*|\bfrom=|\bsyntax\s*=\s*)["']?([^\s,"']+)""")
 
 
 def order_builds(

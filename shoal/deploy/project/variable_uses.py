@@ -253,6 +253,6 @@ def _parse(
         data = read(file.path)
         if file.format != "raw":
             return parse_dotenv(data, look_up, earlier, lambda *_: None, SizeBudget())
-        bare = {name: _mark(name) for name in re.findall(r"(?m)^\s*([\w.-]+)\r?$", data.decode())}
+        bare = {name: _mark(name) for name in re.findall(r"(?m)^[^\S\n]*([\w.-]+)\r?$", data.decode())}
         return {**earlier, **dict(envfile.parse_env_file(data, bare))}
     return dict(earlier)

@@ -132,7 +132,7 @@ def _parse_value(text: str) -> str:
     text = text.strip()
     if quoted := re.match(r"""(["'])(.*?)\1""", text):
         return quoted[2]
-    return re.split(r"\s+[#;]", text, maxsplit=1)[0]
+    return re.split(r"(?<!\s)\s+[#;]", text, maxsplit=1)[0]
 
 
 def _parse_algorithm(text: str) -> str:

@@ -9,7 +9,7 @@ from base64 import urlsafe_b64decode
 from typing import NamedTuple
 
 EAB_KEY_HINT = "expected kid=ID and hmac=KEY on separate lines, with the values provided by the CA"
-_ENTRY = re.compile(r"([A-Za-z0-9_-]+)[\"']?\s*[=:]\s*[\"']?([^\s\"',]+)")
+_ENTRY = re.compile(r"(?<![A-Za-z0-9_-])([A-Za-z0-9_-]+)[\"']?\s*[=:]\s*[\"']?([^\s\"',]+)")
 """Also matches JSON and YAML."""
 _KID_ALIASES = frozenset(("kid", "keyid", "eabkid", "eabkeyid"))
 _HMAC_ALIASES = frozenset(("hmac", "hmackey", "eabhmac", "eabhmackey", "mackey", "b64mackey"))

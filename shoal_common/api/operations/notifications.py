@@ -102,7 +102,7 @@ class DeliveryTestResult(NamedTuple):
     response: str
 
 
-_SECRET_NAME = re.compile(r"[a-zA-Z0-9]+(?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?")
+_SECRET_NAME = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?")
 _MAILBOX = re.compile(r"[^\s<>@,]+@[^\s<>@,]+")
 _FORMAT_BY_HOST = {
     **dict.fromkeys(("hooks.slack.com", "hooks.slack-gov.com"), ReceiverFormat.SLACK),

@@ -13,7 +13,7 @@ from shoal_common.api.specs import Mount, VolumeOptions
 from shoal_common.api.storage.volume_options import is_local_volume
 from shoal_common.api.storage.volumes import STICKY_LABEL
 
-_VARYING_TEMPLATE = re.compile(r"\{\{[^}]*\.(Task|Node)\b")
+_VARYING_TEMPLATE = re.compile(r"\{\{(?:(?!\{\{)[^}])*\.(Task|Node)\b")
 
 
 def has_varying_source(mount: Mount) -> bool:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from shoal_common.api.stacks.variables import StoredValues
 from shoal_common.api.values import Value
 
-_ASSIGNMENT = re.compile(r"""(?m)^\s*(?:export\s+)?([\w.-]+)[ \t]*[=:][ \t]*["']?(.*?)["']?(?: +#.*)?\s*$""")
+_ASSIGNMENT = re.compile(r"""(?m)^[^\S\n]*(?:export\s+)?([\w.-]+)[ \t]*[=:][ \t]*["']?(.*)""")
 
 SECRET_INFIX = "_local-files-"
 """Separates the stack from a random suffix in the name of the secret."""
@@ -28,7 +28,10 @@ class LocalFile(Value, frozen=True, kw_only=True):
 
     def list_assignments(self) -> list[tuple[str, str]]:
         """Return the lines that look like variables, whatever the file's format."""
-        return _ASSIGNMENT.findall(self.data.decode(errors="replace"))
+        return [
+            (name, re.sub(r"""["']\Z""", "", rest.partition(" #")[0].rstrip()))
+            for name, rest in _ASSIGNMENT.findall(self.data.decode(errors="replace"))
+        ]
 
     age: int = 0
     """In an update, the time in ns since the file was edited."""

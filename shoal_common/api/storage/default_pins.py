@@ -13,7 +13,7 @@ from shoal_common.api.storage.volumes import STICKY_LABEL
 
 _PROXY = re.compile(r"traefik|caddy(-.*)?")
 """Their volumes hold certificates that they can obtain again, and every site would wait with them."""
-_NOT_REUSED = re.compile(r"\{\{[^}]*\.(Node\.|Task\.(ID|Name))")
+_NOT_REUSED = re.compile(r"\{\{(?:(?!\{\{)[^}])*\.(Node\.|Task\.(ID|Name))")
 """A volume name that differs for each node or task."""
 
 

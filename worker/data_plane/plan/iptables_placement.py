@@ -58,7 +58,7 @@ _DOCKER_DROP_RULE = re.compile(r"-A DOCKER\S* (! -i (\S+) -o \2|-i (\S+) -o \3|-
 Docker 28, everything except published ports. With ICC disabled, they also cover traffic between the bridge's
 containers.
 """
-_BYPASS_RULE = re.compile(r"-A DOCKER\S* -m connmark --mark (\S+)/\1 -j RETURN")
+_BYPASS_RULE = re.compile(r"-A DOCKER\S* -m connmark --mark ([^\s/]+)/\1 -j RETURN")
 _ICC_DROP_RULE = re.compile(r"-A FORWARD -i (\S+) -o \1 -j DROP")
 """The rule that disables ICC before Docker 28. It is in FORWARD, where RETURN would end traversal."""
 _INTRA_GATEWAY_MATCH = f"-A FORWARD -i {GATEWAY_BRIDGE} -o {GATEWAY_BRIDGE}"

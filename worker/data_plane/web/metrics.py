@@ -26,7 +26,7 @@ BUCKETS_MAP = "buckets"
 _STATUS_CLASSES = {1: "2xx", 2: "2xx", 3: "3xx", 4: "4xx", 5: "5xx"}
 """WebSocket upgrades (101) count as 2xx. Invalid statuses count as 5xx (RFC 9110, section 15)."""
 _COUNTER_RANGE = 1 << 32
-_ENTRY = re.compile(r"key=(\d+) .* gpc0=(\d+) http_req_cnt=(\d+) gpc1=(\d+)")
+_ENTRY = re.compile(r"(?m)^(?>.*?key=(\d+) ).* gpc0=(\d+) http_req_cnt=(\d+) gpc1=(\d+)")
 _PID = re.compile(r"^Pid: (\d+)", re.MULTILINE)
 
 

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 MARK_EVENT_STREAM = "  http-response set-nice 1 if { res.fhdr(content-type) -m beg -i text/event-stream }\n"
 """The output has no headers or variables, but it shows the scheduling priority. One step is negligible."""
-_HEADING = re.compile(r"^(0x[0-9a-f]+): \[[^\]]*\] id=(\d+)", re.MULTILINE)
-_SOURCE = re.compile(r"^ +backend=\S+ \([^)]*\) addr=([\d.]+):(\d+)", re.MULTILINE)
+_HEADING = re.compile(r"^(0x[0-9a-f]+): \[[^\]\n]*\] id=(\d+)", re.MULTILINE)
+_SOURCE = re.compile(r"^ +backend=\S+ \([^)\n]*\) addr=([\d.]+):(\d+)", re.MULTILINE)
 _DESTINATION = re.compile(r"^ +server=\S+ \(id=\d+\) addr=(127\.[\d.]+):(\d+)", re.MULTILINE)
 _ENDLESS = re.compile(r"^ +(task=\S+ \(state=\S+ nice=1 |txn=.* status=101 )", re.MULTILINE)
 

@@ -121,7 +121,7 @@ class RestoreErrors:
 
 def _normalize(location: str) -> str:
     """Drop what does not survive restic's output: the length of invalid UTF-8, and spaces at line ends."""
-    return re.sub(r"\s*\n\s*", "\n", re.sub("\ufffd+", "\ufffd", location))
+    return re.sub(r"(?<!\s)\s*\n\s*", "\n", re.sub("\ufffd+", "\ufffd", location))
 
 
 def _walk(directory: Path) -> Iterator[Path]:

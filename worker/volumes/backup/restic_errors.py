@@ -50,10 +50,12 @@ _FAILED_WRITE = re.compile(r"Save\(<[^>]*>\): (.*)")
 _FAILED_REMOVAL = re.compile(r"Remove\(<(?!lock)[^>]*>\): (.*)")
 _NO_REPOSITORY = re.compile(
     "repository does not exist|bucket does not exist|NoSuchBucket"
-    r"|unable to open config file: .*(?:no such file|not exist|(?<![:\w])404\b)",
-    re.IGNORECASE,
+    r"|^(?>.*?unable to open config file: ).*(?:no such file|not exist|(?<![:\w])404\b)",
+    re.IGNORECASE | re.MULTILINE,
 )
-_NETWORK_ERROR = re.compile(r"(?:dial|read|write) tcp .*|[^:]*(?:timed? ?out|connection ).*", re.IGNORECASE)
+_NETWORK_ERROR = re.compile(
+    r"(?:dial|read|write) tcp .*|(?<![^:])[^:]*(?:timed? ?out|connection ).*", re.IGNORECASE
+)
 _CREDENTIALS_REJECTED = "repository server rejected the credentials"
 _WRITE_DENIED = "repository server denies writes. Allow the credentials to write, and check the storage quota"
 _APPEND_ONLY = (
@@ -63,7 +65,7 @@ _APPEND_ONLY = (
 _PATHS_AND_URLS = re.compile(r"""\"[^"]*"|'[^']*'|(?<!\S)(?:\w+:\S+|/[^:\n]*(?=: |$))""", re.MULTILINE)
 """Matches file names and URLs, whose contents could be mistaken for error text."""
 _DISK_FULL = re.compile(
-    r"(?:(/[^:\n]+): )?"
+    r"(?:(?<![^:\n])[^/:\n]*(/[^:\n]+): )?"
     r"(?:no space left on device|disk quota exceeded|(insufficient storage|storage backend has reached))",
     re.IGNORECASE,
 )
@@ -71,11 +73,11 @@ _DISK_FULL = re.compile(
 _REPOSITORY_WRITE = re.compile(r"Save\(<|unable to create lock in backend|create (?:key in )?repository at ")
 _PERMANENT_ERRORS = {
     "wrong password or no key": "wrong repository password. Check RESTIC_PASSWORD in the repository secret",
-    r"Remove\(<(?!lock).*(?:\b403\b|denied|forbidden|not permitted|not allowed)": _APPEND_ONLY,
-    r"Save\(<.*: (?:read-only file system|permission denied)(?:\n|$)": (
+    r"(?m)^(?>.*?Remove\(<(?!lock)).*(?:\b403\b|denied|forbidden|not permitted|not allowed)": _APPEND_ONLY,
+    r"(?m)^(?>.*?Save\(<).*: (?:read-only file system|permission denied)(?:\n|$)": (
         "repository is read-only on this node. Mount its disk with write access"
     ),
-    r"Save\(<.*(?:access ?denied|forbidden)": _WRITE_DENIED,
+    r"(?m)^(?>.*?Save\(<).*(?:access ?denied|forbidden)": _WRITE_DENIED,
     "signature we calc|access ?(?:key|denied)|forbidden|unauthorized": _CREDENTIALS_REJECTED,
     "host key verification failed": (
         "SSH host key of the repository server has changed. If this is expected, configure the repository "

@@ -34,7 +34,7 @@ from shoal_common.api.stacks.project_files import (
 )
 
 Status = Literal["tracked", "untracked", "ignored"]
-_KEY_FILE = re.compile(rb"(.*/)?(id_[a-z0-9]+|acme\.json|\.pgpass|.*\.(key|pem))")
+_KEY_FILE = re.compile(rb"(.*/)?(id_[a-z0-9]+|acme\.json|\.pgpass)|.*\.(key|pem)")
 """Programs refuse such a file if others can read it, so its mode is deliberate whatever the umask."""
 
 
