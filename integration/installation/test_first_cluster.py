@@ -1,5 +1,6 @@
 """The README's path on a real SSH server: `cluster create`, `up`, and then `cluster upgrade` from the laptop.
 
+It ends with `swarm init`, `service create` and `stack deploy`, by the wheel that the server has installed.
 This is the short form that CI runs. test_provision.py and integration/upgrades/ cover failures and more nodes.
 """
 
@@ -10,6 +11,7 @@ import pytest
 
 from testkit.commands import run
 from testkit.images import busybox_archive
+from testkit.installed_node import check_services_and_stacks
 from testkit.laptop import Laptop, install_client
 from testkit.netlab import Lab
 from testkit.ssh_host import SUDO_USER, SshHost
@@ -80,3 +82,10 @@ def test_application_keeps_serving_after_the_upgrade(site):
 
     shoal("up", "-d", "--force-recreate")
     wait_until(lambda: fetch_start_id() != first, what="the upgraded cluster replaces the task")
+
+    # The server's environment has only the wheel and what that requires, which is enough for Swarm's commands.
+    installed = server.run("/opt/shoal/bin/python -m pip list --not-required --format freeze")
+    assert [line.partition("==")[0] for line in installed.split()] == ["pip", "shoal"]
+    server.run("shoal swarm leave --force; shoal swarm init --advertise-addr eth0")
+    shoal("import", "root.tar", "localhost/busybox")
+    check_services_and_stacks(server, "localhost/busybox", shoal.host)
