@@ -246,11 +246,11 @@ BENCHMARK = $(subst /,.,$(basename $(wildcard bench/*/$*.py)))
 bench-%: setup-test setup-bench  # ENGINE=28: on another Docker, and beside it, where Docker is compared with
 	$(ALONE) $(or $(BENCHMARK),$(error There is no benchmark named $*. See bench/__init__.py)) $(if $(ENGINE),--engine $(ENGINE))
 
-deb: setup  ## Release: Build packages for Debian 12, 13 and Ubuntu 24.04 in dist/ [RELEASE=debian13] [ARCH=arm64]
-	$(PY) packaging/deb/build.py $(if $(ARCH),--arch $(ARCH)) $(RELEASE)
+deb: setup  ## Release: Build the package for Debian and Ubuntu in dist/ [ARCH=arm64]
+	$(PY) packaging/deb/build.py $(if $(ARCH),--arch $(ARCH))
 
 dist: setup  ## Release: Build the wheel, source archive, packages, SBOMs and apt repository in dist/ [SIGNING_KEY=id]
-	$(PY) packaging/dist.py $(if $(SIGNING_KEY),--signing-key "$(SIGNING_KEY)") $(if $(ARCH),--arch $(ARCH)) $(RELEASE)
+	$(PY) packaging/dist.py $(if $(SIGNING_KEY),--signing-key "$(SIGNING_KEY)") $(if $(ARCH),--arch $(ARCH))
 
 clean:  ## Tools: Remove .venv, a downloaded Python, unpacked engines, build output and caches
 	rm -rf .venv .python .engines .machines build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis *.egg-info

@@ -1,6 +1,6 @@
 """Build the files of a release in dist/ (`make dist`).
 
-    python packaging/dist.py [--signing-key KEY] [--arch amd64] [debian12 debian13 ubuntu24.04]
+    python packaging/dist.py [--signing-key KEY] [--arch amd64]
 
 Each file is built from the one before: the source distribution, the wheel, the Debian packages, then their
 SBOMs and the apt repository. So an incomplete source distribution fails the build, and an SBOM describes what
@@ -16,7 +16,16 @@ import zipfile
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
-from deb.build import HOME, MACHINES, RELEASES, REPOSITORY, build_package, check_releases, copy_source, run
+from deb.build import (
+    INTERPRETER,
+    MACHINES,
+    REPOSITORY,
+    SITE_PACKAGES,
+    build_package,
+    copy_source,
+    find_compiler,
+    run,
+)
 from release.apt_repository import compute_sha256, sign, write_repository
 from release.sbom import validate_sboms, write_sbom
 from vendor import fetch
@@ -28,11 +37,12 @@ REQUIREMENTS = REPOSITORY / "packaging/release/requirements.txt"
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Build the files of a release in dist/")
-    parser.add_argument("release", nargs="*", metavar="RELEASE", help=f"{', '.join(RELEASES)} (default: all)")
     parser.add_argument("--arch", choices=MACHINES, help="default: all")
     parser.add_argument("--signing-key", metavar="KEY", help="GnuPG key for the checksums and the repository")
     args = parser.parse_args()
-    check_releases(parser, args.release)
+    architectures = [args.arch] if args.arch else list(MACHINES)
+    for arch in architectures:
+        find_compiler(arch)
     os.umask(0o022)
     dist = REPOSITORY / "dist"
     # Ignored by Git, and usually on the file system of dist/.
@@ -40,8 +50,7 @@ def main() -> None:
         scratch, output = Path(directory), Path(directory) / "dist"
         if args.signing_key:
             _check_signing(args.signing_key, scratch)
-        architectures = [args.arch] if args.arch else list(MACHINES)
-        _build(output, scratch, args.release or list(RELEASES), architectures, args.signing_key)
+        _build(output, scratch, architectures, args.signing_key)
         if dist.exists():
             shutil.move(dist, scratch / "previous")
         shutil.move(output, dist)
@@ -55,37 +64,35 @@ def _check_signing(key: str, scratch: Path) -> None:
     sign(REQUIREMENTS, key, scratch / "trial.asc")
 
 
-def _build(
-    output: Path, scratch: Path, releases: Sequence[str], architectures: Sequence[str], key: str | None
-) -> None:
+def _build(output: Path, scratch: Path, architectures: Sequence[str], key: str | None) -> None:
     tools, empty_venv = _install_tools(), scratch / "empty"
     run(sys.executable, "-m", "venv", "--without-pip", str(empty_venv))
 
-    def describe(package: Path, site_packages: Path) -> None:
+    def describe(package: Path, site_packages: Path, interpreter: Path | None = None) -> None:
         sbom = package.with_name(f"{package.name}.cdx.json")
-        write_sbom(sbom, site_packages, compute_sha256(package), tools=tools, empty_venv=empty_venv)
+        write_sbom(
+            sbom, site_packages, compute_sha256(package), interpreter, tools=tools, empty_venv=empty_venv
+        )
 
     _report("Building the source distribution and the wheel")
     wheel = _build_wheel(output, scratch / "source", tools)
     shutil.unpack_archive(wheel, scratch / "wheel", "zip")
     describe(wheel, scratch / "wheel")
 
-    suites: dict[str, list[Path]] = {release: [] for release in releases}
-    for release, packages in suites.items():
-        for arch in architectures:
-            _report(f"Building the package for {release} on {arch}")
-            packages.append(build_package(wheel, release, arch, output))
-            unpacked = scratch / "unpacked"
-            run("dpkg-deb", "--extract", str(packages[-1]), str(unpacked))
-            describe(packages[-1], next((unpacked / HOME).glob("lib/*/site-packages")))
-            shutil.rmtree(unpacked)
+    packages, unpacked = [], scratch / "unpacked"
+    for arch in architectures:
+        _report(f"Building the package for {arch}")
+        packages.append(build_package(wheel, arch, output))
+        run("dpkg-deb", "--extract", str(packages[-1]), str(unpacked))
+        describe(packages[-1], unpacked / SITE_PACKAGES, unpacked / INTERPRETER)
+        shutil.rmtree(unpacked)
     validate_sboms(output.glob("*.cdx.json"), tools=tools)
 
     lines = [f"{compute_sha256(file)}  {file.name}\n" for file in sorted(output.iterdir())]
     (output / "SHA256SUMS").write_text("".join(lines))
     if key:
         sign(output / "SHA256SUMS", key, output / "SHA256SUMS.asc")
-    write_repository(output / "apt", suites, key)
+    write_repository(output / "apt", packages, key)
 
 
 def _install_tools() -> Path:

@@ -198,6 +198,7 @@ for group in ${groups:-node}; do
         postgres) install openssh-sftp-server; TEST_SERVERS=postgresql; install_test_servers ;;
         vm)
             install $NETWORK haproxy $busybox pebble mmdebstrap qemu-system-x86 qemu-system-arm kmod e2fsprogs openssh-client
+            [ "$(uname -m)" = aarch64 ] || install gcc-aarch64-linux-gnu libc6-dev-arm64-cross # for the arm64 package
             install_docker
             ;;
         *) fail "unknown group $group: use python, compiler, git, demo, smoke, browser, test, apps, bench, postgres or vm" ;;

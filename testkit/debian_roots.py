@@ -21,7 +21,7 @@ def ensure_unstable_root() -> Path:
 
 def ensure_arm64_root() -> Path:
     """Return Debian 12 for arm64, with a kernel. It is only unpacked, so no arm64 code has to run."""
-    packages = f"{_NODE} linux-image-cloud-arm64 busybox-static dash kmod python3 libstdc++6"
+    packages = f"{_NODE} linux-image-cloud-arm64 busybox-static dash kmod libstdc++6"
     options = ("--variant=extract", "--architectures=arm64", "bookworm")
     return _ensure_root("arm64-root", packages, options, _configure_unpacked)
 

@@ -13,9 +13,11 @@ import tarfile
 from collections.abc import Callable
 from pathlib import Path
 
+from testkit.commands import run
 from testkit.leftovers import init_run_directory
 
 _NAME = "python{}.{}".format(*sys.version_info)
+_MACHINE = platform.machine()
 _UNUSED = {"site-packages", "test", "idlelib", "tkinter"}
 
 
@@ -33,16 +35,20 @@ def build_once(name: str, build: Callable[[Path], None]) -> Path:
     return directory
 
 
-def write_python_downloads(directory: Path, seen_as: Path | None = None) -> None:
-    """Write the archive, its list, and a `uv.toml` that selects the list. uv finds them in `seen_as`."""
+def write_python_downloads(directory: Path, seen_as: Path | None = None, machine: str = _MACHINE) -> None:
+    """Write the archive, its list, and a `uv.toml` that selects the list. uv finds them in `seen_as`.
+
+    The interpreter for another `machine` comes from conda-forge, with micromamba.
+    """
     seen_as = seen_as or directory
-    archive = shutil.copy(build_once("python", _pack_interpreter) / "python.tar.gz", directory)
+    packed = build_once(f"python-{machine}", lambda staging: _pack_interpreter(staging, machine))
+    archive = shutil.copy(packed / "python.tar.gz", directory)
     with open(archive, "rb") as file:
         sha256 = hashlib.file_digest(file, "sha256").hexdigest()
     major, minor, patch = sys.version_info[:3]
     download = {
         "name": "cpython",
-        "arch": {"family": platform.machine(), "variant": None},
+        "arch": {"family": machine, "variant": None},
         "os": "linux",
         "libc": "gnu",
         "major": major,
@@ -53,13 +59,25 @@ def write_python_downloads(directory: Path, seen_as: Path | None = None) -> None
         "url": (seen_as / "python.tar.gz").as_uri(),
         "sha256": sha256,
     }
-    key = f"cpython-{major}.{minor}.{patch}-linux-{platform.machine()}-gnu"
+    key = f"cpython-{major}.{minor}.{patch}-linux-{machine}-gnu"
     (directory / "python.json").write_text(json.dumps({key: download}))
     (directory / "uv.toml").write_text(f'python-downloads-json-url = "{seen_as}/python.json"\n')
 
 
-def _pack_interpreter(directory: Path) -> None:
-    prefix = Path(sys.base_prefix).resolve()
+def _download_interpreter(directory: Path, machine: str) -> Path:
+    create = ("micromamba", "create", "-y", "-r", str(directory / "cache"), "-p", str(directory / "python"))
+    source = ("--override-channels", "-c", "conda-forge", f"--platform=linux-{machine.removeprefix('x86_')}")
+    run(
+        ("env", "CONDA_OVERRIDE_GLIBC=2.35", *create, *source, f"python={platform.python_version()}"),
+        timeout=900,
+    )
+    return directory / "python"
+
+
+def _pack_interpreter(directory: Path, machine: str) -> None:
+    prefix = (
+        Path(sys.base_prefix).resolve() if machine == _MACHINE else _download_interpreter(directory, machine)
+    )
     paths = [prefix / part / _NAME for part in ("bin", "include", "lib")]
     if not prefix.is_relative_to("/usr"):  # it may have its own libraries
         paths += prefix.glob("lib/*.so*")

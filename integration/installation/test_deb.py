@@ -1,4 +1,4 @@
-"""`make deb`: a package for this machine's Debian installs, takes over from install.sh, and leaves nothing.
+"""`make deb`: the package needs no Python or compiler, takes over from install.sh, and leaves nothing.
 
 It is installed for real, with dpkg, on a copy of this machine that exists only in memory.
 """
@@ -6,8 +6,9 @@ It is installed for real, with dpkg, on a copy of this machine that exists only 
 import os
 import shutil
 import subprocess
+import sys
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -16,21 +17,20 @@ from shoal_common.version import VERSION
 from testkit.assertions import assert_lines
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import CommandFailed, run
+from testkit.deb_package import build_deb
 from testkit.images import busybox_archive
-from testkit.netlab import Lab, lab_skip_reason
+from testkit.installed_node import check_services_and_stacks
+from testkit.netlab import Host, Lab, lab_skip_reason
 from testkit.releases import (
     PREVIOUS_RELEASE,
     RELEASES,
 )
-from testkit.runner.other_python import OLDEST_VERSION, SKIP_REASON, find_interpreter
 from testkit.ssh_host import SshHost
 from testkit.waits import wait_until
 
-BUILD = REPOSITORY / "packaging/deb/build.py"
-
 
 def _release() -> str:
-    """The release whose package fits this machine, or nothing."""
+    """The name of this system in the previous release, which has a package for each, or nothing."""
     lines = Path("/etc/os-release").read_text().splitlines()
     fields = {name: value.strip('"') for name, _, value in (line.partition("=") for line in lines)}
     return {"debian 12": "debian12", "debian 13": "debian13", "ubuntu 24.04": "ubuntu24.04"}.get(
@@ -42,7 +42,7 @@ pytestmark = [
     pytest.mark.soak,
     pytest.mark.root,
     pytest.mark.skipif(bool(lab_skip_reason()), reason=lab_skip_reason() or "never"),
-    pytest.mark.skipif(not _release(), reason="no package is made for this release of the system"),
+    pytest.mark.skipif(not shutil.which("dpkg"), reason="needs dpkg"),
 ]
 
 _COPY_OF_HOST = """\
@@ -59,12 +59,7 @@ exec chroot host sh -c "$3" 2>&1
 
 @pytest.fixture(scope="module")
 def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("deb")
-    subprocess.run(
-        (REPOSITORY / ".venv/bin/python", BUILD, "--compression", "none", "--to", folder, _release()),
-        check=True,
-    )
-    return next(folder.glob("*.deb"))
+    return build_deb(tmp_path_factory.mktemp("deb"))
 
 
 @pytest.fixture
@@ -99,7 +94,9 @@ def test_it_installs_runs_and_goes_without_a_trace(host: Callable[[str], list[st
         shoal --version
         cd /tmp && /usr/lib/shoal/bin/python -c 'import node_agent.daemon, shoal.cli.main; print(node_agent.__file__[:15])'; cd /
         for module in shoal node_agent.main; do /usr/lib/shoal/bin/python -m $module --version; done
-        find /usr/lib/shoal -path '*/node_agent/__pycache__/daemon.*' | wc -l
+        find /usr/lib/shoal -path '*/node_agent/__pycache__/daemon.*' -o -path '*/__pycache__/mailbox.*' | wc -l
+        /usr/lib/shoal/bin/python -c 'import immutables._map, sys; print(sys.prefix, sys.base_prefix)'
+        find /usr/lib/shoal -xtype l -o -lname '/*' -o ! -perm -o=r
         dpkg --verify shoal
         dpkg --purge shoal >/dev/null
         ls -d /usr/lib/shoal /usr/bin/shoal* /usr/lib/systemd/system/shoal* /usr/share/doc/shoal 2>/dev/null
@@ -110,7 +107,8 @@ def test_it_installs_runs_and_goes_without_a_trace(host: Callable[[str], list[st
         f"Shoal version {VERSION}",
         "/usr/lib/shoal/",
         *[[VERSION]] * 2,
-        "1",
+        "2",
+        "/usr/lib/shoal /usr/lib/shoal/python",
     )
 
 
@@ -139,16 +137,14 @@ def test_it_takes_over_from_install_sh(host: Callable[[str], list[str]]) -> None
 
 def build_previous_package(directory: Path) -> Path:
     source = directory / "source"
+    if not _release():
+        pytest.skip(f"{PREVIOUS_RELEASE} has no package for this system")
     try:
         run(("git", "clone", "--shared", "--no-checkout", str(REPOSITORY), str(source)))
         run(("git", "-C", str(source), "checkout", RELEASES[PREVIOUS_RELEASE]))
     except CommandFailed:
         pytest.skip(f"the git history does not include release {PREVIOUS_RELEASE}")
-    python = find_interpreter(OLDEST_VERSION) or pytest.skip(SKIP_REASON.format(OLDEST_VERSION))
-    run((python, "-m", "venv", str(directory / "venv")))  # that release's script fails on newer versions
-    python = str(directory / "venv/bin/python")
-    run((python, "-m", "pip", "install", "--quiet", "packaging", str(source)), timeout=900)
-    build = (python, str(source / "packaging/deb/build.py"), "--compression", "none", _release())
+    build = (sys.executable, str(source / "packaging/deb/build.py"), "--compression", "none", _release())
     run(build, timeout=900, env={**os.environ, "PYTHONPATH": str(source)})
     return next(source.glob("dist/*.deb"))
 
@@ -164,38 +160,60 @@ _DEPLOY = """
     echo 'services: {web: {build: ., init: true, ports: ["8000:80"]}}' >compose.yaml
     shoal up -d
 """
+_INSTALL = "dpkg --install --force-depends --no-triggers /opt/wheels"
+
+
+@pytest.fixture
+def site(package: Path, tmp_path: Path) -> Iterator[tuple[Host, SshHost]]:
+    """A visitor, and a server without internet access. Its /opt/wheels is the directory `files`."""
+    files, key = tmp_path / "files", tmp_path / "key"
+    files.mkdir()
+    shutil.copy(package, files / "new.deb")
+    busybox_archive(files)
+    run(("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)))
+    with Lab("deb") as lab:
+        visitor = lab.host("visitor", "10.99.0.9/24")
+        server = SshHost(lab.host("one", "10.99.0.1/24"), "one", tmp_path / "one", wheels=files, key=key)
+        try:
+            yield visitor, server
+        finally:
+            print(server.run("cat /var/log/shoald.log || true"))
+            server.power_off()
 
 
 @pytest.mark.engine
 @pytest.mark.timeout(1800)
-def test_it_replaces_the_previous_release_and_runs_a_cluster(package: Path, tmp_path: Path) -> None:
-    files, key = tmp_path / "files", tmp_path / "key"
-    files.mkdir()
-    shutil.copy(package, files / "new.deb")
-    shutil.move(build_previous_package(tmp_path), files / "old.deb")
-    busybox_archive(files)
-    run(("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)))
-    install = "dpkg --install --force-depends --no-triggers /opt/wheels"
-    with Lab("deb") as lab:
-        visitor = lab.host("visitor", "10.99.0.9/24")
-        server = SshHost(lab.host("one", "10.99.0.1/24"), "one", tmp_path / "one", wheels=files, key=key)
+def test_it_serves_a_stack_on_a_host_without_python_or_a_compiler(site: tuple[Host, SshHost]) -> None:
+    visitor, server = site
+    # The stand-in for systemctl is a Python script.
+    server.run(
+        "rm -rf /usr/bin/python3* /usr/lib/python3* /usr/bin/*gcc* /usr/bin/cc /usr/bin/systemctl /run/systemd"
+    )
+    server.run(f"{_INSTALL}/new.deb {_START_DAEMON} shoal swarm init --advertise-addr eth0")
+    server.run("shoal import /opt/wheels/image.tar localhost/busybox")
+    check_services_and_stacks(server, "localhost/busybox", visitor)
 
-        def wait_for_response() -> None:
-            request = ("curl", "-sSf", "-m", "5", f"{server.address}:8000/passwd")
-            wait_until(lambda: "root" in visitor.run(*request), what="the project responds", every=1)
 
-        try:
-            server.run(f"{install}/old.deb {_START_DAEMON} {_DEPLOY}")
-            containers = server.run("shoal ps -q")
-            server.run(f"{install}/new.deb")
-            # Python would import a leftover directory as a namespace package.
-            present = server.run("find /usr/lib/shoal -name __pycache__ -prune -o -print").splitlines()
-            assert set(present) - set(server.run("dpkg --listfiles shoal").splitlines()) == set()
-            server.run(f"systemctl stop shoald {_START_DAEMON} cd /srv/app; shoal up -d")
-            wait_for_response()
-            assert server.run("shoal ps -q") == containers
-            server.run(f"shoald purge --yes --engine-data {_START_DAEMON} {_DEPLOY}")
-            wait_for_response()
-        finally:
-            print(server.run("cat /var/log/shoald.log || true"))
-            server.power_off()
+@pytest.mark.engine
+@pytest.mark.timeout(1800)
+def test_it_replaces_the_previous_release_and_runs_a_cluster(
+    site: tuple[Host, SshHost], tmp_path: Path
+) -> None:
+    visitor, server = site
+    shutil.move(build_previous_package(tmp_path), tmp_path / "files/old.deb")
+
+    def wait_for_response() -> None:
+        request = ("curl", "-sSf", "-m", "5", f"{server.address}:8000/passwd")
+        wait_until(lambda: "root" in run(visitor.command(*request)), what="the project responds", every=1)
+
+    server.run(f"{_INSTALL}/old.deb {_START_DAEMON} {_DEPLOY}")
+    containers = server.run("shoal ps -q")
+    server.run(f"{_INSTALL}/new.deb")
+    # Python would import a leftover directory as a namespace package.
+    present = server.run("find /usr/lib/shoal -name __pycache__ -prune -o -print").splitlines()
+    assert set(present) - set(server.run("dpkg --listfiles shoal").splitlines()) == set()
+    server.run(f"systemctl stop shoald {_START_DAEMON} cd /srv/app; shoal up -d")
+    wait_for_response()
+    assert server.run("shoal ps -q") == containers
+    server.run(f"shoald purge --yes --engine-data {_START_DAEMON} {_DEPLOY}")
+    wait_for_response()

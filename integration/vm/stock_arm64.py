@@ -1,34 +1,32 @@
 """An emulated arm64 worker joins a native manager, and serves traffic. A part of `make test-vm`.
 
-The kernel, Docker, HAProxy, Python and all wheels are arm64 builds. To keep the emulation short, this machine
-unpacks and compiles everything, and a shell script takes the place of systemd.
+The kernel, Docker and HAProxy are arm64 builds, and Shoal is the Debian package for arm64. To keep the emulation
+short, this machine unpacks and compiles everything, and a shell script takes the place of systemd.
 """
 
 import os
-import shutil
 import subprocess
 import sys
 import tarfile
-import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from integration.vm.stock_steps import claim, copy_working_tree, run_on_debian, step
-from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from integration.vm.stock_steps import claim, run_on_debian, step
+from testkit.cluster_rig import Cluster, Daemon
 from testkit.commands import run
+from testkit.deb_package import build_deb
 from testkit.debian_roots import ensure_arm64_root
 from testkit.images import busybox_archive
 from testkit.netlab import Lab
 from testkit.waits import wait_until
 
 ADDRESS, HOSTNAME, IMAGE = "10.99.0.50", "arm.example.org", "localhost/busybox"
-PACKAGES = "usr/lib/python3/dist-packages"
 TIMEOUT = 900
 INIT = """\
 #!/bin/sh -ex
-export PATH=/usr/sbin:/usr/bin:/sbin:/bin:/opt/busybox HOME=/root PYTHONPATH=/root/shoal GOGC=400
+export PATH=/usr/sbin:/usr/bin:/sbin:/bin:/opt/busybox HOME=/root GOGC=400
 /bin/busybox mount -t proc none /proc
 /bin/busybox --install -s /opt/busybox
 mount -t sysfs none /sys; mount -t cgroup2 none /sys/fs/cgroup; mount -t tmpfs none /run
@@ -41,10 +39,11 @@ until [ -S /run/containerd/containerd.sock ]; do sleep 3; done
 dockerd --log-level warn --containerd /run/containerd/containerd.sock &
 until [ -S /run/docker.sock ]; do sleep 3; done
 docker import --change 'ENV PATH=/bin' /root/image.tar {image}
-python3 -m node_agent.main &
+/usr/lib/shoal/bin/python -c 'import immutables._map'
+shoald &
 until [ -S /run/shoal/shoal.sock ]; do sleep 3; done
 # A slow join continues in the background.
-python3 -m shoal.cli.main swarm join --token {token} {manager}:2377 || true
+shoal swarm join --token {token} {manager}:2377 || true
 wait
 """
 SERVER = """\
@@ -56,19 +55,10 @@ chmod +x /www/cgi-bin/both; exec httpd -f -h /www
 
 def install_shoal(root: Path) -> None:
     run(("cp", "-a", str(ensure_arm64_root()), str(root)))
-    copy_working_tree(root)
-    dependencies = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["dependencies"]
-    target = (
-        "--python-version=3.11",
-        "--python-platform=aarch64-manylinux_2_36",
-        f"--target={root}/{PACKAGES}",
-    )
-    pinned = ("--only-binary=:all:", f"--constraint={REPOSITORY}/constraints.txt", *dependencies)
-    run((sys.executable, "-m", "uv", "pip", "install", *target, *pinned))
-    if python := shutil.which("python3.11"):  # bytecode is the same on every architecture
-        sources = (str(root / name) for name in ("usr/lib/python3.11", PACKAGES, "root/shoal"))
-        unused = "/(tests|testkit|integration|bench|lexicon|lib2to3)/"
-        run((python, "-m", "compileall", "-q", "-x", unused, *sources), timeout=TIMEOUT)
+    run(("dpkg-deb", "--extract", str(build_deb(root.parent, "aarch64")), str(root)), timeout=TIMEOUT)
+    # Bytecode is the same on every architecture.
+    options = ("-q", "-x", "/lexicon/", "-s", str(root), "-p", "/")
+    run((sys.executable, "-m", "compileall", *options, str(root / "usr/lib/shoal")), timeout=TIMEOUT)
     with (
         tarfile.open(busybox_archive(root.parent)) as native,
         tarfile.open(root / "root/image.tar", "w") as image,

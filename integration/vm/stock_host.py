@@ -30,14 +30,13 @@ from shoal_common.version import VERSION
 from testkit import releases
 from testkit.cluster_rig import REPOSITORY
 from testkit.commands import run
+from testkit.deb_package import build_deb
 from testkit.images import busybox_archive
 from testkit.stock_debian import StockDebian
 from testkit.waits import wait_until
 
 PORT = 8080
 OLD_COMMIT = releases.RELEASES[releases.PREVIOUS_RELEASE]
-BUILD = REPOSITORY / "packaging/deb/build.py"
-RELEASES = {"bookworm": "debian12", "trixie": "debian13"}
 SETTINGS = '{"live-restore": true}'
 """Of the engine, as `shoal doctor` advises: the case in which only Shoal ends tasks when the host stops.
 """
@@ -106,9 +105,9 @@ systemctl enable --now haproxy
 /var/lib/dpkg/info/shoal.postinst triggered shoal-new-haproxy
 """
 """Repeats only the package's HAProxy steps, because a whole installation takes an emulated CPU minutes."""
-NEW_OPENSSL = """
+NEW_LIBRARY = """
 set -e
-file=$(ls /usr/lib/*/libssl.so.3); cp "$file" "$file.new"; mv "$file.new" "$file"
+file=$(ls /usr/lib/*/libm.so.6); cp "$file" "$file.new"; mv "$file.new" "$file"
 needrestart -l -r a </dev/null 2>&1
 """
 LEFT = """
@@ -130,19 +129,7 @@ def install(debian: StockDebian, scratch: Path) -> None:
     with debian.files() as root:
         copy_working_tree(root)
         run(("cp", str(archive), str(root / "root/image.tar")))
-        run(
-            (
-                sys.executable,
-                str(BUILD),
-                "--compression",
-                "none",
-                "--to",
-                str(scratch),
-                RELEASES[debian.suite],
-            ),
-            timeout=1800,
-        )
-        run(("cp", str(next(scratch.glob("*.deb"))), str(root / "root/shoal.deb")))
+        run(("cp", str(build_deb(scratch)), str(root / "root/shoal.deb")))
         (root / "etc/docker").mkdir(exist_ok=True)
         (root / "etc/docker/daemon.json").write_text(SETTINGS)
         run(
@@ -222,7 +209,7 @@ def upgrade(debian: StockDebian) -> None:
 def check_needrestart(debian: StockDebian) -> None:
     show_pid = "systemctl show --value -p MainPID shoald"
     pid = debian.run(show_pid)
-    report = debian.run(NEW_OPENSSL)
+    report = debian.run(NEW_LIBRARY)
     claim("the restart is deferred", held="shoald.service" in report.partition("deferred")[2], shown=report)
     claim("the same daemon runs", held=debian.run(show_pid) == pid)
 
@@ -291,7 +278,7 @@ def live(debian: StockDebian) -> None:
     with step("the package keeps an HAProxy service that the host already had"):
         debian.run(OWN_HAPROXY)
         check_haproxy_service(debian, "active", "enabled")
-    with step("needrestart skips the daemon after an OpenSSL update"):
+    with step("needrestart skips the daemon after a library update"):
         check_needrestart(debian)
     with step("`poweroff`"):
         debian.power_off()

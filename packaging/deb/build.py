@@ -1,24 +1,20 @@
-"""Build Shoal's Debian packages (`make deb`).
+"""Build Shoal's Debian package (`make deb`).
 
-    python packaging/deb/build.py [--arch arm64] [--to FOLDER] [debian12 debian13 ubuntu24.04]
+    python packaging/deb/build.py [--arch arm64] [--to FOLDER]
 
-Extension modules are tied to a Python version, so each Debian and Ubuntu release gets a separate package. It
-bundles all dependencies except the interpreter, so installation needs no package index or compiler. One host
-can build every package, because pip can download wheels for other Python versions and architectures.
+The package contains its own Python and all libraries, so it fits every supported release, and installation
+needs no package index or compiler. One host can build for both architectures, because none of the target's
+code runs: uv downloads the interpreter, pip downloads the wheels, and a cross compiler builds the rest.
 """
 
 import argparse
+import os
 import shutil
 import subprocess
 import sys
 import tempfile
-from importlib.metadata import distributions
 from pathlib import Path
 from string import Template
-from typing import NamedTuple
-
-from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
 
 from shoal_common.version import VERSION
 
@@ -27,24 +23,22 @@ REPOSITORY = HERE.parent.parent
 sys.path.append(str(HERE.parent))
 from deb.manual import write_manual  # noqa: E402 - needs the path
 
-
-class Release(NamedTuple):
-    """A distribution release's Python version and glibc minor version, which limit the compatible wheels."""
-
-    python: str
-    glibc: int
-
-
-RELEASES = {
-    "debian12": Release("3.11", 36),
-    "debian13": Release("3.13", 41),
-    "ubuntu24.04": Release("3.12", 39),
-}
+PYTHON_VERSION = "3.15"
+PYTHON = f"python{PYTHON_VERSION}"
+GLIBC = 35
+"""Minor version of the oldest supported glibc, that of Ubuntu 22.04. It limits the compatible wheels."""
+WITHOUT_WHEELS = ("immutables",)
+"""The dependencies that publish no wheel for this Python."""
 MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
 HOME = Path("usr/lib/shoal")
 """Installation prefix. Laid out as a venv, because the daemon starts helper processes with its own
 interpreter.
 """
+INTERPRETER = HOME / "python"
+SITE_PACKAGES = HOME / "lib" / PYTHON / "site-packages"
+UNUSED_MODULES = ("site-packages", "ensurepip", "config-*", "test", "idlelib", "tkinter", "turtledemo")
+PIP = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
+CONSTRAINTS = f"--constraint={REPOSITORY / 'constraints.txt'}"
 PROGRAMS = {"shoal": "run_client", "shoald": "run_daemon"}
 NEEDRESTART_CONFIG = "etc/needrestart/conf.d/shoal.conf"
 COMPLETIONS = {
@@ -55,83 +49,107 @@ COMPLETIONS = {
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Build Debian packages for Shoal")
-    parser.add_argument(
-        "release",
-        nargs="*",
-        metavar="RELEASE",
-        help=f"Releases to build for: {', '.join(RELEASES)} (default: all)",
-    )
+    parser = argparse.ArgumentParser(description="Build a Debian package for Shoal")
     parser.add_argument("--arch", choices=MACHINES, default=run("dpkg", "--print-architecture").strip())
     parser.add_argument("--to", type=Path, default=REPOSITORY / "dist", metavar="DIR")
     parser.add_argument("--compression", default="xz", help="dpkg-deb compression type (none is fastest)")
     args = parser.parse_args()
-    check_releases(parser, args.release)
+    find_compiler(args.arch)
     args.to.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
-        wheel = _build_wheel(Path(scratch))
-        for release in args.release or RELEASES:
-            package = build_package(wheel, release, args.arch, args.to, args.compression)
-            sys.stdout.write(f"{package}  {package.stat().st_size / 1e6:.0f} MB\n")
+        package = build_package(_build_wheel(Path(scratch)), args.arch, args.to, args.compression)
+    sys.stdout.write(f"{package}  {package.stat().st_size / 1e6:.0f} MB\n")
 
 
-def check_releases(parser: argparse.ArgumentParser, releases: list[str]) -> None:
-    if unknown := set(releases) - set(RELEASES):
-        parser.error(f"unknown release: {', '.join(sorted(unknown))}. Valid releases: {', '.join(RELEASES)}")
+def find_compiler(arch: str) -> str:
+    """Return the C compiler for an architecture, or exit with the packages to install."""
+    compiler = f"{MACHINES[arch]}-linux-gnu-gcc"
+    if not shutil.which(compiler):
+        is_native = os.uname().machine == MACHINES[arch]
+        cross = f"gcc-{MACHINES[arch].replace('_', '-')}-linux-gnu libc6-dev-{arch}-cross"
+        sys.exit(
+            f"the package for {arch} needs {compiler}. As root, run: apt-get install "
+            f"{'gcc libc6-dev' if is_native else cross}"
+        )
+    return compiler
 
 
-def build_package(wheel: Path, release: str, arch: str, directory: Path, compression: str = "xz") -> Path:
-    """Build the package for one release and architecture in `directory`, and return its path."""
-    package = directory / f"shoal_{_read_version()}_{release}_{arch}.deb"
-    with tempfile.TemporaryDirectory() as scratch:
-        root, built = Path(scratch) / "root", Path(scratch) / package.name
-        _stage_files(root, RELEASES[release], arch, wheel)
-        _write_control_files(root, release, arch)
+def build_package(wheel: Path, arch: str, directory: Path, compression: str = "xz") -> Path:
+    """Build the package for one architecture in `directory`, and return its path."""
+    package = directory / f"shoal_{_read_version()}_{arch}.deb"
+    with tempfile.TemporaryDirectory() as name:
+        scratch = Path(name).resolve()
+        root, built = scratch / "root", scratch / package.name
+        _stage_interpreter(root, _download_interpreter(arch, scratch))
+        _stage_libraries(root, arch, wheel, scratch / "wheels")
+        _stage_files(root)
+        _write_control_files(root, arch)
         run("dpkg-deb", f"-Z{compression}", "--root-owner-group", "--build", str(root), str(built))
         shutil.move(built, package)  # never leave a partially built package
     return package
 
 
-def _stage_files(root: Path, release: Release, arch: str, wheel: Path) -> None:
-    """Stage the package contents under `root`, at their installation paths."""
-    python = f"python{release.python}"
-    site_packages = root / HOME / "lib" / python / "site-packages"
-    platforms = [f"manylinux_2_{minor}_{MACHINES[arch]}" for minor in range(17, release.glibc + 1)]
+def _download_interpreter(arch: str, scratch: Path) -> Path:
+    """Return the prefix of the Python that nodes get too: the pinned uv fixes its version and checksum."""
+    run(*PIP, "install", "--only-binary=:all:", CONSTRAINTS, f"--target={scratch / 'uv'}", "uv")
     run(
-        *(
-            sys.executable,
-            "-m",
-            "pip",
-            "install",
-            "--quiet",
-            "--disable-pip-version-check",
-            "--no-compile",
-            "--only-binary=:all:",
-        ),
-        *(
-            "--python-version",
-            release.python,
-            *(f"--platform={name}" for name in (f"manylinux2014_{MACHINES[arch]}", *platforms)),
-        ),
-        *("--constraint", str(REPOSITORY / "constraints.txt"), "--target", str(site_packages)),
-        str(wheel),
+        *(str(scratch / "uv/bin/uv"), "python", "install", "--no-bin", "--no-cache", "--system-certs"),
+        *(f"--install-dir={scratch}", f"cpython-{PYTHON_VERSION}-linux-{MACHINES[arch]}-gnu"),
+    )
+    return next(scratch.glob(f"cpython-{PYTHON_VERSION}.*"))
+
+
+def _stage_interpreter(root: Path, source: Path) -> None:
+    """Copy what Shoal needs of the interpreter in `source`, and make HOME a virtual environment of it."""
+    target = root / INTERPRETER
+    unused = shutil.ignore_patterns("__pycache__", "_tkinter.*", *UNUSED_MODULES)
+    for part in ("include", "lib"):
+        shutil.copytree(source / part / PYTHON, target / part / PYTHON, symlinks=True, ignore=unused)
+    (target / "bin").mkdir()
+    for file in (source / "bin" / PYTHON, *source.glob("lib/*.so*")):
+        if not file.name.startswith(("libtcl", "libtk")):
+            shutil.copy(file, target / file.relative_to(source), follow_symlinks=False)
+    for file in target.glob(f"lib/{PYTHON}/_sysconfig*"):  # uv has written its directory into these
+        file.write_bytes(file.read_bytes().replace(bytes(source), f"/{INTERPRETER}".encode()))
+
+    _write(root / HOME / "pyvenv.cfg", f"home = /{INTERPRETER}/bin\ninclude-system-site-packages = false\n")
+    (root / HOME / "bin").mkdir()
+    (root / HOME / "bin/python").symlink_to(f"../{INTERPRETER.name}/bin/{PYTHON}")
+
+
+def _stage_libraries(root: Path, arch: str, wheel: Path, compiled: Path) -> None:
+    """Install Shoal's wheel and its dependencies. The interpreter must be staged, for its headers."""
+    machine, compiler, site_packages = MACHINES[arch], find_compiler(arch), root / SITE_PACKAGES
+    # These replace the settings of the interpreter that runs pip, which are for the build host.
+    variables = {
+        "CC": compiler,
+        "CFLAGS": f"-O2 -DNDEBUG -fno-strict-overflow -I'{root / INTERPRETER}/include/{PYTHON}'",
+        "LDSHARED": f"{compiler} -shared -s",
+        "_PYTHON_HOST_PLATFORM": f"linux-{machine}",
+        "SETUPTOOLS_EXT_SUFFIX": f".cpython-{PYTHON_VERSION.replace('.', '')}-{machine}-linux-gnu.so",
+    }
+    run(
+        *(*PIP, "wheel", "--no-cache-dir", "--no-deps", CONSTRAINTS, f"--wheel-dir={compiled}"),
+        *(f"--no-binary={','.join(WITHOUT_WHEELS)}", *WITHOUT_WHEELS),
+        **variables,
+    )
+    platforms = (*(f"manylinux_2_{minor}" for minor in range(GLIBC, 16, -1)), "manylinux2014", "linux")
+    run(
+        *(*PIP, "install", "--no-compile", "--only-binary=:all:", CONSTRAINTS, f"--target={site_packages}"),
+        *(f"--platform={platform}_{machine}" for platform in platforms),
+        *map(str, (wheel, *compiled.iterdir())),
     )
     shutil.rmtree(site_packages / "bin")  # dependency scripts, and entry points with the build host's shebang
-    next(site_packages.glob("shoal-*.dist-info/direct_url.json")).unlink()  # has a path on the build host
-    if missing := missing_libraries(site_packages, release.python):
-        sys.exit(
-            f"missing dependencies for Python {release.python}: {', '.join(missing)}. Add them to "
-            "pyproject.toml"
-        )
+    for file in site_packages.glob("*.dist-info/direct_url.json"):  # has a path on the build host
+        file.unlink()
 
-    bin_dir = root / HOME / "bin"
-    bin_dir.mkdir()
-    (bin_dir / "python").symlink_to(f"/usr/bin/{python}")
-    (root / HOME / "pyvenv.cfg").write_text("home = /usr/bin\ninclude-system-site-packages = false\n")
+
+def _stage_files(root: Path) -> None:
+    """Stage the programs, the units and the documentation."""
     (root / "usr/bin").mkdir()
     for name, function in PROGRAMS.items():
         _write(
-            bin_dir / name,
+            root / HOME / "bin" / name,
             f"#!/{HOME}/bin/python\nimport sys\n\n"
             f"from shoal.launcher import {function}\n\nsys.exit({function}())\n",
             mode=0o755,
@@ -153,7 +171,7 @@ def _stage_files(root: Path, release: Release, arch: str, wheel: Path) -> None:
     write_manual(root / "usr/share/man")
 
 
-def _write_control_files(root: Path, release: str, arch: str) -> None:
+def _write_control_files(root: Path, arch: str) -> None:
     """Write the DEBIAN directory: control file, checksums and maintainer scripts."""
     control = root / "DEBIAN"
     control.mkdir()
@@ -163,38 +181,16 @@ def _write_control_files(root: Path, release: str, arch: str) -> None:
         if path.is_file() and not path.is_symlink() and control not in path.parents
     )
     size = sum(path.stat().st_size for path in files) // 1024
-    fields = {
-        "version": f"{_read_version()}~{release}",
-        "arch": arch,
-        "size": size,
-        "python": f"python{RELEASES[release].python}",
-    }
+    fields = {"version": _read_version(), "arch": arch, "size": size, "glibc": f"2.{GLIBC}"}
     _write(control / "control", Template((HERE / "control").read_text()).substitute(fields))
     _write(control / "md5sums", run("md5sum", *(str(path.relative_to(root)) for path in files), cwd=root))
     _write(control / "conffiles", f"/{NEEDRESTART_CONFIG}\n")
     _write(control / "triggers", "interest-noawait shoal-new-haproxy\n")  # see postinst
     for script in ("preinst", "postinst", "prerm", "postrm"):
         _write(control / script, (HERE / script).read_text(), mode=0o755)
-    for path in root.rglob("*"):
-        if path.is_dir():
-            path.chmod(0o755)
-
-
-def missing_libraries(directory: Path, python: str) -> list[str]:
-    """Return the dependencies that the target Python version requires but pip did not install.
-
-    pip evaluates environment markers against the running interpreter, not the target.
-    """
-    installed = list(distributions(path=[str(directory)]))
-    names = {canonicalize_name(dist.metadata["Name"]) for dist in installed}
-    target = {"python_version": python, "python_full_version": f"{python}.0", "extra": ""}
-    requirements = [Requirement(line) for dist in installed for line in dist.requires or ()]
-    needed = {
-        canonicalize_name(requirement.name)
-        for requirement in requirements
-        if requirement.marker is None or requirement.marker.evaluate(target)
-    }
-    return sorted(needed - names)
+    for path in (root, *root.rglob("*")):  # whatever the umask was
+        if not path.is_symlink():
+            path.chmod(0o755 if path.stat().st_mode & 0o100 else 0o644)
 
 
 def copy_source(directory: Path) -> None:
@@ -213,18 +209,7 @@ def _build_wheel(directory: Path) -> Path:
     copy_source(source_dir)
     if (REPOSITORY / "shoal/console/vendor").is_dir():  # the terminal emulator, fetched by `make setup`
         shutil.copytree(REPOSITORY / "shoal/console/vendor", source_dir / "shoal/console/vendor")
-    run(
-        sys.executable,
-        "-m",
-        "pip",
-        "wheel",
-        "--quiet",
-        "--disable-pip-version-check",
-        "--no-deps",
-        "-w",
-        str(directory),
-        str(source_dir),
-    )
+    run(*PIP, "wheel", "--no-deps", f"--wheel-dir={directory}", str(source_dir))
     return next(directory.glob("shoal-*.whl"))
 
 
@@ -239,10 +224,12 @@ def _write(path: Path, text: str, *, mode: int = 0o644) -> None:
     path.chmod(mode)
 
 
-def run(*command: str, cwd: Path = REPOSITORY) -> str:
+def run(*command: str, cwd: Path = REPOSITORY, **variables: str) -> str:
     """Run a command and return its stdout. On failure, exit with the command's error output."""
     try:
-        result = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
+        result = subprocess.run(
+            command, cwd=cwd, env=os.environ | variables, capture_output=True, text=True, check=False
+        )
     except FileNotFoundError:
         sys.exit(f"{command[0]} not found. Install it and try again")
     if result.returncode:

@@ -1,7 +1,7 @@
 """Write a static apt repository, which any web server can serve, and sign files with GnuPG.
 
-Each distribution release is a suite, named like `$ID$VERSION_ID` in /etc/os-release, because a package only
-fits one Python version. The indexes are simple enough to write here, which saves installing apt-utils.
+Each distribution release is a suite, named like `$ID$VERSION_ID` in /etc/os-release, and all of them list the
+same packages. The indexes are simple enough to write here, which saves installing apt-utils.
 """
 
 import gzip
@@ -15,21 +15,22 @@ from pathlib import Path
 from deb.build import run
 
 KEYRING = "shoal-archive-keyring.gpg"
+SUITES = ("debian12", "debian13", "ubuntu22.04", "ubuntu24.04", "ubuntu26.04")
 
 
-def write_repository(root: Path, suites: Mapping[str, Sequence[Path]], key: str | None) -> None:
-    """Write a repository of each suite's packages. With a key, sign it and add the public key."""
+def write_repository(root: Path, packages: Sequence[Path], key: str | None) -> None:
+    """Write a repository of one package for each architecture. With a key, sign it and add the public key."""
     pool = root / "pool/main"
     pool.mkdir(parents=True)
-    for suite, packages in suites.items():
-        stanzas = {}
-        for package in packages:
-            os.link(package, pool / package.name)
-            control = run("dpkg-deb", "--field", str(package))
-            stanzas[HeaderParser().parsestr(control)["Architecture"]] = (
-                f"{control}Filename: pool/main/{package.name}\nSize: {package.stat().st_size}\n"
-                f"SHA256: {compute_sha256(package)}\n"
-            )
+    stanzas = {}
+    for package in packages:
+        os.link(package, pool / package.name)
+        control = run("dpkg-deb", "--field", str(package))
+        stanzas[HeaderParser().parsestr(control)["Architecture"]] = (
+            f"{control}Filename: pool/main/{package.name}\nSize: {package.stat().st_size}\n"
+            f"SHA256: {compute_sha256(package)}\n"
+        )
+    for suite in SUITES:
         release = _write_suite(root / "dists" / suite, stanzas)
         if key:
             sign(release, key, release.with_name("InRelease"), mode="--clearsign")

@@ -47,7 +47,7 @@ def test_the_sbom_includes_javascript_and_code_compiled_into_wheels(load, tmp_pa
         "dependencies": [{"ref": "crypto"}, {"ref": "shoal", "dependsOn": ["crypto"]}],
     }
 
-    bom = load("release.sbom").complete_sbom(scanned, tmp_path, "digest")
+    bom = load("release.sbom").complete_sbom(scanned, tmp_path, "digest", None)
 
     crypto, *scripts = bom["components"]
     vendored = [package.name for package in load("vendor").PACKAGES]
@@ -55,6 +55,28 @@ def test_the_sbom_includes_javascript_and_code_compiled_into_wheels(load, tmp_pa
     assert [f"{script['name']}@{script['version']}" for script in scripts] == vendored
     assert {"ref": "shoal", "dependsOn": ["crypto", *vendored]} in bom["dependencies"]
     assert "purl" not in bom["metadata"]["component"]
+
+
+def test_the_sbom_includes_the_interpreter_and_its_openssl(load, tmp_path):
+    files = {
+        "include/python3.15/patchlevel.h": '#define PY_VERSION              "3.15.3"\n',
+        "bin/python3.15": "\0needs OpenSSL 1.1.1 or later\0OpenSSL 3.5.4 30 Sep 2025\0",
+    }
+    for name, content in files.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(content)
+    scanned = {
+        "metadata": {},
+        "components": [{"name": "shoal", "bom-ref": "shoal"}],
+        "dependencies": [{"ref": "shoal"}],
+    }
+
+    bom = load("release.sbom").complete_sbom(scanned, tmp_path, "digest", tmp_path)
+
+    python = bom["components"][-1]
+    found = [(component["name"], component["version"]) for component in (python, *python["components"])]
+    assert found == [("python", "3.15.3"), ("openssl", "3.5.4")]
+    assert python["bom-ref"] in bom["dependencies"][0]["dependsOn"]
 
 
 def test_a_suite_lists_each_architecture_with_its_checksums(load, tmp_path):
