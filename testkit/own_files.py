@@ -1,5 +1,6 @@
 """Checks on any engine that a service's own file replaces one that Shoal or the engine provides."""
 
+from functools import partial
 from pathlib import Path
 
 from testkit.cluster_rig import Daemon
@@ -27,13 +28,12 @@ def check_own_files(manager: Daemon, image: str, directory: Path, *, nodes: int)
             *(flag.format(file=file, target=target) for target in targets for flag in flags),
             *(image, "sh", "-c", f"cat {' '.join(targets)}; exec sleep 1d"),
         )
+
+    def has_read(service: str) -> bool:
+        lines = manager.docker("service", "logs", "--raw", service).splitlines()
+        return lines == file.read_text().splitlines() * len(targets) * nodes
+
     for kind in _SOURCES:
         manager.wait_running(f"own-{kind}", nodes)
-        wait_until(
-            lambda kind=kind: (
-                manager.docker("service", "logs", "--raw", f"own-{kind}").splitlines()
-                == file.read_text().splitlines() * len(targets) * nodes
-            ),
-            what=f"each task has read its {kind}",
-        )
+        wait_until(partial(has_read, f"own-{kind}"), what=f"each task has read its {kind}")
     manager.docker("service", "rm", *(f"own-{kind}" for kind in _SOURCES))

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.modes import get_job_size
+from manager.queries.availability.retries import will_resume
 from manager.queries.lifecycle.dependencies import creation_order
 from manager.queries.lifecycle.drift import (
     get_placement_constraints,
@@ -17,7 +18,6 @@ from manager.queries.lifecycle.drift import (
     make_up_to_date_predicate,
 )
 from manager.queries.lifecycle.policies import allows_clean_exit, get_restart_policy
-from manager.queries.lifecycle.retries import will_resume
 from manager.queries.lifecycle.sidecar_slots import get_sidecar_template
 from manager.queries.lifecycle.working_version import has_left_port_unserved, has_quit, is_routine_exit
 from manager.queries.nodes.messages import Message

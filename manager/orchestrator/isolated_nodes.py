@@ -13,8 +13,8 @@ from manager.data.volumes import (
     has_local_volumes,
     stays_with_data,
 )
+from manager.queries.availability.retries import forbids_retry
 from manager.queries.lifecycle.drift import may_hold_data
-from manager.queries.lifecycle.retries import forbids_retry
 from manager.queries.nodes.isolation import is_isolated
 from manager.scheduler.feasibility_cache import FeasibilityCache
 from manager.scheduler.host_affinity import HostAffinityResolver

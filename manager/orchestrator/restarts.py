@@ -5,6 +5,7 @@ from manager.data.volumes import is_bound_to_primary
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
+from manager.queries.availability.retries import is_interrupted_for_good
 from manager.queries.lifecycle.policies import (
     ANY,
     CRASH_LOOP_THRESHOLD,
@@ -16,7 +17,6 @@ from manager.queries.lifecycle.policies import (
     get_restart_delay,
     get_restart_policy,
 )
-from manager.queries.lifecycle.retries import is_interrupted_for_good
 from manager.queries.lifecycle.working_version import has_crashed
 from manager.store.indexes import Slot, slot_of
 from manager.store.sidecars import is_orphaned_sidecar, is_started_one_off

@@ -6,7 +6,7 @@ on outside the limit. Other calls never do, because an overloaded engine would t
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Hashable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from weakref import WeakValueDictionary
 
@@ -22,11 +22,11 @@ class EngineSlots:
         self._limit = limit
         self._clock = clock
         self._slots = asyncio.Semaphore(limit)
-        self._queues = WeakValueDictionary[Hashable, asyncio.Semaphore]()
+        self._queues = WeakValueDictionary[tuple[str, ...], asyncio.Semaphore]()
         """The same limit for each storage, so that a hundred replicas don't each take a turn in a slot."""
 
     @asynccontextmanager
-    async def hold(self, remote_storage: Hashable) -> AsyncIterator[None]:
+    async def hold(self, remote_storage: tuple[str, ...]) -> AsyncIterator[None]:
         """Wait for a slot. `remote_storage` identifies what the call may wait for, if anything."""
         if not remote_storage:
             async with self._slots:

@@ -17,11 +17,11 @@ from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext, filter_desired
 from manager.orchestrator.decisions import CreateReason, Step, StopReason, stop
 from manager.orchestrator.new_tasks import create
+from manager.queries.availability.retries import forbids_retry
 from manager.queries.availability.serving import is_serving
 from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
 from manager.queries.availability.update_order import should_start_first
 from manager.queries.lifecycle.policies import is_updating
-from manager.queries.lifecycle.retries import forbids_retry
 from manager.queries.nodes.silence import is_on_silent_node
 from manager.store.indexes import Slot
 from manager.store.sidecars import find_sidecars

@@ -12,7 +12,7 @@ from manager.data.fencing import get_fence_timeout
 from manager.data.pins import has_local_data
 from manager.data.writers import blocks_successor, may_have_started
 from manager.queries.availability.identity import is_on_down_node
-from manager.queries.lifecycle.retries import forbids_retry
+from manager.queries.availability.retries import forbids_retry
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Task
 

@@ -28,6 +28,7 @@ from typing import NamedTuple
 
 from manager.data.replicas import get_project_id
 from manager.queries.availability.disruption import get_main_service
+from manager.queries.availability.retries import will_resume
 from manager.queries.availability.roles import get_primary
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.lifecycle.drift import (
@@ -37,7 +38,6 @@ from manager.queries.lifecycle.drift import (
     is_task_unschedulable,
 )
 from manager.queries.lifecycle.policies import is_paused
-from manager.queries.lifecycle.retries import will_resume
 from manager.queries.services.builds import get_build, has_gone_back_without, has_same_build
 from manager.queries.services.stopped import is_stopped
 from manager.queries.stacks.revisions import is_revisioned
