@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manager.data.external_volumes import is_on_shared_storage
-from manager.data.pins import resolve_source
+from manager.data.mounts import resolve_source
 from manager.data.replicas import has_replica_volumes
 from manager.store.indexes import TemplateKey
 from manager.store.sidecars import find_main_service

@@ -22,20 +22,20 @@ def get_volume_kind(snapshot: Snapshot, name: str, node_id: Id) -> VolumeKind | 
 
 
 def is_node_volume(snapshot: Snapshot, task: Task, mount: Mount) -> bool:
-    """Like `is_local_volume`, but False if the task's node has defined the volume as shared storage.
+    """Like `is_local_volume`, but False if the task's node has defined the volume as shared storage."""
+    share = task.status.shares.get(mount.source, "")
+    return is_local_volume(mount) and is_node_copy(snapshot, mount.source, task.node_id, share)
 
-    While any node has a plain volume of the name, the task can't move safely, so it counts as local.
+
+def is_node_copy(snapshot: Snapshot, name: str, node_id: Id, share: str) -> bool:
+    """Return False if the node has defined the volume as shared storage. `share` is what a task reported.
+
+    While any node has a plain volume of the name, a task can't move safely, so it counts as local.
     """
-    if not is_local_volume(mount):
-        return False
-    name = mount.source
     # A node no longer lists a bound volume as shared while the share is absent, but the task remembers.
-    if (
-        name not in task.status.shares
-        and get_volume_kind(snapshot, name, task.node_id) is not VolumeKind.SHARED
-    ):
+    if not share and get_volume_kind(snapshot, name, node_id) is not VolumeKind.SHARED:
         return True
-    return any(get_volume_kind(snapshot, name, node_id) is VolumeKind.PLAIN for node_id in snapshot.nodes)
+    return any(get_volume_kind(snapshot, name, other) is VolumeKind.PLAIN for other in snapshot.nodes)
 
 
 def is_shared_volume(snapshot: Snapshot, name: str) -> bool:

@@ -1,139 +1,128 @@
-"""Default pins: which tasks follow data that Shoal has pinned without being asked. Pure.
+"""Which copy a replica's next task uses, and so where it may run. Pure.
 
-A label makes a volume exist once in the cluster. A default pin claims less, because Swarm gives each node its
-own volume of a name, and stack files rely on that. Its record names the replica that has the primary copy
-(`Volume.pinned_for`), and the copy that each other pinned replica uses (`Volume.used_by`). Further replicas,
-other instances of a server, and services that already run elsewhere or must run elsewhere use their own
-copies. `manager.volumes.default_pins` writes the records. Until then, a slot's last task shows where its data
-is.
+A label makes a volume exist once in the cluster. Without one, each node has its own volume of a name, as in
+Swarm, and stack files rely on that. The record then covers only the first copy that a replica stayed with,
+the *primary copy*. A replica that stays with its data returns to the copy that it last wrote. One that has
+written none joins the primary copy, unless it is a further replica, another instance of the same server, or
+already runs or must run elsewhere.
 """
 
-import posixpath
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from manager.data.external_volumes import is_node_volume
+from manager.data.claims import (
+    ONLY_REPLICA,
+    format_claim_id,
+    get_claim,
+    get_relocation_time,
+    is_automatic,
+    list_claims,
+)
+from manager.data.copies import (
+    find_claim,
+    find_fenced_nodes,
+    find_mount,
+    get_claimed_node,
+    has_started,
+    is_local,
+    list_hook_tasks,
+    locate_task,
+    settle,
+)
+from manager.data.mounts import (
+    Copies,
+    DataMount,
+    Reason,
+    Storage,
+    describe_data,
+    describe_service_data,
+    describe_task_data,
+    find_path_record,
+    get_image_name,
+    get_replica_claim,
+    has_replicas,
+    is_occupied,
+)
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
-from manager.store.templates import build_task_template
 from shoal_common.api.constraints import InvalidConstraint, matches_constraints, parse_constraints
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Service, Task, Template, Volume
-from shoal_common.api.services.hooks import pre_start_job_name
-from shoal_common.api.services.replicas import RUN_OF
-from shoal_common.api.services.templates import TemplateContext, TemplateError, expand_template
-from shoal_common.api.specs import ContainerSpec, Mount, Placement
-from shoal_common.api.states import Kind, TaskState
-from shoal_common.api.storage.databases import has_one_replica, list_data_mounts, list_server_mounts
-from shoal_common.api.storage.default_pins import declines_pins, get_image_name, list_kept_mounts
-from shoal_common.api.storage.volume_options import get_host_path, is_local_volume
-from shoal_common.api.storage.volumes import STICKY_LABEL
-from shoal_common.template.values import Struct
+from shoal_common.api.objects import Node, Service, Task, Template, Volume
+from shoal_common.api.specs import Placement
+from shoal_common.api.states import Availability, Kind, TaskState
+from shoal_common.api.storage.claims import PRIMARY_COPY, Claim
+from shoal_common.api.storage.databases import has_one_replica, list_server_mounts
+from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.api.storage.volume_options import get_host_path
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES
 
-PRIMARY_COPY = ""
-"""In `Volume.used_by`, for a replica that uses the primary copy wherever that is."""
-
-
-def format_replica(service_name: str, slot: int) -> str:
-    """Return the replica's key in `Volume.used_by`."""
-    return f"{service_name}.{slot}"
-
-
-def list_service_mounts(service: Service, container: ContainerSpec | None = None) -> list[Mount]:
-    """Return the mounts that the service's replicas stay with. Jobs and one-off containers have none."""
-    is_server = service.job_status is None and RUN_OF not in service.spec.labels
-    return list_kept_mounts(service.spec, container) if is_server else []
-
-
-def resolve_source(source: str, template: Template, service_id: Id, slot: int) -> str:
-    """Expand a volume name or a host path for a slot. Returns "" if it also depends on the node or task."""
-    if "{{" not in source:
-        return source
-    service = Struct(
-        {"ID": service_id, "Name": template.service_name, "Labels": dict(template.service_labels)}
-    )
-    context = TemplateContext(data={"Service": service, "Task": Struct({"Slot": str(slot)})})
-    try:
-        return expand_template(source, context, where="mount")
-    except TemplateError:
-        return ""
-
-
-def resolve_host_path(mount: Mount, template: Template, service_id: Id, slot: int) -> str:
-    return resolve_source(get_host_path(mount), template, service_id, slot)
+_WITHOUT_PRIMARY_COPY = frozenset({Reason.GLOBAL, Reason.HOST_PATH})
 
 
 # -- the primary copy ----------------------------------------------------------------------------------------
-def follows_pin(snapshot: Snapshot, template: Template, service_id: Id, slot: int, volume: Volume) -> bool:
-    """Return True if the slot uses the volume on its primary node, and False if it has its own copy."""
+def uses_primary_copy(
+    snapshot: Snapshot, template: Template, service_id: Id, slot: int, data: DataMount
+) -> bool:
+    """Return True if the slot's tasks must run on the primary node of the mount's volume."""
+    volume = data.volume
+    if data.copies is Copies.CLUSTER:
+        return True
+    if volume is None or data.reason in _WITHOUT_PRIMARY_COPY:
+        return False
+    is_relocating = volume.move is not None or volume.restore is not None
+    if data.declines and not is_relocating:
+        return False
     service = snapshot.services.get(service_id)
-    if service is not None and declines_pins(service.spec):
+    if service is not None and service.hook_run is not None and (owner := find_hook_owner(snapshot, service)):
+        for own in describe_service_data(snapshot, *owner):
+            if own.name == data.name:
+                return uses_primary_copy(snapshot, template, owner[0].id, owner[1], own)
+    claim = find_claim(snapshot, service_id, slot, data) if data.is_claimed else None
+    copy = _find_last_copy(snapshot, service_id, slot, volume) if claim is None else claim.node_id
+    if copy == PRIMARY_COPY and (is_relocating or (claim is not None and data.stays)):
+        return True  # every task that has the directory open must stop for a move or a restore
+    if copy or data.declines or not allows_node(snapshot, template.spec.placement, volume.primary_node):
         return False
-    if _holds_primary_copy(snapshot, template, service_id, slot, volume):
+    if service is None or not has_replicas(service):
         return True
-    if uses_other_copy(snapshot, template, service_id, slot, volume):
-        return False
-    if not allows_node(snapshot, template.spec.placement, volume.primary_node):
-        return False
-    if service is None or service.job_status is not None:
+    primary = snapshot.nodes.get(volume.primary_node)
+    if copy == PRIMARY_COPY and primary is not None and is_draining_volumes(primary):
         return True
-    has_run_here = bool(_find_last_node(snapshot, service_id, slot))
-    if has_run_here and (volume.move is not None or volume.restore is not None):
-        return True  # every task that writes to the directory has to stop
     is_server = bool(list_server_mounts(template.spec.container))
     if volume.replica is not None and not is_server:
-        return True  # its own copy could be the one that replication overwrites
+        return True  # its own copy would have no replica
     if not has_one_replica(service.spec) and not (is_server and slot == 1):
         return False
-    return (has_run_here and not is_server) or not _has_rival(snapshot, service, volume)
+    return (copy == PRIMARY_COPY and not is_server) or not _has_rival(snapshot, service, data, volume)
 
 
-def _holds_primary_copy(
-    snapshot: Snapshot, template: Template, service_id: Id, slot: int, volume: Volume
-) -> bool:
-    claim, name = volume.pinned_for, template.service_name
-    if claim is not None and claim.service_name == name:
-        return slot == _get_claiming_slot(snapshot, service_id, claim.slot)
-    return volume.used_by.get(format_replica(name, slot)) == PRIMARY_COPY
+def _find_last_copy(snapshot: Snapshot, service_id: Id, slot: int, volume: Volume) -> Id | None:
+    """For a slot without a claim on the volume, return the copy on the node where it runs, if it has one."""
+    task = _find_last_container(snapshot, service_id, slot)
+    return None if task is None else locate_task(snapshot, volume, task)
 
 
-def _get_claiming_slot(snapshot: Snapshot, service_id: Id, claimed: int) -> int:
-    """A service that was removed or scaled to zero starts again with slot 1."""
-    tasks = () if claimed == 1 else snapshot.tasks_of_slot(service_id, claimed)
-    return claimed if any(task.desired_state is not TaskState.REMOVE for task in tasks) else 1
+def _find_last_container(snapshot: Snapshot, service_id: Id, slot: int) -> Task | None:
+    tasks = (
+        task
+        for task in snapshot.tasks_of_slot(service_id, slot)
+        if task.status.container is not None and task.node_id in snapshot.nodes
+        if task.has_run or not task.state.is_terminal
+    )
+    return max(
+        tasks, key=lambda task: (has_started(task), task.is_desired, task.created_at, task.id), default=None
+    )
 
 
-def uses_other_copy(
-    snapshot: Snapshot, template: Template, service_id: Id, slot: int, volume: Volume
-) -> bool:
-    """Return True if the slot last used the volume's name on a node that has never had the primary copy."""
-    if _holds_primary_copy(snapshot, template, service_id, slot, volume):
-        return False
-    recorded = volume.used_by.get(format_replica(template.service_name, slot), "")
-    node_id = _find_last_node(snapshot, service_id, slot) or recorded
-    if node_id in ("", volume.primary_node):
-        return False
-    return node_id == recorded or all(copy.node_id != node_id for copy in volume.stale_copies)
-
-
-def _find_last_node(snapshot: Snapshot, service_id: Id, slot: int) -> Id:
-    task, tasks = find_last_task(snapshot, service_id, slot), snapshot.tasks_of_slot(service_id, slot)
-    if tasks and all(each.desired_state is TaskState.REMOVE for each in tasks):
-        task = max(tasks, key=lambda each: (each.state is TaskState.RUNNING, each.created_at, each.id))
-    return "" if task is None or task.status.container is None else task.node_id
-
-
-def _has_rival(snapshot: Snapshot, service: Service, volume: Volume) -> bool:
+def _has_rival(snapshot: Snapshot, service: Service, data: DataMount, volume: Volume) -> bool:
     """Return True if another instance of the same server has the primary copy, or is about to take it."""
-    kind = _get_kind(service)
-    for other in _iter_writers(snapshot, service, volume):
-        if _get_kind(other) != kind:
+    for other, slot, theirs in _iter_sharers(snapshot, service, data):
+        if not theirs.is_claimed or _get_kind(other) != _get_kind(service):
             continue
-        copy = volume.used_by.get(format_replica(other.spec.name, 1))
-        is_first = copy is None and (other.created_at, other.id) < (service.created_at, service.id)
-        if (
-            other is find_claimant(snapshot, volume)
-            or copy == PRIMARY_COPY
-            or (is_first and allows_node(snapshot, other.spec.task_template.placement, volume.primary_node))
+        if (claim := find_claim(snapshot, other.id, slot, theirs)) is not None:
+            if claim.node_id == PRIMARY_COPY:
+                return True
+        elif (other.created_at, other.id) < (service.created_at, service.id) and allows_node(
+            snapshot, other.spec.task_template.placement, volume.primary_node
         ):
             return True
     return False
@@ -145,33 +134,102 @@ def _get_kind(service: Service) -> str:
     return "" if list_server_mounts(container) else get_image_name(container)
 
 
-def _iter_writers(snapshot: Snapshot, service: Service, volume: Volume) -> Iterator[Service]:
-    """Yield the services that stay with the volume's name. One may be yielded twice."""
-    if (claimant := find_claimant(snapshot, volume)) is not None:
-        yield claimant
-    for mount in list_data_mounts(service.spec.task_template.container):
-        if _find_record(snapshot, mount) is volume:
-            others = map(snapshot.services.__getitem__, snapshot.indexes.mount_users.get(mount.source, ()))
-            yield from (other for other in others if _stays_with(snapshot, other, volume))
+def _iter_sharers(
+    snapshot: Snapshot, service: Service, data: DataMount
+) -> Iterator[tuple[Service, int, DataMount]]:
+    """Yield the first replica of each other service that mounts the name and doesn't decline it."""
+    service_ids = {*snapshot.indexes.mount_users.get(data.mount.source, ())}
+    for name in {claim.service_name for claim in list_claims(snapshot, data.name)}:
+        if (claimant := snapshot.get_by_name(Kind.SERVICE, name)) is not None:
+            service_ids.add(claimant.id)
+    for other in map(snapshot.services.__getitem__, sorted(service_ids - {service.id})):
+        if has_replicas(other):
+            slot = _find_first_slot(snapshot, other, data.name) or 1
+            for theirs in describe_service_data(snapshot, other, slot):
+                if theirs.name == data.name and not theirs.declines:
+                    yield other, slot, theirs
 
 
-def find_claimant(snapshot: Snapshot, volume: Volume) -> Service | None:
-    """Return the service that has the pin. None once it has given up the data, so that another takes over."""
-    claim = volume.pinned_for
-    service = None if claim is None else snapshot.get_by_name(Kind.SERVICE, claim.service_name)
-    return service if isinstance(service, Service) and _stays_with(snapshot, service, volume) else None
+def _find_first_slot(snapshot: Snapshot, service: Service, name: str) -> int:
+    """Return the slot that has the data from when the service had one replica, or 0."""
+    claim = get_claim(snapshot, name, format_claim_id(service.spec.name, ONLY_REPLICA, name))
+    if claim is None:
+        return 0
+    return claim.slot if is_occupied(snapshot, service.id, claim.slot) else 1
 
 
-def _stays_with(snapshot: Snapshot, service: Service, volume: Volume) -> bool:
-    """Unlike `list_service_mounts`, this also holds after a scale-up."""
-    if service.job_status is not None or declines_pins(service.spec):
-        return False
-    mounts = list_data_mounts(service.spec.task_template.container)
-    return any(
-        "{{" in mount.source or _find_record(snapshot, mount) is volume
-        for mount in mounts
-        if mount.labels.get(STICKY_LABEL) != "false"
+def find_pinned_slot(snapshot: Snapshot, service: Service) -> int:
+    """Return the slot that a scale-down keeps because its data has no label to protect it, or 0."""
+    slots = set[int]()
+    for data in describe_service_data(snapshot, service):
+        if data.reason in (Reason.DATABASE, Reason.ONLY_REPLICA, Reason.FIRST_REPLICA, Reason.REPLICAS):
+            has_claim = data.stays and data.volume is not None and find_claim(snapshot, service.id, 1, data)
+            slots.add(_find_first_slot(snapshot, service, data.name) or int(bool(has_claim)))
+    return min(slots - {0}, default=0)
+
+
+def iter_staying_claims(snapshot: Snapshot, volume: Volume) -> Iterator[Claim]:
+    """Yield the claims of the existing replicas that stay with a copy of the volume."""
+    # The first replica exists even while its service is stopped, and its claim may not be stored yet.
+    slots = {(service_id, 1) for service_id in snapshot.indexes.mount_users.get(volume.id, ())}
+    for stored in list_claims(snapshot, volume.id):
+        service = snapshot.get_by_name(Kind.SERVICE, stored.service_name)
+        if service is not None and stored.slot:
+            slots.add((service.id, stored.slot if is_occupied(snapshot, service.id, stored.slot) else 1))
+    for service_id, slot in sorted(slots):
+        mounts = describe_service_data(snapshot, snapshot.services[service_id], slot)
+        data = next(
+            (data for data in mounts if data.name == volume.id and data.stays and data.is_claimed), None
+        )
+        if data is not None and (claim := find_claim(snapshot, service_id, slot, data)) is not None:
+            # Slot 1 has no say while another slot is the only replica.
+            is_succeeded = (
+                slot == 1 and _find_first_slot(snapshot, snapshot.services[service_id], volume.id) > 1
+            )
+            if not is_succeeded or is_occupied(snapshot, service_id, slot):
+                yield claim
+
+
+def is_needed(snapshot: Snapshot, volume: Volume) -> bool:
+    """Return True if an existing replica stays with the primary copy, or a user has asked for the record."""
+    return not is_automatic(volume) or any(
+        claim.node_id == PRIMARY_COPY for claim in iter_staying_claims(snapshot, volume)
     )
+
+
+def find_successor(snapshot: Snapshot, volume: Volume) -> Claim | None:
+    """Return the replica whose copy must become the primary, because it has left that copy to nobody."""
+    if volume.move is not None or volume.restore is not None:
+        return None
+    claims = [*iter_staying_claims(snapshot, volume)]
+    if any(claim.node_id == PRIMARY_COPY for claim in claims):
+        return None
+    # 2.0.0 didn't record who wrote to a sticky volume, so a later write elsewhere is all the evidence.
+    is_unclaimed = not is_automatic(volume) and all(
+        claim.node_id for claim in list_claims(snapshot, volume.id)
+    )
+    chosen_at = max(volume.created_at, get_relocation_time(volume))
+    left = (
+        claim
+        for claim in claims
+        if claim.node_id in snapshot.nodes and not claim.share
+        if PRIMARY_COPY in claim.earlier or (is_unclaimed and claim.written_at > chosen_at)
+    )
+    return min(left, key=lambda claim: (claim.slot, claim.id), default=None)
+
+
+def find_earlier_copies(snapshot: Snapshot, volume: Volume) -> dict[Id, Claim]:
+    """Return the nodes on which an only replica that stays with its data has left a copy."""
+    if not any(claim.earlier for claim in list_claims(snapshot, volume.id)):
+        return {}
+    return {
+        node_id: claim
+        for claim in iter_staying_claims(snapshot, volume)
+        if claim.is_only
+        for copy in claim.earlier
+        if (node_id := copy or volume.primary_node) in snapshot.nodes
+        and node_id != get_claimed_node(volume, claim)
+    }
 
 
 def allows_node(snapshot: Snapshot, placement: Placement | None, node_id: Id) -> bool:
@@ -184,130 +242,89 @@ def allows_node(snapshot: Snapshot, placement: Placement | None, node_id: Id) ->
         return True
 
 
-def find_pinned_slot(snapshot: Snapshot, service: Service) -> int:
-    """Return the first slot of the service that uses the primary copy of a default pin, or 0."""
-    name, slots = service.spec.name, set[int]()
-    for volume in snapshot.volumes.values():
-        if volume.pinned_for is not None and volume.pinned_for.service_name == name:
-            slots.add(_get_claiming_slot(snapshot, service.id, volume.pinned_for.slot))
-        elif format_replica(name, 1) in volume.used_by:
-            slots.add(1)
-    return min(slots, default=0)
+def is_draining_volumes(node: Node) -> bool:
+    """Return True if the node is draining and its volumes are to be moved to other nodes.
+
+    The node keeps running their tasks until the volumes have moved.
+    """
+    return node.spec.availability is Availability.DRAIN and node.spec.labels.get(DRAIN_VOLUMES) == "move"
 
 
 # -- host paths ----------------------------------------------------------------------------------------------
-def _find_record(snapshot: Snapshot, mount: Mount) -> Volume | None:
-    if is_local_volume(mount):
-        return snapshot.volumes.get(mount.source)
-    return find_path_record(snapshot, get_host_path(mount))
-
-
-def _find_slot_record(
-    snapshot: Snapshot, mount: Mount, template: Template, service_id: Id, slot: int
-) -> Volume | None:
-    if is_local_volume(mount):
-        return snapshot.volumes.get(resolve_source(mount.source, template, service_id, slot))
-    return find_path_record(snapshot, resolve_host_path(mount, template, service_id, slot))
-
-
-def find_path_record(snapshot: Snapshot, path: str) -> Volume | None:
-    """Return the record of a host path, or that of a directory which contains it."""
-    own = snapshot.volumes.get(path)
-    while len(path) > 1:
-        if (volume := snapshot.volumes.get(path)) is not None and volume.primary_node:
-            return volume
-        path = posixpath.dirname(path)
-    return own
-
-
 def list_recorded_paths(snapshot: Snapshot, template: Template) -> list[Volume]:
     """Return the records of the host paths in which the template's database server keeps its data."""
-    container = template.spec.container
-    if not snapshot.volumes or not any(
-        find_path_record(snapshot, get_host_path(mount)) for mount in container.mounts
-    ):
-        return []  # spares most templates the costly recognition
-    records = (find_path_record(snapshot, get_host_path(mount)) for mount in list_server_mounts(container))
-    return [record for record in records if record is not None]
+    mounts = list_server_mounts(template.spec.container) if snapshot.volumes else ()
+    return [*filter(None, (find_path_record(snapshot, get_host_path(mount)) for mount in mounts))]
 
 
 def has_local_data(snapshot: Snapshot, task: Task) -> bool:
     """Return True for a database whose data is known not to be on shared storage."""
-    mounts = list_server_mounts(snapshot.template_of(task).spec.container)
-    return any(_is_local(snapshot, task, mount) for mount in mounts)
-
-
-def _is_local(snapshot: Snapshot, task: Task, mount: Mount) -> bool:
-    # Even on a share, a path that is named after the node is another directory on each one.
-    if is_node_volume(snapshot, task, mount) or ".Node." in get_host_path(mount):
-        return True
-    return bool(_find_slot_record(snapshot, mount, snapshot.template_of(task), task.service_id, task.slot))
+    return any(
+        data.is_database and is_local(snapshot, data, task.node_id, task.status.shares.get(data.source, ""))
+        for data in describe_task_data(snapshot, task)
+    )
 
 
 # -- a replica's own copy ------------------------------------------------------------------------------------
-def find_last_task(snapshot: Snapshot, service_id: Id, slot: int) -> Task | None:
-    """Return the task that has the slot's latest data, or else one that is about to create it."""
-
-    def rank(task: Task) -> tuple[bool, bool, int, Id]:
-        # A task that was shut down may only have been prepared.
-        has_started = task.was_ready or (task.has_run and task.state is not TaskState.SHUTDOWN)
-        return has_started, task.is_desired, task.created_at, task.id
-
-    tasks = (
-        task for task in snapshot.tasks_of_slot(service_id, slot) if task.desired_state < TaskState.REMOVE
-    )
-    placed = (task for task in tasks if task.node_id in snapshot.nodes)
-    return max(
-        (task for task in placed if task.has_run or not task.state.is_terminal), key=rank, default=None
-    )
-
-
 def list_slots(snapshot: Snapshot, service_id: Id) -> list[int]:
     tasks = snapshot.tasks_of(service_id).values()
     return sorted({task.slot for task in tasks if task.desired_state < TaskState.REMOVE})
 
 
+def find_hook_owner(snapshot: Snapshot, hook: Service) -> tuple[Service, int] | None:
+    """Return the only replica whose data a pre-start hook uses."""
+    service = None if hook.hook_run is None else snapshot.services.get(hook.hook_run.service_id)
+    if service is None or not has_one_replica(service.spec):
+        return None
+    return service, min(list_slots(snapshot, service.id), default=1)
+
+
 def find_owner(snapshot: Snapshot, task: Task) -> tuple[Service, int] | None:
     """Return the replica whose data the task uses: its own, or the only one that it is a hook of."""
-    service, slot = snapshot.services.get(task.service_id), task.slot
-    if service is not None and service.hook_run is not None:
-        service = snapshot.services.get(service.hook_run.service_id)
-        if service is None or not has_one_replica(service.spec):
-            return None
-        slot = min(list_slots(snapshot, service.id), default=1)
-    return (service, slot) if service is not None and list_service_mounts(service) else None
-
-
-def _find_hook_task(snapshot: Snapshot, service: Service) -> Task | None:
-    """A pre-start hook may fill the volume before the only replica's first task is placed."""
-    hook = snapshot.get_by_name(Kind.SERVICE, pre_start_job_name(service.spec.name))
-    if not isinstance(hook, Service) or hook.hook_run is None or hook.hook_run.service_id != service.id:
+    service = snapshot.services.get(task.service_id)
+    if service is None or not service.spec.task_template.container.mounts:
         return None
-    slots = list_slots(snapshot, hook.id) if has_one_replica(service.spec) else []
-    return find_last_task(snapshot, hook.id, slots[-1]) if slots else None
+    if service.hook_run is not None:
+        return find_hook_owner(snapshot, service)
+    return (service, task.slot) if has_replicas(service) else None
 
 
-def find_local_predecessor(snapshot: Snapshot, service: Service, slot: int) -> Task | None:
-    """Return the task on whose node the replica has local data that it stays with."""
-    if not (sources := {mount.source for mount in list_service_mounts(service)}):
-        return None
-    if (task := find_last_task(snapshot, service.id, slot) or _find_hook_task(snapshot, service)) is None:
-        return None
-    mounts = [mount for mount in snapshot.template_of(task).spec.container.mounts if mount.source in sources]
-    # Whether a host path is shared is known only once a task has run.
-    return task if any(not task.has_run or _is_local(snapshot, task, mount) for mount in mounts) else None
+def list_kept_data(snapshot: Snapshot, service: Service, slot: int) -> list[DataMount]:
+    """Return the mounts that the replica stays with although nobody has asked for that."""
+    if not service.spec.task_template.container.mounts:
+        return []
+    return [data for data in describe_service_data(snapshot, service, slot) if data.copies is Copies.REPLICA]
+
+
+def locate_kept_data(snapshot: Snapshot, service: Service, slot: int) -> dict[str, Id]:
+    """Return the node of each local copy that the replica stays with, or is about to create."""
+    nodes = {}
+    for data in list_kept_data(snapshot, service, slot):
+        if (claim := find_claim(snapshot, service.id, slot, data)) is not None:
+            node_id = get_claimed_node(data.volume, claim)
+            if node_id in snapshot.nodes and is_local(snapshot, data, node_id, claim.share):
+                nodes[data.name] = node_id
+        elif node_id := _find_placed_node(snapshot, service, slot, data.name):
+            nodes[data.name] = node_id
+    return nodes
+
+
+def _find_placed_node(snapshot: Snapshot, service: Service, slot: int, name: str) -> Id:
+    """Return the node of a task that may start at any moment. Whether it has a share isn't known yet."""
+    tasks = (*snapshot.tasks_of_slot(service.id, slot), *list_hook_tasks(snapshot, service))
+    placed = (
+        task
+        for task in tasks
+        if task.node_id in snapshot.nodes and not task.state.is_terminal
+        if task.desired_state < TaskState.REMOVE and find_mount(snapshot, task, name)
+    )
+    task = max(placed, key=lambda task: (task.is_desired, task.created_at, task.id), default=None)
+    return "" if task is None else task.node_id
 
 
 def find_own_node(snapshot: Snapshot, service: Service, slot: int) -> Id:
     """Return the node that has the replica's data if it follows no primary copy, or "" if it may move."""
-    if (task := find_local_predecessor(snapshot, service, slot)) is not None:
-        return task.node_id
-    if not (mounts := list_service_mounts(service)):
-        return ""
-    template = build_task_template(service.spec, service.extensions)
-    records = (_find_slot_record(snapshot, mount, template, service.id, slot) for mount in mounts)
-    nodes = (volume.used_by.get(format_replica(service.spec.name, slot), "") for volume in records if volume)
-    return next((node_id for node_id in nodes if node_id in snapshot.nodes), "")
+    return next(iter(locate_kept_data(snapshot, service, slot).values()), "")
 
 
 def find_own_copy(snapshot: Snapshot, task: Task) -> tuple[Service, Id] | None:
@@ -317,3 +334,94 @@ def find_own_copy(snapshot: Snapshot, task: Task) -> tuple[Service, Id] | None:
         if node_id := find_own_node(snapshot, service, slot):
             return service, node_id
     return None
+
+
+def find_own_copies(snapshot: Snapshot, task: Task) -> dict[str, Id]:
+    """Return the nodes of the copies that the task's replica has written and stays with, except primaries."""
+    if (owner := find_owner(snapshot, task)) is None:
+        return {}
+    claims = (
+        (data, find_claim(snapshot, owner[0].id, owner[1], data)) for data in list_kept_data(snapshot, *owner)
+    )
+    return {
+        data.name: claim.node_id
+        for data, claim in claims
+        if claim and claim.node_id in snapshot.nodes and is_local(snapshot, data, claim.node_id, claim.share)
+    }
+
+
+def find_unrecorded_writer(snapshot: Snapshot, service: Service, slot: int) -> Task | None:
+    """Return the task that is the only evidence of where the replica's data is, until it has a claim."""
+    for data in describe_service_data(snapshot, service, slot) if slot else ():
+        claim = find_claim(snapshot, service.id, slot, data) if data.is_claimed else None
+        stored = claim and get_replica_claim(snapshot, service.id, slot, data.name)
+        stored = stored and settle(snapshot, data.volume, stored)
+        if claim is None or (stored is not None and stored.node_id == claim.node_id):
+            continue
+        if data.copies is not Copies.CLUSTER or claim.node_id != PRIMARY_COPY:
+            tasks = snapshot.tasks_of_slot(service.id, slot)
+            return next((task for task in tasks if task.created_at == claim.written_at), None)
+    return None
+
+
+# -- other replicas' copies ----------------------------------------------------------------------------------
+def find_partner_node(snapshot: Snapshot, task: Task, placed: Mapping[tuple[Id, int], Id]) -> Id:
+    """Return the node of a replica whose copy the task would join if that copy already had a record.
+
+    `placed` has the nodes that the scheduler is about to give to replicas.
+    """
+    if (owner := find_owner(snapshot, task)) is None or not has_one_replica(owner[0].spec):
+        return ""
+    service, slot = owner
+    for data in describe_service_data(snapshot, service, slot):
+        if data.storage is not Storage.VOLUME or data.volume is not None or not _would_join(data):
+            continue
+        for other, _, theirs in _iter_sharers(snapshot, service, data):
+            if not has_one_replica(other.spec) or not _would_join(theirs) or not (data.stays or theirs.stays):
+                continue
+            if data.stays and theirs.stays and _get_kind(other) == _get_kind(service):
+                continue
+            number = min(list_slots(snapshot, other.id), default=1)
+            node_id = placed.get((other.id, number)) or _find_placed_node(snapshot, other, number, data.name)
+            if node_id and allows_node(snapshot, service.spec.task_template.placement, node_id):
+                return node_id if is_local(snapshot, data, node_id, "") else ""
+    return ""
+
+
+def _would_join(data: DataMount) -> bool:
+    return data.copies is Copies.REPLICA or data.reason is Reason.READER
+
+
+def find_moved_node(snapshot: Snapshot, task: Task, mounts: Sequence[DataMount]) -> Id:
+    """Return the node to which the copy that the task's replica last used has moved since, or ""."""
+    for data in mounts:
+        volume = data.volume
+        if volume is None or not volume.stale_copies or data.storage is not Storage.VOLUME:
+            continue
+        if (claim := find_claim(snapshot, task.service_id, task.slot, data)) is not None:
+            copy, used_at = claim.node_id, claim.written_at
+        elif (last := _find_last_container(snapshot, task.service_id, task.slot)) is not None:
+            copy, used_at = locate_task(snapshot, volume, last), last.created_at
+        else:
+            continue
+        if copy == PRIMARY_COPY and any(used_at <= stale.since for stale in volume.stale_copies):
+            return volume.primary_node
+    return ""
+
+
+def describe_slot_data(snapshot: Snapshot, task: Task) -> list[DataMount]:
+    """Describe the data of a task and of its sidecars, which run on the same node."""
+    mounts = [*describe_task_data(snapshot, task)]
+    for service_id, template in find_sidecars(snapshot, task.service_id).items():
+        mounts += describe_data(snapshot, template, service_id, task.slot)
+    return mounts
+
+
+def list_fences(snapshot: Snapshot, mounts: Iterable[DataMount]) -> dict[Id, str]:
+    """Return the nodes on which one of the mounts would be a stale or unfinished copy, with the reason."""
+    return {
+        node_id: f"{snapshot.get_node_name(node_id)} has {what} of {describe_volume(data.name)}"
+        for data in mounts
+        if data.volume is not None
+        for node_id, what in find_fenced_nodes(snapshot, data.volume).items()
+    }

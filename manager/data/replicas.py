@@ -7,7 +7,7 @@ task mounts.
 **Anonymous volumes** are declared by `volumes: [/path]` or by the image's VOLUME instruction. Only the node
 can inspect the image, so it names these volumes and reports them in the task status. Once that status is
 committed, the slot's next task inherits them, and they are sticky like named volumes. `manager.volumes.plan`
-copies the ownership to the volume record, which outlives the tasks and the service.
+stores the ownership as a claim, which outlives the tasks and the service.
 
 **Hostnames** are assigned at task creation. A container from a build before 1.0 uses its short ID as its
 hostname, and its data may depend on that name: RabbitMQ names its data directory after it. Such a replica
@@ -21,6 +21,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
+from manager.data.claims import get_anonymous_owner
 from manager.data.external_volumes import is_on_shared_storage
 from manager.store.indexes import Slot, slot_of
 from manager.store.sidecars import find_main_service
@@ -128,7 +129,7 @@ def get_anonymous_volumes(snapshot: Snapshot, template: Template, slot: Slot) ->
         if (predecessor := _find_predecessor(snapshot, slot)) is not None:
             volumes |= predecessor.status.anonymous_volumes
         for name in snapshot.indexes.anonymous_volumes.get((template.service_name, number)) or ():
-            owner = snapshot.volumes[name].owner
+            owner = get_anonymous_owner(snapshot, name)
             assert owner is not None
             volumes[owner.target] = name
     declared = _parse_declared_targets(template.service_labels.get(ANONYMOUS_VOLUMES, ""))

@@ -3,7 +3,7 @@
 `manager.volumes.separation` asks the nodes, and `manager.volumes.monitor` records the result.
 """
 
-from manager.data.volumes import is_copy_on
+from manager.data.copies import is_copy_on
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Node, Volume
 from shoal_common.api.storage.sticky_paths import is_host_path

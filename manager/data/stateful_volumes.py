@@ -8,15 +8,10 @@ from collections.abc import Iterator, Mapping
 from posixpath import normpath
 from typing import NamedTuple
 
+from manager.data.claims import get_stateful_owner, iter_owned_volumes
+from manager.data.mounts import get_sticky_label, resolve_volume_name
 from manager.data.replicas import get_project_id, has_replica_volumes, is_anonymous_database
-from manager.data.volumes import (
-    VolumeUsers,
-    format_node_name,
-    get_slot_pinned_volumes,
-    get_sticky_label,
-    has_fixed_primary,
-    resolve_volume_name,
-)
+from manager.data.volumes import VolumeUsers, format_node_name, get_slot_pinned_volumes, has_fixed_primary
 from manager.store.indexes import fold_name
 from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
@@ -216,7 +211,7 @@ def _find_unrelated_volumes(snapshot: Snapshot, service: Service, main: Service)
         for slot in range(2, replica_count(main.spec) + 1):
             name = replica_volume_name(base, slot)
             volume = snapshot.volumes.get(name)
-            if volume is not None and volume.claim is not None:
+            if get_stateful_owner(snapshot, name) is not None:
                 continue
             others = [other for other in find_volume_mounters(snapshot, name) if other.id != service.id]
             if others:
@@ -257,10 +252,10 @@ def _find_hidden_named_volumes(
     hidden = sorted(
         volume.id
         for volume in snapshot.volumes.values()
-        if volume.claim is not None
-        and volume.claim.slot > 1
-        and (before is not None or volume.claim.service_name in owners)
-        and any(volume.id == replica_volume_name(base, volume.claim.slot) for base in bases)
+        if (claim := get_stateful_owner(snapshot, volume.id)) is not None
+        and claim.slot > 1
+        and (before is not None or claim.service_name in owners)
+        and any(volume.id == replica_volume_name(base, claim.slot) for base in bases)
         and has_fixed_primary(snapshot, volume)
     )
     if not hidden:
@@ -283,9 +278,9 @@ def _find_hidden_anonymous_volumes(
     if get_project_id(snapshot, template) or is_anonymous_database(service, template):
         return
     mounts = {normpath(mount.target): mount.source for mount in template.spec.container.mounts}
-    for volume in snapshot.volumes.values():
-        owner = volume.owner
-        if owner is None or owner.project or owner.service_name != service.spec.name:
+    for owner in iter_owned_volumes(snapshot, service.spec.name):
+        volume = snapshot.volumes[owner.name]
+        if not owner.target or owner.project:
             continue
         # Mounting something else at the path is an explicit choice.
         if (owner.slot == 1 and mounts.get(owner.target)) or not has_fixed_primary(snapshot, volume):

@@ -3,14 +3,9 @@
 Read-only mounts, caches (volumes labeled as not sticky) and uploaded project directories hold no such data.
 """
 
+from manager.data.mounts import get_sticky_label, resolve_volume_name
 from manager.data.replicas import get_replica_mounts, keeps_anonymous_volumes
-from manager.data.volumes import (
-    VolumeUsers,
-    get_slot_movable_volumes,
-    get_sticky_label,
-    resolve_volume_name,
-    service_mounts_volume,
-)
+from manager.data.volumes import VolumeUsers, get_slot_movable_volumes, service_mounts_volume
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id

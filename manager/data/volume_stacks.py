@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from manager.data.claims import get_stateful_owner
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Volume
 from shoal_common.api.stacks.project_data import is_tree_volume
@@ -29,8 +30,8 @@ def get_volume_stacks(snapshot: Snapshot, name: str) -> tuple[str, ...]:
 
 def get_declared_labels(snapshot: Snapshot, name: str) -> Mapping[str, str]:
     """Return the labels that a service's mount gives the volume, unless they would add an owner."""
-    volume = snapshot.volumes.get(name)
-    source = name if volume is None or volume.claim is None else name.removesuffix(f".{volume.claim.slot}")
+    owner = get_stateful_owner(snapshot, name)
+    source = name if owner is None else name.removesuffix(f".{owner.slot}")
     owners = ("", *get_volume_stacks(snapshot, name))
     declared = (
         mount.labels

@@ -1,64 +1,60 @@
-"""Sticky volume queries: the volumes that pin a task, and the nodes that hold their data. Pure.
+"""The volumes that pin a task to their primary node, and the state of their records. Pure.
 
-A sticky volume exists once in the cluster, on its primary node (`shoal_common.api.objects.Volume`). A volume
-is made sticky by the `io.shoal.sticky` mount label or by the cluster-wide default. The first task to mount it
-determines the primary node. Every later task that mounts a volume of that name is pinned to that node, unless
-its mount sets the label to `false`.
-
-These mounts never pin a task:
-
-- mounts of global services, which have a separate volume on each node;
-- volumes with a driver or with options such as an NFS server, whose data may be stored anywhere;
-- names that vary by node or task, such as `{{.Node.Hostname}}`, because a new task never reuses the old
-  volume.
-
-Host paths that the service lists (`shoal_common.api.storage.sticky_paths`) and anonymous volumes of Compose
-projects (`manager.data.replicas`) pin tasks in the same way. Every local volume of a stateful
-service is sticky. A service's only replica, and each replica of a database, is pinned by default
-(`manager.data.pins`).
+A record (`shoal_common.api.objects.Volume`) follows one copy of a volume or host path through moves, backups
+and restores. `manager.data.mounts` says what a mount asks for, and `manager.data.pins` which replicas use
+that copy.
 """
 
-import operator
 import posixpath
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import ClassVar
 
 from msgspec.structs import replace
 
+from manager.data.claims import get_anonymous_owner, is_automatic
+from manager.data.copies import is_copy_on
+from manager.data.mount_index import MountIndex, list_task_slots
+from manager.data.mounts import (
+    NEVER,
+    Copies,
+    DataMount,
+    Reason,
+    Storage,
+    describe_data,
+    find_path_record,
+    get_sticky_label,
+    get_sticky_paths,
+    is_sticky_by_default,
+)
 from manager.data.pins import (
     find_own_node,
-    find_path_record,
-    follows_pin,
+    is_draining_volumes,
+    is_needed,
+    iter_staying_claims,
     list_recorded_paths,
-    resolve_host_path,
-    resolve_source,
-    uses_other_copy,
+    uses_primary_copy,
 )
 from manager.data.replicas import (
     get_anonymous_volumes,
     get_replica_mounts,
     keeps_anonymous_volumes,
 )
-from manager.store.indexes import Slot, TemplateKey, slot_of
+from manager.store.indexes import Slot, slot_of
 from manager.store.sidecars import find_main_service, find_sidecars, has_sidecar_in_slot
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.changes import Change, Put, Remove
-from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Task, Template, Volume
 from shoal_common.api.services.canaries import is_canary_enabled
 from shoal_common.api.specs import Mode, Mount, replica_count, service_mode
 from shoal_common.api.stacks.project_data import DIRECTORY_LABEL, is_file_volume
-from shoal_common.api.states import Availability, Kind, NodeState, TaskState
+from shoal_common.api.states import Kind, NodeState, TaskState
 from shoal_common.api.storage.databases import list_database_mounts, list_server_mounts
-from shoal_common.api.storage.sticky_paths import is_subpath
+from shoal_common.api.storage.sticky_paths import is_host_path
 from shoal_common.api.storage.volume_options import get_host_path, is_local_volume
 from shoal_common.api.storage.volumes import (
-    DRAIN_VOLUMES,
-    STICKY_LABEL,
     TASK_ENDED_BEFORE_RECOVERY,
     TASK_RECORD_LOST,
     MovePhase,
@@ -67,14 +63,11 @@ from shoal_common.api.storage.volumes import (
     StaleCopy,
 )
 
-NEVER = 1 << 62
-"""Far-future timestamp, in nanoseconds."""
-
 
 # -- task pinning --------------------------------------------------------------------------------------------
 def may_be_pinned(snapshot: Snapshot, template: Template, service_id: Id) -> bool:
     """Return True if any task of the template could be pinned. This cheap check rules out most templates."""
-    if _get_sticky_paths(snapshot, template, service_id) or keeps_anonymous_volumes(
+    if get_sticky_paths(snapshot, template, service_id) or keeps_anonymous_volumes(
         snapshot, template, service_id
     ):
         return True
@@ -88,6 +81,12 @@ def may_be_pinned(snapshot: Snapshot, template: Template, service_id: Id) -> boo
         or is_sticky_by_default(snapshot)
         or any(get_sticky_label(mount) == "true" for mount in mounts)
     )
+
+
+def may_be_fenced(snapshot: Snapshot, template: Template) -> bool:
+    """Return True if the template mounts a host path that has a record, and so may have a stale copy."""
+    paths = map(get_host_path, template.spec.container.mounts) if snapshot.volumes else ()
+    return any(find_path_record(snapshot, path) for path in paths)
 
 
 def has_local_volumes(template: Template) -> bool:
@@ -136,64 +135,48 @@ def get_slot_pinned_volumes(
     snapshot: Snapshot, template: Template, service_id: Id, slot: int
 ) -> tuple[str, ...]:
     """Return the names of the volumes that pin a slot's tasks. Empty for global services (slot 0)."""
-    if not slot:
-        return ()
-    names: dict[str, None] = {}
-    for mount in _slot_mounts(snapshot, template, service_id, slot):
-        label = get_sticky_label(mount)
-        if label == "false":
-            continue
-        is_sticky = bool(label) or is_sticky_by_default(snapshot)
-        # Fast path: with no volume records nothing can match, so skip the costly name expansion.
-        if not is_sticky and not snapshot.volumes:
-            continue
-        name = resolve_volume_name(mount, template, service_id, slot)
-        # A volume made sticky by another service pins every task that mounts it.
-        if not name or not (is_sticky or name in snapshot.volumes):
-            continue
-        if label or not _has_own_copy(snapshot, template, service_id, slot, name):
-            names[name] = None
-    return (*names, *get_slot_paths(snapshot, template, service_id, slot))
-
-
-def _has_own_copy(snapshot: Snapshot, template: Template, service_id: Id, slot: int, name: str) -> bool:
-    """Return True if the volume is pinned only by default, and for other tasks than those of the slot."""
-    volume = snapshot.volumes.get(name)
-    if volume is None or volume.pinned_for is None:
-        return False
-    if is_sticky_by_default(snapshot):
-        return uses_other_copy(snapshot, template, service_id, slot, volume)
-    return not follows_pin(snapshot, template, service_id, slot, volume)
+    return _list_names(snapshot, template, service_id, slot, lambda _: False)
 
 
 def get_requested_pins(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> tuple[str, ...]:
-    """Return the slot's pinned volumes, except those that only a default pins."""
-    names = get_slot_pinned_volumes(snapshot, template, service_id, slot)
-    if not names or is_sticky_by_default(snapshot):
-        return names
-    mounts = filter(get_sticky_label, _slot_mounts(snapshot, template, service_id, slot))
-    labeled = {resolve_volume_name(mount, template, service_id, slot) for mount in mounts}
-    labeled.update(_get_sticky_paths(snapshot, template, service_id))
-    return tuple(name for name in names if name in labeled or not _is_default_pin(snapshot.volumes.get(name)))
+    """Return the slot's pinned volumes that a user has asked for, as by a label or by replicating them."""
+    if not slot:
+        return ()
+    names = (
+        data.name
+        for data in describe_data(snapshot, template, service_id, slot)
+        if data.reason is not Reason.STICKY_PATH and not data.declines
+        if data.copies is Copies.CLUSTER or (data.volume is not None and _is_requested(data.volume))
+        if uses_primary_copy(snapshot, template, service_id, slot, data)
+    )
+    return (*dict.fromkeys((*names, *get_sticky_paths(snapshot, template, service_id))),)
 
 
-def _is_default_pin(volume: Volume | None) -> bool:
-    return volume is not None and volume.pinned_for is not None and volume.replica is None
+def _is_requested(volume: Volume) -> bool:
+    return not is_automatic(volume) or volume.replica is not None
 
 
 def get_slot_paths(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> Sequence[str]:
     """Return the host paths that pin a slot: those that its service lists, and those of its database."""
-    paths = dict.fromkeys(_get_sticky_paths(snapshot, template, service_id))
     if not slot:
-        return (*paths,)
-    own = (resolve_host_path(mount, template, service_id, slot) for mount in _list_templated_paths(template))
-    for volume in (
-        *list_recorded_paths(snapshot, template),
-        *(find_path_record(snapshot, path) for path in own),
-    ):
-        if volume is not None and follows_pin(snapshot, template, service_id, slot, volume):
-            paths[volume.id] = None
-    return (*paths,)
+        return get_sticky_paths(snapshot, template, service_id)
+    return [*filter(is_host_path, get_slot_pinned_volumes(snapshot, template, service_id, slot))]
+
+
+def _list_names(
+    snapshot: Snapshot, template: Template, service_id: Id, slot: int, also: Callable[[DataMount], bool]
+) -> tuple[str, ...]:
+    """Return the volumes whose primary copy the slot uses or that meet the condition, and then such paths."""
+    if not slot:
+        return ()
+    names, paths = [], [*get_sticky_paths(snapshot, template, service_id)]
+    for data in describe_data(snapshot, template, service_id, slot):
+        if data.storage is Storage.VOLUME:
+            if also(data) or uses_primary_copy(snapshot, template, service_id, slot, data):
+                names.append(data.name)
+        elif data.is_database and data.reason is not Reason.STICKY_PATH:
+            paths += [data.name] * uses_primary_copy(snapshot, template, service_id, slot, data)
+    return (*dict.fromkeys((*names, *paths)),)
 
 
 def _list_templated_paths(template: Template) -> list[Mount]:
@@ -306,6 +289,23 @@ def has_fixed_primary(snapshot: Snapshot, volume: Volume) -> bool:
     return volume.has_data or bool(volume.primary_node and find_possible_writers(snapshot, volume))
 
 
+def list_needed_data(snapshot: Snapshot, node_ids: Collection[Id]) -> list[str]:
+    """Return the volumes and host paths of which these nodes have a copy that tasks would wait for."""
+    return sorted(
+        volume.id
+        for volume in snapshot.volumes.values()
+        if (
+            volume.primary_node in node_ids
+            and has_fixed_primary(snapshot, volume)
+            and is_needed(snapshot, volume)
+        )
+        or (
+            is_automatic(volume)
+            and any(claim.node_id in node_ids for claim in iter_staying_claims(snapshot, volume))
+        )
+    )
+
+
 def find_possible_writers(snapshot: Snapshot, volume: Volume) -> tuple[Id, ...]:
     """Return the tasks assigned to the primary, except those known to have terminated without a container."""
     writers = []
@@ -337,61 +337,8 @@ def forget_unstarted_tasks(snapshot: Snapshot, changes: Sequence[Change]) -> Ite
             yield Put(object=replace(volume, placed_tasks=placed), base=volume.version)
 
 
-def is_sticky_by_default(snapshot: Snapshot) -> bool:
-    """Return True if unlabeled volumes are sticky."""
-    return snapshot.settings.get(STICKY_VOLUMES_LABEL) == "true"
-
-
-def get_sticky_label(mount: Mount) -> str:
-    return mount.labels.get(STICKY_LABEL, "")
-
-
-def resolve_volume_name(mount: Mount, template: Template, service_id: Id, slot: int) -> str:
-    """Expand the mount's volume name for a slot. Returns "" if the name also depends on the node or task."""
-    return resolve_source(mount.source, template, service_id, slot)
-
-
-def _get_sticky_paths(snapshot: Snapshot, template: Template, service_id: Id) -> Sequence[str]:
-    """Return the host paths that pin the service's tasks.
-
-    Changing the option does not replace tasks, so the current value also applies to existing tasks that mount
-    the path. A path that was removed together with its mount still pins the old template, from which a paused
-    update or a canary phase creates tasks.
-    """
-    service = snapshot.services.get(service_id)
-    if service is None:
-        return template.sticky_paths
-    current = service.extensions.sticky_paths
-    if template.sticky_paths == current:
-        return current
-    used = (path for path in current if path in template.sticky_paths or _mounts_path(template, path))
-    mounts = service.spec.task_template.container.mounts
-    unmounted = (
-        path
-        for path in template.sticky_paths
-        if path in snapshot.volumes
-        and path not in current
-        and not any(is_subpath(mount.source, path) for mount in mounts)
-        and any(is_subpath(mount.source, path) for mount in template.spec.container.mounts)
-    )
-    return (*used, *unmounted)
-
-
-def _mounts_path(template: Template, path: str) -> bool:
-    """Return True if the template mounts the host path or a part of it, or can write to it from a parent."""
-    return any(
-        is_subpath(mount.source, path) or (is_subpath(path, mount.source) and not mount.read_only)
-        for mount in template.spec.container.mounts
-        if mount.type == "bind"
-    )
-
-
 def _local_mounts(template: Template) -> Iterator[Mount]:
     return filter(is_local_volume, template.spec.container.mounts)
-
-
-def _slot_mounts(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> Iterator[Mount]:
-    return filter(is_local_volume, get_replica_mounts(snapshot, template, (service_id, slot, "")))
 
 
 def _pinnable_mounts(template: Template) -> Iterator[Mount]:
@@ -403,20 +350,6 @@ def _pinnable_mounts(template: Template) -> Iterator[Mount]:
 def has_stale_copy(snapshot: Snapshot, volume: Volume, node: Node) -> bool:
     """Return True if the node holds a stale copy of the volume, which no task may mount."""
     return any(is_copy_on(snapshot, copy, node) for copy in volume.stale_copies)
-
-
-def is_copy_on(snapshot: Snapshot, copy: StaleCopy, node: Node) -> bool:
-    """Return True if the node holds the stale copy.
-
-    A host that leaves and rejoins the cluster gets a new node ID, but keeps its hostname and the copy.
-    """
-    return copy.node_id == node.id or is_same_host(snapshot, copy.node_id, copy.hostname, node)
-
-
-def is_same_host(snapshot: Snapshot, node_id: Id, hostname: str, node: Node) -> bool:
-    """Return True if `node` is on the same host as an earlier node that was removed or left the cluster."""
-    previous = snapshot.nodes.get(node_id)
-    return (previous is None or previous.has_left) and hostname == node.description.hostname
 
 
 def has_replica_on(snapshot: Snapshot, name: str, node_id: Id) -> bool:
@@ -538,14 +471,6 @@ def is_volume_blocked(volume: Volume | None) -> bool:
     return restore.phase in (RestorePhase.HOLDING, RestorePhase.UNDOING)
 
 
-def is_draining_volumes(node: Node) -> bool:
-    """Return True if the node is draining and its volumes are to be moved to other nodes.
-
-    The node keeps running their tasks until the volumes have moved.
-    """
-    return node.spec.availability is Availability.DRAIN and node.spec.labels.get(DRAIN_VOLUMES) == "move"
-
-
 def is_awaiting_volume_move(snapshot: Snapshot, task: Task) -> bool:
     """Return True if the task must wait to leave its draining node together with its volumes."""
     node = snapshot.nodes.get(task.node_id)
@@ -576,84 +501,22 @@ def get_movable_volumes(snapshot: Snapshot, task: Task) -> tuple[str, ...]:
 def get_slot_movable_volumes(
     snapshot: Snapshot, template: Template, service_id: Id, slot: int
 ) -> tuple[str, ...]:
-    if not slot:
-        return ()
-    names = (
-        name
-        for mount in _slot_mounts(snapshot, template, service_id, slot)
-        if get_sticky_label(mount) != "false"
-        if (name := resolve_volume_name(mount, template, service_id, slot))
-        if get_sticky_label(mount) or not _has_own_copy(snapshot, template, service_id, slot, name)
-    )
-    return (*names, *get_slot_paths(snapshot, template, service_id, slot))
+    return _list_names(snapshot, template, service_id, slot, _awaits_record)
+
+
+def _awaits_record(data: DataMount) -> bool:
+    """Return True for a volume that would pin the slot once a command such as a move gives it a record."""
+    is_named = bool(data.name) and "{{" not in data.name
+    return data.volume is None and is_named and get_sticky_label(data.mount) != "false"
 
 
 # -- volume users --------------------------------------------------------------------------------------------
-class _MountIndex:
-    """The slots that may mount each volume name or host path, whatever the volumes' records say.
-
-    A planner that changes only those records, once for each of many volumes, can therefore keep its index.
-    """
-
-    _latest: ClassVar[_MountIndex | None] = None
-
-    @classmethod
-    def of(cls, snapshot: Snapshot) -> _MountIndex:
-        """Return the snapshot's index, which is the previous one unless its inputs have changed."""
-        index = cls._latest
-        if index is None or not all(map(operator.is_, index.inputs, cls._get_inputs(snapshot), strict=True)):
-            index = cls._latest = cls(snapshot)
-        return index
-
-    @staticmethod
-    def _get_inputs(snapshot: Snapshot) -> tuple[object, ...]:
-        owners = snapshot.indexes.anonymous_volumes
-        return snapshot.templates, snapshot.services, snapshot.tasks, snapshot.stacks, owners
-
-    def __init__(self, snapshot: Snapshot) -> None:
-        self.inputs = self._get_inputs(snapshot)
-        self.candidates: dict[str, list[tuple[TemplateKey, int | None]]] = {}
-        """The slot is None if all of the template's slots mount the same names."""
-        for key, template in snapshot.templates.items():
-            for slot in self._list_distinct_slots(snapshot, template, key[0]):
-                for name in {*self._iter_names(snapshot, template, key[0], slot or 1)}:
-                    self.candidates.setdefault(name, []).append((key, slot))
-
-    @staticmethod
-    def _list_distinct_slots(snapshot: Snapshot, template: Template, service_id: Id) -> Iterable[int | None]:
-        mounts = template.spec.container.mounts
-        is_templated = any("{{" in mount.source or "{{" in get_host_path(mount) for mount in mounts)
-        if not is_templated and not keeps_anonymous_volumes(snapshot, template, service_id):
-            return (None,)
-        main = find_main_service(snapshot, template)
-        return _list_slots(snapshot, service_id) | (_list_slots(snapshot, main.id) if main else set())
-
-    @staticmethod
-    def _iter_names(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> Iterator[str]:
-        yield from template.sticky_paths
-        if (service := snapshot.services.get(service_id)) is not None:
-            yield from service.extensions.sticky_paths
-        for mount in _slot_mounts(snapshot, template, service_id, slot):
-            yield resolve_volume_name(mount, template, service_id, slot)
-        for mount in template.spec.container.mounts:
-            # A host path belongs to the record of any directory that contains it.
-            path = resolve_host_path(mount, template, service_id, slot)
-            while path.strip("/"):
-                yield path
-                path = posixpath.dirname(path)
-
-
-def _list_slots(snapshot: Snapshot, service_id: Id) -> set[int]:
-    """Return the slots of the service's tasks, or slot 1 if it has none."""
-    return {task.slot for task in snapshot.tasks_of(service_id).values()} or {1}
-
-
 class VolumeUsers:
     """Finds the tasks that mount a volume. A lookup reads only the services that may mount it."""
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
-        self._candidates = _MountIndex.of(snapshot).candidates
+        self._candidates = MountIndex.of(snapshot).candidates
         self._colocated: dict[str, tuple[str, ...]] = {}
         self._suspect_task_ids: set[Id] | None = None
         """Tasks that had exited before the cluster was recovered. Computed lazily."""
@@ -763,7 +626,7 @@ class VolumeUsers:
                 continue
             for user in filter(None, (service, find_main_service(snapshot, snapshot.templates[key]))):
                 if slot is None:
-                    yield from ((user.id, number) for number in _list_slots(snapshot, user.id))
+                    yield from ((user.id, number) for number in list_task_slots(snapshot, user.id))
                 elif snapshot.tasks_of_slot(user.id, slot) or (slot == 1 and not snapshot.tasks_of(user.id)):
                     yield user.id, slot
 
@@ -843,9 +706,8 @@ def _iter_mounting_slots(snapshot: Snapshot, service: Service, name: str) -> Ite
         return
     # If the name is templated with the slot number, that number is among these.
     slots = {1, *map(int, re.findall(r"\d{1,9}", name))}
-    volume = snapshot.volumes.get(name)
-    if volume is not None and volume.owner is not None:
-        slots.add(volume.owner.slot)
+    if (owner := get_anonymous_owner(snapshot, name)) is not None:
+        slots.add(owner.slot)
     yield from (
         slot for slot in slots if name in get_slot_movable_volumes(snapshot, template, service.id, slot)
     )

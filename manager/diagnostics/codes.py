@@ -159,6 +159,8 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
         ("volume_not_shared", "A task uses a plain volume that is shared on another node.", "plain-volume"),
         ("volume_drain_blocked", "A volume can't be moved off a drained node.", "stays"),
         ("volume_stale_copy", "A node has a stale copy of a volume.", "old-copy"),
+        ("volume_earlier_copy", "A replica has left a copy of its data on another node.", "earlier-copy"),
+        ("volume_separate_copies", "A service's replicas write to separate copies.", "separate-copies"),
         ("volume_copy_removal_failed", "A stale copy can't be removed.", "copy-stays"),
         ("volume_primary_lost", "A volume's node is down or was removed.", "primary-lost"),
         ("volume_path_changed", "A service no longer uses the data in its volume.", "volume-path-changed"),

@@ -10,8 +10,9 @@ from itertools import islice
 from typing import NamedTuple
 
 from manager.controlapi.storage.rebuild import can_rebuild
+from manager.data.copies import is_same_host
 from manager.data.pins import find_own_copy
-from manager.data.volumes import format_node_name, is_same_host
+from manager.data.volumes import format_node_name
 from manager.diagnostics.admission import can_set_primary
 from manager.diagnostics.explain_mounts import (
     is_awaiting_mount,

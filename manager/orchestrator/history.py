@@ -1,7 +1,6 @@
 """Bookkeeping: which stopped tasks are deleted or retained, and which restarts have succeeded. Pure."""
 
-from manager.data.pins import find_local_predecessor
-from manager.data.volumes import is_slot_pinned
+from manager.data.pins import find_unrecorded_writer
 from manager.jobs.states import get_effective_mode, is_iteration_expired
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Step, Tidy
@@ -58,8 +57,7 @@ def tidy_slot(tasks: tuple[Task, ...], service: Service | None, context: Reconci
         # Its logs say why a database's new image exited.
         newer = find_converting_task(context.snapshot, service, slot_of(tasks[0]))
         # It may be the only record of where the replica's data is.
-        is_pinned = is_slot_pinned(context.snapshot, service, tasks[0].slot)
-        last = None if is_pinned else find_local_predecessor(context.snapshot, service, tasks[0].slot)
+        last = find_unrecorded_writer(context.snapshot, service, tasks[0].slot)
         history = [task for task in history if task is not source and task is not newer and task is not last]
     return decisions + [
         Tidy(task, Tidy.Action.DELETE) for task in _list_expired(history, active_count, service, context)

@@ -19,11 +19,11 @@ from shoal_common.api.contracts import SplitBrainClaim
 from shoal_common.api.operations.recoveries import LastChange, QuarantinedLog, Recovery
 from shoal_common.api.states import Kind
 
-_KINDS_WITH_STATUS = (Kind.TASK, Kind.NODE, Kind.SERVICE)
+_KINDS_WITH_STATUS = (Kind.TASK, Kind.CLAIM, Kind.NODE, Kind.SERVICE)
 
 
 def find_last_change(snapshot: Snapshot) -> LastChange:
-    """Return the last change of anything but tasks, and the statuses of nodes, services and the cluster."""
+    """Return the last change, except to tasks, claims and the statuses of nodes, services and the cluster."""
     cluster = snapshot.cluster
     if cluster is None:
         return LastChange()

@@ -6,7 +6,7 @@ rebuilds it when the map changes.
 
 from collections import Counter
 
-from manager.data.volumes import is_draining_volumes
+from manager.data.pins import is_draining_volumes
 from manager.queries.nodes.isolation import is_isolated
 from manager.scheduler.filters import Filter, check_node_filters
 from manager.scheduler.requirements import NO_NODE_REQUIREMENTS, NodeRequirements

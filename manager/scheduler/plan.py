@@ -13,11 +13,12 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from manager.data.directories import DataDirectories
-from manager.data.pins import find_own_copy, find_owner
+from manager.data.pins import find_own_copies, find_own_copy, find_owner, find_partner_node, list_kept_data
 from manager.data.volumes import (
     get_pinned_volumes_with_sidecars,
     has_local_volumes,
     is_awaiting_volume_move,
+    may_be_fenced,
     may_be_pinned,
 )
 from manager.data.writers import awaits_removed_server
@@ -188,7 +189,9 @@ def make_group(snapshot: Snapshot, tasks: list[Task]) -> _Group:
         tasks,
         (template, *sidecars.values()),
         build_task_requirements(snapshot, template, sidecars.values()),
-        any(may_be_pinned(snapshot, each, owner) for owner, each in colocated),
+        any(
+            may_be_pinned(snapshot, each, owner) or may_be_fenced(snapshot, each) for owner, each in colocated
+        ),
     )
 
 
@@ -289,7 +292,7 @@ class _SchedulingPass:
         self._limit = limit
         self._max_visits = max_visits
         self._replica_nodes: dict[tuple[Id, int], Id] = {}
-        """The node that this pass has given to each replica that stays with its data, or to its hook."""
+        """The node that this pass has given to each replica with mounts, or to its hook."""
         self._choices: dict[Requirements, int] = {}
         self._isolated = node_set.feasibility_cache.isolated
         self._awaited_nodes = find_unconfirmed_nodes(snapshot)
@@ -358,8 +361,8 @@ class _SchedulingPass:
                 self._mark_unschedulable(
                     task, f"no suitable node ({format_unconfirmed_reason(suspect_nodes)})"
                 )
-            elif not affinity.volumes and (copy := self._find_own_copy(task)):
-                self._assign_to_own_copy(task, requirements, *copy)
+            elif copy := self._find_own_copy(task, has_new_volumes=bool(affinity.volumes)):
+                self._assign_to_own_copy(task, requirements, affinity, *copy)
             else:
                 self._assign_to_best_node(task, requirements, affinity, picker)
 
@@ -433,6 +436,10 @@ class _SchedulingPass:
         """
         if get_pinned_volumes_with_sidecars(self._snapshot, task) or self._find_own_copy(task):
             return False
+        affinity = self.volume_affinities.resolve(task)
+        if affinity.planned_node:
+            return False
+        requirements = requirements.exclude_nodes(affinity.fenced)
         if self._predecessors.get(task.id):
             return self._try_predecessor_node(task, requirements, NO_AFFINITY)
         slot_tasks = [other for other in self._snapshot.tasks_of_slot(*slot_of(task)) if other.id != task.id]
@@ -481,9 +488,12 @@ class _SchedulingPass:
         )
 
     def _wait_if_occupied(self, task: Task, node_id: Id) -> bool:
-        """Leave the task pending if another server has its directory on the node, or else reserve it."""
+        """Leave the task pending if the node's copy is fenced or another server's, or else reserve it."""
         if (occupant := self._directories.find_occupied(task).get(node_id)) is not None:
             self._mark_unschedulable(task, occupant.reason)
+            return True
+        if reason := self.volume_affinities.find_fence(task, node_id):
+            self._mark_unschedulable(task, f"no suitable node ({reason})")
             return True
         self._directories.assigned[task.id] = node_id
         return False
@@ -532,17 +542,22 @@ class _SchedulingPass:
             self.changes.append(Expect(kind=Kind.TASK, id=task.id, base=task.version))
         self._assign(task, affinity, node_id, self._node_set.add_task(task.service_id, node_id, requirements))
 
-    def _find_own_copy(self, task: Task) -> tuple[Service, Id] | None:
+    def _find_own_copy(self, task: Task, *, has_new_volumes: bool = False) -> tuple[Service, Id] | None:
         """Return the node on which the task's replica has or is about to have local data, and its service."""
-        if (copy := find_own_copy(self._snapshot, task)) is not None:
+        if (owner := find_owner(self._snapshot, task)) is None:
+            return None if has_new_volumes else find_own_copy(self._snapshot, task)
+        if has_new_volumes:  # only data that has been written decides where they go
+            node_id = next(iter(find_own_copies(self._snapshot, task).values()), "")
+        elif (copy := find_own_copy(self._snapshot, task)) is not None:
             return copy
-        owner = find_owner(self._snapshot, task) if self._replica_nodes else None
-        if owner is None or (node_id := self._replica_nodes.get((owner[0].id, owner[1]))) is None:
-            return None
-        return owner[0], node_id
+        elif not (node_id := self._replica_nodes.get((owner[0].id, owner[1]), "")) or not list_kept_data(
+            self._snapshot, *owner
+        ):
+            node_id = find_partner_node(self._snapshot, task, self._replica_nodes)
+        return (owner[0], node_id) if node_id else None
 
     def _assign_to_own_copy(
-        self, task: Task, requirements: Requirements, owner: Service, node_id: Id
+        self, task: Task, requirements: Requirements, affinity: VolumeAffinity, owner: Service, node_id: Id
     ) -> None:
         """Assign a task to the node that has its replica's own copy of the data, or leave it pending."""
         if (failed_filter := self._check_node(node_id, task, requirements)) is not None:
@@ -560,7 +575,7 @@ class _SchedulingPass:
                     task, f"no suitable node (its data is in use until task {other.id} stops)"
                 )
                 return
-        self._assign_to_data(task, requirements, NO_AFFINITY, node_id)
+        self._assign_to_data(task, requirements, affinity, node_id)
 
     def _assign_sidecar(self, task: Task, requirements: Requirements, affinity: VolumeAffinity) -> None:
         """Assign a sidecar task to its main task's node, or leave it pending."""

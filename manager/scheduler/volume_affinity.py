@@ -12,7 +12,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from manager.data.claims import record_owner
+from manager.data.copies import find_claim
 from manager.data.file_deliveries import is_awaiting_files
+from manager.data.mounts import Copies, DataMount, describe_task_data
+from manager.data.pins import (
+    describe_slot_data,
+    find_moved_node,
+    find_own_copies,
+    find_successor,
+    list_fences,
+)
 from manager.data.replicas import get_project_id, has_replica_volumes, keeps_anonymous_volumes
 from manager.data.stateful_volumes import map_replica_volumes
 from manager.data.volumes import (
@@ -22,7 +32,6 @@ from manager.data.volumes import (
     get_pinned_volumes,
     get_pinned_volumes_with_sidecars,
     has_fixed_primary,
-    has_stale_copy,
     is_volume_blocked,
     predates_image_volumes,
 )
@@ -34,8 +43,9 @@ from shoal_common.api.changes import Change, Expect, Put
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task, Volume
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
+from shoal_common.api.storage.claims import PRIMARY_COPY, Claim
 from shoal_common.api.storage.sticky_paths import describe_volume
-from shoal_common.api.storage.volumes import RestorePhase, VolumeClaim
+from shoal_common.api.storage.volumes import RestorePhase
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -47,9 +57,9 @@ class VolumeAffinity(Struct, frozen=True, kw_only=True, gc=False):
     pinned_volume: Volume | None = None
     """The volume that pins the task to its primary node. If None, the task's node becomes the primary."""
     planned_node: Id = ""
-    """The node for new volumes: selected by a deployment, or by another replica whose sidecar shares them."""
+    """The preferred node: where the replica's copy has moved, or where its new volumes are meant to be."""
     fenced: frozenset[Id] = frozenset()
-    """Nodes with a stale copy that must not be mounted."""
+    """Nodes with a stale or unfinished copy that must not be mounted."""
     avoided: frozenset[Id] = frozenset()
     """Nodes that hold the volumes of a stateful service's other replicas, which may not be running yet."""
     is_routine_wait: bool = False
@@ -74,6 +84,9 @@ class VolumeAffinityResolver:
         self._volumes: dict[str, Volume | None] = {}
         self._touched: dict[str, None] = {}
         """Volumes used by tasks assigned in this pass."""
+        self._fencing: dict[str, Volume] = {}
+        """The records that the assignments of this pass depend on, although they pin none of the tasks."""
+        self._owners: dict[str, list[Put]] = {}
         self._cached_users: VolumeUsers | None = None
         self._replica_volumes: dict[Id, Mapping[str, int]] = {}
         self._sidecar_volume_nodes: dict[Id, dict[str, Id]] = {}
@@ -86,25 +99,16 @@ class VolumeAffinityResolver:
             reason = f"waiting for {where} to stop, so that the replica can take over its volumes"
             return VolumeAffinity(blocked_reason=reason, is_routine_wait=True)
         names = get_pinned_volumes_with_sidecars(self._snapshot, task)
+        mounts = describe_slot_data(self._snapshot, task)
+        fenced = frozenset(list_fences(self._snapshot, mounts))
         if not names:
-            return NO_AFFINITY
+            moved = find_moved_node(self._snapshot, task, mounts)
+            return VolumeAffinity(planned_node=moved, fenced=fenced) if moved or fenced else NO_AFFINITY
         own_names = get_pinned_volumes(self._snapshot, task)
-        volumes = []
-        for name in names:
-            volume = self._get_volume(name)
-            if volume is not None:
-                volumes.append(volume)
-        for volume in volumes:
-            if is_volume_blocked(volume):
-                return VolumeAffinity(
-                    blocked_reason=(f"{describe_volume(volume.id)} {_describe_hold(self._snapshot, volume)}")
-                )
-            # A node that is down is the better explanation, and keeps the task from starting as well.
-            if is_awaiting_files(volume) and not describe_node_unavailability(
-                self._snapshot, volume.primary_node
-            ):
-                reason = f"waiting for the new files in {describe_volume(volume.id)}"
-                return VolumeAffinity(blocked_reason=reason, is_routine_wait=True)
+        self._adopt_claimed_copies(task, mounts)
+        volumes = [*filter(None, map(self._get_volume, names))]
+        if (wait := self._find_wait(task, volumes, mounts)) is not None:
+            return wait
 
         # All of a task's volumes must be on the same node.
         by_primary_node = {volume.primary_node: volume for volume in volumes if self._is_bound(volume)}
@@ -112,11 +116,13 @@ class VolumeAffinityResolver:
             # A sidecar whose volume is elsewhere stays pending, but does not keep its main task down.
             own = {one.primary_node: one for one in volumes if one.id in own_names and self._is_bound(one)}
             by_primary_node = own or self._select_sidecar_volume(task, by_primary_node)
-        if len(by_primary_node) > 1:
-            bound = sorted(by_primary_node.values(), key=lambda volume: volume.id)
-            locations = ", ".join(
-                f"{volume.id} on {format_primary_node(self._snapshot, volume)}" for volume in bound
-            )
+        own_copies = find_own_copies(self._snapshot, task)
+        if len({*by_primary_node, *own_copies.values()}) > 1:
+            places = {one.id: format_primary_node(self._snapshot, one) for one in by_primary_node.values()}
+            places |= {
+                name: format_node_name(self._snapshot, node_id) for name, node_id in own_copies.items()
+            }
+            locations = ", ".join(f"{name} on {node}" for name, node in sorted(places.items()))
             return VolumeAffinity(blocked_reason=f"the task's volumes are on different nodes: {locations}")
         # A volume may have moved after the snapshot used for recovery was taken.
         if self._snapshot.recovered_at:
@@ -134,9 +140,59 @@ class VolumeAffinityResolver:
         return VolumeAffinity(
             volumes=sticky_names,
             planned_node=max(planned, default="") or self._find_sidecar_volume_node(task, names),
-            fenced=self._find_fenced_nodes(volumes),
+            fenced=fenced,
             avoided=self._find_sibling_nodes(task),
         )
+
+    def _find_wait(
+        self, task: Task, volumes: Sequence[Volume], mounts: Sequence[DataMount]
+    ) -> VolumeAffinity | None:
+        """Return the reason why one of the volumes can't be mounted on any node for now."""
+        snapshot = self._snapshot
+        for volume in volumes:
+            if is_volume_blocked(volume):
+                reason = f"{describe_volume(volume.id)} {_describe_hold(snapshot, volume)}"
+                return VolumeAffinity(blocked_reason=reason)
+            # A node that is down is the better explanation, and keeps the task from starting as well.
+            if is_awaiting_files(volume) and not describe_node_unavailability(snapshot, volume.primary_node):
+                reason = f"waiting for the new files in {describe_volume(volume.id)}"
+                return VolumeAffinity(blocked_reason=reason, is_routine_wait=True)
+        for data in mounts:
+            if data.copies is not Copies.CLUSTER or data.volume is None:
+                continue
+            claim = find_claim(snapshot, task.service_id, task.slot, data)
+            if (
+                claim
+                and claim.node_id != PRIMARY_COPY
+                and (successor := find_successor(snapshot, data.volume))
+            ):
+                node = format_node_name(snapshot, successor.node_id)
+                reason = f"waiting for {node} to become the primary node of {describe_volume(data.name)}"
+                return VolumeAffinity(blocked_reason=reason, is_routine_wait=True)
+        return None
+
+    def _adopt_claimed_copies(self, task: Task, mounts: Sequence[DataMount]) -> None:
+        """Give a volume that has just become sticky the copy that the replica wrote, if no task shows one."""
+        snapshot = self._snapshot
+        for data in mounts:
+            if data.copies is not Copies.CLUSTER or data.volume is not None or data.name in self._volumes:
+                continue
+            claim = find_claim(snapshot, task.service_id, task.slot, data)
+            # An earlier service's volume may have been removed since.
+            if claim is None or claim.written_at < snapshot.services[task.service_id].created_at:
+                continue
+            if claim.node_id in snapshot.nodes and not self._volume_users.find_data_nodes(data.name):
+                hostname = snapshot.hostname_of(claim.node_id)
+                self._volumes[data.name] = Volume(
+                    id=data.name, primary_node=claim.node_id, hostname=hostname, has_data=True
+                )
+
+    def find_fence(self, task: Task, node_id: Id) -> str:
+        """Return why the task must not mount what the node has, or ""."""
+        snapshot = self._snapshot
+        if not snapshot.volumes or not snapshot.template_of(task).spec.container.mounts:
+            return ""
+        return list_fences(snapshot, describe_task_data(snapshot, task)).get(node_id, "")
 
     def _select_sidecar_volume(self, task: Task, by_primary_node: Mapping[Id, Volume]) -> dict[Id, Volume]:
         """Choose among sidecar volumes on different nodes, preferring the node where the slot last ran."""
@@ -202,15 +258,6 @@ class VolumeAffinityResolver:
         """Return True if the volume has a primary node, possibly assigned earlier in this pass."""
         return volume.id in self._touched or has_fixed_primary(self._snapshot, volume)
 
-    def _find_fenced_nodes(self, volumes: Sequence[Volume]) -> frozenset[Id]:
-        """Return the nodes that hold a stale copy of any of the volumes."""
-        fenced: set[Id] = set()
-        for volume in volumes:
-            if volume.stale_copies:
-                nodes = self._snapshot.nodes.values()
-                fenced.update(node.id for node in nodes if has_stale_copy(self._snapshot, volume, node))
-        return frozenset(fenced)
-
     def find_blocking_task(self, task: Task, affinity: VolumeAffinity) -> Task | None:
         """Return a task on the primary node that uses the same volumes and must stop first, or None.
 
@@ -241,13 +288,17 @@ class VolumeAffinityResolver:
         template = self._snapshot.template_of(task)
         if (nodes := self._sidecar_volume_nodes.get(task.service_id)) is not None:
             nodes |= dict.fromkeys(get_pinned_volumes_with_sidecars(self._snapshot, task), node_id)
+        if self._snapshot.volumes and template.spec.container.mounts:
+            mounts = describe_task_data(self._snapshot, task)
+            self._fencing |= {data.name: data.volume for data in mounts if data.volume is not None}
         for name in affinity.volumes:
             volume = self._get_volume(name)
             assert volume is not None
             self._touched[name] = None
-            if volume.claim is None and has_replica_volumes(self._snapshot, template):
-                claim = VolumeClaim(service_name=template.service_name, slot=task.slot)
-                volume = self._volumes[name] = replace(volume, claim=claim)
+            if name not in self._owners and has_replica_volumes(self._snapshot, template):
+                owner = Claim(id="", service_name=template.service_name, slot=task.slot, is_stateful=True)
+                volume, self._owners[name] = record_owner(self._snapshot, volume, owner)
+                self._volumes[name] = volume
             if volume.has_data and volume.version:
                 continue  # the primary node is already final
             writer_ids: tuple[Id, ...] = ()
@@ -272,6 +323,10 @@ class VolumeAffinityResolver:
                 yield Expect(kind=Kind.VOLUME, id=name, base=volume.version)
             else:
                 yield Put(object=volume, base=volume.version)
+            yield from self._owners.get(name, ())
+        for name, volume in self._fencing.items():
+            if name not in self._touched:
+                yield Expect(kind=Kind.VOLUME, id=name, base=volume.version)
 
     def _get_volume(self, name: str) -> Volume | None:
         """Return the volume, or None if its tasks cannot be pinned to it.

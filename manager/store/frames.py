@@ -146,6 +146,7 @@ def _iter_objects(snapshot: Snapshot) -> Iterator[Object]:
         snapshot.revisions,
         snapshot.deployments,
         snapshot.environments,
+        snapshot.claims,
     ):
         yield from table.values()
 

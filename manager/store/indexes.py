@@ -23,6 +23,8 @@ from shoal_common.api.objects import Config, Network, Secret, Service, Task, Tem
 from shoal_common.api.services.sidecars import parse_main_service
 from shoal_common.api.specs import STACK_LABEL, PortConfig, ServiceSpec
 from shoal_common.api.states import Kind, TaskState
+from shoal_common.api.storage.claims import Claim
+from shoal_common.api.storage.volumes import VolumeOwner
 
 Slot = tuple[Id, int, Id]
 """(service ID, slot, ""), or (service ID, 0, node ID) for global services."""
@@ -73,6 +75,10 @@ class Indexes(Struct, frozen=True, kw_only=True, gc=False):
     """Number of tasks that use each template."""
     anonymous_volumes: Map[tuple[str, int], tuple[Id, ...]] = Map()
     """(service name, slot) -> anonymous volumes owned by that replica."""
+    name_claims: Map[str, Map[Id, bool]] = Map()
+    """Volume name or host path -> claims on its copies."""
+    service_claims: Map[str, Map[Id, bool]] = Map()
+    """Service name -> claims of its replicas. The service need not exist."""
     stack_services: Map[str, Map[Id, bool]] = Map()
     """Stack name -> services that carry its label."""
     stack_hooks: Map[str, Map[Id, bool]] = Map()
@@ -140,6 +146,8 @@ class IndexDraft:
     _dependents: ClaimsDraft[str]
     _template_uses: TableDraft[TemplateKey, int]
     _anonymous_volumes: ClaimsDraft[tuple[str, int]]
+    _name_claims: GroupsDraft[str, Id, bool]
+    _service_claims: GroupsDraft[str, Id, bool]
     _stack_services: GroupsDraft[str, Id, bool]
     _stack_hooks: GroupsDraft[str, Id, bool]
     _stack_revisions: ClaimsDraft[str]
@@ -176,6 +184,9 @@ class IndexDraft:
 
     def revisions_of(self, stack: str) -> tuple[Id, ...]:
         return self._stack_revisions.get(stack)
+
+    def claims_on(self, name: str) -> list[Id]:
+        return sorted(self._name_claims.members(name))
 
     def template_uses(self, key: TemplateKey) -> int:
         """Return the template's task reference count. Unreferenced templates are pruned."""
@@ -309,12 +320,24 @@ class IndexDraft:
                 _update_claims(
                     self._anonymous_volumes, (new or old).id, _volume_owner_keys(old), _volume_owner_keys(new)
                 )
+            case Kind.CLAIM:
+                self._update_claim(old, new)
             case Kind.REVISION if old is None:
                 self._stack_revisions.add(new.stack, new.id)
             case Kind.REVISION if new is None:
                 self._stack_revisions.remove(old.stack, old.id)
             case _:
                 pass  # other kinds are not indexed
+
+    def _update_claim(self, old: Claim | None, new: Claim | None) -> None:
+        if old is not None:
+            self._name_claims.discard(old.name, old.id)
+            self._service_claims.discard(old.service_name, old.id)
+        if new is not None:
+            self._name_claims.set(new.name, new.id, True)
+            self._service_claims.set(new.service_name, new.id, True)
+        if (claim := new or old) is not None and claim.is_owner:
+            _update_claims(self._anonymous_volumes, claim.name, _owner_keys(old), _owner_keys(new))
 
     def _update_name(
         self,
@@ -419,9 +442,11 @@ def _update_groups[K](
 
 
 def _volume_owner_keys(volume: Volume | None) -> frozenset[tuple[str, int]]:
-    if volume is None or volume.owner is None:
-        return frozenset()
-    return frozenset({(volume.owner.service_name, volume.owner.slot)})
+    return _owner_keys(None if volume is None else volume.legacy_owner)
+
+
+def _owner_keys(owner: Claim | VolumeOwner | None) -> frozenset[tuple[str, int]]:
+    return frozenset({(owner.service_name, owner.slot)} if owner is not None and owner.target else ())
 
 
 def _service_references(service: Service | None) -> frozenset[Reference]:

@@ -19,6 +19,7 @@ from shoal_common.api.objects import (
 from shoal_common.api.stacks.deployments import Deployment, Revision
 from shoal_common.api.stacks.variables import Environment
 from shoal_common.api.states import Kind
+from shoal_common.api.storage.claims import Claim
 
 TABLES: Mapping[Kind, str] = {
     Kind.NODE: "nodes",
@@ -33,6 +34,7 @@ TABLES: Mapping[Kind, str] = {
     Kind.REVISION: "revisions",
     Kind.DEPLOYMENT: "deployments",
     Kind.ENVIRONMENT: "environments",
+    Kind.CLAIM: "claims",
 }
 """The `Snapshot` and `Changes` field name for each kind.
 
@@ -40,7 +42,7 @@ The cluster object is a singleton and has no table.
 """
 
 
-def kind_of(item: Object) -> Kind:
+def kind_of(item: Object) -> Kind:  # noqa: PLR0912 - one case for each kind
     match item:
         case Task():
             return Kind.TASK
@@ -66,6 +68,8 @@ def kind_of(item: Object) -> Kind:
             return Kind.DEPLOYMENT
         case Environment():
             return Kind.ENVIRONMENT
+        case Claim():
+            return Kind.CLAIM
         case Cluster():
             return Kind.CLUSTER
         case _:

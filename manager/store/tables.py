@@ -134,6 +134,13 @@ class GroupsDraft[K, I, V]:
         group = self._base.get(key)
         return None if group is None else group.get(member)
 
+    def members(self, key: K) -> list[I]:
+        if (mutation := self._mutations.get(key)) is None:
+            return [*self._base.get(key, ())]
+        group = mutation.finish()
+        self._mutations[key] = group.mutate()
+        return [*group]
+
     def has(self, key: K) -> bool:
         """Return True if the group is not empty."""
         mutation = self._mutations.get(key)

@@ -71,6 +71,7 @@ from shoal_common.api.states import (
     TaskState,
     UpdateState,
 )
+from shoal_common.api.storage.claims import Claim
 from shoal_common.api.storage.cluster_backups import ClusterBackups, ClusterRestore
 from shoal_common.api.storage.file_deliveries import FileDelivery
 from shoal_common.api.storage.volume_replicas import VolumeFailover, VolumeReplica
@@ -746,14 +747,15 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     replica: VolumeReplica | None = field(default=None, name="Second")
     """Replication settings and state, for failover if the primary node is lost."""
     last_failover: VolumeFailover | None = field(default=None, name="Used")
-    owner: VolumeOwner | None = None
-    """Set for an anonymous volume of a project or a stateful service."""
-    claim: VolumeClaim | None = None
-    """Set once a replica of a stateful service is scheduled with the volume."""
-    pinned_for: VolumeClaim | None = None
-    """Set if nobody asked for the pin. See `manager.data.pins`."""
-    used_by: Mapping[str, Id] = {}
-    """For such a pin, the node of each other replica's copy, by `SERVICE.SLOT`. "" for the primary copy."""
+    is_automatic: bool = False
+    """True if nobody asked for the record, so that it pins only the replicas that use its primary copy.
+
+    Read it through `manager.data.claims`, like the next four fields, in which 2.0.0 stored its claims.
+    """
+    legacy_owner: VolumeOwner | None = field(default=None, name="Owner")
+    legacy_claim: VolumeClaim | None = field(default=None, name="Claim")
+    legacy_pinned_for: VolumeClaim | None = field(default=None, name="PinnedFor")
+    legacy_used_by: Mapping[str, Id] = field(default={}, name="UsedBy")
     stacks: tuple[str, ...] = ()
     """Stacks whose data the volume holds. Read it through `manager.data.volume_stacks`."""
     project: str | None = None
@@ -882,4 +884,5 @@ Object = (
     | Revision
     | Deployment
     | Environment
+    | Claim
 )

@@ -95,6 +95,7 @@ class Kind(enum.StrEnum):
     REVISION = "revision"
     DEPLOYMENT = "deployment"
     ENVIRONMENT = "environment"
+    CLAIM = "claim"
 
 
 NODE_TOO_OLD_MESSAGE = "refused because its version of Shoal is too old"

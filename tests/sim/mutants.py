@@ -28,11 +28,11 @@ _GET_EVIDENCE = "evidence = get_outage_evidence(snapshot, node)"
 _INHERIT_OPTIONS = "manager.orchestrator.updates.pre_start:_inherit_extensions"
 _FIND_VOLUME_USERS = "manager.controlapi.storage.volume_replicas:find_services_using_volume"
 MUTANTS = {
-    # Default pins.
+    # Replicas that stay with their data.
     "application-fails-over-empty": Mutant(
-        "shoal_common.api.storage.default_pins:_holds_local_data",
-        "return is_writable",
-        "return False and is_writable",
+        "manager.data.mounts:has_replicas",
+        "return is_replicated",
+        "return False and is_replicated",
         "current-volume single-writer",
         "files-volume",
     ),

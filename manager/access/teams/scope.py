@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from manager.data.claims import get_owner
 from manager.data.volume_stacks import get_volume_stacks
 from manager.queries.services.sites import get_allocated_routes
 from manager.secrets.secret_consumers import list_cluster_secrets
@@ -49,6 +50,7 @@ from shoal_common.api.specs import STACK_LABEL, Labels, NodeSpec
 from shoal_common.api.stacks.deployments import Deployment
 from shoal_common.api.stacks.volume_stacks import get_implied_stack
 from shoal_common.api.states import Kind
+from shoal_common.api.storage.claims import Claim
 from shoal_common.api.storage.sticky_paths import is_host_path
 
 StackObject = Service | Secret | Config | Network | Stack
@@ -327,6 +329,13 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
     for task in tasks.values():
         indexes.add_task(task, snapshot.template_of(task))
 
+    volumes = {
+        name: volume for name, volume in snapshot.volumes.items() if can_view_volume(snapshot, scope, name)
+    }
+    claims = _select_claims(snapshot, services.values(), volumes)
+    for claim in claims.values():
+        indexes.update_object(Kind.CLAIM, None, claim)
+
     certificates = {}
     for service in services.values():
         for route in get_allocated_routes(service):
@@ -368,19 +377,24 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
         secret_history=Map(
             {key: data for key, data in snapshot.secret_history.items() if key[0] in file_ids}
         ),
-        volumes=Map(
-            {
-                name: volume
-                for name, volume in snapshot.volumes.items()
-                if can_view_volume(snapshot, scope, name)
-            }
-        ),
+        volumes=Map(volumes),
+        claims=Map(claims),
         audit_log=Map(audit_entries),
         indexes=indexes.finish(),
         # Filtered snapshots have no change history and are diffed in full.
         history_from=snapshot.version,
         is_filtered=True,
     )
+
+
+def _select_claims(
+    snapshot: Snapshot, services: Iterable[Service], volumes: Iterable[str]
+) -> dict[Id, Claim]:
+    """Return the claims of the user's services, and those that say whose the user's volumes are."""
+    by_service = snapshot.indexes.service_claims
+    claims = [snapshot.claims[key] for service in services for key in by_service.get(service.spec.name, ())]
+    claims += filter(None, (get_owner(snapshot, name) for name in volumes))
+    return {claim.id: claim for claim in claims if claim.id in snapshot.claims}
 
 
 def _list_tasks_of_removed_services(snapshot: Snapshot, scope: Scope) -> list[Task]:

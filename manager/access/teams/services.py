@@ -35,6 +35,7 @@ from manager.access.teams.scope import (
     list_volume_owners,
     resolve_stack,
 )
+from manager.data.claims import iter_owned_volumes
 from manager.jobs import cronjob
 from manager.queries.services.lan import list_lan_networks
 from manager.secrets.secret_consumers import iter_secret_consumers
@@ -711,11 +712,7 @@ def _list_volume_sources(snapshot: Snapshot, spec: ServiceSpec) -> set[str]:
             for mount in mounts
             if mount.type == "volume" and mount.source
         ),
-        *(
-            name
-            for name, volume in snapshot.volumes.items()
-            if volume.owner and volume.owner.service_name == spec.name
-        ),
+        *(owner.name for owner in iter_owned_volumes(snapshot, spec.name) if owner.target),
     }
 
 

@@ -9,7 +9,7 @@ from manager.controlapi.cluster.wireguard import check_wireguard_port
 from manager.controlapi.networks import release_node_attachments
 from manager.controlapi.storage.rebuild import can_rebuild
 from manager.data.external_volumes import list_sole_definitions
-from manager.data.volumes import has_fixed_primary, has_replica_on, may_be_last_copy
+from manager.data.volumes import has_replica_on, list_needed_data, may_be_last_copy
 from manager.data.writers import may_have_started
 from manager.queries.availability.identity import iter_replica_nodes
 from manager.queries.availability.lost_tasks import is_unrepeatable
@@ -141,22 +141,17 @@ def _check_safe_to_remove(snapshot: Snapshot, node: Node) -> None:
         raise FailedPrecondition(
             f"node {node.id} is not down and can't be removed", code="node_not_down", node=node.id
         )
-    volumes = [
-        volume
-        for volume in snapshot.volumes.values()
-        if volume.primary_node == node.id and has_fixed_primary(snapshot, volume)
-    ]
-    if volumes:
+    if volumes := list_needed_data(snapshot, {node.id}):
         name = node.called
         noun = "volume" if len(volumes) == 1 else "volumes"
         raise FailedPrecondition(
             f"cannot remove node {name}: it stores {noun} "
-            f"{', '.join(sorted(volume.id for volume in volumes))}, whose tasks cannot run elsewhere. "
+            f"{', '.join(volumes)}, whose tasks cannot run elsewhere. "
             f"{_suggest_rebuilds(snapshot, node)}To remove it anyway, run "
             f"`{Suggestion('node rm --force', name)}`",
             code="node_has_volumes",
             node=name,
-            volumes=sorted(volume.id for volume in volumes),
+            volumes=volumes,
         )
     if external := list_sole_definitions(snapshot, node):
         raise FailedPrecondition(

@@ -11,6 +11,7 @@ from itertools import count
 
 from msgspec.structs import replace
 
+from manager.data.claims import get_stateful_owner
 from manager.data.replicas import get_task_hostname
 from manager.data.volumes import get_slot_pinned_volumes, has_fixed_primary
 from manager.store.snapshot import Snapshot
@@ -32,7 +33,9 @@ def keep_hostnames(snapshot: Snapshot, before: Service | None, after: Service) -
     kept: dict[str, str] = {}
     for slot, volume in _iter_existing_data(snapshot, after):
         hostname = volume.task_hostnames.get(spec.name, "")
-        was_stateful = volume.claim is not None or hostname == replica_hostname(spec.name, spec.labels, slot)
+        was_stateful = get_stateful_owner(snapshot, volume.id) is not None or hostname == replica_hostname(
+            spec.name, spec.labels, slot
+        )
         if hostname and (is_stateful or was_stateful or before is not None):
             kept.setdefault(str(slot), hostname)
     if not is_stateful:

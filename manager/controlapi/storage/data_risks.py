@@ -9,6 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manager.controlapi.admission import Admission
+from manager.data.claims import get_anonymous_owner, iter_owned_volumes
 from manager.data.replicas import keeps_anonymous_volumes
 from manager.data.volume_data import get_data_volumes, is_mounted
 from manager.data.volumes import VolumeUsers
@@ -90,8 +91,7 @@ def _list_volumes(snapshot: Snapshot, service_id: Id) -> set[str]:
         return set()
     slots = {1, *(task.slot for task in snapshot.tasks_of(service_id).values())}
     if service.extensions.stateful:  # includes stopped replicas
-        claims = (volume.claim for volume in snapshot.volumes.values())
-        slots.update(claim.slot for claim in claims if claim and claim.service_name == service.spec.name)
+        slots.update(one.slot for one in iter_owned_volumes(snapshot, service.spec.name) if one.is_stateful)
     return {name for slot in slots for name in get_data_volumes(snapshot, template, service_id, slot)}
 
 
@@ -103,7 +103,7 @@ def _has_data(snapshot: Snapshot, name: str) -> bool:
 
 def _is_durable(snapshot: Snapshot, service: Service, name: str) -> bool:
     """Return False for a host path or anonymous volume, which often holds only source code or a cache."""
-    is_anonymous = name in snapshot.volumes and snapshot.volumes[name].owner is not None
+    is_anonymous = get_anonymous_owner(snapshot, name) is not None
     return service.extensions.stateful or not (is_host_path(name) or is_anonymous)
 
 

@@ -13,14 +13,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manager.data.directories import list_served_directories
+from manager.data.mounts import NEVER, get_sticky_label, resolve_volume_name
 from manager.data.pins import allows_node
 from manager.data.replicas import has_replica_volumes
-from manager.data.volumes import (
-    NEVER,
-    get_slot_pinned_volumes,
-    get_sticky_label,
-    resolve_volume_name,
-)
+from manager.data.volumes import get_slot_pinned_volumes
 from manager.queries.services.stopped import as_started
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template

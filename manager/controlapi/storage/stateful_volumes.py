@@ -6,12 +6,14 @@ answer into errors and warnings, and records where the data of replica 1 is.
 
 from collections.abc import Iterator
 
+from manager.data.claims import get_stateful_owner
+from manager.data.mounts import resolve_volume_name
 from manager.data.stateful_volumes import (
     find_data_conflicts,
     find_volume_mounters,
     list_numbered_volumes,
 )
-from manager.data.volumes import VolumeUsers, resolve_volume_name
+from manager.data.volumes import VolumeUsers
 from manager.store.sidecars import find_main_service, find_sidecars
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
@@ -139,7 +141,8 @@ def warn_replica_storage(snapshot: Snapshot, service: Service) -> Iterator[str]:
             volume = snapshot.volumes.get(replica_volume_name(base, slot))
             if volume is None or not volume.has_data:
                 continue
-            if volume.claim is None or volume.claim.service_name != service.spec.name:
+            owner = get_stateful_owner(snapshot, volume.id)
+            if owner is None or owner.service_name != service.spec.name:
                 yield f"{prefix}: replica {slot} uses the existing data in volume {volume.id}"
 
 

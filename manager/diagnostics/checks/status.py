@@ -54,6 +54,7 @@ from manager.diagnostics.checks.stacks.reserves import add_reserves
 from manager.diagnostics.checks.stacks.variables import check_variables
 from manager.diagnostics.checks.storage.backups import check_backups
 from manager.diagnostics.checks.storage.cluster_backups import check_cluster_backups
+from manager.diagnostics.checks.storage.copies import check_separate_copies
 from manager.diagnostics.checks.storage.external_volumes import check_external_volumes
 from manager.diagnostics.checks.storage.image_volumes import check_image_volumes
 from manager.diagnostics.checks.storage.restores import name_restores
@@ -144,6 +145,7 @@ def build_cluster_status(
         *check_roles(snapshot, services, at),
         *unless_partial(check_volumes(snapshot)),
         *check_external_volumes(snapshot, services),
+        *check_separate_copies(snapshot, services),
         *check_image_volumes(snapshot),
         *unless_partial(check_volume_replicas(snapshot, at)),
         *unless_partial(check_backups(replace(snapshot, cluster=(full_snapshot or snapshot).cluster), at)),

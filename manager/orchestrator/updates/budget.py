@@ -15,11 +15,8 @@ from collections.abc import Collection, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from manager.data.volumes import (
-    get_pinned_volumes_with_sidecars,
-    is_draining_volumes,
-    stays_with_data,
-)
+from manager.data.pins import is_draining_volumes
+from manager.data.volumes import get_pinned_volumes_with_sidecars, stays_with_data
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.decisions import (
     TURN_WAITS,

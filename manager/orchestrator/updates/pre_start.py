@@ -14,7 +14,7 @@ If a hook fails, the update's failure action (pause or rollback) applies before 
 
 from msgspec.structs import replace
 
-from manager.data.volumes import resolve_volume_name
+from manager.data.mounts import resolve_volume_name
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Require, Step, WriteService
 from manager.orchestrator.restarts import is_task_final

@@ -14,11 +14,8 @@ from itertools import count, islice
 
 from msgspec import Struct
 
-from manager.data.volumes import (
-    get_pinned_volumes_with_sidecars,
-    is_draining_volumes,
-    is_volume_blocked,
-)
+from manager.data.pins import is_draining_volumes
+from manager.data.volumes import get_pinned_volumes_with_sidecars, is_volume_blocked
 from manager.store.sidecars import find_main_service, find_sidecars, is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id

@@ -5,6 +5,7 @@ deployment, a rollback or the removal of a service never ends a schedule or shor
 `manager.controlapi.storage.backup_policies` writes that record.
 """
 
+from manager.data.claims import get_stateful_owner
 from manager.data.volumes import service_mounts_volume
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
@@ -24,8 +25,8 @@ def get_stored_policy(snapshot: Snapshot, name: str) -> BackupPolicy:
     volume = snapshot.volumes.get(name)
     if volume is None:
         return _NO_POLICY
-    if volume.backup_policy is None and volume.claim is not None and volume.claim.slot > 1:
-        volume = snapshot.volumes.get(name.removesuffix(f".{volume.claim.slot}"), volume)
+    if volume.backup_policy is None and (owner := get_stateful_owner(snapshot, name)) and owner.slot > 1:
+        volume = snapshot.volumes.get(name.removesuffix(f".{owner.slot}"), volume)
     return volume.backup_policy or _NO_POLICY
 
 

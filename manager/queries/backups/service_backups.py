@@ -8,6 +8,7 @@ newer and would overwrite the rest: one without a backup is emptied.
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from manager.data.claims import get_stateful_owner, iter_owned_volumes
 from manager.data.replicas import get_replica_mounts
 from manager.data.stateful_volumes import get_replica_volumes
 from manager.data.volumes import VolumeUsers, is_primary_available, service_mounts_volume
@@ -32,11 +33,10 @@ def list_service_volumes(snapshot: Snapshot, service: Service) -> dict[int, tupl
     """
     replicas = replica_count(service.spec)
     slots = {1, *range(1, replicas + 1)} | {
-        volume.claim.slot
-        for volume in snapshot.volumes.values()
-        if volume.claim is not None
-        and volume.claim.service_name == service.spec.name
-        and (not replicas or is_primary_available(snapshot, volume))
+        owner.slot
+        for owner in iter_owned_volumes(snapshot, service.spec.name)
+        if owner.is_stateful
+        and (not replicas or is_primary_available(snapshot, snapshot.volumes[owner.name]))
     }
     template, by_slot = snapshot.templates[service.id, service.template_version], {}
     for slot in sorted(slots):
@@ -113,11 +113,11 @@ def assign_recorded_backups(snapshot: Snapshot, service: Service) -> ServiceBack
 
 def is_replica_lagging(snapshot: Snapshot, volume: Volume) -> bool:
     """Return True if the volume's replica is not ready although another one is. It may be stale or empty."""
-    if volume.claim is None:
+    if (owner := get_stateful_owner(snapshot, volume.id)) is None:
         return False
     for service_id in {task.service_id for task in VolumeUsers(snapshot).find_tasks(volume.id)}:
         tasks = snapshot.tasks_of(service_id).values()
         ready = {task.slot for task in tasks if task.is_ready and snapshot.template_of(task).stateful}
-        if ready and volume.claim.slot not in ready:
+        if ready and owner.slot not in ready:
             return True
     return False

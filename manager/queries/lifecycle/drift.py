@@ -15,7 +15,8 @@ from functools import lru_cache, partial
 
 from msgspec.structs import replace
 
-from manager.data.volumes import get_pinned_volumes_with_sidecars, get_sticky_label
+from manager.data.mounts import get_sticky_label
+from manager.data.volumes import get_pinned_volumes_with_sidecars
 from manager.queries.services.secret_versions import with_data_versions
 from manager.queries.services.template_equivalence import are_equivalent_templates, normalize_template
 from manager.store.indexes import TemplateKey

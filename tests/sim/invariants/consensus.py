@@ -19,6 +19,7 @@ TABLES = (
     *(
         "deployments",
         "environments",
+        "claims",
         "templates",
         "template_versions",
         "requests",

@@ -6,6 +6,7 @@ A plan cannot tell, because the paths are known only once a node has pulled the 
 from collections.abc import Iterator
 from posixpath import normpath
 
+from manager.data.claims import get_anonymous_owner
 from manager.data.replicas import is_anonymous_database, keeps_data_in_container
 from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
@@ -54,14 +55,15 @@ def _check_changed_paths(snapshot: Snapshot) -> Iterator[Problem]:
         newest = max((snapshot.volumes[key].created_at for key in volumes if key in used.values()), default=0)
         for volume in (snapshot.volumes[key] for key in volumes):
             # After a rollback, the unused volume is the newer one.
-            if volume.owner is None or volume.owner.target in mounted or volume.created_at >= newest:
+            owner = get_anonymous_owner(snapshot, volume.id)
+            if owner is None or owner.target in mounted or volume.created_at >= newest:
                 continue
             yield Problem(
                 type_key=f"volume-path-changed {volume.id}",
                 kind=Kind.SERVICE,
                 ids=(service.id,),
                 title=f"{name} no longer uses its data in volume {volume.id}",
-                reason=f"it now has a volume at {', '.join(sorted(used))}, but none at {volume.owner.target}",
+                reason=f"it now has a volume at {', '.join(sorted(used))}, but none at {owner.target}",
                 remediation=Remediation(
                     code="migrate_data",
                     text="Deploy the previous image to export the data, or remove the obsolete volume",

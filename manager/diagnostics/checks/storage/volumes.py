@@ -7,6 +7,7 @@ from manager.data.stale_copies import get_separation
 from manager.data.volume_data import is_unused_missing_path
 from manager.data.volumes import VolumeUsers, has_replica_on, has_stale_copy
 from manager.diagnostics.admission import can_set_primary
+from manager.diagnostics.checks.storage.copies import check_earlier_copies, describe_return
 from manager.diagnostics.explain_mounts import is_awaiting_mount
 from manager.diagnostics.problem import Problem, Remediation
 from manager.queries.availability.disruption import get_main_service
@@ -28,6 +29,7 @@ def check_volumes(snapshot: Snapshot) -> Iterator[Problem]:
     """
     yield from _check_missing_volumes(snapshot)
     yield from _check_stale_copies(snapshot)
+    yield from check_earlier_copies(snapshot)
     for node in sorted(snapshot.nodes.values(), key=lambda node: node.id):
         yield from _check_blocked_drain(snapshot, node)
 
@@ -228,6 +230,7 @@ def _check_stale_copies(snapshot: Snapshot) -> Iterator[Problem]:
                 ids=(volume.id,),
                 title=f"{node_name} has a stale copy of {describe_volume(volume.id)}",
                 reason=reason,
+                context=describe_return(snapshot, volume, node),
                 remediation=remediation,
                 details={"node": node_name},
             )

@@ -10,6 +10,8 @@ from typing import Any
 
 import msgspec
 
+from manager.data.claims import as_anonymous, as_stateful, get_owner
+from manager.data.copies import list_copies
 from manager.queries.backups.backup_policies import get_backup_policy
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name
@@ -130,6 +132,15 @@ def volume_to_json(snapshot: Snapshot, entry: ListedVolume) -> Json:
     """Return a volume and its tasks as JSON. Pure."""
     view: Json = {"Name": entry.name, "Note": entry.note}
     view["Tasks"] = [_task_ref_to_json(snapshot, task) for task in entry.tasks]
+    if copies := list_copies(snapshot, entry.name):
+        view["Copies"] = [
+            {
+                **_node_ref_to_json(snapshot, node_id, ""),
+                "Replicas": copy.replicas,
+                "FormerReplicas": copy.former,
+            }
+            for node_id, copy in sorted(copies.items())
+        ]
     if entry.volume is not None:
         view |= _volume_state_to_json(snapshot, entry.volume)
         if entry.is_suspect:
@@ -146,7 +157,8 @@ def _volume_state_to_json(snapshot: Snapshot, volume: Volume) -> Json:
         "HasData": volume.has_data,
         "OldCopies": [_stale_copy_to_json(snapshot, volume, copy) for copy in volume.stale_copies],
     }
-    for key, replica in (("Owner", volume.owner), ("Claim", volume.claim)):
+    owner = get_owner(snapshot, volume.id)
+    for key, replica in (("Owner", as_anonymous(owner)), ("Claim", as_stateful(owner))):
         view |= {} if replica is None else {key: msgspec.to_builtins(replica)}
     if volume.move is not None:
         target = get_node_name(snapshot, volume.move.target)
@@ -270,5 +282,6 @@ def _task_ref_to_json(snapshot: Snapshot, task: Task) -> Json:
         "Name": name,
         "ServiceID": task.service_id,
         "NodeID": task.node_id,
+        "Node": snapshot.hostname_of(task.node_id),
         "State": task.state.api_name,
     }

@@ -191,24 +191,43 @@ def _build_cluster_fields(copy: Mapping[str, Any], volume: Mapping[str, Any] | N
         return {"Home": "possibly stale", "Tasks": [], "Backup": None}
     primary = volume.get("Home")
     replica = volume.get("Copy")
-    # Check for the replica first, or the next branch would report it as unused.
     if primary and replica and replica["Node"] == copy["Node"]:
         return {"Home": primary["Node"], "Tasks": [], "Backup": None, "IsCopyOf": replica}
-    if primary and primary["Node"] != copy["Node"]:
-        is_stale = any(stale_copy["Node"] == copy["Node"] for stale_copy in volume.get("OldCopies") or ())
-        note = "stale copy here" if is_stale else "unused copy here"
-        return {"Home": f"{primary['Node']}; {note}", "Tasks": [], "Backup": None}
+    is_other = primary is not None and primary["Node"] != copy["Node"]
+    # A task without a node waits for the primary copy, if there is one.
+    nodes = (copy["Node"],) if is_other else (copy["Node"], "", None)
+    tasks = sorted(
+        {task["Name"] for task in volume["Tasks"] if task.get("Node") in nodes}, key=natural_sort_key
+    )
+    if primary and is_other:
+        return {
+            "Home": f"{primary['Node']}; {_describe_other_copy(copy, volume)} here",
+            "Tasks": tasks,
+            "Backup": None,
+        }
     if not primary:
         location = volume["Note"] or "none yet"
     else:
         location = f"here, {copy['Missing']}" if "Missing" in copy else "here"
     return {
         "Home": location,
-        "Tasks": sorted({task["Name"] for task in volume["Tasks"]}, key=natural_sort_key),
+        "Tasks": tasks,
         "Backup": volume.get("Backup"),
         "BackupError": volume.get("BackupError"),
         "Copy": replica,
     }
+
+
+def _describe_other_copy(copy: Mapping[str, Any], volume: Mapping[str, Any]) -> str:
+    """Say whose data a node has that isn't the primary."""
+    if any(stale_copy["Node"] == copy["Node"] for stale_copy in volume.get("OldCopies") or ()):
+        return "stale copy"
+    for written in volume.get("Copies") or ():
+        if written["Node"] == copy["Node"]:
+            first, *more = written["Replicas"] or written["FormerReplicas"]
+            owners = f"{first} and {len(more)} more" if more else first
+            return f"copy of {owners}" if written["Replicas"] else f"earlier copy of {owners}"
+    return "separate copy"
 
 
 # -- primary node and other commands -------------------------------------------------------------------------

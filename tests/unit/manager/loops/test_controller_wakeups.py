@@ -14,6 +14,7 @@ from manager.orchestrator.controller import Orchestrator
 from manager.orchestrator.secret_versions.controller import SecretVersionController
 from manager.scheduler.controller import Scheduler
 from manager.store.snapshot import Changes, Snapshot
+from manager.volumes.claim_controller import ClaimController
 from manager.volumes.controller import VolumeController
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.objects import Volume
@@ -36,6 +37,7 @@ STAGES: list[Callable[[], Controller[Any]]] = [
     lambda: Orchestrator(ManualClock(), lambda: "new"),
     lambda: Scheduler(ManualClock()),
     VolumeController,
+    ClaimController,
 ]
 
 

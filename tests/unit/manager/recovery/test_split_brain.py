@@ -75,7 +75,7 @@ def test_statuses_are_no_changes(changes, continues):
     assert should_claimant_continue(claim(commit(SHARED, *changes)), recover(SHARED)) is continues
 
 
-@pytest.mark.parametrize("kind", [kind for kind in TABLES if kind is not Kind.TASK])
+@pytest.mark.parametrize("kind", [kind for kind in TABLES if kind not in (Kind.TASK, Kind.CLAIM)])
 def test_every_kind_of_object_counts(kind):
     item = msgspec.defstruct("Item", [("id", str), ("version", int), ("spec_version", int)])("x", 99, 99)
     assert find_last_change(replace(SHARED, **{TABLES[kind]: {"x": item}})).index == 99

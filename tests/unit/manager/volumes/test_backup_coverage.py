@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.specs.validate_service import _MOUNT_TYPES
+from manager.data.automatic_pins import find_unpinned_copies, plan_pins
 from manager.volumes.cluster_backups.coverage import Omission, find_uncovered_data, list_covered_volumes
 from manager.volumes.cluster_backups.plan import update_backups
 from manager.volumes.cluster_backups.survey import record_survey, survey_nodes
-from manager.volumes.default_pins import find_unclaimed_data, plan_pins
 from node_agent.docker_api.resources.cluster.cluster_backups import backups_to_json, restore_to_json
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.changes import Put
@@ -234,8 +234,8 @@ def test_project_directories_are_covered_unless_they_opt_out():
 
 class DatabaseBackups(World):
     def keep(self):
-        unclaimed = [*find_unclaimed_data(self.now, self.now.services)]
-        if changes := plan_pins(self.now, unclaimed, [(task.node_id, name) for name, task in unclaimed]):
+        unclaimed = [*find_unpinned_copies(self.now, self.now.services)]
+        if changes := plan_pins(self.now, unclaimed, [(claim.node_id, claim.name) for _, claim in unclaimed]):
             self.do(*changes)
         return super().keep() or bool(changes)
 

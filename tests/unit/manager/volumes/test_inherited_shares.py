@@ -5,11 +5,12 @@ from msgspec.structs import replace
 
 from manager.dispatcher.assign import build_assigned_task
 from manager.volumes.shared_storage import plan_release
-from shoal_common.api.changes import TaskChange
+from shoal_common.api.changes import Remove, TaskChange
 from shoal_common.api.reports import VolumeKind
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import SECOND
-from shoal_common.api.states import Availability
+from shoal_common.api.states import Availability, Kind
+from tests.unit.manager.orchestrator.conftest import runs
 from tests.unit.manager.volumes.test_external_volumes import set_volumes
 from tests.unit.manager.volumes.test_single_databases import DatabaseWorld, bind, postgres, volume
 
@@ -22,11 +23,14 @@ def test_only_a_database_expects_the_share_of_its_predecessor(image, inherited):
     world.allows_overlap = True
     mount = bind("/nfs/db") if inherited else replace(bind("/nfs/db"), target="/cache")
     first = world.deploy(postgres(mount, image=image))
+    world.do(TaskChange(id=first.id, status=replace(first.status, shares=SHARES)))
+    world.settle()
+    world.script = lambda task: runs(task) if task.id == first.id else None
     world.change_node(first.node_id, availability=Availability.DRAIN)
     world.wait(20)
-    world.do(TaskChange(id=first.id, status=replace(world.now.tasks[first.id].status, shares=SHARES)))
-    (second,) = world.running("s1")
-    assert second.node_id != first.node_id
+    world.do(Remove(kind=Kind.TASK, id=first.id))  # the claim outlasts the task's record
+    (second,) = world.wanted("s1")
+    assert second.node_id not in ("", first.node_id)
     assert build_assigned_task(world.now, second, previous=None, version=1).expected_shares == inherited
 
 

@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.data.automatic_pins import find_unpinned_copies, plan_pins
 from manager.data.fencing import FENCE_MARGIN
 from manager.data.replicas import keeps_anonymous_volumes
 from manager.dispatcher.nodes import plan_orphaned_tasks
 from manager.store.store import Store
 from manager.store.templates import build_task_template
-from manager.volumes.default_pins import find_unclaimed_data, plan_pins
 from manager.volumes.shared_storage import SharedStorageController, plan_release
 from shoal.cli.commands.status import format_status
 from shoal_common.aio.clock import ManualClock
@@ -79,8 +79,8 @@ class DatabaseWorld(VolumeWorld):
     allows_overlap = False
 
     def keep(self):
-        unclaimed = [*find_unclaimed_data(self.now, self.now.services)]
-        local = [(task.node_id, name) for name, task in unclaimed if not name.startswith("/nfs")]
+        unclaimed = [*find_unpinned_copies(self.now, self.now.services)]
+        local = [(claim.node_id, claim.name) for _, claim in unclaimed if not claim.name.startswith("/nfs")]
         if changes := plan_pins(self.now, unclaimed, local):
             self.do(*changes)
         return super().keep() or bool(changes)
@@ -263,7 +263,7 @@ def test_a_database_keeps_its_image_volume_if_its_data_is_there(world, spec, is_
 
 def test_a_removed_database_with_an_image_volume_can_be_created_again(world):
     owner = VolumeOwner(project="", service_name="db", slot=1, target=TARGET)
-    world.do(Put(object=Volume(id="db.1_data", primary_node="n2", has_data=True, owner=owner)))
+    world.do(Put(object=Volume(id="db.1_data", primary_node="n2", has_data=True, legacy_owner=owner)))
     with raises_code(FailedPrecondition, "replica_data_hidden"):
         admit(world.now, CreateService(id="s1", spec=postgres(image="nginx")))
     admit(world.now, CreateService(id="s1", spec=postgres()))

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.data.recording import list_subjects, plan_claims
 from manager.volumes.listing import list_volumes
 from manager.volumes.plan import iter_pinned_task_ids, reconcile_volumes
 from shoal_common.api.changes import Change, Put, TaskChange
@@ -126,4 +127,6 @@ class VolumeWorld(World):
         changes = [*reconcile_volumes(self.now, sorted(iter_pinned_task_ids(self.now)))]
         if changes:
             self.do(*changes)
-        return bool(changes)
+        if claims := plan_claims(self.now, list_subjects(self.now))[0]:
+            self.do(*claims)
+        return bool(changes or claims)

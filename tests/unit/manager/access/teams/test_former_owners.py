@@ -113,7 +113,7 @@ def test_pre_start_hook_neither_reserves_nor_releases_a_volume():
 
 def test_anonymous_volume_is_not_inherited_by_a_service_with_the_same_name():
     owner = VolumeOwner(project="shop", service_name="shop_agent", slot=1, target="/v")
-    snapshot = commit(build_history()[-1], [Put(object=Volume(id="shop_agent.1_v", owner=owner))])
+    snapshot = commit(build_history()[-1], [Put(object=Volume(id="shop_agent.1_v", legacy_owner=owner))])
     snapshot = after_removal(create("agent", "shop_keys", HOST_MOUNT), snapshot)
     check_reserved(snapshot, replace(create("agent", "shop_other"), id="again"))
 
@@ -122,7 +122,7 @@ def test_anonymous_volumes_share_one_reservation_that_outlasts_them():
     volumes = [
         Volume(
             id=f"shop_agent.{slot}_v",
-            owner=VolumeOwner(project="shop", service_name="shop_agent", slot=slot, target="/v"),
+            legacy_owner=VolumeOwner(project="shop", service_name="shop_agent", slot=slot, target="/v"),
         )
         for slot in (1, 2, 3)
     ]

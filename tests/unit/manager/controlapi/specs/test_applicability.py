@@ -59,9 +59,11 @@ def generate_leftovers(rng):
     for name in rng.sample(NAMES, rng.randrange(3)):
         if rng.random() < 0.3:
             owner = VolumeOwner(project="", service_name=name, slot=1, target="/data")
-            yield Volume(id=f"{name}-anonymous", has_data=True, owner=owner)
+            yield Volume(id=f"{name}-anonymous", has_data=True, legacy_owner=owner)
         else:
-            yield Volume(id=f"{name}-data.2", has_data=True, claim=VolumeClaim(service_name=name, slot=2))
+            yield Volume(
+                id=f"{name}-data.2", has_data=True, legacy_claim=VolumeClaim(service_name=name, slot=2)
+            )
 
 
 @pytest.mark.slow
@@ -89,7 +91,7 @@ def test_service_without_mounts_cannot_hide_the_data_of_its_sidecar():
     spec, extensions = build_service(
         "two", {"image": "app", "replicas": 1, "volume": "one", "companion-of": "one"}
     )
-    volume = Volume(id="two-data.2", has_data=True, claim=VolumeClaim(service_name="two", slot=2))
+    volume = Volume(id="two-data.2", has_data=True, legacy_claim=VolumeClaim(service_name="two", slot=2))
     sidecar = Service(id="two", spec=spec, extensions=extensions)
     snapshot = apply_changes(_REFERENCE_STATE, Put(object=volume), Put(object=sidecar))
     main, _ = build_service("one", {"image": "app", "replicas": 1})

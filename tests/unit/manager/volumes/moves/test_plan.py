@@ -352,7 +352,8 @@ def test_ended_tasks_no_longer_keep_an_old_copy() -> None:
     world.fence()
     world.stop()
     world.settle()
-    world.do(*plan.plan_switch(world.now, world.volumes, at=7))
+    now = world.now.changed_at
+    world.do(*plan.plan_switch(world.now, world.volumes, at=now))
     world.settle()
     volume = world.now.volumes["data"]
     (gone,) = remove_terminated_tasks(world.now, volume, world.home)
@@ -361,10 +362,10 @@ def test_ended_tasks_no_longer_keep_an_old_copy() -> None:
     release = ReleaseVolumeCopy(request_id="r", name="data", node_id=world.home)
     assert release_volume_copy(world.now, release).changes == (gone,)
     assert filter_sticky_volumes(world.now, ["scratch", "data"]) == ("data",)
-    assert list(plan.find_expired_copies(world.now, 7 + plan.STALE_COPY_RETENTION - 1)) == []
-    assert [node_id for _, node_id in plan.find_expired_copies(world.now, 7 + plan.STALE_COPY_RETENTION)] == [
-        world.home
-    ]
+    assert list(plan.find_expired_copies(world.now, now + plan.STALE_COPY_RETENTION - 1)) == []
+    assert [
+        node_id for _, node_id in plan.find_expired_copies(world.now, now + plan.STALE_COPY_RETENTION)
+    ] == [world.home]
     (put,) = plan.record_copy_removed(volume, world.home)
     assert put.object.stale_copies == ()
 
@@ -372,7 +373,7 @@ def test_ended_tasks_no_longer_keep_an_old_copy() -> None:
         "somebody may write there later"
     )
     world.do(*plan.retain_modified_copy(volume, world.home))
-    assert list(plan.find_expired_copies(world.now, 7 + plan.STALE_COPY_RETENTION)) == []
+    assert list(plan.find_expired_copies(world.now, now + plan.STALE_COPY_RETENTION)) == []
     problems = status(world.now, at=9).problems
     assert any(
         one.code == "volume_stale_copy" and mentions(one.title, world.home, "data") for one in problems
