@@ -8,7 +8,7 @@ import enum
 import posixpath
 import re
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from msgspec.structs import replace
 
@@ -148,10 +148,29 @@ class DataMount(NamedTuple):
 
 def describe_data(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> Sequence[DataMount]:
     """Describe the volumes and host paths of a slot's tasks. Slot 0 stands for a global service's."""
-    if not (mounts := get_replica_mounts(snapshot, template, (service_id, slot, ""))):
-        return ()
-    replica = _Replica(snapshot, template, service_id, slot)
-    return [replica.describe(mount) for mount in mounts if mount.type in ("volume", "bind")]
+    known, key = _Descriptions.of(snapshot), (service_id, slot, id(template))
+    if (entry := known.get(key)) is None:
+        if not (mounts := get_replica_mounts(snapshot, template, (service_id, slot, ""))):
+            return ()
+        replica = _Replica(snapshot, template, service_id, slot)
+        described = [replica.describe(mount) for mount in mounts if mount.type in ("volume", "bind")]
+        entry = known[key] = template, described
+    return entry[1]
+
+
+class _Descriptions:
+    """The results for the latest snapshot, because a pass asks about each slot several times."""
+
+    type _Results = dict[tuple[Id, int, int], tuple[Template, Sequence[DataMount]]]
+    """An entry keeps its template alive, so that no other one gets the same identity."""
+    _latest: ClassVar[tuple[Snapshot | None, _Results]] = (None, {})
+
+    @classmethod
+    def of(cls, snapshot: Snapshot) -> _Results:
+        latest = cls._latest
+        if latest[0] is not snapshot:
+            latest = cls._latest = (snapshot, {})
+        return latest[1]
 
 
 def describe_task_data(snapshot: Snapshot, task: Task) -> Sequence[DataMount]:
@@ -298,7 +317,8 @@ def has_replicas(service: Service) -> bool:
 def get_replica_claim(snapshot: Snapshot, service_id: Id, slot: int, name: str) -> Claim | None:
     """Return the replica's stored claim on a volume or host path."""
     service = snapshot.services.get(service_id)
-    if service is None or not has_replicas(service):
+    is_claimed = name in snapshot.indexes.name_claims or name in snapshot.volumes
+    if service is None or not is_claimed or not has_replicas(service):
         return None
     only = get_claim(snapshot, name, format_claim_id(service.spec.name, ONLY_REPLICA, name))
     if only is not None and only.slot == slot:

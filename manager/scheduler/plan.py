@@ -434,6 +434,8 @@ class _SchedulingPass:
         effort: if the node has since rejected a task, another node is used. `_assign_to_primary_node` handles
         sticky volumes.
         """
+        if len(self._snapshot.tasks_of_slot(*slot_of(task))) == 1:
+            return False
         if get_pinned_volumes_with_sidecars(self._snapshot, task) or self._find_own_copy(task):
             return False
         affinity = self.volume_affinities.resolve(task)
