@@ -55,6 +55,37 @@ def count_calls() -> Iterator[Counter[str]]:
         sys.setprofile(None)
 
 
+@contextmanager
+def count_steps() -> Iterator[Counter[str]]:
+    """Count this thread's calls and loop iterations by function. This also sees a scan that calls nothing."""
+    monitoring, thread = sys.monitoring, threading.get_ident()
+    tool, events = monitoring.PROFILER_ID, monitoring.events
+    counts = Counter[str]()
+
+    def record(code: CodeType, *_: int) -> object:
+        if not _is_product(code):
+            return monitoring.DISABLE
+        if threading.get_ident() == thread:
+            counts[_get_name(code)] += 1
+        return None
+
+    monitoring.use_tool_id(tool, __name__)
+    try:
+        for event in (events.PY_START, events.JUMP):
+            monitoring.register_callback(tool, event, record)
+        monitoring.set_events(tool, events.PY_START | events.JUMP)
+        yield counts
+    finally:
+        monitoring.free_tool_id(tool)
+
+
+def find_superlinear(small: Counter[str], large: Counter[str], *, factor: int) -> dict[str, tuple[int, int]]:
+    """Return the functions whose counts grew much more than the input did. Caches make small counts vary."""
+    return {
+        name: (small[name], count) for name, count in large.items() if count > 2 * factor * small[name] + 200
+    }
+
+
 def _run_cli(output: Path) -> None:
     from shoal.cli.main import main  # noqa: PLC0415 - only in the subprocess
 

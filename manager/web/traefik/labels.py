@@ -470,32 +470,36 @@ def _resolve_claims(claims: Iterable[_Claim]) -> Iterator[tuple[MatchScope, _Cla
     for claim in claims:
         for scope in claim.router.scopes:
             by_host.setdefault(scope.host, []).append((scope, claim))
+    positions = {host: position for position, host in enumerate(by_host)}
+    suffix_lengths = {len(host) - 1 for host in by_host if host.startswith("*")}
     for host in by_host:
         if host.startswith("*") and not host.startswith("*."):
             continue  # host suffix from an unsupported regular expression
-        candidates = _get_host_claims(host, by_host)
-        scopes = {scope._replace(host=host) for scope, _ in candidates}
-        winners: dict[MatchScope, _Claim] = {}
-        # Go from widest to narrowest. A scope needs no route if its winner also wins the enclosing one.
-        for scope in sorted(scopes, key=lambda scope: (len(scope.path), scope.exact)):
-            matching = [claim for other, claim in candidates if other.contains(scope)]
-            secure = [claim for claim in matching if claim.router.is_secure]
-            winner = max(secure or matching, key=lambda claim: claim.rank)
-            enclosing = [winners[wider] for wider in winners if wider.contains(scope)]
-            winners[scope] = winner
-            if not enclosing or enclosing[-1] is not winner:
-                yield scope, winner, [claim for claim in matching if claim is not winner]
+        wildcards = {f"*{host[len(host) - length :]}" for length in suffix_lengths if length <= len(host)}
+        wider = sorted((wildcards & by_host.keys()) - {host}, key=positions.__getitem__)
+        yield from _resolve_host_claims(host, [entry for key in (host, *wider) for entry in by_host[key]])
 
 
-def _get_host_claims(
-    host: str, by_host: Mapping[str, list[tuple[MatchScope, _Claim]]]
-) -> list[tuple[MatchScope, _Claim]]:
-    """Return the (scope, claim) pairs for a host, followed by those of matching wildcards."""
-    claims = list(by_host[host])
-    for other, wider in by_host.items():
-        if other.startswith("*") and other != host and wider[0][0].matches_host(host):
-            claims += wider
-    return claims
+def _resolve_host_claims(
+    host: str, candidates: Iterable[tuple[MatchScope, _Claim]]
+) -> Iterator[tuple[MatchScope, _Claim, list[_Claim]]]:
+    """`candidates` are the host's own scopes and claims, followed by those of matching wildcards."""
+    by_scope: dict[MatchScope, list[tuple[int, _Claim]]] = {}
+    for position, (scope, claim) in enumerate(candidates):
+        by_scope.setdefault(scope._replace(host=host), []).append((position, claim))
+    lengths = sorted({len(scope.path) for scope in by_scope})
+    winners: dict[MatchScope, _Claim] = {}
+    # Go from widest to narrowest. A scope needs no route if its winner also wins the enclosing one.
+    for scope in sorted(by_scope, key=lambda scope: (len(scope.path), scope.exact)):
+        prefixes = (MatchScope(host, scope.path[:length]) for length in lengths if length <= len(scope.path))
+        enclosing = [wider for wider in prefixes if wider in winners]
+        matching = [
+            claim for _, claim in sorted(entry for key in (*enclosing, scope) for entry in by_scope[key])
+        ]
+        secure = [claim for claim in matching if claim.router.is_secure]
+        winner = winners[scope] = max(secure or matching, key=lambda claim: claim.rank)
+        if not enclosing or winners[enclosing[-1]] is not winner:
+            yield scope, winner, [claim for claim in matching if claim is not winner]
 
 
 def _build_web(serving_routers: Collection[Router], routes: Iterable[WebRoute]) -> Web | None:

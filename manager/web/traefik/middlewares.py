@@ -9,6 +9,7 @@ either fully supported or rejected: clients that Traefik would deny must never b
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from ipaddress import ip_network
 from typing import NamedTuple
 from urllib.parse import urlsplit
@@ -25,6 +26,11 @@ LABEL_PROVIDERS, FILE_PROVIDER = ("docker", "swarm"), "file"
 """Supported provider suffixes of middleware names, as in `auth@file`."""
 _TRUE_VALUES, _FALSE_VALUES = ("1", "t", "true"), ("", "0", "f", "false")
 _MAX_CHAIN_DEPTH = 10
+_MAX_CHAIN_LENGTH = 250
+"""Chains that repeat each other expand exponentially."""
+_MAX_FILE_DEPTH = 50
+_MAX_FILE_VALUES = 50_000
+"""With aliases expanded. A long text counts as several."""
 # The two hash formats that worker/data_plane/web/rules.lua can verify.
 _HTPASSWD_ENTRY = re.compile(r"[^:]+:(\$apr1\$[^$:]{1,8}\$[./0-9A-Za-z]{22}|\{SHA\}[+/0-9A-Za-z]{27}=)")
 _LIST_INDEX = re.compile(r"\[\d+\]")
@@ -112,10 +118,12 @@ class TraefikFile(NamedTuple):
     """Not served, but their scopes are reserved."""
 
 
+@lru_cache(maxsize=16)
 def parse_traefik_file(data: bytes) -> TraefikFile:
     """Parse a YAML configuration file. Raises ValueError."""
     try:
-        content = yaml.safe_load(data)
+        _check_expanded_size(data)
+        content = yaml.load(data, yaml.CSafeLoader)
     except yaml.YAMLError as error:
         raise ValueError(f"invalid YAML: {' '.join(str(error).split())[:200]}") from error
     http = content.get("http") if isinstance(content, dict) else None
@@ -128,6 +136,32 @@ def parse_traefik_file(data: bytes) -> TraefikFile:
     if any(name.startswith("options.default.clientauth") for name, _ in _flatten(content.get("tls"))):
         raise ValueError("client certificate authentication in tls.options.default is not supported")
     return TraefikFile(_flatten_section(middlewares), _flatten_section(routers))
+
+
+def _check_expanded_size(data: bytes) -> None:
+    """Raise ValueError for a file that would take long to load, as a few nested aliases can."""
+    size, anchors, parents = 0, dict[str | None, tuple[int, int]](), list[tuple[str | None, int, int]]()
+    deepest = 0
+    for event in yaml.parse(data, yaml.CSafeLoader):
+        if isinstance(event, yaml.CollectionStartEvent):
+            anchors[event.anchor] = _MAX_FILE_VALUES, 0  # an alias inside its own anchor never ends
+            parents.append((event.anchor, size, deepest))
+            size, deepest = size + 1, len(parents)
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, start, outer = parents.pop()
+            anchors[anchor] = size - start, deepest - len(parents)
+            deepest = max(deepest, outer)
+        elif isinstance(event, yaml.ScalarEvent):
+            anchors[event.anchor] = 1 + len(event.value) // 64, 0
+            size += 1 + len(event.value) // 64
+        elif isinstance(event, yaml.AliasEvent):
+            values, depth = anchors.get(event.anchor, (0, 0))
+            size, deepest = size + values, max(deepest, len(parents) + depth)
+        if size > _MAX_FILE_VALUES or deepest > _MAX_FILE_DEPTH:
+            raise ValueError(
+                f"with its aliases expanded, the file has more than {_MAX_FILE_VALUES} values or "
+                f"{_MAX_FILE_DEPTH} levels"
+            )
 
 
 def _flatten_section(section: object) -> dict[str, Options]:
@@ -166,9 +200,21 @@ def _canonical_name(name: str, chain: str = "") -> str:
 
 
 def expand_chains(
-    names: Iterable[str], definitions: Mapping[str, Options], *, depth: int = 0, chain: str = ""
+    names: Iterable[str], definitions: Mapping[str, Options]
 ) -> Iterator[tuple[str, str, Options]]:
     """Yield (name, type, options) for each middleware in order, expanding chains."""
+    for count, (key, kind, options) in enumerate(_walk_chains(names, definitions)):
+        if count == _MAX_CHAIN_LENGTH:
+            raise UnsupportedMiddleware(
+                f"a router can use at most {_MAX_CHAIN_LENGTH} middlewares and chains"
+            )
+        if kind != "chain":
+            yield key, kind, options
+
+
+def _walk_chains(
+    names: Iterable[str], definitions: Mapping[str, Options], *, depth: int = 0, chain: str = ""
+) -> Iterator[tuple[str, str, Options]]:
     if depth > _MAX_CHAIN_DEPTH:
         raise UnsupportedMiddleware(f"chain {chain} contains a circular reference")
     for name in names:
@@ -185,12 +231,11 @@ def expand_chains(
             )
         kind = next(iter(kinds))
         options = _normalize_options(kind, raw_options)
+        yield key, kind, options
         if kind == "chain":
-            yield from expand_chains(
+            yield from _walk_chains(
                 split_comma_list(options.get("middlewares", "")), definitions, depth=depth + 1, chain=key
             )
-        else:
-            yield key, kind, options
 
 
 def _explain_undefined(key: str) -> str:

@@ -13,6 +13,7 @@ from manager.web.traefik.labels import (
     translate_services,
 )
 from testkit.assertions import GoldenTable
+from testkit.scale.work_counter import count_steps, find_superlinear
 
 GOLDEN = GoldenTable("traefik_label_warnings")
 PORT = "services.app.loadbalancer.server.port"
@@ -292,3 +293,16 @@ def test_a_service_without_routers_or_that_is_switched_off_has_no_names() -> Non
         == translate_labels({"traefik.enable": "false", "traefik.http.routers.r.rule": "Host(`a`)"})
         == EMPTY_TRANSLATION
     )
+
+
+@pytest.mark.parametrize(
+    "rule", ["Host(`N.test`)", "Host(`a.test`) && PathPrefix(`/N/`)", "Host(`{a:.+}.N.test`)"]
+)
+def test_translation_grows_linearly_with_the_routers(rule):
+    def count(routers):
+        rules = {f"routers__r{number}__rule": rule.replace("N", f"n{number}") for number in range(routers)}
+        with count_steps() as steps:
+            labelled(**rules)
+        return steps
+
+    assert not find_superlinear(count(20), count(80), factor=4)

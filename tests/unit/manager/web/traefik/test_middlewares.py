@@ -37,6 +37,40 @@ http:
 """
 
 
+def nest_aliases(template):
+    levels = (f"a{level}: &a{level} {template.replace('*', f'*a{level - 1}')}" for level in range(1, 40))
+    return "\n".join(("a0: &a0 {a: b}", *levels, "http: {middlewares: {m: *a39}}")).encode()
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize(
+    "data",
+    [
+        nest_aliases("{a: *, b: *}"),
+        nest_aliases("{<<: [*, *]}"),
+        nest_aliases("{a: {a: *}}"),
+        b"http: {middlewares: &m {a: *m}}",
+        b"- " * 500_000,
+    ],
+    ids=["doubled", "merged", "deep", "circular", "nested"],
+)
+def test_file_that_expands_too_far_is_rejected(data):
+    with pytest.raises(ValueError, match="aliases expanded"):
+        parse_traefik_file(data)
+
+
+def test_file_can_share_options_through_aliases():
+    data = b"http: {middlewares: {a: &limit {rateLimit: {average: 5}}, b: {<<: *limit}}}"
+    assert parse_traefik_file(data).middlewares["b@file"] == {"ratelimit.average": "5"}
+
+
+@pytest.mark.timeout(60)
+def test_chains_that_repeat_each_other_are_refused():
+    chains = {f"m{level}": {"chain.middlewares": f"m{level + 1}," * 20} for level in range(9)}
+    with pytest.raises(UnsupportedMiddleware, match="at most"):
+        translate_middlewares(["m0"], {**chains, "m9": {"compress": "true"}})
+
+
 def done(**members: str) -> WebRules | None:
     """What one middleware does."""
     return translate_middlewares(
