@@ -81,6 +81,8 @@ class TmpfsOptions(Value, frozen=True, kw_only=True):
     options: tuple[tuple[str, ...], ...] = ()
 
 
+MAX_PLACEMENT_PREFERENCES = 100
+"""The scheduler recurses once for each."""
 NO_CLUSTER_VOLUMES = (
     "Shoal doesn't support cluster volumes (CSI). Use a named volume, with a volume driver for shared storage"
 )

@@ -32,6 +32,7 @@ from shoal_common.api.services.templates import (
     expand_template,
 )
 from shoal_common.api.specs import (
+    MAX_PLACEMENT_PREFERENCES,
     NO_CLUSTER_VOLUMES,
     STACK_LABEL,
     START_FIRST,
@@ -51,6 +52,7 @@ from shoal_common.api.specs import (
     service_mode,
 )
 from shoal_common.api.stacks.compose_names import is_extended_service_name
+from shoal_common.api.storage.volume_options import get_host_path
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.text.images import has_reference_syntax
 
@@ -67,6 +69,8 @@ _MILLISECOND = 1_000_000
 
 _MAX_IMAGE_REFERENCE_LENGTH = 1000
 """Longer references are rejected before they are matched against the grammar."""
+_MAX_MOUNT_SOURCE_LENGTH = 4096
+"""The kernel's limit for a path. Managers look up each of its parents."""
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -300,6 +304,13 @@ def _check_task_template(template: TaskSpec) -> None:
     if template.placement is not None:
         # Called only to validate the constraints.
         parse_constraints(template.placement.constraints)
+        if len(template.placement.preferences) > MAX_PLACEMENT_PREFERENCES:
+            raise InvalidArgument(
+                f"a service can have at most {MAX_PLACEMENT_PREFERENCES} placement preferences",
+                code="limit_exceeded",
+                field="TaskTemplate.Placement.Preferences",
+                limit=MAX_PLACEMENT_PREFERENCES,
+            )
         if template.placement.max_replicas < 0:
             raise InvalidValue(
                 f"invalid MaxReplicas {template.placement.max_replicas}: cannot be negative",
@@ -443,6 +454,14 @@ def _check_mounts(mounts: tuple[Mount, ...]) -> None:
                 value=mount.target,
             )
         seen_targets.add(mount.target)
+        if max(len(mount.source), len(get_host_path(mount))) > _MAX_MOUNT_SOURCE_LENGTH:
+            raise InvalidArgument(
+                f"ContainerSpec: the source of the mount at {mount.target} is longer than "
+                f"{_MAX_MOUNT_SOURCE_LENGTH} characters",
+                code="limit_exceeded",
+                field="TaskTemplate.ContainerSpec.Mounts.Source",
+                limit=_MAX_MOUNT_SOURCE_LENGTH,
+            )
         if mount_type == "bind" and not mount.source:
             raise MissingField(
                 'invalid mount config for type "bind": field Source must not be empty (mount at '

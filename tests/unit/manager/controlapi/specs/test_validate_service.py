@@ -112,6 +112,19 @@ def test_a_spec_that_no_message_could_carry_is_refused() -> None:
         check_container(args=("x" * MAX_SPEC_BYTES,))
 
 
+def test_mount_source_is_limited_like_a_path():
+    check_container(mounts=(Mount(type="bind", source="/a" * 2048, target="/data"),))
+    with raises_code(InvalidArgument, "limit_exceeded", limit=4096):
+        check_container(mounts=(Mount(type="bind", source="/a" * 2049, target="/data"),))
+
+
+def test_placement_preferences_are_limited():
+    preference = PlacementPreference(spread=SpreadOver(spread_descriptor="node.labels.zone"))
+    check_task(placement=Placement(preferences=(preference,) * 100))
+    with raises_code(InvalidArgument, "limit_exceeded", limit=100):
+        check_task(placement=Placement(preferences=(preference,) * 101))
+
+
 @pytest.mark.parametrize(
     ("mounts", "code", "details"),
     [
