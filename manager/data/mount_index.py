@@ -40,7 +40,11 @@ class MountIndex:
         self.inputs = self._get_inputs(snapshot)
         self.candidates: dict[str, list[tuple[TemplateKey, int | None]]] = {}
         """The slot is None if all of the template's slots mount the same names."""
+        self.named_by_slot: set[Id] = set()
+        """The services that would mount further names in further slots, because of a template."""
         for key, template in snapshot.templates.items():
+            if any("Task" in mount.source + get_host_path(mount) for mount in template.spec.container.mounts):
+                self.named_by_slot.add(key[0])
             for slot in self._list_distinct_slots(snapshot, template, key[0]):
                 for name in {*self._iter_names(snapshot, template, key[0], slot or 1)}:
                     self.candidates.setdefault(name, []).append((key, slot))
@@ -52,7 +56,11 @@ class MountIndex:
         if not is_templated and not keeps_anonymous_volumes(snapshot, template, service_id):
             return (None,)
         main = find_main_service(snapshot, template)
-        return list_task_slots(snapshot, service_id) | (list_task_slots(snapshot, main.id) if main else set())
+        return {
+            1,
+            *list_task_slots(snapshot, service_id),
+            *(list_task_slots(snapshot, main.id) if main else ()),
+        }
 
     @staticmethod
     def _iter_names(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> Iterator[str]:

@@ -8,6 +8,7 @@ import enum
 import posixpath
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import ClassVar, NamedTuple
 
 from msgspec.structs import replace
@@ -368,9 +369,13 @@ def resolve_source(source: str, template: Template, service_id: Id, slot: int) -
     """Expand a volume name or a host path for a slot. Returns "" if it also depends on the node or task."""
     if "{{" not in source:
         return source
-    service = Struct(
-        {"ID": service_id, "Name": template.service_name, "Labels": dict(template.service_labels)}
-    )
+    labels = frozendict(template.service_labels)
+    return _expand_source(source, service_id, template.service_name, labels, slot)
+
+
+@lru_cache(maxsize=8192)
+def _expand_source(source: str, service_id: Id, name: str, labels: frozendict[str, str], slot: int) -> str:
+    service = Struct({"ID": service_id, "Name": name, "Labels": dict(labels)})
     context = TemplateContext(data={"Service": service, "Task": Struct({"Slot": str(slot)})})
     try:
         return expand_template(source, context, where="mount")

@@ -5,7 +5,11 @@ Read-only mounts, caches (volumes labeled as not sticky) and uploaded project di
 
 from manager.data.mounts import get_sticky_label, resolve_volume_name
 from manager.data.replicas import get_replica_mounts, keeps_anonymous_volumes
-from manager.data.volumes import VolumeUsers, get_slot_movable_volumes, service_mounts_volume
+from manager.data.volumes import (
+    VolumeUsers,
+    find_mounting_services,
+    get_slot_movable_volumes,
+)
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
@@ -57,12 +61,8 @@ def find_data_in_use(snapshot: Snapshot) -> set[str]:
 
 def is_mounted(snapshot: Snapshot, name: str) -> bool:
     """Return True if the current spec of any service mounts the volume, even if it has no tasks."""
-    named_by = snapshot.indexes.mount_users.get(name, ())
-    return any(
-        service.id in named_by or service_mounts_volume(snapshot, service, name)
-        for service in snapshot.services.values()
-        if service.hook_run is None
-    )
+    named_by = map(snapshot.services.__getitem__, snapshot.indexes.mount_users.get(name, ()))
+    return any(service.hook_run is None for service in (*named_by, *find_mounting_services(snapshot, name)))
 
 
 def is_unused_missing_path(snapshot: Snapshot, volume: Volume) -> bool:

@@ -689,6 +689,20 @@ def service_mounts_volume(snapshot: Snapshot, service: Service, name: str) -> bo
     return next(_iter_mounting_slots(snapshot, service, name), None) is not None
 
 
+def find_mounting_services(snapshot: Snapshot, name: str) -> list[Service]:
+    """Return the services for which `service_mounts_volume` holds, sorted by ID, without visiting others."""
+    index = MountIndex.of(snapshot)
+    # The index lacks slots without tasks. Their volumes are named after the first slot's, or the replica.
+    names = (name, name.rpartition(".")[0])
+    ids = {*index.named_by_slot, *(key[0] for each in names for key, _ in index.candidates.get(each, ()))}
+    owners = [name[: replica.start()] for replica in re.finditer(r"\.\d+_", name)]
+    if (owner := get_anonymous_owner(snapshot, name)) is not None:
+        owners.append(owner.service_name)
+    ids.update(item.id for each in owners if (item := snapshot.get_by_name(Kind.SERVICE, each)))
+    services = filter(None, map(snapshot.services.get, sorted(ids)))
+    return [service for service in services if service_mounts_volume(snapshot, service, name)]
+
+
 def service_needs_volume(snapshot: Snapshot, service: Service, name: str) -> bool:
     """Return True if the service keeps a task running with the volume, unlike a job or a removed replica."""
     if service.job_status is not None:

@@ -12,13 +12,14 @@ an assignment. Servers that are all meant to run don't take turns, so `manager.d
 apart.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterable, Iterator, Sequence
 
 from manager.data.external_volumes import is_node_volume
 from manager.data.fencing import get_fence_timeout
 from manager.data.pins import has_local_data
 from manager.data.shareable_mounts import writes_outside_node
 from manager.data.volumes import get_pinned_volumes, is_slot_pinned
+from manager.store.memo import cache_latest
 from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
@@ -205,6 +206,10 @@ def _list_directories(container: ContainerSpec) -> list[DataDirectory]:
 
 
 def _iter_removed_tasks(snapshot: Snapshot) -> Iterator[Task]:
-    for service_id in snapshot.indexes.by_service:
-        if service_id not in snapshot.services:
-            yield from snapshot.tasks_of(service_id).values()
+    for service_id in _list_removed_services(snapshot.indexes.by_service, snapshot.services):
+        yield from snapshot.tasks_of(service_id).values()
+
+
+@cache_latest
+def _list_removed_services(with_tasks: Iterable[Id], services: Container[Id]) -> Sequence[Id]:
+    return [service_id for service_id in with_tasks if service_id not in services]

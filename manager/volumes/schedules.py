@@ -1,14 +1,22 @@
 """Volume backup schedules. No I/O."""
 
-from manager.data.volumes import VolumeUsers, get_movable_volumes, service_mounts_volume
+from collections.abc import Mapping
+
+from manager.data.volumes import (
+    VolumeUsers,
+    find_mounting_services,
+    get_movable_volumes,
+)
 from manager.jobs.cron import parse_schedule_or_never
 from manager.queries.backups.backup_policies import get_stored_policy
+from manager.store.memo import cache_latest
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Volume
 from shoal_common.api.storage.volumes import SCHEDULE_OFF
 
 
-def find_scheduled_backups(snapshot: Snapshot) -> dict[str, str]:
+@cache_latest
+def find_scheduled_backups(snapshot: Snapshot) -> Mapping[str, str]:
     """Return the schedule of each volume that is being backed up. Scaling to 0 pauses a schedule."""
     by_volume: dict[str, str] = {}
     for service in sorted(snapshot.services.values(), key=lambda service: service.id):
@@ -24,8 +32,8 @@ def find_scheduled_backups(snapshot: Snapshot) -> dict[str, str]:
         if name in by_volume or schedule in ("", SCHEDULE_OFF) or not volume.has_data:
             continue
         users = users or VolumeUsers(snapshot)
-        if any(task.is_desired for task in users.find_tasks(name)) or not any(
-            service_mounts_volume(snapshot, service, name) for service in snapshot.services.values()
+        if any(task.is_desired for task in users.find_tasks(name)) or not find_mounting_services(
+            snapshot, name
         ):
             by_volume[name] = schedule
     return by_volume

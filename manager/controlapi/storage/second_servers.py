@@ -34,7 +34,7 @@ from shoal_common.api.specs import (
     service_mode,
 )
 from shoal_common.api.storage.databases import DataDirectory, Protection, recognize_database
-from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.api.storage.sticky_paths import PathIndex, describe_volume
 
 
 class ServerPair(NamedTuple):
@@ -64,9 +64,11 @@ def iter_server_pairs(snapshot: Snapshot, services: Iterable[Service]) -> Iterat
             key = directory.locations, directory.family
             directories[key] = directory
             users.setdefault(key, []).append(service)
+    index = PathIndex((location, key) for key in users for location in key[0])
     for key, own in sorted(users.items()):
         directory = directories[key]
-        overlapping = (other for other in users if directory.overlaps(directories[other]))
+        candidates = (other for location in key[0] for other in index.find_overlapping(location))
+        overlapping = (other for other in candidates if directory.overlaps(directories[other]))
         nearby = {item.spec.name: item for other in overlapping for item in users[other]}
         servers = {item.id for item in nearby.values() if _is_certain_server(item.spec)}
         for first, second in combinations((nearby[name] for name in sorted(nearby)), 2):

@@ -6,8 +6,8 @@ deployment, a rollback or the removal of a service never ends a schedule or shor
 """
 
 from manager.data.claims import get_stateful_owner
-from manager.data.volumes import service_mounts_volume
-from manager.store.service_keys import ServiceKey
+from manager.data.volumes import find_mounting_services
+from manager.store.service_keys import ServiceKey, has_backup_options
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
 from shoal_common.api.storage.volume_backups import merge_retention
@@ -45,8 +45,9 @@ def with_service_settings(snapshot: Snapshot, name: str, policy: BackupPolicy) -
 
 def find_policy_services(snapshot: Snapshot, name: str) -> list[Service]:
     """Return the services that mount the volume and have backup options, in order of precedence."""
-    services = sorted(snapshot.find_services(ServiceKey.BACKUP_OPTIONS), key=lambda service: service.id)
-    return [service for service in services if service_mounts_volume(snapshot, service, name)]
+    if not snapshot.find_services(ServiceKey.BACKUP_OPTIONS):
+        return []
+    return [*filter(has_backup_options, find_mounting_services(snapshot, name))]
 
 
 def get_backup_command(snapshot: Snapshot, service: Service, name: str) -> tuple[str, ...]:

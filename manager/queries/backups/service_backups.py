@@ -11,7 +11,11 @@ from typing import NamedTuple
 from manager.data.claims import get_stateful_owner, iter_owned_volumes
 from manager.data.replicas import get_replica_mounts
 from manager.data.stateful_volumes import get_replica_volumes
-from manager.data.volumes import VolumeUsers, is_primary_available, service_mounts_volume
+from manager.data.volumes import (
+    VolumeUsers,
+    find_mounting_services,
+    is_primary_available,
+)
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Volume
@@ -60,11 +64,12 @@ def find_other_users(
     snapshot: Snapshot, service_ids: Collection[Id], names: Iterable[str]
 ) -> dict[str, list[str]]:
     """Return the other services that mount each of the volumes, for those that have any."""
-    others = [
-        other for other in snapshot.services.values() if other.id not in service_ids and not other.hook_run
-    ]
     users = {
-        name: sorted(other.spec.name for other in others if service_mounts_volume(snapshot, other, name))
+        name: sorted(
+            other.spec.name
+            for other in find_mounting_services(snapshot, name)
+            if other.id not in service_ids and not other.hook_run
+        )
         for name in sorted(names)
     }
     return {name: found for name, found in users.items() if found}

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from manager.data.volumes import VolumeUsers, service_mounts_volume
+from manager.data.volumes import VolumeUsers, find_mounting_services
 from manager.deployments.images import list_current_images
 from manager.queries.availability.disruption import get_main_service
 from manager.queries.backups.backup_policies import get_restore_command
@@ -199,11 +199,10 @@ def _find_loaders(snapshot: Snapshot, volume: Volume) -> list[Service]:
 
 
 def _find_services(snapshot: Snapshot, volumes: Collection[Volume]) -> list[Service]:
-    return [
-        service
-        for _, service in sorted(snapshot.services.items())
-        if any(service_mounts_volume(snapshot, service, volume.id) for volume in volumes)
-    ]
+    services = {
+        service.id: service for volume in volumes for service in find_mounting_services(snapshot, volume.id)
+    }
+    return [service for _, service in sorted(services.items())]
 
 
 def _iter_services_for_dump(snapshot: Snapshot, volume: Volume) -> Iterator[Id]:

@@ -4,6 +4,7 @@
 being removed is never the target of a move.
 """
 
+import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -108,6 +109,7 @@ class MoveController:
         """The images that each move's target has pulled."""
         self._failed_targets: dict[str, dict[Id, str]] = {}
         """The errors of failed moves, by volume and target. A drain tries other nodes first."""
+        self._evacuation_turn = asyncio.Lock()
 
     @property
     def stall_detector(self) -> StallDetector:
@@ -297,6 +299,9 @@ class MoveController:
     # -- node drain ------------------------------------------------------------------------------------------
     async def _evacuate(self, name: str) -> None:
         """Start moving a volume off its drained node. Backs off if no node can receive it."""
+        # A drain starts a job for each volume at once. Let the event loop run between their plans.
+        async with self._evacuation_turn:
+            await asyncio.sleep(0)
         if plan.must_wait_for_dependents(self._store.snapshot, name, self._clock.wall()):
             await self._clock.sleep(DEPENDENTS_POLL_INTERVAL)
             return

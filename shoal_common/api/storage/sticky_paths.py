@@ -49,12 +49,23 @@ def is_subpath(path: str, directory: str) -> bool:
     return path == directory or path.startswith(f"{directory.rstrip('/')}/")
 
 
-def find_overlapping_paths(path: str, others: Iterable[str]) -> tuple[str, ...]:
-    """Return the paths in `others` that are ancestors or descendants of `path`."""
-    overlapping = []
-    for other in others:
-        is_nested = is_subpath(path, other) or is_subpath(other, path)
-        # `others` may include volume names and `path` itself.
-        if is_nested and is_host_path(other) and other != path:
-            overlapping.append(other)
-    return tuple(overlapping)
+def list_parents(path: str) -> list[str]:
+    """Return the directories that contain the path, including the root. It may begin with a volume's name."""
+    return [path[:end] or "/" for end, character in enumerate(path) if character == "/"]
+
+
+class PathIndex[T]:
+    """Finds the items at, above and below a path, without visiting the others."""
+
+    def __init__(self, items: Iterable[tuple[str, T]]) -> None:
+        self._at: dict[str, list[T]] = {}
+        self._below: dict[str, list[T]] = {}
+        for path, item in items:
+            self._at.setdefault(path.rstrip("/") or "/", []).append(item)
+            for parent in list_parents(path):
+                self._below.setdefault(parent, []).append(item)
+
+    def find_overlapping(self, path: str) -> list[T]:
+        """An item can occur twice."""
+        above = (item for each in (*list_parents(path), path) for item in self._at.get(each, ()))
+        return [*above, *self._below.get(path, ())]

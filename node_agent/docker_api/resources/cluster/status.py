@@ -215,7 +215,9 @@ def build_status_json(
 def status_to_json(summary: ClusterStatus, snapshot: Snapshot) -> Json:
     """Return a status as JSON. `snapshot` holds the state that is visible to the requester."""
     volumes = () if summary.scan.is_partial else sorted(snapshot.volumes.items())
-    jobs = [_volume_job_to_json(snapshot, volume) for _, volume in volumes]
+    has_held_volume = any(is_volume_blocked(volume) for _, volume in volumes)
+    waiting = _map_waiting_services(snapshot) if has_held_volume else {}
+    jobs = [_volume_job_to_json(snapshot, volume, waiting.get(name, ())) for name, volume in volumes]
     return {
         "Leader": True,
         "Nodes": summary.nodes,
@@ -249,16 +251,21 @@ def relayed_traffic_to_json(snapshot: Snapshot, reports: Sequence[NodeUsageRepor
     return sorted(pairs, key=lambda pair: (-pair["BytesPerSecond"], pair["Nodes"]))
 
 
-def _volume_job_to_json(snapshot: Snapshot, volume: Volume) -> Json | None:
+def _map_waiting_services(snapshot: Snapshot) -> dict[str, set[Id]]:
+    """Return the services that have an unassigned task, by each volume that pins the task."""
+    waiting: dict[str, set[Id]] = {}
+    for state in (TaskState.NEW, TaskState.PENDING):
+        for task in snapshot.tasks_by_state(state).values():
+            for name in get_pinned_volumes(snapshot, task):
+                waiting.setdefault(name, set()).add(task.service_id)
+    return waiting
+
+
+def _volume_job_to_json(snapshot: Snapshot, volume: Volume, waiting: Collection[Id]) -> Json | None:
     """Return the progress of a volume's move or restore and the services waiting for it, or None if idle."""
     job = volume.restore or volume.move
     if job is None:
         return None
-    waiting = {
-        task.service_id
-        for task in snapshot.tasks.values()
-        if task.state < TaskState.ASSIGNED and volume.id in get_pinned_volumes(snapshot, task)
-    }
     return {
         "Volume": volume.id,
         "Kind": "move" if volume.restore is None else "restore",

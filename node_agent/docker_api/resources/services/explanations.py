@@ -4,6 +4,7 @@ These Shoal extensions explain why tasks are not running, and where a drain woul
 name other teams' services, so team members get the first two from `teams.why` instead.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
@@ -83,7 +84,8 @@ class ExplanationsResource:
             )
         snapshot = await self._swarm.read()
         node: Node = resolve_object(snapshot, Kind.NODE, request.params["id"])
-        preview = preview_drain(
+        preview = await asyncio.to_thread(
+            preview_drain,
             snapshot,
             node,
             order=order,
@@ -107,9 +109,11 @@ class ExplanationsResource:
         is_removal = query.get_bool("remove")
         try:
             preview = (
-                preview_removal(snapshot, node)
+                await asyncio.to_thread(preview_removal, snapshot, node)
                 if is_removal
-                else preview_update(snapshot, node, replace(node.spec, role=Role(role), labels=labels))
+                else await asyncio.to_thread(
+                    preview_update, snapshot, node, replace(node.spec, role=Role(role), labels=labels)
+                )
             )
         except ShoalError as error:
             return json_response({"Refusal": str(error), "Tasks": [], "Volumes": []})
