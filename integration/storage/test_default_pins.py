@@ -1,6 +1,7 @@
 """Replicas that use one volume name on different nodes keep their own data, without any label."""
 
 import json
+import subprocess
 import time
 from contextlib import suppress
 
@@ -134,3 +135,47 @@ def test_no_client_and_no_removal_puts_two_servers_on_one_directory(tmp_path_fac
         cluster.daemons.pop("w1").destroy()
         manager.docker("node", "rm", "--force", "w1")
         assert_second_waits("replica 1", "corrupt")
+
+
+def test_a_waiting_replica_blocks_no_update_and_no_scale_down_ends_the_service(archive, tmp_path_factory):
+    with Cluster("waits", tmp_path_factory.mktemp("waits"), network="10.97.173") as cluster:
+        manager = cluster.bring_up(managers=1, workers=1, archive=archive)
+
+        def read_pages():
+            """Return the pages of several requests, each with the replica's number and version."""
+            fetch = ("curl", "--silent", "--max-time", "2", f"http://{manager.address}:8080/")
+            command = manager.host.command(*fetch)
+            return {
+                subprocess.run(command, capture_output=True, text=True, check=False).stdout for _ in range(8)
+            }
+
+        def wait_for_pages(*pages):
+            wait_until(lambda: read_pages() == {*pages}, what=f"the port serves {pages}", seconds=120)
+
+        manager.docker("node", "update", "--availability", "pause", "m1")
+        manager.docker(
+            *("service", "create", "--detach", "--no-resolve-image", "--stop-grace-period", "0s"),
+            *("--name", "web", "--publish", "8080:80", "--mount", "source=cache,target=/data"),
+            *("--env", "SLOT={{.Task.Slot}}", "--env", "VERSION=1", "shoal-lab", "sh", "-c"),
+            "mkdir -p /www; printf $SLOT:$VERSION >/www/index.html; exec httpd -f -h /www",
+        )
+        wait_for_pages("1:1")
+        manager.docker("node", "update", "--availability", "active", "m1")
+        manager.docker("node", "update", "--availability", "pause", "w1")
+        manager.docker("service", "scale", "--detach", "web=3")
+        wait_for_pages("1:1", "2:1", "3:1")
+        manager.docker("node", "update", "--availability", "active", "w1")
+
+        cluster.lab.unplug("w1")
+        wait_until(lambda: state_of(manager, "w1") == "down", what="the worker is down")
+        manager.docker("service", "update", "--detach", "--no-resolve-image", "--env-add", "VERSION=2", "web")
+        wait_for_pages("2:2", "3:2")
+
+        manager.docker("service", "scale", "--detach", "web=1")
+        wait_for_pages("2:2")
+        time.sleep(5)  # it would stop within seconds
+        assert read_pages() == {"2:2"}
+
+        cluster.lab.plug("w1")
+        wait_for_pages("1:2")
+        wait_until(lambda: not manager.running().strip(), what="the surplus replica has stopped")

@@ -16,6 +16,7 @@ from manager.orchestrator.releases.probation import MAX_CAUSE_LENGTH
 from manager.orchestrator.releases.rollback import fail_update
 from manager.orchestrator.updates.budget import is_blocked_externally
 from manager.orchestrator.updates.update import get_failure_action, pause
+from manager.queries.availability.waiting_replicas import waits_for_node
 from manager.queries.lifecycle.deadlines import format_timeout, get_progress_timeout, has_running_job
 from manager.queries.lifecycle.dependencies import creation_order, get_pre_start_job, list_awaited_hook_owners
 from manager.queries.lifecycle.drift import is_task_unreachable, is_task_unschedulable
@@ -69,10 +70,15 @@ def _track_progress(service: Service, context: ReconcileContext) -> float:
     """Record how far the update has come, and return the monotonic time at which it last advanced."""
     snapshot, progress = context.snapshot, context.volatile.get_update_progress(service)
     tasks = [task for task in context.list_desired_tasks(service) if not is_task_unreachable(snapshot, task)]
+    waiting = {
+        slot_of(task) for task in tasks if not task.is_ready and waits_for_node(snapshot, service, task.slot)
+    }
+    tasks = [task for task in tasks if slot_of(task) not in waiting]
     new = [task for task in tasks if context.is_up_to_date(task, service)]
     ready = context.count_tasks(task for task in new if task.is_ready and task.has_current_files)
-    # Replicas that did not fit before the update are no reason to undo it.
-    surplus = context.count_tasks(filter(is_task_unschedulable, new)) if ready >= progress.peak_ready else 0
+    # Replicas that wait for their node, or did not fit before the update, are no reason to undo it.
+    is_restored = ready + context.count_slots(waiting) >= progress.peak_ready
+    surplus = context.count_tasks(filter(is_task_unschedulable, new)) if is_restored else 0
     is_rolled_out = ready > 0 and ready + surplus == context.count_tasks(tasks)
     job = get_pre_start_job(snapshot, service)
     return context.volatile.track_update(

@@ -3,9 +3,11 @@
 Replicas that serve least go first. Among equals, the next one comes from the largest group of each placement
 preference in turn, and then from the node with the most replicas, which reverses the scheduler's spread.
 Ties go to the highest slot number. The first replica that has a default pin goes last.
+
+If the replicas that remain stay with their data and can't serve yet, one that serves is kept until they do.
 """
 
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from manager.data.pins import find_pinned_slot
@@ -14,6 +16,8 @@ from manager.orchestrator.stops.primary_order import find_primary_slots
 from manager.queries.availability.disruption import get_main_service
 from manager.queries.availability.reserves import find_reserve, has_serving_task
 from manager.queries.availability.serving import Serving, get_serving
+from manager.queries.availability.waiting_replicas import find_data_node, waits_for_node
+from manager.queries.lifecycle.drift import is_node_schedulable
 from manager.scheduler.requirements import get_spread_labels
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
@@ -71,6 +75,34 @@ def sort_for_removal(
         for slot, (serving, node_id) in slots.items()
     ]
     return [replica.slot for replica in _interleave(replicas, 0)]
+
+
+def find_last_serving(
+    snapshot: Snapshot, service: Service, slots: Mapping[Slot, tuple[Serving, Id]], surplus: Sequence[Slot]
+) -> Slot | None:
+    """Return the surplus slot that must keep serving, because the remaining replicas wait for their data.
+
+    `surplus` is in the order of removal.
+    """
+    remaining = slots.keys() - set(surplus)
+    if any(slots[slot][0] >= Serving.PARTIAL for slot in remaining):
+        return None
+    running = (slot for slot in reversed(surplus) if slots[slot][1] and slots[slot][0] > Serving.NONE)
+    if (last := max(running, key=lambda slot: slots[slot][0], default=None)) is None:
+        return None
+    is_needed = any(_waits_regardless(snapshot, service, slot[1], slots[last][1]) for slot in remaining)
+    return last if is_needed else None
+
+
+def _waits_regardless(snapshot: Snapshot, service: Service, slot: int, node_id: Id) -> bool:
+    """Return True if the replica stays with its data, and stopping another on this node wouldn't help it.
+
+    On the data's node, the other replica may have the room, port or lock that this one needs.
+    """
+    if waits_for_node(snapshot, service, slot):
+        return True
+    data_node = find_data_node(snapshot, service, slot)
+    return bool(data_node) and (data_node != node_id or not is_node_schedulable(snapshot.nodes[node_id]))
 
 
 def _has_numbered_data(snapshot: Snapshot, template: Template, slots: Iterable[Slot]) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Set
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.queries.availability.serving import is_serving
 from manager.queries.availability.update_order import get_update_config, should_start_first
+from manager.queries.availability.waiting_replicas import waits_for_node
 from manager.queries.lifecycle.drift import is_task_unschedulable
 from manager.store.indexes import Slot
 from shoal_common.api.objects import Service, Task
@@ -37,6 +38,7 @@ def find_postponed_slots(service: Service, slots: Slots, context: ReconcileConte
         for slot, tasks in desired.items()
         if tasks and slot not in serving and slot not in progress.failed
         if all(_is_returning(task, service, context) for task in tasks)
+        if not waits_for_node(context.snapshot, service, slot[1])
     )
     # Replicas that the update adds have not been lost.
     lost = min(context.count_slots(returning), progress.peak_ready - context.count_slots(serving))

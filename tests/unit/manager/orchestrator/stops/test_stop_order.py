@@ -56,9 +56,13 @@ def test_project_keeps_the_replica_that_serves_unless_replicas_own_data(has_data
     world = Project()
     world.create(db("postgres" if has_data else "plain", replicas=2))
     world.settle()
-    FAULTS["unready"](world, world.running()[0])
+    FAULTS["unready"](world, first := world.running()[0])
     world.scale(1)
     world.settle()
+    assert {task.slot for task in world.wanted()} == {kept, 2}
+    if has_data:
+        world.report(first.id, TaskState.RUNNING, ready=True)
+        world.wait(2)
     assert [task.slot for task in world.wanted()] == [kept]
 
 
