@@ -26,8 +26,11 @@ from worker.interfaces import (
     SandboxPlan,
 )
 
+PROXY_IMAGE = "caddy"
+"""As documented, it fails over without its volumes."""
 IMAGES = {
     "app": ContainerBehavior(says=(b"started\n",)),
+    PROXY_IMAGE: ContainerBehavior(),
     "slow": ContainerBehavior(ignores_term=True),
     "crashing": ContainerBehavior(exits_with=1),
     "unstartable": ContainerBehavior(start_error="unable to find user nobody"),

@@ -189,6 +189,19 @@ async def slow_down_disks(world, seconds):
     _set_for(world, world, "slow_sync_rate", 0.05, seconds)
 
 
+@step(weight=0)
+async def slow_down_transfers(world, seconds):
+    """Moves, backups and restores last long enough for other steps to meet them."""
+    _set_for(world, world, "transfer_delay", 5.0, seconds)
+
+
+@step(weight=0)
+async def pass_a_day(world):
+    """Stale copies, and the files that restores have replaced, expire."""
+    for host in world.hosts:
+        host.clock.offset += 25 * 3600
+
+
 # -- the network ---------------------------------------------------------------------------------------------
 def _cut(world, links, seconds):
     world.network.cut(links)

@@ -33,14 +33,14 @@ MUTANTS = {
         "manager.data.mounts:has_replicas",
         "return is_replicated",
         "return False and is_replicated",
-        "current-volume single-writer",
+        "latest-copy",
         "files-volume",
     ),
     "replica-leaves-its-copy": Mutant(
         "manager.data.pins:find_own_copy",
         "if node_id :=",
         "if node_id := '' and",
-        "current-volume",
+        "latest-copy",
         "database",
     ),
     # Reserves.

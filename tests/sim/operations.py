@@ -393,6 +393,12 @@ async def set_availability(world, node, availability):
     await update_node(world, find_host(world, node).id, availability=Availability(availability), labels={})
 
 
+@step(api.UpdateNode, weight=0)
+async def activate_workers(world):
+    for host in world.hosts[world.settings.managers :]:
+        await update_node(world, host.id, availability=Availability.ACTIVE, labels={})
+
+
 @step(api.RebootNodes, api.ResumeMaintenance, api.CancelMaintenance, weight=1.5)
 async def reboot_nodes(world, host, flag, seconds):
     """All nodes with `flag`. The timeout is short, so that some operations halt."""

@@ -22,7 +22,7 @@ from tests.sim import raft_world
 from tests.sim.mutants import MUTANTS, inject
 from tests.sim.recovery_scenario import simulate_recovery
 from tests.sim.return_scenario import simulate_return
-from tests.sim.script import BLIPS, PINS, SERVING, THEMES, Script, generate_script
+from tests.sim.script import BLIPS, COPIES, PINS, SERVING, THEMES, Script, generate_script
 from tests.sim.shrink import shrink
 from tests.sim.simulation import simulate
 
@@ -102,7 +102,7 @@ def parse_arguments():
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="number of processes")
     parser.add_argument(
-        "--theme", choices=(*THEMES, BLIPS, PINS, SERVING), help="use this theme for every seed"
+        "--theme", choices=(*THEMES, BLIPS, COPIES, PINS, SERVING), help="use this theme for every seed"
     )
     parser.add_argument("--mutant", choices=MUTANTS, help="inject this bug")
     parser.add_argument("--replay", type=Path, help="run this script instead of a seed")

@@ -19,12 +19,13 @@ from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
 from shoal_common.api.storage.volumes import DRAIN_VOLUMES
 from stack_specs.options.service_options import RUN_OPTIONS
 from tests.sim import faults, operations, services
-from tests.sim.engine import BROKEN_IMAGES
+from tests.sim.engine import BROKEN_IMAGES, PROXY_IMAGE
 from tests.sim.services import FIXED_KEYS, STACK_DEPENDENCIES
 from tests.sim.steps import STEP_TYPES
 from tests.sim.world import Settings
 
-FAULTS = sorted(name for name, kind in STEP_TYPES.items() if kind.run.__module__ == faults.__name__)
+STEPS = sorted(name for name, kind in STEP_TYPES.items() if kind.weight)
+FAULTS = [name for name in STEPS if STEP_TYPES[name].run.__module__ == faults.__name__]
 THEMES = {
     "consensus": "write_configs partition partition_one_way kill_daemon reboot_all change_role replace_node",
     "updates": "broken-images order failure-action fail_dependency readiness.http pre-start update-canary roll_back_service pause_update resume_update follow_remedy",
@@ -41,7 +42,7 @@ THEMES = {
     "reboots": "reboot_nodes stateful volume depends-on failover on-disconnect change_leader kill_daemon",
     "autoscaling": "autoscale set_load named-gpu one-per-node",
 }
-BLIPS, PINS, SERVING = "blips", "pins", "serving"
+BLIPS, COPIES, PINS, SERVING = "blips", "copies", "pins", "serving"
 """Themes with their own generators, which are never combined with another."""
 THEME_DRAWS = (*THEMES, "failover")
 """Failover has the most preconditions, so it is drawn twice as often."""
@@ -51,6 +52,16 @@ HOST_FAULTS = [
     for name in FAULTS
     if {"host", "seconds"} <= set(STEP_TYPES[name].parameters) and name not in DISCONNECTING_FAULTS
 ]
+COPY_STEPS = (
+    "opt_out",
+    "opt_out roll_back_service",
+    "move_volume",
+    "move_volume move_volume move_volume cancel_move fill_disk",
+    "restore_volume restore_volume back_up_volume cancel_volume_job",
+    "drain",
+    "reboot reboot partition partition change_leader",
+)
+"""A script of the theme `copies` draws its steps from a few of these groups."""
 UNTIL_THE_END = 3600
 SERVICE_NAMES = ("db", "web", "queue")
 
@@ -87,6 +98,8 @@ def generate_script(seed, theme=None):
         return _generate_blips(seed)
     if theme == PINS or (theme is None and seed % 20 == 18):
         return _generate_pins(seed)
+    if theme == COPIES or (theme is None and seed % 20 == 17):
+        return _generate_copies(seed)
     if theme == SERVING:
         return _generate_serving(seed)
     return Generator(seed, theme).generate()
@@ -168,6 +181,73 @@ def _generate_pins(seed):
     return Script(settings, (*steps, Step(10, "set_load", {"load": 0})))
 
 
+def _generate_copies(seed):
+    """Replicas and services share an unlabeled volume, while they opt in and out, and the volume moves.
+
+    The manager runs no task, so that it accepts commands during every outage.
+    """
+    rng = Random(f"copies {seed}")
+    nodes = [f"h{number}" for number in range(1, rng.choice((3, 4)))]
+    main = rng.choice(("web", "web", "web", "db"))
+    options = {"database": "one", "one-per-node": True} if main == "db" else {"files-volume": True}
+    options |= rng.choice(({}, {}, {"order": "start-first"}))
+    definitions = {main: {"image": "app:1", "replicas": rng.choice((1, 1, 1, 1, 2, 3))} | options}
+    if main == "web" and rng.random() < 0.4:
+        image = rng.choice(("app:1", "slow:1"))
+        definitions["queue"] = {"image": image, "replicas": rng.choice((1, 1, 2)), "files-volume": main}
+    steps = []
+
+    def add(delay, name, **arguments):
+        steps.append(Step(delay, name, {key: arguments[key] for key in STEP_TYPES[name].parameters}))
+
+    add(0, "set_availability", node="h0", availability="pause")
+    for name, definition in definitions.items():
+        add(
+            1 if name == main else rng.choice((0, 3)),
+            "create_service",
+            new_service=name,
+            definition=definition,
+        )
+    groups = ["update_service", "scale", *rng.sample(COPY_STEPS, rng.choice((2, 3, 4)))]
+    if any("restore_volume" in group for group in groups):
+        add(0, "configure_cluster")
+        add(4, "back_up_volume", volume=f"{main}-data")
+    if rng.random() < 0.5:
+        add(3, "slow_down_transfers", seconds=UNTIL_THE_END)
+    counts = {name: definition["replicas"] for name, definition in definitions.items()}
+    opted_out, delay, volume = set(), 5, f"{main}-data"
+    for version in range(2, rng.randint(12, 18)):
+        service, name = rng.choice((main, *definitions)), rng.choice(rng.choice(groups).split())
+        changes = {"image": f"{rng.choice((*['app'] * 14, PROXY_IMAGE, 'unstartable'))}:{version}"}
+        if name == "opt_out":
+            opted_out ^= {service}
+            label = rng.choice(("service", "mount")) if service in opted_out else None
+            name, changes = "update_service", {"opt-out": label} | rng.choice(({}, changes))
+        if name == "scale":
+            counts[service] = rng.choice((0, 2, 3, 3, 3) if counts[service] == 1 else (0, 1, 1, 1, 1, 3))
+        node = rng.choice((rng.choice(nodes), *[f"target of {volume}"] * 3))
+        add(
+            delay,
+            name,
+            service=service,
+            changes=changes,
+            replicas=counts[service],
+            volume=volume,
+            node=node,
+            host=rng.choice((node, f"host of {service}", f"host of {service}")),
+            seconds=rng.choice((5, 30, 60)),
+            labels=rng.choice(({}, {}, {DRAIN_VOLUMES: "move"})),
+        )
+        # A node counts as down only after a while.
+        delay = rng.choice((3, 22, 22) if name in DISCONNECTING_FAULTS else (1, 3, 6, 10))
+        if name == "drain" and rng.random() < 0.8:
+            add(rng.choice((4, 10)), "activate_workers")
+    add(10, "activate_workers")
+    add(10, "pass_a_day")
+    add(10, "set_load", load=0)
+    return Script(Settings(seed=seed, managers=1, workers=len(nodes), tick=0.5), tuple(steps))
+
+
 def _generate_blips(seed):
     """Pauses and link cuts of up to 12 s, one at a time, while a job and services with volumes run."""
     rng = Random(f"blips {seed}")
@@ -210,7 +290,7 @@ class Generator:
         share = rng.choice((0.05, 0.15, 0.3))
         self.enabled = [
             name
-            for name in (*services.KEYS, *sorted(STEP_TYPES), "broken-images", "mixed-versions")
+            for name in (*services.KEYS, *STEPS, "broken-images", "mixed-versions")
             if name in self.focus
             or rng.random() < (share / 5 if name in RUN_OPTIONS or "." in name else share)
         ]
@@ -237,7 +317,7 @@ class Generator:
         steps += [self._draw_step(name, 0.5) for name in setup]
         if "restores" in self.themes and (first := next(iter(self.definitions), None)):
             steps += [Step(6, name, {"service": first}) for name in ("back_up_service", "restore_service")]
-        names = [name for name in sorted(STEP_TYPES) if name in self.enabled or name == "update_service"]
+        names = [name for name in STEPS if name in self.enabled or name == "update_service"]
         names += ["restart_daemon"] * 2 if settings.feature_levels else []
         names += [] if set(names) & set(FAULTS) else [rng.choice(FAULTS)]
         weights = [STEP_TYPES[name].weight * (2 if name in self.focus else 1) for name in names]

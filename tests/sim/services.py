@@ -250,6 +250,8 @@ def build_service(name, definition):
         if key in LABELS
     }
     labels = {DEFINITION_LABEL: json.dumps(definition, sort_keys=True)}
+    if get("opt-out") == "service":
+        labels[STICKY_LABEL] = "false"
     if name in STACK_DEPENDENCIES:
         dependencies = ",".join(STACK_DEPENDENCIES[name])
         labels |= {STACK_LABEL: STACK, RESTARTS_AFTER_LABEL: dependencies.replace(f"{STACK}_", "")}
@@ -311,22 +313,24 @@ def _build_mode(mode, replicas):
     return ServiceMode(replicated=ReplicatedMode(replicas=replicas))
 
 
-def has_own_copy(container, mount):
-    """Return True if a further replica mounts the unlabeled volume that the first one is pinned to."""
-    is_unlabeled = mount.target in (DATABASE_DIRECTORY, FILES_DIRECTORY)
-    return is_unlabeled and container.slot > 1 and mount.source.endswith("-data")
+def is_unlabeled(mount):
+    """Return True if no label makes the mount's volume sticky."""
+    return mount.target in (DATABASE_DIRECTORY, FILES_DIRECTORY)
 
 
 def _build_mounts(name, definition):
-    """Every mount is sticky or pinned by default. Global services have none.
+    """Global services have no mounts.
 
-    Only the theme of default pins and saved scripts define `database` and `files-volume`, which have no label.
+    Only the themes `pins` and `copies`, and saved scripts, define the unlabeled `database` and `files-volume`.
+    The latter can name the service whose volume it is. `opt-out` puts a label on the `service` or its `mount`.
     """
+    options = VolumeOptions(labels={STICKY_LABEL: "false"}) if definition.get("opt-out") == "mount" else None
     if "database" in definition:
-        suffix = "slot{{.Task.Slot}}" if definition["database"] == "per-slot" else "data"
-        return (Mount(type="volume", source=f"{name}-{suffix}", target=DATABASE_DIRECTORY),)
-    if "files-volume" in definition:
-        return (Mount(type="volume", source=f"{name}-data", target=FILES_DIRECTORY),)
+        source = f"{name}-slot{{{{.Task.Slot}}}}" if definition["database"] == "per-slot" else f"{name}-data"
+        return (Mount(type="volume", source=source, target=DATABASE_DIRECTORY, volume_options=options),)
+    if owner := definition.get("files-volume"):
+        source = f"{name if owner is True else owner}-data"
+        return (Mount(type="volume", source=source, target=FILES_DIRECTORY, volume_options=options),)
     if "global" in definition.get("mode", ""):
         return ()
     labels = {} if "stateful" in definition else {STICKY_LABEL: "true"}

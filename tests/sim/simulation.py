@@ -83,8 +83,10 @@ async def _check_periodically(world):
     while True:
         await asyncio.sleep(CHECK_INTERVAL)
         world.ledger.write_all()
+        world.copies.write_all()
         world.consensus.check_leaders()
         failovers.check()
+        world.waits.check_updates()
         if checked is not world.snapshot:
             checked = world.snapshot
             if disagreement := explain_disagreement(checked, world.hosts[0].clock.wall()):

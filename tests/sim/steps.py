@@ -18,6 +18,7 @@ class StepType(NamedTuple):
     commands: tuple[type, ...]
     """The control API commands that it sends."""
     weight: float
+    """0 if only a theme with its own generator uses the step."""
 
 
 STEP_TYPES = {}
@@ -39,7 +40,10 @@ def find(snapshot, kind, name):
 
 
 def find_host(world, reference):
-    """Resolve `h2`, `leader`, `primary of VOLUME`, `replica of VOLUME` or `host of SERVICE`."""
+    """Resolve `h2`, `leader`, `primary of VOLUME`, `replica of VOLUME`, `target of VOLUME` or `host of SERVICE`.
+
+    A target is a worker to which a user would move the volume, if possible one that has no copy of it.
+    """
     host = None
     match reference.split(" of "):
         case ["leader"]:
@@ -49,6 +53,10 @@ def find_host(world, reference):
         case ["replica", name]:
             replica = find(world.snapshot, Kind.VOLUME, name).replica
             host = replica and world.find_host(replica.node_id)
+        case ["target", name]:
+            primary = find(world.snapshot, Kind.VOLUME, name).primary_node
+            others = [other for other in world.hosts if other.id != primary and not other.manager]
+            host = min(others, key=lambda other: other.volumes.exists(name), default=None)
         case ["host", name]:
             host = next(
                 (container.host for container in world.running if container.service_name == name), None

@@ -73,6 +73,10 @@ class Volumes:
     def read(self, name):
         return read_contents(self.get_path(name)).write
 
+    def read_all(self):
+        """Return the last write of every directory, including those that a restore has set aside."""
+        return {read_contents(file.parent).write for file in self._root.rglob("contents")}
+
     def prepare_mounts(self, mounts):
         for mount in mounts:
             path = self.get_path(mount.source)
@@ -125,7 +129,7 @@ class Copier:
         self._host = host
 
     async def _transfer(self):
-        await asyncio.sleep(self._host.rng.uniform(0.05, 2.0))
+        await asyncio.sleep(self._host.rng.uniform(0.05, 2.0) + self._host.world.transfer_delay)
 
     def write(self, directory, write):
         if self._host.is_disk_full:

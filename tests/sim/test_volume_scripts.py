@@ -1,9 +1,12 @@
 """Saved scripts in which a volume's data was once split, lost or written by two tasks."""
 
 import re
+from pathlib import Path
 
 import pytest
 
+from tests.sim.script import Script
+from tests.sim.simulation import simulate
 from tests.sim.test_world import run
 
 
@@ -37,10 +40,28 @@ def test_status_does_not_recommend_undoing_a_restore_after_one_of_its_volumes_ha
 @pytest.mark.slow
 def test_no_replica_that_is_pinned_by_default_starts_without_its_data():
     output = run("--theme=pins", "--seeds=6")
-    assert all(event in output for event in ("volume writes", "own copy", "6 of 6 seeds passed"))
+    assert all(event in output for event in ("writes to unlabeled", "last copy", "6 of 6 seeds passed"))
 
 
 @pytest.mark.slow
 def test_a_database_without_a_label_never_starts_empty_or_twice():
     output = run("--replay=tests/sim/scripts/unlabeled-database.txt", "--seeds=2")
-    assert all(event in output for event in ("volume writes", "2 of 2 seeds passed"))
+    assert all(event in output for event in ("writes to unlabeled", "2 of 2 seeds passed"))
+
+
+@pytest.mark.parametrize(
+    ("script", "event"),
+    [
+        ("opt-out-is-removed", "starts on a replica's last copy"),
+        ("proxy-is-rolled-back", "starts on a replica's last copy"),
+        ("scale-up-during-move", "accepted CancelVolumeMove"),
+        ("move-of-shared-copy", "replicas that followed a move"),
+        ("scale-up-after-move", "moves of unlabeled volumes"),
+        ("update-beside-waiting-replica", "checks beside a waiting replica"),
+        ("scale-down-to-waiting-replica", "checks beside a waiting replica"),
+    ],
+)
+def test_unlabeled_volumes_keep_their_invariants(script, event):
+    """The event shows that the script still reaches the situation that it describes."""
+    path = Path(__file__).with_name("scripts") / f"{script}.txt"
+    assert simulate(Script.parse(path.read_text())).counts[event]

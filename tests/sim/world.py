@@ -34,14 +34,15 @@ from tests.sim.hosts import Host
 from tests.sim.invariants.blips import BlipChecker
 from tests.sim.invariants.consensus import ConsensusChecker, ManagerObserver
 from tests.sim.invariants.containers import ContainerChecker
+from tests.sim.invariants.copies import CopyChecker
 from tests.sim.invariants.deployments import DeploymentChecker
-from tests.sim.invariants.pins import PinChecker
 from tests.sim.invariants.releases import ReleaseChecker
 from tests.sim.invariants.reserves import ReserveChecker
 from tests.sim.invariants.serving import ServingChecker
 from tests.sim.invariants.store import StoreChecker
 from tests.sim.invariants.violation import Violation
 from tests.sim.invariants.volumes import Ledger
+from tests.sim.invariants.waiting import WaitChecker
 from tests.sim.network import Network
 from tests.sim.raft_disk import RaftDisk
 from tests.sim.seeded_loop import CURRENT_PROCESS, START_TIME, seeded_loop
@@ -85,6 +86,7 @@ class World:
 
         self.network = Network(loop, Random(self.rng.getrandbits(64)))
         self.slow_sync_rate = 0.0
+        self.transfer_delay = 0.0
         self.load = 0
         self.ordered_reboots = {}
         """The boot that each operation ended, by operation and node."""
@@ -102,7 +104,8 @@ class World:
         self.store_checker = StoreChecker()
         self.containers = ContainerChecker(self)
         self.ledger = Ledger(self)
-        self.pins = PinChecker(self)
+        self.copies = CopyChecker(self)
+        self.waits = WaitChecker(self)
         self.entry_checkers = [
             self.store_checker,
             self.containers,
@@ -111,6 +114,8 @@ class World:
             ServingChecker(self),
             ReserveChecker(self),
             self.ledger,
+            self.copies,
+            self.waits,
         ]
         self.blips = BlipChecker(self)
         self.entry_checkers += [self.blips] * settings.only_blips
@@ -201,7 +206,7 @@ class World:
             if self.settings.only_blips:
                 self.blips.check_start(container)
             self.ledger.on_start(container)
-            self.pins.check_start(container)
+            self.copies.on_start(container)
         self.running[container] = None
 
     def on_container_exit(self, container):
@@ -209,6 +214,7 @@ class World:
         del self.running[container]
         with self.checking():
             self.ledger.on_exit(container)
+            self.copies.on_exit(container)
 
     def on_node_removed(self, host):
         """The node has learned of its removal. Its operator joins it again."""

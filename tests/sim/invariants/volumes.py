@@ -6,13 +6,15 @@ failover to its replica, a restore, and a user's decision to give up its data.
 
 A task may outlive a restore to another node only if its node was already down when the user asked, and the
 task has no `--on-disconnect stop` deadline.
+
+`copies` checks the volumes without a label.
 """
 
 from shoal_common.api.commands import RebuildReplica, SetVolumePrimary
 from shoal_common.api.states import Kind, NodeState
 from shoal_common.api.storage.volumes import EMPTY_BACKUP, RestorePhase, find_previous_files
 from tests.sim.invariants.violation import Violation
-from tests.sim.services import FILES_DIRECTORY, get_definition, has_own_copy
+from tests.sim.services import is_unlabeled
 from tests.sim.storage import CORRUPT, EMPTY, write_contents
 
 ANY = None
@@ -66,19 +68,10 @@ class Ledger:
             for other in writers:
                 # Replicas and hooks on one node may share a volume, but two tasks of one replica may not.
                 is_same_slot = (other.service_name, other.slot) == (container.service_name, container.slot)
-                is_same_slot = is_same_slot and not self._may_overlap(container)
                 if (other.host is not container.host or is_same_slot) and not self.is_abandoned(other, name):
                     raise Violation("single-writer", f"{container} started while {other} writes to {name}")
             writers.append(container)
             self._write(name, container, "current-volume")
-
-    def _may_overlap(self, container):
-        """As documented, an application that is pinned only by default keeps start-first and its canaries."""
-        service = self._world.snapshot.services.get(container.service_id)
-        if service is None or all(mount.target != FILES_DIRECTORY for mount in container.plan.spec.mounts):
-            return False
-        definition = get_definition(service)
-        return definition.get("order") == "start-first" or "update-canary" in definition
 
     def on_exit(self, container):
         for name in _get_volumes(container):
@@ -189,7 +182,7 @@ class Ledger:
 
     def check_primary(self, volume):
         host = self._world.find_host(volume.primary_node)
-        if host is not None and volume.restore is None:
+        if host is not None and volume.restore is None and volume.id not in self._world.copies.volumes:
             self._check_copy(volume.id, host, "durability", f"primary node {host.name}")
 
 
@@ -198,4 +191,4 @@ def _is_loading(volume):
 
 
 def _get_volumes(container):
-    return [mount.source for mount in container.plan.spec.mounts if not has_own_copy(container, mount)]
+    return [mount.source for mount in container.plan.spec.mounts if not is_unlabeled(mount)]
