@@ -28,9 +28,11 @@ def cluster(tmp_path_factory):
         yield cluster
 
 
-def update(manager, **spec):
+def update(manager, removed=CLUSTER_SETTINGS, **spec):
+    """By default, this removes the settings that the spec omits."""
     version = manager.get("/swarm")["Version"]["Index"]
-    return send_request(manager, "POST", f"/swarm/update?version={version}", spec)
+    removals = "".join(f"&removeLabel={label}" for label in removed)
+    return send_request(manager, "POST", f"/swarm/update?version={version}{removals}", spec)
 
 
 def list_leaks(manager):
@@ -113,6 +115,46 @@ def test_receivers_outlast_dockers_update_and_are_removed_by_either_form(manager
     with pytest.raises(CommandFailed, match="masked value"):
         manager.shoal("swarm", "update", "--notify", first)
     assert list_notified() == [1]
+
+
+def test_a_client_that_sends_its_own_labels_deletes_no_setting(manager):
+    def fetch_labels():
+        return manager.get("/swarm")["Spec"]["Labels"]
+
+    flags = ("--allow-privileged=false", "--allow-host-path=/srv", f"--notify={URLS[0]}", "--share-images")
+    manager.shoal("swarm", "update", *flags)
+    settings = fetch_labels()
+    for labels in ({"env": "prod"}, {}, None, {"team": "a", LABELS["keep-logs"]: "14d"}):
+        assert update(manager, removed=(), Labels=labels).status == 200
+        assert fetch_labels() == settings | (labels or {})
+    with pytest.raises(CommandFailed, match="privileged"):
+        manager.shoal("service", "create", "-d", "--no-resolve-image", "--privileged", "localhost/absent")
+
+    assert update(manager, removed=[LABELS["keep-logs"]], Labels={}).status == 200
+    assert fetch_labels() == settings
+    manager.shoal("swarm", "update", "--forbid-host-path=/srv", "--allow-privileged")
+    assert LABELS["allow-host-paths"] not in fetch_labels()
+
+
+def test_a_client_that_sends_its_own_node_labels_deletes_no_setting(manager):
+    def fetch_labels():
+        return manager.get("/nodes/m1")["Spec"]["Labels"]
+
+    def replace_labels(availability):
+        version = manager.get("/nodes/m1")["Version"]["Index"]
+        spec = {"Role": "manager", "Availability": availability, "Labels": {"rack": "2"}}
+        assert send_request(manager, "POST", f"/nodes/m1/update?version={version}", spec).status == 200
+
+    settings = {"io.shoal.relay": "true", "io.shoal.wireguard-port": "51999"}
+    flags = [f"--label-add={key}={value}" for key, value in {**settings, "zone": "a"}.items()]
+    manager.shoal("node", "update", "--detach", *flags, "--availability=drain", "--order=stop-first", "m1")
+    replace_labels("drain")
+    assert fetch_labels() == {**settings, "io.shoal.drain-order": "stop-first", "rack": "2"}
+    replace_labels("active")
+    assert fetch_labels() == {**settings, "rack": "2"}
+    manager.docker("node", "update", "--label-rm=io.shoal.relay", "m1")
+    manager.shoal("node", "update", "--label-rm=io.shoal.wireguard-port", "m1")
+    assert fetch_labels() == {"rack": "2"}
 
 
 def test_requests_that_can_never_work_are_refused_with_the_reason(manager):

@@ -10,6 +10,7 @@ import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from integration.console.conftest import follow
+from shoal_common.api.cluster_settings import CLUSTER_SETTINGS
 from testkit.api_client import send_request
 from testkit.cluster_rig import Daemon
 from testkit.restic_repository import make_repository
@@ -22,7 +23,8 @@ def manager(first: Daemon, page: Page, said: list[str]) -> Iterator[Daemon]:
     yield first
     version = first.get("/swarm")["Version"]["Index"]
     restored = {**spec, "Labels": spec.get("Labels") or {}}
-    assert send_request(first, "POST", f"/swarm/update?version={version}", restored).status == 200
+    removals = "".join(f"&removeLabel={label}" for label in CLUSTER_SETTINGS)
+    assert send_request(first, "POST", f"/swarm/update?version={version}{removals}", restored).status == 200
     for name in list_secrets(first) - secrets:
         first.shoal("secret", "rm", name)
     said[:] = [line for line in said if "400 (Bad Request)" not in line]  # rejected values

@@ -7,11 +7,14 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.filters import Filters
 from node_agent.docker_api.http.listeners import describe_peer
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
+from node_agent.docker_api.resources.cluster.setting_labels import keep_omitted_settings
 from node_agent.docker_api.resources.cluster.swarm import issuer_info
 from node_agent.docker_api.resources.interfaces import Swarm
 from node_agent.docker_api.resources.lists import encode_list_response
@@ -31,6 +34,7 @@ from node_agent.docker_api.resources.views.node_topology import (
 from shoal_common.api.commands import RemoveNode, UpdateNode
 from shoal_common.api.errors import InvalidArgument, InvalidValue, NotFound
 from shoal_common.api.ids import Id
+from shoal_common.api.labels import DRAIN_LABELS
 from shoal_common.api.objects import Node
 from shoal_common.api.specs import NodeSpec
 from shoal_common.api.states import Availability, Kind, NodeMembership, Role
@@ -94,6 +98,10 @@ class NodeHandlers:
         spec = parse_node_spec(await request.json(dict[str, Any]))
         node = await self._resolve_node(request)
         reject_future_version(version, node.version, f"node {node.id}")
+        current = node.spec.labels
+        if spec.availability is not Availability.DRAIN:
+            current = {key: value for key, value in current.items() if key not in DRAIN_LABELS}
+        spec = replace(spec, labels=keep_omitted_settings(request, spec.labels, current))
         # The leader deduplicates retries by request ID.
         request_id = self._swarm.generate_id()
         await self._swarm.execute(UpdateNode(request_id=request_id, id=node.id, version=version, spec=spec))

@@ -56,5 +56,8 @@ export async function changeSpec(api, id, edit) {
   const node = await api.get(path`/nodes/${id}`);
   const spec = structuredClone(node.Spec);
   edit(spec);
-  await api.post(`${path`/nodes/${id}/update`}?version=${node.Version.Index}`, spec);
+  const removals = Object.keys(node.Spec.Labels ?? {})
+    .filter((key) => key.startsWith("io.shoal.") && !(key in (spec.Labels ?? {})))
+    .map((key) => `&removeLabel=${encodeURIComponent(key)}`);
+  await api.post(`${path`/nodes/${id}/update`}?version=${node.Version.Index}${removals.join("")}`, spec);
 }
