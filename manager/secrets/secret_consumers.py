@@ -37,6 +37,7 @@ from shoal_common.api.states import Kind
 from shoal_common.api.storage.backup_settings import (
     BACKUP_KEYS_LABEL,
     BACKUP_SSH_KEY_LABEL,
+    RESTIC_PASSWORD_VAR,
     parse_restic_environment,
 )
 from shoal_common.formats.age import parse_identities
@@ -272,8 +273,27 @@ def find_usable_version(snapshot: Snapshot, secret: Secret, parse: SecretParser)
 
 
 def iter_fallback_versions(snapshot: Snapshot) -> Iterator[DataKey]:
-    """Yield the versions to retain for consumers: the newest valid version of each updated secret."""
+    """Yield the versions to retain for consumers.
+
+    These are the newest valid version of each updated secret, and the earlier passwords of backups.
+    """
     for consumer in iter_secret_consumers(snapshot):
         secret = snapshot.get_by_name(Kind.SECRET, consumer.secret)
         if isinstance(secret, Secret) and secret.versions.earlier:
             yield secret.id, find_usable_version(snapshot, secret, consumer.parse)
+            if consumer.parse is parse_restic_environment:
+                yield from ((secret.id, number) for number in _list_password_versions(snapshot, secret))
+
+
+def _list_password_versions(snapshot: Snapshot, secret: Secret) -> Iterable[int]:
+    """Return the newest version with each repository password that the secret has had.
+
+    Unlike a storage key, a password cannot be issued again. A new one is untested if the repository was
+    not mounted, and says nothing about a repository that the secret served earlier.
+    """
+    newest: dict[str, int] = {}
+    for number in (secret.versions.number, *(past.number for past in secret.versions.earlier)):
+        with suppress(ValueError):
+            environment = parse_restic_environment(get_version_data(snapshot, secret, number) or b"")
+            newest.setdefault(environment[RESTIC_PASSWORD_VAR], number)
+    return newest.values()

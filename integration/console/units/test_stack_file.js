@@ -108,6 +108,7 @@ export function test_new_content_says_who_restarts() {
     "reloads: hot reload, no restart",
   ]);
   equal(takingOf([]), ["Not used by any service. No tasks will restart."]);
+  equal(takingOf([], ["volume backups"]), ["Takes effect immediately for volume backups."]);
   equal(
     takingOf(
       takersOf(

@@ -2,7 +2,11 @@
 
 from manager.secrets.secret_consumers import SecretParser, get_usable_secret_data, parse_ssh_key
 from manager.store.snapshot import Snapshot
+from shoal_common.api import commands
 from shoal_common.api.errors import FailedPrecondition
+from shoal_common.api.objects import Secret
+from shoal_common.api.specs import STACK_LABEL
+from shoal_common.api.states import Kind
 from shoal_common.api.storage.backup_settings import (
     BackupSettings,
     build_repository_url,
@@ -72,6 +76,31 @@ def is_backup_repository_unused(snapshot: Snapshot) -> bool:
     if snapshot.cluster and snapshot.cluster.backups and snapshot.cluster.backups.state:
         backups.append(snapshot.cluster.backups.state)
     return settings is not None and not any(backup.repository == settings.repository for backup in backups)
+
+
+def find_written_backup_secret(snapshot: Snapshot, command: commands.Command) -> str:
+    """Return the name of a secret of the repository that the command may give a new value, or ""."""
+    if (settings := get_backup_settings(snapshot)) is None:
+        return ""
+    names = filter(None, (settings.keys, settings.ssh_key))
+    return next((name for name in names if _may_write_secret(snapshot, command, name)), "")
+
+
+def _may_write_secret(snapshot: Snapshot, command: commands.Command, name: str) -> bool:
+    secret = snapshot.get_by_name(Kind.SECRET, name)
+    match command:
+        case commands.AttributedCommand() | commands.AsUser():
+            return _may_write_secret(snapshot, command.command, name)
+        case commands.DeployStack():
+            return any(_may_write_secret(snapshot, part, name) for part in command.parts)
+        case commands.CreateSecret():
+            return command.spec.name == name
+        case commands.UpdateSecret():
+            return secret is not None and command.id == secret.id
+        case commands.ApplyVariables():
+            return isinstance(secret, Secret) and secret.spec.labels.get(STACK_LABEL) == command.name
+        case _:
+            return False
 
 
 def _require_secret_data(snapshot: Snapshot, name: str, parse: SecretParser) -> bytes:

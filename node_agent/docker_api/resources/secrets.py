@@ -9,6 +9,7 @@ from typing import Any
 from manager.queries.services.secret_versions import find_held_back_services
 from manager.secrets.secret_consumers import iter_secret_consumers
 from manager.store.snapshot import Snapshot
+from manager.web.routes import get_traefik_config_names
 from node_agent.docker_api.http.filters import Filters
 from node_agent.docker_api.http.messages import (
     MAX_SECRET_BODY_BYTES,
@@ -74,7 +75,7 @@ class SecretConfigHandlers:
         """List the secrets or configs that match Docker's filters, in creation order."""
         filters = request.query.get_filters("id", "name", "names", "label")
         snapshot = await self._swarm.read()
-        consumers = _consumers_by_secret(snapshot)
+        consumers = _find_consumers(snapshot, self._kind)
         items = sort_by_creation(objects_by_id(snapshot, self._kind).values())
         item_views = (
             _add_consumers(self._describe(snapshot, item), consumers)
@@ -87,7 +88,8 @@ class SecretConfigHandlers:
         """Inspect a secret or config. Secret data is omitted."""
         snapshot = await self._swarm.read()
         item = resolve_object(snapshot, self._kind, request.params["id"])
-        return json_response(_add_consumers(self._describe(snapshot, item), _consumers_by_secret(snapshot)))
+        consumers = _find_consumers(snapshot, self._kind)
+        return json_response(_add_consumers(self._describe(snapshot, item), consumers))
 
     def _describe(self, snapshot: Snapshot, item: Secret | Config) -> dict[str, Any]:
         view = self._view(item)
@@ -170,11 +172,13 @@ def _matches(item: Secret | Config, filters: Filters) -> bool:
     )
 
 
-def _consumers_by_secret(snapshot: Snapshot) -> Mapping[str, list[str]]:
-    """Return the cluster settings and GitOps repositories that use each secret, keyed by secret name.
+def _find_consumers(snapshot: Snapshot, kind: Kind) -> Mapping[str, list[str]]:
+    """Return the cluster settings and GitOps repositories that use each secret or config, by its name.
 
     Services are excluded: their specs already show the secrets they mount or use for HTTP ingress.
     """
+    if kind is Kind.CONFIG:
+        return {name: ["HTTP ingress (--traefik-files)"] for name in get_traefik_config_names(snapshot)}
     consumers: dict[str, dict[str, None]] = {}
     for reader in iter_secret_consumers(snapshot):
         if reader.kind is not Kind.SERVICE:
@@ -183,8 +187,8 @@ def _consumers_by_secret(snapshot: Snapshot) -> Mapping[str, list[str]]:
 
 
 def _add_consumers(view: dict[str, Any], consumers: Mapping[str, list[str]]) -> dict[str, Any]:
-    """Add `UsedBy` to a secret's view. Config views, recognized by their `Data` field, are unchanged."""
-    names = None if "Data" in view["Spec"] else consumers.get(view["Spec"]["Name"])
+    """Add `UsedBy` to the view of a secret or config."""
+    names = consumers.get(view["Spec"]["Name"])
     if not names:
         return view
     return {**view, "Shoal": {**view.get("Shoal", {}), "UsedBy": names}}

@@ -149,3 +149,14 @@ def test_a_new_setting_names_a_secret_that_it_can_read() -> None:
         "the secret may be created next"
     )
     assert admit(snapshot, wanted(rebalance="1")).changes, "what is lost already stops no other change"
+
+
+def test_every_repository_password_is_kept_but_no_replaced_storage_key():
+    snapshot = put(
+        EMPTY_SNAPSHOT, setting(backup_keys="x"), Secret(id="x", spec=SecretSpec(name="x", data=b"-"))
+    )
+    for password, key in ("a1", "a2", "b2", "c2", "c3"):
+        secret, data = snapshot.secrets["x"], f"RESTIC_PASSWORD={password}\nAWS_SECRET_ACCESS_KEY={key}"
+        snapshot = put(snapshot, replace(secret, spec=replace(secret.spec, data=data.encode())))
+    (pruned,) = plan_version_gc(snapshot)
+    assert sorted(pruned.numbers) == [1, 2, 5]

@@ -145,8 +145,11 @@ export function takersOf(services, tasksOf) {
   });
 }
 
-/** Return a line for each service, or a summary for many. Pure. */
-export function takingOf(takers) {
+/** Return a line for each service, or a summary for many. `settings`: what else uses the content. Pure. */
+export function takingOf(takers, settings = []) {
+  if (settings.length) {
+    return [`Takes effect immediately for ${series(settings)}.`, ...(takers.length ? takingOf(takers) : [])];
+  }
   if (!takers.length) return ["Not used by any service. No tasks will restart."];
   if (takers.length <= TOLD) return takers.map(({ name, text }) => `${name}: ${text}`);
   const first = series(takers.slice(0, 3).map(({ name }) => name));
@@ -158,7 +161,7 @@ export function takingOf(takers) {
 }
 
 /** Return the form for new content: typed text, a file, or an earlier version. */
-function renewal(api, model, kind, { id, name }, renew) {
+function renewal(api, model, kind, { id, name, settings }, renew) {
   const content = createContent(kind);
   const address = path`/${`${kind}s`}/${id}`;
   const earlier = element("select", {}, element("option", { value: "" }, ""));
@@ -179,6 +182,10 @@ function renewal(api, model, kind, { id, name }, renew) {
     },
     () => {},
   ); // this daemon does not know versions
+  function readers() {
+    const sites = [...model.now.services.values()].filter((one) => kind === "secret" && isBehindNames(one, name));
+    return [...settings, ...sites.map((one) => `the hostnames of ${one.Spec.Name}`)];
+  }
   function takers() {
     const now = model.now;
     const tiles = Map.groupBy(
@@ -194,7 +201,7 @@ function renewal(api, model, kind, { id, name }, renew) {
     fields: [...content.fields, choice],
     plan() {
       const chosen = content.chosen();
-      const lines = takingOf(takers()).map((line) => element("div", {}, plain(line)));
+      const lines = takingOf(takers(), readers()).map((line) => element("div", {}, plain(line)));
       if (chosen && earlier.value)
         return { will: "Provide new content or select a previous version, not both." };
       if (earlier.value) {
@@ -213,9 +220,9 @@ function renewal(api, model, kind, { id, name }, renew) {
         will: [
           takers().length
             ? "The current content will be retained as a previous version."
-            : "The current content will not be retained.",
+            : !settings.length && "The current content will not be retained.",
           ...lines,
-        ],
+        ].filter(Boolean),
       };
     },
     async act() {
