@@ -7,6 +7,8 @@ import json
 import re
 import shlex
 import shutil
+import subprocess
+from contextlib import contextmanager
 
 import pytest
 
@@ -93,6 +95,109 @@ def test_restore_from_before_a_password_change_is_explained_and_undone(blog):
     attempt(blog, *undo, "--yes", status=0)
     assert read(blog, "db", "web") == ["bravo", "tuesday"]
     assert blog.inspect_container("cache") == cache
+
+
+@contextmanager
+def mounted(*arguments):
+    subprocess.run(("mount", *arguments), check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(("umount", "--lazy", arguments[-1]), check=True)
+
+
+@contextmanager
+def read_only_repository(site):
+    repository = site.directory.parent / "repository"
+    with mounted("--bind", "-o", "ro", repository, repository):
+        yield
+
+
+@contextmanager
+def app_on_disk(blog, name, subdirectory="", *, is_named=False):
+    """A project with its data on a disk of 24 MiB. Yields it and its volume's name."""
+    site, disk = blog._replace(name=name), blog.directory.parent / f"{name}-disk"
+    disk.mkdir()
+    source, file = str(disk / subdirectory), {}
+    if is_named:
+        source, file = name, {"volumes": {name: {"external": True}}}
+        site.manager.docker("volume", "create", name)
+        disk = site.manager.get(f"/volumes/{name}")["Mountpoint"]
+    with mounted("-t", "tmpfs", "-o", "size=24m", "none", disk):
+        site.deploy({"services": {"app": IDLE | {"volumes": [f"{source}:/data"]}}, **file})
+        yield site, source
+        site.run("down")
+
+
+def test_restore_of_a_mount_point_is_undone_from_the_repository(blog):
+    with app_on_disk(blog, "disk") as (site, path):
+        write(site, app="one")
+        site.run("volume", "backup", path)
+        write(site, app="two")
+        site.run("service", "restore", "--yes", "disk_app")
+        assert (read(site, "app"), site.run("exec", "app", "ls", "-A", "/data")) == (["one"], "value")
+        site.run("service", "restore", "--undo", "--yes", "disk_app")
+        assert read(site, "app") == ["two"]
+
+
+@pytest.mark.soak
+def test_restore_of_a_mount_point_from_a_read_only_repository_asks_first(blog):
+    with app_on_disk(blog, "locked") as (site, path):
+        write(site, app="one")
+        site.run("volume", "backup", path)
+        write(site, app="two")
+        with read_only_repository(site):
+            container = site.inspect_container("app")
+            assert "--no-undo" in attempt(site, "service", "restore", "--yes", "locked_app", status=1)
+            assert site.inspect_container("app") == container
+            output = attempt(site, "project", "restore", "--no-undo", "--yes", status=0)
+        assert (read(site, "app"), "--undo" in output) == (["one"], False)
+        wait_until(lambda: site.run("exec", "app", "ls", "-A", "/data") == "value", what="no copy is left")
+
+
+@pytest.mark.soak
+def test_second_restore_on_a_full_disk_keeps_what_the_first_replaced(blog):
+    with app_on_disk(blog, "full", "data") as (site, path):
+        site.run("exec", "app", "sh", "-c", "head -c 9000000 /dev/urandom >/data/ballast")
+        write(site, app="one")
+        site.run("volume", "backup", path)
+        for value in ("two", "three"):
+            write(site, app=value)
+            site.run("volume", "restore", "--force", path)
+        *_, oldest = site.run("volume", "backups", "--quiet", path).split()
+        site.run("volume", "restore", "--force", "--backup", oldest, path)
+        assert read(site, "app") == ["two"]
+        site.run("volume", "restore", "--force", "--backup", "former", path)
+        assert read(site, "app") == ["one"]
+
+
+@pytest.mark.soak
+def test_failed_dump_on_a_mount_point_is_rolled_back_from_the_repository(blog):
+    with app_on_disk(blog, "dump", is_named=True) as (site, path):
+        load = 'test -z "$(ls -A /data)" && cat >/data/value && exit 7'
+        site.run("service", "update", "--backup-cmd=cat /data/value", f"--restore-cmd={load}", "dump_app")
+        write(site, app="one")
+        site.run("volume", "backup", path)
+        write(site, app="two")
+        assert "exit code 7" in attempt(site, "service", "restore", "--yes", "dump_app", status=1)
+        wait_until(lambda: read(site, "app") == ["two"], what="the data is back", every=1)
+
+
+def test_new_password_must_open_the_repository(blog):
+    def update(password):
+        blog.manager.shoal("secret", "update", "keys", "-", stdin=f"RESTIC_PASSWORD={password}\n".encode())
+
+    with fails_with("keys", "wrong repository password"):
+        update("another")
+    assert "blog_tables" in blog.run("volume", "backups")
+
+    # Nothing can test a password while the repository's disk is missing.
+    with mounted("-t", "tmpfs", "none", blog.directory.parent / "repository"):
+        update("another")
+    with fails_with("wrong repository password"):
+        blog.run("volume", "backups")
+    blog.run("secret", "update", "--to", "1", "keys")
+    assert "blog_tables" in blog.run("volume", "backups")
 
 
 def test_damage_is_reported_until_a_backup_is_readable(blog):

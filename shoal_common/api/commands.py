@@ -539,6 +539,8 @@ class RestoreVolume(_Command, frozen=True, kw_only=True, tag=32):
     skips_damaged: bool = False
     missing_backups: tuple[str, ...] = ()
     """The IDs of recorded backups that the repository doesn't list."""
+    no_undo: bool = False
+    """See `VolumeRestore.no_undo`."""
 
     def audit_args(self) -> AuditArgs:
         backup = self.backups[self.name].id
@@ -563,6 +565,8 @@ class RestoreService(_Command, frozen=True, kw_only=True, tag=70):
     """Further services in the same job. A volume that services share belongs to only one part."""
     missing_backups: tuple[str, ...] = ()
     """The IDs of recorded backups that the repository doesn't list."""
+    no_undo: bool = False
+    """See `VolumeRestore.no_undo`."""
 
     def audit_args(self) -> AuditArgs:
         is_undo = any(backup.id.startswith(PREVIOUS_FILES_ID) for backup in self.backups.values())

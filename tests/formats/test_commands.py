@@ -9,7 +9,10 @@ from tests.formats.commands import members
 
 (RECORD,) = Path(__file__).parent.glob("*/commands.txt")
 PREVIOUS = {name: set(known) for name, *known in map(str.split, RECORD.read_text().splitlines())}
-ADDED: dict[str, str] = {}
+ADDED: dict[str, str] = {
+    "command-32 no_undo": "an older leader keeps the replaced data where it can, which is safe",
+    "command-70 no_undo": "as for command-32",
+}
 """Each new command (`command-TAG`) or member (`TYPE MEMBER`), and why an older leader cannot mishandle it."""
 
 

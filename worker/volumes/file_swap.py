@@ -11,7 +11,7 @@ import ctypes
 import os
 import shutil
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -78,12 +78,13 @@ class VolumeFiles:
         return [directory for directory in self._work_dir.glob("former*") if directory.suffix != ".part"]
 
     @property
-    def can_retain_previous(self) -> bool:
-        """Whether previous contents can be retained long-term.
+    def previous_dirs_by_restore(self) -> Mapping[str, Path]:
+        return {directory.name.partition("-")[2]: directory for directory in self.previous_dirs}
 
-        Not for a mount point, where they would be visible inside the volume.
-        """
-        return not self._is_mount_point
+    @property
+    def is_mount_point(self) -> bool:
+        """If so, the staged and the previous contents are inside the volume, where its tasks see them."""
+        return self._is_mount_point
 
     # -- crash recovery --------------------------------------------------------------------------------------
     def recover(self) -> None:
@@ -189,14 +190,6 @@ class VolumeFiles:
         """
         if not self._previous_dir.exists():  # skip if already done
             self._exchange(self._previous_dir_for(restore_id), self._previous_dir)
-
-    def discard_oldest_previous(self) -> bool:
-        """Mark the oldest contents retained by another restore for deletion. Return False if none exist."""
-        others = [directory for directory in self.previous_dirs if directory != self._previous_dir]
-        if not others:
-            return False
-        self._rename(min(others, key=_read_ctime), self._discarded_dir)
-        return True
 
     def _previous_dir_for(self, restore_id: str) -> Path:
         return self._work_dir / (f"former-{restore_id}" if restore_id else "former")

@@ -147,7 +147,7 @@ class VolumeRequestHandler:
                 await self._cancel_writer(request.name)
                 await self._check_idle(request.name)
                 return True
-            case ops.StageRestore():  # writes only to the work directory
+            case ops.StageRestore() | ops.SavePrevious():  # these use only the work directory
                 await self._cancel_writer(request.name)
                 return True
             case ops.Remove():
@@ -220,7 +220,7 @@ class VolumeRequestHandler:
             case ops.DeliverFiles() | ops.PreviewFiles():
                 deliver = partial(deliver_files, self._store, self._engine, self._clock)
                 await self._handle_unary(deliver, request, stream)
-            case ops.BackUp() | ops.StageRestore() | ops.Restore():
+            case ops.BackUp() | ops.StageRestore() | ops.Restore() | ops.SavePrevious() | ops.RemoveBackup():
                 return await self._backups.run_with_progress(request, stream)
             case ops.ListBackups():
                 await self._backups.list_backups(request, stream)
@@ -510,24 +510,21 @@ class VolumeRequestHandler:
                 )
             )
         root = (await self._engine.info()).container_root
-        reclaimable_bytes, fills_holes = 0, False
         try:
             usage = await self._copier.inspect(volume.path)
-            if is_backup:
-                reclaimable_bytes, fills_holes = await self._backups.inspect_restore_space(volume)
         except FileNotFoundError:
             return VolumeInfo(
                 problem=f"cannot access {describe_volume(volume.name)}: the engine stores it on another host"
             )
-        return VolumeInfo(
+        info = VolumeInfo(
             size=usage.size,
             apparent_size=usage.apparent_size,
-            free=usage.free + reclaimable_bytes,  # a restore can delete retained contents
+            free=usage.free,
             is_empty=usage.is_empty,
             root=root,
-            fills_holes=fills_holes,
             is_file=volume.is_file,
         )
+        return await self._backups.add_restore_info(volume, info) if is_backup else info
 
     async def _flush(self, request: ops.Flush) -> OperationResult:
         """Wait for the incoming transfer and flush it to disk, or return its error."""

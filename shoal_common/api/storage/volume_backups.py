@@ -17,6 +17,9 @@ BACKUP_UNREADABLE = "backup_unreadable"
 INDEX_DAMAGED = "repository_index_damaged"
 CREDENTIALS_REJECTED = "repository_credentials_rejected"
 
+PREVIOUS_FILES_PREFIX = "@former-"
+"""Precedes the volume's name in the backups that are kept for an undo. Retention policies skip them."""
+
 BACKUP_OPTIONS = {
     "backup-schedule": "BackupSchedule",
     "backup-keep": "BackupKeep",

@@ -286,6 +286,18 @@ class DiscardPrevious(LeaderRequest, frozen=True, kw_only=True, tag="forget"):
     """If set, the node first waits for the end of the read that stages files under this ID."""
 
 
+class SavePrevious(RepositoryRequest, frozen=True, kw_only=True, tag="save-previous"):
+    """Back up the previous files that are retained under the ID in `restore`, and read the backup back."""
+
+    restore: Id
+
+
+class RemoveBackup(RepositoryRequest, frozen=True, kw_only=True, tag="remove-backup"):
+    """Remove a backup that `SavePrevious` has made. Waits only briefly for the repository's lock."""
+
+    backup: str
+
+
 # -- cluster backups -----------------------------------------------------------------------------------------
 class CheckAccess(RepositoryRequest, frozen=True, kw_only=True, tag="check-access"):
     """Check the address and credentials, without writing. A missing repository yields `EMPTY_BACKUP`."""
@@ -343,7 +355,7 @@ VolumeRequest = (
     | (Send | Receive | SendSnapshot | ReceiveStaged | WatchProgress | Flush | CommitStaged)
     | (Remove | Pull | Exec | DeliverFiles | PreviewFiles)
     | (BackUp | StageRestore | Restore | ListBackups | PruneBackups)
-    | (Clear | RestorePrevious | UndoRestore | DiscardPrevious)
+    | (Clear | RestorePrevious | UndoRestore | DiscardPrevious | SavePrevious | RemoveBackup)
     | ClusterBackupRequest
 )
 

@@ -13,6 +13,8 @@ Each node builds its own rsync command for the requested volume, and never runs 
 node.
 """
 
+from collections.abc import Mapping
+
 import msgspec
 from msgspec import Struct
 
@@ -41,6 +43,10 @@ class VolumeInfo(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True
     """True for a single host file."""
     changed_file: str = msgspec.field(default="", name="changed")
     """A file in a stale copy that was modified after the volume moved away."""
+    is_mount_point: bool = False
+    """Set only for a backup or restore."""
+    previous_sizes: Mapping[str, int] | None = None
+    """The disk usage of the files that earlier restores replaced, by restore ID. A node of 2.0 omits it."""
 
 
 class VolumeNames(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

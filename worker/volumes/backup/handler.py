@@ -32,8 +32,13 @@ from shoal_common.api.errors import (
 from shoal_common.api.ids import Id
 from shoal_common.api.specs import SECOND
 from shoal_common.api.storage import volume_operations as ops
-from shoal_common.api.storage.volume_backups import BackupList, BackupProgress, BackupStore
-from shoal_common.api.storage.volume_transfer import OperationResult, Proceed
+from shoal_common.api.storage.volume_backups import (
+    PREVIOUS_FILES_PREFIX,
+    BackupList,
+    BackupProgress,
+    BackupStore,
+)
+from shoal_common.api.storage.volume_transfer import OperationResult, Proceed, VolumeInfo
 from shoal_common.api.storage.volumes import VolumeBackup
 from shoal_common.text.escape import escape_control_chars
 from worker.interfaces import (
@@ -59,7 +64,10 @@ DUMP_INPUT_DELAY = 1.0
 
 A command that cannot reach its database exits within this time, and can safely be retried.
 """
+REMOVAL_LOCK_TIMEOUT = 5.0
+"""Seconds to wait for the repository's lock to remove one backup. The volume's other jobs wait meanwhile."""
 _LIST_BATCH_SIZE = 1000
+_PREVIOUS_FILES_GONE = "previous volume data is no longer on this node"
 _MAX_ERROR_LENGTH = 300
 _MAX_STDERR_LENGTH = 1000
 _CHANGE_WINDOWS = (60, 3600, 24 * 3600)
@@ -70,7 +78,7 @@ Files changed within the window are expected to change during the backup, and ar
 
 _log = logging.getLogger(__name__)
 
-_Job = ops.BackUp | ops.StageRestore | ops.Restore
+_Job = ops.BackUp | ops.StageRestore | ops.Restore | ops.SavePrevious | ops.RemoveBackup
 
 
 class _Outcome(NamedTuple):
@@ -147,6 +155,11 @@ class BackupRequestHandler:
                     backup, stderr, omitted = await self._stage(request, on_progress)
                 case ops.Restore():
                     backup, stderr, omitted = await self._restore(request, on_progress)
+                case ops.SavePrevious():
+                    backup, stderr, omitted = await self._save_previous(request, on_progress)
+                case ops.RemoveBackup():
+                    await self._remove_backup(request.store, request.backup)
+                    backup, stderr, omitted = _Outcome(VolumeBackup(id=request.backup))
                 case _:
                     assert_never(request)
             last = BackupProgress(
@@ -326,7 +339,7 @@ class BackupRequestHandler:
             return _Outcome(entry.backup)
         restored = await self._fetch_files(request, entry, files, on_progress)
         # In a volume that is a mount point, the running tasks can change the staged files.
-        if files.can_retain_previous:
+        if not files.is_mount_point:
             self._staged[files.directory] = _StagedRestore(request.staged, entry.backup, restored)
         return _Outcome(entry.backup, omitted=restored.omitted)
 
@@ -338,8 +351,7 @@ class BackupRequestHandler:
             outcome = _Outcome(staged.backup, omitted=staged.files.omitted)
         else:
             outcome = await self._restore_from_repository(request, files, on_progress)
-        # Rollback requires a restore ID and a place outside the volume to retain the previous contents.
-        if not request.restore or not files.can_retain_previous:
+        if not request.restore:
             await asyncio.to_thread(files.discard_previous)
         return outcome
 
@@ -408,7 +420,7 @@ class BackupRequestHandler:
         on_progress: BackupProgressCallback,
     ) -> RestoredFiles:
         """Restore files to the staging directory. Raises ShoalError."""
-        await self._ensure_free_space(request, entry, files)
+        await self._check_free_space(request, entry, files)
         root = await self._fetch_container_root()
         if root != entry.root:
             raise EngineError(
@@ -440,18 +452,12 @@ class BackupRequestHandler:
         await run_shielded(asyncio.to_thread(files.swap_in, restored_dir))
         await self._copier.flush(str(files.directory))
 
-    async def _ensure_free_space(
+    async def _check_free_space(
         self, request: ops.BackupRead, entry: BackupEntry, files: VolumeFiles
     ) -> None:
-        """Delete contents retained by earlier restores, oldest first, until the backup fits.
-
-        Raises EngineError if there is still not enough space.
-        """
+        """Raise EngineError if the backup does not fit beside the current data."""
         needed = await self._restic.estimate_restore_size(request.store, entry)
         free = (await self._copier.inspect(str(files.directory))).free
-        while free < needed and await asyncio.to_thread(files.discard_oldest_previous):
-            await self._clean_up(files)
-            free = (await self._copier.inspect(str(files.directory))).free
         if free >= needed:
             return
         sparse_hint = ""
@@ -478,16 +484,43 @@ class BackupRequestHandler:
         try:
             return await self._swap_contents(request, lambda files: files.restore_previous(request.previous))
         except FileNotFoundError:
-            raise EngineError(
-                "previous volume data is no longer available: it was deleted to free disk space, or the "
-                "volume was removed"
-            ) from None
+            raise EngineError(_PREVIOUS_FILES_GONE) from None
+
+    async def _save_previous(
+        self, request: ops.SavePrevious, on_progress: BackupProgressCallback
+    ) -> _Outcome:
+        """Back up retained contents. The backup becomes their only copy, so it must be whole and readable."""
+        files = await self._find_volume_files(request.name)
+        if (directory := files.previous_dirs_by_restore.get(request.restore)) is None:
+            raise EngineError(_PREVIOUS_FILES_GONE)
+        if loss := await self._restic.warn_unsupported_links(directory):
+            raise EngineError(loss)
+        usage = await self._copier.inspect(str(directory))
+        entry = BackupEntry(
+            swarm=request.swarm,
+            volume=PREVIOUS_FILES_PREFIX + request.name,
+            root=await self._fetch_container_root(),
+            path=str(directory),
+            backup=VolumeBackup(id="", size=usage.apparent_size, used=usage.size),
+        )
+        backup = await self._restic.back_up_directory(request.store, entry, on_progress)
+        try:
+            # restic doesn't store content again that the repository has, even if it is damaged there.
+            await self._restic.read_back(request.store, replace(entry, backup=backup), on_progress)
+        except EngineError:
+            with suppress(EngineError):
+                await self._remove_backup(request.store, backup.id)
+            raise
+        return _Outcome(backup)
+
+    async def _remove_backup(self, store: BackupStore, backup_id: str) -> None:
+        await self._restic.remove(store, [backup_id], lock_timeout=REMOVAL_LOCK_TIMEOUT)
 
     async def discard_previous(self, request: ops.DiscardPrevious) -> OperationResult:
         """Delete the contents retained from before a restore."""
         if await self._volumes.find(request.name) is not None:
             files = await self._find_volume_files(request.name, request.restore)
-            await asyncio.to_thread(files.recover)
+            await self._clean_up(files)
             await asyncio.to_thread(files.discard_previous)
             await self._clean_up(files)
         return OperationResult()
@@ -507,14 +540,20 @@ class BackupRequestHandler:
         """Complete or roll back an interrupted swap of the volume's contents."""
         await asyncio.to_thread(VolumeFiles(volume.path).recover)
 
-    async def inspect_restore_space(self, volume: LocalVolume) -> tuple[int, bool]:
-        """Return the reclaimable size of retained contents, and whether a restore expands sparse files to
-        their full size.
-        """
+    async def add_restore_info(self, volume: LocalVolume, info: VolumeInfo) -> VolumeInfo:
+        """Add what the leader needs to plan a restore. Staged files count as free space."""
         files = VolumeFiles(volume.path)
         staged = [files.staging_dir] if files.directory in self._staged else []
-        reclaimable = await self._copier.measure_disk_usage(*map(str, (*files.previous_dirs, *staged)))
-        return reclaimable, not await self._restic.supports_sparse_restore()
+        return replace(
+            info,
+            free=info.free + await self._copier.measure_disk_usage(*map(str, staged)),
+            fills_holes=not await self._restic.supports_sparse_restore(),
+            is_mount_point=files.is_mount_point,
+            previous_sizes={
+                restore_id: await self._copier.measure_disk_usage(str(directory))
+                for restore_id, directory in files.previous_dirs_by_restore.items()
+            },
+        )
 
     async def _find_volume_files(self, name: str, restore_id: Id = "") -> VolumeFiles:
         """Return the `VolumeFiles` of a local volume. Raises NotFound or InvalidArgument."""

@@ -37,6 +37,7 @@ from shoal_common.api.storage.cluster_backups import IMAGE_PREFIX, STATE_PREFIX
 from shoal_common.api.storage.volume_backups import (
     BACKUP_DAMAGED,
     INDEX_DAMAGED,
+    PREVIOUS_FILES_PREFIX,
     BackupStore,
     parse_retention,
 )
@@ -121,7 +122,8 @@ class BackupEntry(Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         is_volume = self.volume and not self.volume.startswith((IMAGE_PREFIX, STATE_PREFIX))
-        return f"backup {self.backup.id}" + (f" of volume {self.volume}" if is_volume else "")
+        name = self.volume.removeprefix(PREVIOUS_FILES_PREFIX)
+        return f"backup {self.backup.id}" + (f" of volume {name}" if is_volume else "")
 
 
 class RestoredFiles(NamedTuple):

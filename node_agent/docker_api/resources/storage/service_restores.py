@@ -53,6 +53,8 @@ class RestoreSelection(Struct, frozen=True, kw_only=True, rename="pascal"):
     """If set, consider only these IDs. Clients send those of the preview that the user confirmed."""
     skip_damaged: bool = False
     """Restore without the files that cannot be read, instead of failing."""
+    no_undo: bool = False
+    """Delete the replaced data instead of keeping it for a day."""
     services: tuple[str, ...] = ()
     """Further services to restore in the same job."""
 
@@ -100,6 +102,7 @@ class ServiceRestoreHandlers:
             backups=first.backups,
             source_slot=first.source_slot,
             skips_damaged=selection.skip_damaged,
+            no_undo=selection.no_undo,
             others=tuple(others),
             missing_backups=tuple(missing),
         )

@@ -3,7 +3,7 @@
 `/shoal/backups` lists the contents of the backup repository.
 """
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
@@ -56,6 +56,8 @@ class _RestoreBody(Struct, frozen=True, kw_only=True, rename="pascal"):
     """Name or ID of the node to restore to. Defaults to the volume's primary node."""
     skip_damaged: bool = False
     """Restore without the files that cannot be read, instead of failing."""
+    no_undo: bool = False
+    """Delete the replaced data instead of keeping it for a day."""
 
 
 class _PolicyBody(Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -186,6 +188,8 @@ class VolumeBackupHandlers:
             available = await self._list_backups("" if body.backup or related else name)
             selections, source = select_backups(snapshot, available, name, related, body.backup)
         backups = get_selected_backups(selections)
+        if not (request.query.get_bool("force") or body.no_undo):
+            check_overwrites_no_copy(snapshot, backups, target)
         warnings = [*warn_changed_settings(snapshot, backups)]
         if source.volume != name:
             warnings.append(
@@ -201,6 +205,7 @@ class VolumeBackupHandlers:
                 source=source.volume,
                 source_stacks=source.stacks or (),
                 skips_damaged=body.skip_damaged,
+                no_undo=body.no_undo,
                 missing_backups=list_missing_backups(selections),
             )
         )
@@ -277,6 +282,23 @@ def pre_restore_backup(
         )
     is_last = previous == volume.previous_files[-1]
     return _as_backup(snapshot, previous, PREVIOUS_FILES_ID if is_last else reference)
+
+
+def check_overwrites_no_copy(snapshot: Snapshot, names: Iterable[str], target: Id) -> None:
+    """Raise Conflict if the target has a stale copy, such as the data that a restore elsewhere replaced."""
+    node = get_node_name(snapshot, target)
+    for name in names:
+        copies = snapshot.volumes.get(name, Volume(id=name)).stale_copies
+        # Admission refuses a copy that never expires. The copy of a failed job expires at once.
+        if any(copy.node_id == target and copy.until > copy.since for copy in copies):
+            raise Conflict(
+                f"the restore would delete the stale copy of volume {name} on {node}, which may be newer "
+                "than the backup. To use that copy instead, stop the tasks and run "
+                f"`{Suggestion('volume set-primary', name, node)}`. To delete it, add --force",
+                code="confirm_overwrite_copy",
+                volume=name,
+                node=node,
+            )
 
 
 def has_moved_since(volume: Volume, files: PreviousFiles) -> bool:

@@ -9,10 +9,11 @@ from collections.abc import Sequence
 from decimal import Decimal
 
 from shoal.cli.commands.volumes.volume_backup import (
+    NO_UNDO,
     SKIP_DAMAGED,
     announcing_repository_wait,
     describe_restore_source,
-    parse_skip_damaged,
+    parse_restore_switches,
     wait_for_restored_data,
 )
 from shoal.cli.framework.command import ONE, Command, Names, Waits
@@ -53,8 +54,10 @@ def restore_services(
     if flags.is_enabled("dry-run"):
         return
     owners = join_names(preview.get("Services") or [first])
+    has_undo = not flags.is_enabled(NO_UNDO.name)
     if not flags.is_enabled("yes"):
         summary = f"All tasks that use these volumes will stop, and the data of {owners} will be replaced"
+        summary += "" if has_undo else ". This cannot be undone"
         confirm_destructive_action(session, escape_control_chars(summary), "Continue?")
     confirmed = [volume["Backup"]["ID"] for volume in preview["Volumes"] if "Backup" in volume]
     with announcing_repository_wait(session):
@@ -65,10 +68,11 @@ def restore_services(
     wait_for_restored_data(
         session, [volume["Name"] for volume in job["Volumes"]], job["ID"], f"{kind} {name}"
     )
-    way_back = f"The replaced data is retained for a day. To bring it back, run `{undo}`"
+    way_back = f"The replaced data is retained for a day. To bring it back, run `{undo}`" if has_undo else ""
     affected = Affected(fetch_targets(session, {*job["Services"], *job["OtherServices"]}))
     wait_for_restart(session, affected, f"the data of {owners} was restored", undo=way_back)
-    print_wrapped(session, way_back)
+    if way_back:
+        print_wrapped(session, way_back)
     print_result(session, name, f"Restored the data of {kind} {name}.")
 
 
@@ -85,7 +89,7 @@ def _parse_selection(flags: Flags) -> Json:
             hint = 'expected a value such as 2h, "yesterday 14:00" or 2026-01-31T15:04'
             raise CliError(f'invalid value for "at": {error}; {hint}') from None
         selection["At"] = int(Decimal(seconds).scaleb(9))
-    return {**selection, **parse_skip_damaged(flags)}
+    return {**selection, **parse_restore_switches(flags)}
 
 
 def _print_preview(session: Session, preview: Json) -> None:
@@ -102,6 +106,7 @@ RESTORE_FLAGS = (
     DETACH,
     Flag("dry-run", SWITCH, "Show what would be replaced, without changing anything"),
     Flag("latest", SWITCH, "Use the newest backups, even if they are suspect"),
+    NO_UNDO,
     SKIP_DAMAGED,
     Flag("swarm", TEXT, "Use the backups of the swarm with this ID"),
     Flag("undo", SWITCH, "Bring back the data that the last restore replaced"),

@@ -120,14 +120,9 @@ def test_what_each_restore_replaced_can_be_taken_back(volume: Path) -> None:
     assert content(volume) == FORMER
     VolumeFiles(str(volume), "r4").restore_previous("r3")
     assert content(volume) == {"half": "a dump"}
-    files = VolumeFiles(str(volume), "r2")
-    assert files.discard_oldest_previous()
+    assert VolumeFiles(str(volume)).previous_dirs_by_restore.keys() == {"r2", "r4"}
+    VolumeFiles(str(volume), "r4").discard_previous()
     fresh(volume)
-    assert not files.discard_oldest_previous()
-    files.restore_previous("r2")
-    assert content(volume) == {"half": "a dump"}, (
-        "what the present restore replaced is never forgotten for its room"
-    )
     with pytest.raises(FileNotFoundError):
         VolumeFiles(str(volume), "r5").restore_previous("r4")
 

@@ -125,6 +125,7 @@ function restoring(row, { api, model }, post, renew) {
   const target = choiceOf(nodes); // only a lost node's data goes to another one
   let backups = [];
   let words = "Loading backups…";
+  const staleCopy = () => isLost && row().volume.OldCopies?.find((one) => one.NodeID === target.value);
 
   async function look() {
     backups = (await api.get(`/shoal/backups?volume=${encodeURIComponent(row().name)}`)).filter(
@@ -176,11 +177,12 @@ function restoring(row, { api, model }, post, renew) {
         return { will: plain(choice.value ? "No nodes are available." : words) };
       }
       return {
-        will: costOf(
-          backups.find((one) => one.ID === choice.value),
-          row(),
-          isLost,
-        ),
+        will:
+          costOf(
+            backups.find((one) => one.ID === choice.value),
+            row(),
+            isLost,
+          ) + (staleCopy() ? ` The stale copy on ${plain(staleCopy().Node)} will be lost.` : ""),
         name: `Restore ${row().name}`,
         danger: true,
       };
@@ -188,7 +190,10 @@ function restoring(row, { api, model }, post, renew) {
     act: () =>
       choice.value === COPY
         ? post(path`home?node=${row().volume.Copy.NodeID}`)
-        : post("restore", { Backup: choice.value, Node: isLost ? target.value : "" }),
+        : post(staleCopy() ? "restore?force=1" : "restore", {
+            Backup: choice.value,
+            Node: isLost ? target.value : "",
+          }),
   };
 }
 

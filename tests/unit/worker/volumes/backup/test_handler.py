@@ -353,7 +353,7 @@ async def test_a_file_with_holes_comes_back_with_them_if_there_is_room(node: Nod
     assert (status.st_size, status.st_mtime_ns, status.st_blocks * 512 < 1_000_000) == (30_000_000, 6, True)
 
 
-async def test_former_files_stay_as_long_as_their_room_is_not_needed(node: Node) -> None:
+async def test_former_files_stay_until_they_are_discarded(node: Node) -> None:
     volume = node.volume("data")
     (volume / "file").write_text("saved")
     await node.ask(ops.BackUp)
@@ -379,7 +379,7 @@ async def test_a_volume_with_a_disk_of_its_own_has_nothing_else_in_its_backup(no
         (volume / "file").write_text("saved")
         assert (await node.ask(ops.BackUp)).error == ""
         (volume / "file").unlink()
-        assert (await node.ask(ops.Restore, restore="r1")).error == ""
+        assert (await node.ask(ops.Restore)).error == ""
         assert os.listdir(volume) == ["file"]
 
 

@@ -39,8 +39,9 @@ class Asked(Here):
     def list(self, _: str) -> list[Any]:
         return [*self._volumes]
 
-    def post(self, path: str, body: Any = None) -> Any:
+    def post(self, path: str, body: Any = None, query: Any = None) -> Any:
         self.asked.append((path, body))
+        self.query = query
         return {"ID": "m1", "Backups": [{"Volume": "data", **MADE}]}
 
 
@@ -84,6 +85,9 @@ def test_an_old_copy_is_only_replaced_after_a_question() -> None:
             typed(here, volume_backup.restore, "--node", node, "data")
         GOLDEN.check(f"volume restore: stale copy on {node}", here.out.getvalue())
         assert "w2" not in here.out.getvalue()
+        here = Asked(RESTORED, typed=b"y\n", volumes=volumes)
+        typed(here, volume_backup.restore, "--node", node, "data")
+        assert here.query == {"force": True}
     assert (
         typed(Asked(RESTORED, volumes=volumes), volume_backup.restore, "--node", "w4", "data")[-2] == "data"
     )
@@ -94,6 +98,7 @@ def test_lost_data_needs_no_question(volumes: tuple[Any, ...]) -> None:
     here = Asked(RESTORED, volumes=volumes)
     assert typed(here, volume_backup.restore, "--node", "w3", "data")[-2] == "data"
     assert here.asked == [("/shoal/volumes/data/restore", {"Backup": "", "Node": "w3"})]
+    assert here.query is None
 
 
 def test_prompt_names_the_volume_of_a_foreign_backup() -> None:
