@@ -183,7 +183,9 @@ function renewal(api, model, kind, { id, name, settings }, renew) {
     () => {},
   ); // this daemon does not know versions
   function readers() {
-    const sites = [...model.now.services.values()].filter((one) => kind === "secret" && isBehindNames(one, name));
+    const sites = [...model.now.services.values()].filter(
+      (one) => kind === "secret" && isBehindNames(one, name),
+    );
     return [...settings, ...sites.map((one) => `the hostnames of ${one.Spec.Name}`)];
   }
   function takers() {
