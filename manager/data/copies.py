@@ -178,6 +178,29 @@ def iter_mounting_tasks(
     return (task for task in tasks if find_mount(snapshot, task, name, writable=writable))
 
 
+class StrandedData(NamedTuple):
+    """Volumes whose data remained on another node when a task was rescheduled."""
+
+    volumes: tuple[str, ...]
+    node: Node
+
+
+def find_stranded_data(snapshot: Snapshot, task: Task) -> StrandedData | None:
+    """Return the volumes that were created empty, although the task's replica has written them elsewhere."""
+    stranded: dict[str, Node] = {}
+    for data in describe_task_data(snapshot, task) if task.status.new_volumes else ():
+        # If a new volume has a record, the user has deliberately discarded its old data.
+        if data.name not in task.status.new_volumes or data.volume is not None:
+            continue
+        if (claim := find_claim(snapshot, task.service_id, task.slot, data)) is not None:
+            left = [node_id for node_id in (*claim.earlier, claim.node_id) if node_id != task.node_id]
+            # A replica that was scaled away or removed in between isn't expected to find its files.
+            nodes = {other.node_id for other in snapshot.tasks_of_slot(task.service_id, task.slot)}
+            if left and left[-1] in nodes and left[-1] in snapshot.nodes:
+                stranded[data.name] = snapshot.nodes[left[-1]]
+    return StrandedData((*stranded,), next(iter(stranded.values()))) if stranded else None
+
+
 class CopyWriters(NamedTuple):
     replicas: list[str]
     """Those that last wrote to this copy."""

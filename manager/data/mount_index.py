@@ -91,3 +91,11 @@ def iter_candidate_tasks(snapshot: Snapshot, name: str, node_id: Id) -> Iterator
             tasks = snapshot.tasks_of_slot(service_id, slot, node_id)
         placed = (task for task in tasks if task.node_id == node_id and task.template_version == version)
         yield from sorted(placed, key=operator.attrgetter("id"))
+
+
+def iter_naming_tasks(snapshot: Snapshot, source: str) -> Iterator[Task]:
+    """Yield the tasks on all nodes that have a mount with exactly this source."""
+    for (service_id, version), template in snapshot.templates.items():
+        if any(mount.source == source for mount in template.spec.container.mounts):
+            tasks = snapshot.tasks_of(service_id).values()
+            yield from (task for task in tasks if task.template_version == version)

@@ -9,12 +9,13 @@ import posixpath
 import re
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import ClassVar, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from manager.data.claims import ONLY_REPLICA, format_claim_id, get_claim, get_owner, is_automatic
 from manager.data.replicas import get_project_id, get_replica_mounts, has_replica_volumes
+from manager.store.memo import cache_latest
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
@@ -40,6 +41,8 @@ NEVER = 1 << 62
 """Far-future timestamp, in nanoseconds."""
 SCRATCH_DIRECTORIES = frozenset({"/tmp", "/var/tmp", "/var/cache/nginx", "/var/log/nginx"})
 """Only these exact paths, because Kafka and Loki keep real data below /tmp."""
+OPT_OUT = f"{STICKY_LABEL}=false"
+"""The label with which a service or a volume fails over without its data."""
 _PER_TASK = re.compile(r"\.Task\.(?:ID|Name)")
 
 
@@ -149,7 +152,7 @@ class DataMount(NamedTuple):
 
 def describe_data(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> Sequence[DataMount]:
     """Describe the volumes and host paths of a slot's tasks. Slot 0 stands for a global service's."""
-    known, key = _Descriptions.of(snapshot), (service_id, slot, id(template))
+    known, key = _get_descriptions(snapshot), (service_id, slot, id(template))
     if (entry := known.get(key)) is None:
         if not (mounts := get_replica_mounts(snapshot, template, (service_id, slot, ""))):
             return ()
@@ -159,19 +162,10 @@ def describe_data(snapshot: Snapshot, template: Template, service_id: Id, slot: 
     return entry[1]
 
 
-class _Descriptions:
-    """The results for the latest snapshot, because a pass asks about each slot several times."""
-
-    type _Results = dict[tuple[Id, int, int], tuple[Template, Sequence[DataMount]]]
-    """An entry keeps its template alive, so that no other one gets the same identity."""
-    _latest: ClassVar[tuple[Snapshot | None, _Results]] = (None, {})
-
-    @classmethod
-    def of(cls, snapshot: Snapshot) -> _Results:
-        latest = cls._latest
-        if latest[0] is not snapshot:
-            latest = cls._latest = (snapshot, {})
-        return latest[1]
+@cache_latest
+def _get_descriptions(_: Snapshot) -> dict[tuple[Id, int, int], tuple[Template, Sequence[DataMount]]]:
+    """A pass asks about each slot several times. An entry keeps its template, and so its key, alive."""
+    return {}
 
 
 def describe_task_data(snapshot: Snapshot, task: Task) -> Sequence[DataMount]:

@@ -6,8 +6,8 @@ task mounts.
 
 **Anonymous volumes** are declared by `volumes: [/path]` or by the image's VOLUME instruction. Only the node
 can inspect the image, so it names these volumes and reports them in the task status. Once that status is
-committed, the slot's next task inherits them, and they are sticky like named volumes. `manager.volumes.plan`
-stores the ownership as a claim, which outlives the tasks and the service.
+committed, the slot's next task inherits them, and they are sticky like named volumes. The owner's claim
+(`manager.data.claims`) outlives the tasks and the service.
 
 **Hostnames** are assigned at task creation. A container from a build before 1.0 uses its short ID as its
 hostname, and its data may depend on that name: RabbitMQ names its data directory after it. Such a replica

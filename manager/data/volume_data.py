@@ -3,6 +3,8 @@
 Read-only mounts, caches (volumes labeled as not sticky) and uploaded project directories hold no such data.
 """
 
+from collections.abc import Mapping
+
 from manager.data.mounts import get_sticky_label, resolve_volume_name
 from manager.data.replicas import get_replica_mounts, keeps_anonymous_volumes
 from manager.data.volumes import (
@@ -17,6 +19,7 @@ from shoal_common.api.images.images import directory_image_tag
 from shoal_common.api.objects import Task, Template, Volume
 from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath
 from shoal_common.api.storage.volume_options import is_local_volume
+from shoal_common.api.storage.volume_replicas import ReplicationSettings, replication_settings_from_labels
 
 
 def get_data_volumes(snapshot: Snapshot, template: Template, service_id: Id, slot: int) -> set[str]:
@@ -74,3 +77,32 @@ def is_held_only_by_history(snapshot: Snapshot, name: str) -> bool:
     """Return True if no service mounts the volume anymore, but the containers of stopped tasks do."""
     tasks = [*VolumeUsers(snapshot).find_tasks(name)]
     return bool(tasks) and all(task.state.is_terminal for task in tasks) and not is_mounted(snapshot, name)
+
+
+def collect_replication_labels(snapshot: Snapshot) -> tuple[Mapping[str, ReplicationSettings], set[str]]:
+    """Return the replication settings from labels, by volume, and the names of all mounted volumes."""
+    labeled: dict[str, ReplicationSettings] = {}
+    used: set[str] = set()
+    for service in snapshot.services.values():
+        template = snapshot.templates.get((service.id, service.template_version))
+        if template is None or not (
+            template.spec.container.mounts or keeps_anonymous_volumes(snapshot, template, service.id)
+        ):
+            continue
+        # Global services have no slots, and their volumes are per node.
+        slots = {task.slot for task in snapshot.tasks_of(service.id).values() if task.slot}
+        for slot in slots:
+            for mount in get_replica_mounts(snapshot, template, (service.id, slot, "")):
+                name = (
+                    resolve_volume_name(mount, template, service.id, slot) if mount.type == "volume" else ""
+                )
+                if not name:
+                    continue
+                try:
+                    settings = replication_settings_from_labels(mount.labels)
+                except ValueError:
+                    continue  # already reported as a service warning
+                used.add(name)
+                if settings is not None:
+                    labeled[name] = settings
+    return labeled, used

@@ -4,6 +4,7 @@ from shlex import quote
 
 from manager.data.directories import DataDirectories
 from manager.data.external_volumes import lacks_volume, list_defining_nodes
+from manager.data.mounts import OPT_OUT
 from manager.data.pins import allows_node
 from manager.diagnostics.node_removal import format_node_ref
 from manager.diagnostics.problem import Remediation
@@ -15,7 +16,6 @@ from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Task
 from shoal_common.api.states import TaskState
-from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -32,7 +32,7 @@ def suggest_mount_fix(snapshot: Snapshot, task: Task) -> Remediation:
             text="Deploy the previous image, and export the data. To start empty and leave the old volume on "
             "disk, add this label until the new task runs",
             command=Suggestion(
-                "service update --label-add", f"{STICKY_LABEL}=false", snapshot.template_of(task).service_name
+                "service update --label-add", OPT_OUT, snapshot.template_of(task).service_name
             ),
             details={"volume": volume},
         )

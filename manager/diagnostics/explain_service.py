@@ -15,6 +15,7 @@ from manager.access.host_access import find_forbidden_access
 from manager.allocator.addresses import create_address_pool
 from manager.allocator.capacity import is_nearly_full
 from manager.allocator.context import list_swarm_attachments
+from manager.data.copies import find_stranded_data
 from manager.deployments.assessment import assess_replicas
 from manager.diagnostics.codes import PROBLEM_CODES
 from manager.diagnostics.explain_budget import iter_budget_waits
@@ -24,7 +25,6 @@ from manager.diagnostics.explain_roles import find_role_problem
 from manager.diagnostics.explain_task import (
     explain_ipv6_mismatch,
     explain_no_restart,
-    find_stranded_data,
     is_missing_generic_resources,
     iter_task_reasons,
 )

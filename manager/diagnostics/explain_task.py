@@ -4,13 +4,13 @@ Reasons are ordered by importance: node and container engine failures come befor
 conditions. `explain_service` aggregates them per service.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import islice
-from typing import NamedTuple
 
 from manager.controlapi.storage.rebuild import can_rebuild
-from manager.data.copies import is_same_host
+from manager.data.copies import find_stranded_data, is_same_host
+from manager.data.mounts import OPT_OUT
 from manager.data.pins import find_own_copy
 from manager.data.volumes import format_node_name
 from manager.diagnostics.admission import can_set_primary
@@ -43,9 +43,8 @@ from shoal_common.api.ids import Id
 from shoal_common.api.network.port_mismatch import format_port_list
 from shoal_common.api.objects import Node, Service, Task, Volume
 from shoal_common.api.services.exit_reasons import ENDED_UNKNOWN, format_task_error
-from shoal_common.api.specs import SECOND, Mode, Mount
+from shoal_common.api.specs import SECOND, Mode
 from shoal_common.api.states import Availability, NodeState, TaskState
-from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.text.humanize import format_utc_time
 from shoal_common.text.suggestion import Suggestion
 
@@ -343,7 +342,7 @@ def _suggest_own_copy_recovery(snapshot: Snapshot, task: Task, owner: Service, n
         for other in snapshot.tasks_of_slot(*slot_of(task))
     ):
         return  # no action needed
-    command = Suggestion("service update --label-add", f"{STICKY_LABEL}=false", owner.spec.name)
+    command = Suggestion("service update --label-add", OPT_OUT, owner.spec.name)
     yield f"to start on another node without the data, run `{command}`. The data stays on {node.called}"
 
 
@@ -409,48 +408,6 @@ def _suggest_empty_start(snapshot: Snapshot, task: Task, volume: str, node: str)
         f"to start with an empty volume, run `{Suggestion('volume forget', volume)}`. The volume on {node} "
         "is retained but no longer used"
     )
-
-
-class StrandedData(NamedTuple):
-    """Volumes whose data remained on another node when a task was rescheduled."""
-
-    volumes: tuple[str, ...]
-    node: Node
-
-
-def find_stranded_data(snapshot: Snapshot, task: Task) -> StrandedData | None:
-    """Return the volumes that were created empty because the task's predecessor ran on another node.
-
-    Global services are exempt, because their volumes are per node.
-    """
-    if not task.slot:
-        return None
-    # If a new volume is tracked in the store, the user has deliberately discarded its old data.
-    new_volumes = tuple(name for name in task.status.new_volumes if name not in snapshot.volumes)
-    if not new_volumes:
-        return None
-    predecessor = _find_previous_volume_user(snapshot, task)
-    if predecessor is None or predecessor.node_id == task.node_id:
-        return None
-    node = snapshot.nodes.get(predecessor.node_id)
-    return None if node is None else StrandedData(new_volumes, node)
-
-
-def _find_previous_volume_user(snapshot: Snapshot, task: Task) -> Task | None:
-    """Return the most recent earlier task in the slot whose container shared a volume with `task`."""
-    volumes = {mount.source for mount in _get_mounts(snapshot, task) if mount.type == "volume"}
-    users = []
-    for other in snapshot.tasks_of_slot(*slot_of(task)):
-        # A task without a container cannot have written any data.
-        if other.created_at >= task.created_at or other.status.container is None:
-            continue
-        if any(mount.source in volumes for mount in _get_mounts(snapshot, other)):
-            users.append(other)
-    return max(users, key=lambda other: other.created_at, default=None)
-
-
-def _get_mounts(snapshot: Snapshot, task: Task) -> Sequence[Mount]:
-    return snapshot.template_of(task).spec.container.mounts
 
 
 # -- terminated tasks ----------------------------------------------------------------------------------------

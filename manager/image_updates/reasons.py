@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
+from manager.data.needs import has_named_volumes
 from manager.image_updates.plan import get_update_schedule
 from manager.image_updates.versions import required_policy
 from manager.jobs.cron import load_timezone_or_utc, parse_timezone_prefix
@@ -63,7 +64,7 @@ def _describe_outside_policy(service: Service, newer: str) -> str:
     if not policy:
         return f"{newer} is available, but automatic updates never switch to a different image variant"
     text = f"{newer} is available and requires --auto-update {policy}"
-    if policy == "major" and any(mount.type == "volume" and mount.source for mount in container.mounts):
+    if policy == "major" and has_named_volumes(container):
         return (
             f"{text}, which is not allowed for services with a volume. Read the upgrade notes and update "
             "manually"

@@ -8,13 +8,12 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
+from manager.data.needs import keeps_data_on_node
 from manager.data.volumes import (
     get_pinned_volumes_with_sidecars,
-    has_local_volumes,
     stays_with_data,
 )
 from manager.queries.availability.retries import forbids_retry
-from manager.queries.lifecycle.drift import may_hold_data
 from manager.queries.nodes.isolation import is_isolated
 from manager.scheduler.feasibility_cache import FeasibilityCache
 from manager.scheduler.host_affinity import HostAffinityResolver
@@ -24,7 +23,7 @@ from manager.scheduler.spread import NodeScorer
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from manager.store.usage import holds_resources
-from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.sidecars import is_one_off
 from shoal_common.api.states import TaskState
 
@@ -47,7 +46,7 @@ class IsolatedTasks:
             return False
         group = make_group(snapshot, [replace(task, template_version=service.template_version)])
         if (
-            any(map(_keeps_data_on_node, (snapshot.template_of(task), *group.templates)))
+            any(map(keeps_data_on_node, (snapshot.template_of(task), *group.templates)))
             or get_pinned_volumes_with_sidecars(snapshot, task)
             or stays_with_data(snapshot, service, task.slot)
         ):
@@ -75,8 +74,3 @@ def _is_repeatable(snapshot: Snapshot, task: Task, service: Service) -> bool:
         or is_one_off(service.spec)
         or forbids_retry(snapshot, task)
     )
-
-
-def _keeps_data_on_node(template: Template) -> bool:
-    mounts = template.spec.container.mounts
-    return has_local_volumes(template) or any(may_hold_data(each) for each in mounts if each.type == "bind")

@@ -5,9 +5,9 @@ Few files declare every dependency, so the services of the same stack or network
 
 from collections.abc import Sequence
 
+from manager.data.needs import has_writable_mounts
 from manager.data.volumes import get_pinned_volumes, is_volume_blocked
 from manager.queries.availability.serving import is_serving
-from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
 from manager.queries.lifecycle.dependencies import creation_order, find_all_dependencies
 from manager.queries.lifecycle.drift import is_task_unreachable
 from manager.queries.lifecycle.working_version import has_crashed

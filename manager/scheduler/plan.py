@@ -13,6 +13,7 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from manager.data.directories import DataDirectories
+from manager.data.needs import has_writable_mounts
 from manager.data.pins import find_own_copies, find_own_copy, find_owner, find_partner_node, list_kept_data
 from manager.data.volumes import (
     get_pinned_volumes_with_sidecars,
@@ -25,7 +26,6 @@ from manager.data.writers import awaits_removed_server
 from manager.queries.availability.unconfirmed_tasks import (
     find_unconfirmed_nodes,
     format_unconfirmed_reason,
-    has_writable_mounts,
     may_have_unconfirmed_task,
 )
 from manager.queries.availability.update_order import is_rolling_back, should_start_first

@@ -16,6 +16,7 @@ from manager.data.claims import record_owner
 from manager.data.copies import find_claim
 from manager.data.file_deliveries import is_awaiting_files
 from manager.data.mounts import Copies, DataMount, describe_task_data
+from manager.data.needs import has_mounts
 from manager.data.pins import (
     describe_slot_data,
     find_moved_node,
@@ -190,7 +191,7 @@ class VolumeAffinityResolver:
     def find_fence(self, task: Task, node_id: Id) -> str:
         """Return why the task must not mount what the node has, or ""."""
         snapshot = self._snapshot
-        if not snapshot.volumes or not snapshot.template_of(task).spec.container.mounts:
+        if not snapshot.volumes or not has_mounts(snapshot.template_of(task).spec.container):
             return ""
         return list_fences(snapshot, describe_task_data(snapshot, task)).get(node_id, "")
 
@@ -288,7 +289,7 @@ class VolumeAffinityResolver:
         template = self._snapshot.template_of(task)
         if (nodes := self._sidecar_volume_nodes.get(task.service_id)) is not None:
             nodes |= dict.fromkeys(get_pinned_volumes_with_sidecars(self._snapshot, task), node_id)
-        if self._snapshot.volumes and template.spec.container.mounts:
+        if self._snapshot.volumes and has_mounts(template.spec.container):
             mounts = describe_task_data(self._snapshot, task)
             self._fencing |= {data.name: data.volume for data in mounts if data.volume is not None}
         for name in affinity.volumes:

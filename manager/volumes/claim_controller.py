@@ -5,12 +5,14 @@ Runs in the leader's reconcile loop; see manager/loops/leader_loop.py.
 
 from collections.abc import Iterable, Sequence
 
+from manager.data.mounts import describe_service_data
+from manager.data.needs import has_mounts
 from manager.data.recording import Subject, iter_slots, list_subjects, plan_claims
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Volume
-from shoal_common.api.storage.databases import has_one_replica
+from shoal_common.api.specs import replica_count
 
 
 class ClaimController:
@@ -54,20 +56,15 @@ class ClaimController:
         claim_ids = snapshot.indexes.service_claims.get(service.spec.name, ())
         self._pending.add(sorted({snapshot.claims[claim_id].name for claim_id in claim_ids}))
         # A record from 2.0.0 has claims that no index lists.
-        sources = (mount.source for mount in service.spec.task_template.container.mounts)
-        self._pending.add(name for name in sources if name in snapshot.volumes)
+        if new is not None and snapshot.volumes and has_mounts(new.spec.task_template.container):
+            self._pending.add(data.name for data in describe_service_data(snapshot, new) if data.volume)
 
     def _add_only_replica(self, snapshot: Snapshot, service: Service | None) -> None:
-        if (
-            service is not None
-            and service.spec.task_template.container.mounts
-            and has_one_replica(service.spec)
-        ):
-            self._pending.add(
-                sorted(
-                    {*iter_slots(snapshot, snapshot.select_tasks(service.id, lambda task: task.is_desired))}
-                )
-            )
+        if service is None or not has_mounts(service.spec.task_template.container):
+            return
+        if replica_count(service.spec) == 1:
+            tasks = snapshot.select_tasks(service.id, lambda task: task.is_desired)
+            self._pending.add(sorted({*iter_slots(snapshot, tasks)}))
 
     def resync(self, snapshot: Snapshot) -> None:
         self.enqueue(list_subjects(snapshot))

@@ -6,9 +6,9 @@ Runs in the leader's reconcile loop; see manager/loops/leader_loop.py.
 from collections.abc import Iterable, Sequence
 
 from manager.data.mounts import is_sticky_by_default
+from manager.data.volume_records import has_used_volumes, iter_pinned_task_ids, reconcile_volumes
 from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
 from manager.store.snapshot import Snapshot
-from manager.volumes.plan import has_used_volumes, iter_pinned_task_ids, reconcile_volumes
 from shoal_common.api.ids import Id
 
 

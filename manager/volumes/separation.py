@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
+from manager.data.mount_index import iter_naming_tasks
 from manager.data.volumes import format_node_name
 from manager.store.snapshot import Snapshot
 from shoal_common.api.errors import FailedPrecondition, ShoalError
@@ -40,16 +41,10 @@ def find_live_nodes(snapshot: Snapshot, name: str, node_id: Id) -> Sequence[Id]:
     volume = snapshot.volumes.get(name)
     if volume is not None and volume.primary_node:
         return () if volume.primary_node == node_id else (volume.primary_node,)
-    templates = {
-        key
-        for key, template in snapshot.templates.items()
-        if any(mount.source == name for mount in template.spec.container.mounts)
-    }
     nodes = {
         task.node_id
-        for service_id, version in templates
-        for task in snapshot.tasks_of(service_id).values()
-        if task.template_version == version and task.is_desired and not task.state.is_terminal
+        for task in iter_naming_tasks(snapshot, name)
+        if task.is_desired and not task.state.is_terminal
     }
     return sorted(nodes - {"", node_id})
 

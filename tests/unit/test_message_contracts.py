@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from manager.data.listing import _explain_not_sticky
 from manager.queries.availability.serving import SHUTDOWN_MESSAGE
 from manager.queries.availability.unconfirmed_tasks import AWAITING_RECONNECT_MESSAGE
 from manager.queries.nodes.messages import Message
-from manager.volumes.listing import _explain_not_sticky
 from shoal_common.api import reports, states
 from shoal_common.api.ingress import web
 from shoal_common.api.objects import Task

@@ -12,6 +12,7 @@ A copy that fails is not restarted, because the original may be working.
 
 from math import inf
 
+from manager.data.needs import has_writable_mounts
 from manager.data.volumes import has_local_volumes
 from manager.jobs.states import get_effective_mode
 from manager.orchestrator.context import ReconcileContext, filter_desired
@@ -19,7 +20,6 @@ from manager.orchestrator.decisions import CreateReason, Step, StopReason, stop
 from manager.orchestrator.new_tasks import create
 from manager.queries.availability.retries import forbids_retry
 from manager.queries.availability.serving import is_serving
-from manager.queries.availability.unconfirmed_tasks import has_writable_mounts
 from manager.queries.availability.update_order import should_start_first
 from manager.queries.lifecycle.policies import is_updating
 from manager.queries.nodes.silence import is_on_silent_node

@@ -2,7 +2,7 @@
 
 Replicas that serve least go first. Among equals, the next one comes from the largest group of each placement
 preference in turn, and then from the node with the most replicas, which reverses the scheduler's spread.
-Ties go to the highest slot number. The first replica that has a default pin goes last.
+Ties go to the highest slot number. The first replica that stays with its data goes last.
 
 If the replicas that remain stay with their data and can't serve yet, one that serves is kept until they do.
 """
@@ -10,8 +10,9 @@ If the replicas that remain stay with their data and can't serve yet, one that s
 from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import NamedTuple
 
+from manager.data.needs import has_numbered_data
 from manager.data.pins import find_pinned_slot
-from manager.data.replicas import get_anonymous_volumes, get_project_id, keeps_anonymous_volumes
+from manager.data.replicas import get_project_id, keeps_anonymous_volumes
 from manager.orchestrator.stops.primary_order import find_primary_slots
 from manager.queries.availability.disruption import get_main_service
 from manager.queries.availability.reserves import find_reserve, has_serving_task
@@ -23,7 +24,7 @@ from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import get_node_attribute
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Service, Task, Template
+from shoal_common.api.objects import Service, Task
 from shoal_common.api.specs import Placement
 
 
@@ -49,7 +50,7 @@ def sort_for_removal(
     template = snapshot.templates[main.id, main.template_version]
     is_project = bool(get_project_id(snapshot, template))
     keeps_volumes = keeps_anonymous_volumes(snapshot, template, main.id)
-    if keeps_volumes and _has_numbered_data(snapshot, template, [(main.id, *slot[1:]) for slot in slots]):
+    if keeps_volumes and has_numbered_data(snapshot, template, [(main.id, *slot[1:]) for slot in slots]):
         # `start` fills the lowest slots, so it would leave a higher replica's data behind.
         return sorted(slots, key=lambda slot: (slot in canaries, -slot[1]))
     labels = get_spread_labels(template.spec.placement or Placement())
@@ -103,12 +104,6 @@ def _waits_regardless(snapshot: Snapshot, service: Service, slot: int, node_id: 
         return True
     data_node = find_data_node(snapshot, service, slot)
     return bool(data_node) and (data_node != node_id or not is_node_schedulable(snapshot.nodes[node_id]))
-
-
-def _has_numbered_data(snapshot: Snapshot, template: Template, slots: Iterable[Slot]) -> bool:
-    return any(".Task.Slot" in mount.source for mount in template.spec.container.mounts) or any(
-        get_anonymous_volumes(snapshot, template, slot) for slot in slots
-    )
 
 
 def _interleave(replicas: list[_Replica], level: int) -> list[_Replica]:

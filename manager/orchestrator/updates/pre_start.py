@@ -14,7 +14,7 @@ If a hook fails, the update's failure action (pause or rollback) applies before 
 
 from msgspec.structs import replace
 
-from manager.data.mounts import resolve_volume_name
+from manager.data.needs import resolve_hook_mounts
 from manager.orchestrator.context import ReconcileContext
 from manager.orchestrator.decisions import Require, Step, WriteService
 from manager.orchestrator.restarts import is_task_final
@@ -28,18 +28,16 @@ from manager.queries.lifecycle.dependencies import (
 )
 from manager.queries.lifecycle.policies import UNSTARTED, is_paused
 from manager.queries.services.stopped import is_stopped
-from manager.store.templates import NO_EXTENSIONS, build_task_template
+from manager.store.templates import NO_EXTENSIONS
 from shoal_common.api.images.images import FROM_NODES, FROM_NODES_AUTO
 from shoal_common.api.objects import JobStatus, Service, Task
 from shoal_common.api.registry_logins import format_logins, get_registry, get_saved_login
 from shoal_common.api.services.extensions import Extensions, options_by_field
 from shoal_common.api.services.hooks import Hook, HookRun, pre_start_job_name
 from shoal_common.api.services.service_options import Inheritor, iter_uninherited_options
-from shoal_common.api.services.stateful_mounts import to_replica_mount
 from shoal_common.api.specs import (
     EndpointSpec,
     HealthConfig,
-    Mount,
     ReplicatedJobMode,
     RestartPolicy,
     ServiceMode,
@@ -204,7 +202,7 @@ def _build_hook_spec(service: Service, hook: Hook) -> ServiceSpec:
         user=hook.user or container.user,
         dir=hook.dir or container.dir,
         env=(*container.env, *hook.env),
-        mounts=_resolve_mounts(service),
+        mounts=resolve_hook_mounts(service),
         # The image's health check targets the service's process, not the hook.
         healthcheck=_DISABLED_HEALTHCHECK,
     )
@@ -216,22 +214,6 @@ def _build_hook_spec(service: Service, hook: Hook) -> ServiceSpec:
         networks=service.spec.networks,
         # Hooks receive no traffic, so they need no VIP.
         endpoint_spec=EndpointSpec(mode="dnsrr"),
-    )
-
-
-def _resolve_mounts(service: Service) -> tuple[Mount, ...]:
-    """Return the service's mounts with volume name templates expanded for slot 1.
-
-    Otherwise a name such as `{{.Service.Name}}-data` would resolve to a different, empty volume in the job.
-    The hooks of a stateful service use replica 1's volumes, and pin them if they are new.
-    """
-    template = build_task_template(service.spec, service.extensions)
-    mounts = template.spec.container.mounts
-    if template.stateful:
-        mounts = tuple(to_replica_mount(mount, 1) for mount in mounts)
-    return tuple(
-        replace(mount, source=resolve_volume_name(mount, template, service.id, 1) or mount.source)
-        for mount in mounts
     )
 
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Node, Task, Template
+from shoal_common.api.objects import Node, Task
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import NodeState, TaskState
 
@@ -55,12 +55,6 @@ def format_unconfirmed_reason(nodes: Sequence[Node]) -> str:
         f"the task may still be running on {where}, which {verb} not reconnected since the swarm was "
         "recovered"
     )
-
-
-def has_writable_mounts(template: Template) -> bool:
-    """Return True if the template has a writable volume or bind mount."""
-    mounts = template.spec.container.mounts
-    return any(mount.type in ("volume", "bind") and not mount.read_only for mount in mounts)
 
 
 def may_have_unconfirmed_task(snapshot: Snapshot, task: Task) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from manager.data.claims import get_stateful_owner, iter_owned_volumes
-from manager.data.replicas import get_replica_mounts
+from manager.data.mounts import Writers, describe_data
 from manager.data.stateful_volumes import get_replica_volumes
 from manager.data.volumes import (
     VolumeUsers,
@@ -44,9 +44,9 @@ def list_service_volumes(snapshot: Snapshot, service: Service) -> dict[int, tupl
     }
     template, by_slot = snapshot.templates[service.id, service.template_version], {}
     for slot in sorted(slots):
-        mounts = get_replica_mounts(snapshot, template, (service.id, slot, ""))
-        written = {mount.source for mount in mounts if not mount.read_only}
-        read_only = {mount.source for mount in mounts} - written
+        mounts = describe_data(snapshot, template, service.id, slot)
+        written = {data.source for data in mounts if data.writers is not Writers.NONE}
+        read_only = {data.source for data in mounts} - written
         names = get_replica_volumes(snapshot, service, slot)
         by_slot[slot] = tuple(name for name in names if name not in read_only)
     return by_slot

@@ -15,7 +15,7 @@ from functools import lru_cache, partial
 
 from msgspec.structs import replace
 
-from manager.data.mounts import get_sticky_label
+from manager.data.needs import writes_lasting_data
 from manager.data.volumes import get_pinned_volumes_with_sidecars
 from manager.queries.services.secret_versions import with_data_versions
 from manager.queries.services.template_equivalence import are_equivalent_templates, normalize_template
@@ -30,9 +30,8 @@ from shoal_common.api.constraints import (
     parse_constraints,
 )
 from shoal_common.api.objects import Node, Service, Task, Template
-from shoal_common.api.specs import Mount, Placement
+from shoal_common.api.specs import Placement
 from shoal_common.api.states import Availability, NodeState, TaskState
-from shoal_common.api.storage.volume_options import is_local_volume
 
 
 # -- nodes ---------------------------------------------------------------------------------------------------
@@ -123,16 +122,9 @@ def has_exclusive_storage(snapshot: Snapshot, service: Service, task: Task) -> b
         snapshot.templates.get((service.id, service.template_version)),
         *find_sidecars(snapshot, service.id).values(),
     )
-    mounts = (mount for template in templates if template for mount in template.spec.container.mounts)
-    return any(map(may_hold_data, mounts)) or bool(get_pinned_volumes_with_sidecars(snapshot, task))
-
-
-def may_hold_data(mount: Mount) -> bool:
-    """Return True for a writable mount that outlives its task. Any volume or host path may be shared."""
-    if mount.read_only or not mount.source or mount.type in ("tmpfs", "image"):
-        return False
-    is_cache = is_local_volume(mount) and get_sticky_label(mount) == "false"
-    return not is_cache and not mount.source.endswith(".sock")
+    return any(map(writes_lasting_data, filter(None, templates))) or bool(
+        get_pinned_volumes_with_sidecars(snapshot, task)
+    )
 
 
 def get_placement_constraints(placement: Placement | None) -> tuple[Constraint, ...]:

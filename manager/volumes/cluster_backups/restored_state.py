@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.controlapi.control import admit
 from manager.controlapi.storage.cluster_backups import configure_repository
+from manager.data.omissions import Omission
 from manager.data.volume_stacks import record_volume_stacks
 from manager.data.volumes import without_replica
 from manager.deployments.images import list_node_local_images
@@ -32,7 +33,7 @@ from manager.volumes.backups.selection import (
     list_volume_history,
     select_backup,
 )
-from manager.volumes.cluster_backups.coverage import Omission, find_uncovered_data, find_unpinned_volumes
+from manager.volumes.cluster_backups.coverage import find_uncovered_data, find_unpinned_volumes
 from shoal_common.api.changes import Change, ChangeSet, Put, Remove
 from shoal_common.api.commands import UpdateService
 from shoal_common.api.errors import Internal, ShoalError

@@ -11,11 +11,11 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from manager.data.external_volumes import is_shared_volume
+from manager.data.omissions import Omission
 from manager.data.volume_stacks import record_volume_stacks
 from manager.store.snapshot import Snapshot
 from manager.volumes.backups.nodes import BackupClient
 from manager.volumes.cluster_backups.coverage import (
-    Omission,
     build_pinned_volume,
     find_unpinned_volumes,
     get_enabled_backups,

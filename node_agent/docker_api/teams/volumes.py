@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from manager.data.listing import list_volumes
 from manager.store.snapshot import Snapshot
-from manager.volumes.listing import list_volumes
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, Json, Response, json_response
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.passthrough.disk_usage import add_usage_summaries

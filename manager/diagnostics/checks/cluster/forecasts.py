@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from math import inf
 
+from manager.data.listing import list_volumes
 from manager.diagnostics.problem import Problem, Remediation, RemediationAction
 from manager.load.utilization_history import Forecast, memory_limit
 from manager.queries.nodes.messages import Message
 from manager.store.snapshot import Snapshot
-from manager.volumes.listing import list_volumes
 from manager.volumes.schedules import find_scheduled_backups
 from manager.web.certificates.messages import format_retry_time, load_command
 from manager.web.certificates.plan import find_managed_names, get_acme_settings, get_attempt

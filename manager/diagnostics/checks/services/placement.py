@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from itertools import chain
 from operator import attrgetter
 
-from manager.data.external_volumes import is_on_shared_storage
+from manager.data.needs import has_node_local_data, has_only_shared_data
 from manager.data.volumes import VolumeUsers, format_node_name, get_movable_volumes
 from manager.diagnostics.problem import Remediation, RemediationAction
 from manager.queries.lifecycle.drift import get_placement_constraints, is_node_down
@@ -15,14 +15,12 @@ from manager.store.usage import holds_resources
 from shoal_common.api.constraints import matches_constraint, matches_constraints
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Task
-from shoal_common.api.specs import Mount, Reservations, ServiceSpec
+from shoal_common.api.specs import Reservations
 from shoal_common.api.states import Availability, NodeState
 from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion, repeat_flag
 
 _LABEL_PREFIX = "node.labels."
-_NETWORK_FS_TYPES = frozenset({"nfs", "nfs4", "cifs"})
-"""Filesystem types that make a `local` volume a network mount."""
 
 
 def suggest_placement_fix(
@@ -63,7 +61,7 @@ def suggest_placement_fix(
         )
     if matching and all(is_schedulable(node) for node in matching):
         return None  # the node with the data is healthy, but full
-    if not data_node and _has_only_shared_data(snapshot, service):
+    if not data_node and has_only_shared_data(snapshot, service):
         return Remediation(
             code="explain_service",
             text="Recover a node that satisfies the constraints, or allow another with the shared storage",
@@ -178,34 +176,4 @@ def suggest_node_labels(
         text=f"Label {node} with {join_names(labels)}",
         command=Suggestion("node update", *repeat_flag("--label-add", labels), node_ref),
         details={"labels": labels, "node": None if node_ref == "NODE" else node_ref},
-    )
-
-
-# -- node-local data -----------------------------------------------------------------------------------------
-def has_node_local_data(spec: ServiceSpec) -> bool:
-    """Return True if the service's tasks store data that is only available on their node."""
-    return any(map(_is_node_local, spec.task_template.container.mounts))
-
-
-def _has_only_shared_data(snapshot: Snapshot, service: Service) -> bool:
-    """Return True if the service's nodes have reported that its host paths and volumes are on shares."""
-    tasks = snapshot.tasks_of(service.id).values()
-    return all(
-        any(is_on_shared_storage(snapshot, task, task.node_id, mount) for task in tasks)
-        for mount in filter(_is_node_local, service.spec.task_template.container.mounts)
-    )
-
-
-def _is_node_local(mount: Mount) -> bool:
-    """Return True if the mount is a named local volume or a writable bind mount.
-
-    Bind-mounted sockets are excluded, because they exist on every host.
-    """
-    if mount.type == "bind":
-        return not mount.read_only and not mount.source.endswith(".sock")
-    if mount.type != "volume" or not mount.source:
-        return False
-    driver = mount.driver
-    return driver is None or (
-        driver.name in ("", "local") and driver.options.get("type", "") not in _NETWORK_FS_TYPES
     )

@@ -7,6 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from manager.allocator.context import list_swarm_attachments
+from manager.data.copies import find_stranded_data
 from manager.data.volumes import format_node_name
 from manager.deployments.assessment import assess_replicas, is_failure
 from manager.diagnostics.checks.services.autoscaling import suggest_lower_max_replicas
@@ -28,12 +29,7 @@ from manager.diagnostics.explain_service import (
     explain_task_state,
     find_global_service_rejections,
 )
-from manager.diagnostics.explain_task import (
-    describe_task_exit,
-    explain_no_restart,
-    find_stranded_data,
-    suggest_volume_recovery,
-)
+from manager.diagnostics.explain_task import describe_task_exit, explain_no_restart, suggest_volume_recovery
 from manager.diagnostics.make_room import suggest_making_room
 from manager.diagnostics.problem import (
     MAX_LISTED_NAMES,

@@ -6,14 +6,11 @@ from itertools import pairwise
 
 from msgspec import Struct
 
+from manager.data.copies import find_stranded_data
 from manager.data.volumes import get_pinned_volumes, is_volume_blocked
 from manager.deployments.assessment import Assessment, assess_replicas, is_failure
 from manager.diagnostics.explain_mounts import is_awaiting_mount
-from manager.diagnostics.explain_task import (
-    explain_no_restart,
-    find_stranded_data,
-    is_missing_generic_resources,
-)
+from manager.diagnostics.explain_task import explain_no_restart, is_missing_generic_resources
 from manager.orchestrator import dry_run
 from manager.queries.lifecycle.deadlines import get_progress_timeout
 from manager.queries.lifecycle.dependencies import creation_order

@@ -6,13 +6,13 @@ from msgspec.structs import replace
 
 from manager.controlapi.storage.backup_repository import BACKUP_SETUP_COMMAND
 from manager.controlapi.storage.cluster_backups import get_repository_access
+from manager.data.omissions import Omission
 from manager.diagnostics.checks.storage.backups import RETRY_NOTE, has_missed_two_runs, suggest_schedule
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 from manager.volumes.cluster_backups.coverage import (
     AMBIGUOUS,
     AT_RISK,
-    Omission,
     can_cover_more,
     find_uncovered_data,
     get_enabled_backups,

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from manager.data.claims import is_automatic
 from manager.data.copies import get_claimed_node, is_local
-from manager.data.mounts import Reason, Storage, describe_service_data
+from manager.data.mounts import OPT_OUT, Reason, Storage, describe_service_data
 from manager.data.pins import find_earlier_copies
 from manager.data.volumes import has_stale_copy
 from manager.diagnostics.admission import can_set_primary
@@ -15,7 +15,6 @@ from shoal_common.api.specs import replica_count
 from shoal_common.api.states import Kind, TaskState
 from shoal_common.api.storage.claims import PRIMARY_COPY, Claim
 from shoal_common.api.storage.sticky_paths import describe_volume
-from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.text.suggestion import Suggestion
 
 _REPLICATED = (Reason.DATABASE, Reason.FIRST_REPLICA, Reason.REPLICAS)
@@ -48,7 +47,7 @@ def _suggest_return(snapshot: Snapshot, volume: Volume, claim: Claim, node: Node
             return None
         command = Suggestion("volume set-primary", volume.id, node.called)
     elif is_automatic(volume):
-        label, constraint = f"{STICKY_LABEL}=false", f"node.id=={node.id}"
+        label, constraint = OPT_OUT, f"node.id=={node.id}"
         command = Suggestion("service update --label-add", label, "--constraint-add", constraint, name)
         text += ", and then remove the label and the constraint"
     else:
@@ -73,7 +72,7 @@ def describe_return(snapshot: Snapshot, volume: Volume, node: Node) -> str:
 def check_separate_copies(snapshot: Snapshot, services: Iterable[Service]) -> Iterator[Problem]:
     """Yield a note for each volume of which a service's replicas write to several copies."""
     for service in services:
-        if replica_count(service.spec) < 2 or not service.spec.task_template.container.mounts:
+        if replica_count(service.spec) < 2:
             continue
         first, second = (describe_service_data(snapshot, service, slot) for slot in (1, 2))
         names = {data.name for data in second}
@@ -99,7 +98,7 @@ def check_separate_copies(snapshot: Snapshot, services: Iterable[Service]) -> It
                 remediation=Remediation(
                     code="share_volume",
                     text="To share the files, use a network volume such as NFS. If the copies are meant to "
-                    f"differ, make the service stateful, or label a cache {STICKY_LABEL}=false",
+                    f"differ, make the service stateful, or label a cache {OPT_OUT}",
                 ),
                 is_note=True,
                 details={"volume": data.name},

@@ -3,12 +3,12 @@
 from collections.abc import Iterator, Sequence
 
 from manager.data.external_volumes import get_volume_kind
+from manager.data.mounts import Storage, describe_service_data
 from manager.diagnostics.problem import Problem, Remediation, format_name_list
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
 from shoal_common.api.reports import VolumeKind
 from shoal_common.api.states import Kind, TaskState
-from shoal_common.api.storage.volume_options import local_volume_names
 
 
 def check_external_volumes(snapshot: Snapshot, services: Sequence[Service]) -> Iterator[Problem]:
@@ -20,8 +20,9 @@ def check_external_volumes(snapshot: Snapshot, services: Sequence[Service]) -> I
         if kind is VolumeKind.SHARED
     }
     for service in services if shared else ():
-        for name in filter(
-            shared.__contains__, local_volume_names(service.spec.task_template.container.mounts)
+        mounts = describe_service_data(snapshot, service)
+        for name in dict.fromkeys(
+            data.name for data in mounts if data.storage is Storage.VOLUME and data.name in shared
         ):
             plain = sorted(
                 {

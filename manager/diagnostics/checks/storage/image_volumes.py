@@ -4,9 +4,9 @@ A plan cannot tell, because the paths are known only once a node has pulled the 
 """
 
 from collections.abc import Iterator
-from posixpath import normpath
 
 from manager.data.claims import get_anonymous_owner
+from manager.data.needs import list_mount_targets
 from manager.data.replicas import is_anonymous_database, keeps_data_in_container
 from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
@@ -48,10 +48,7 @@ def _check_changed_paths(snapshot: Snapshot) -> Iterator[Problem]:
         if (task := max(tasks_in_slot, key=lambda task: task.created_at, default=None)) is None:
             continue
         used = task.status.anonymous_volumes
-        mounted = {
-            *used,
-            *(normpath(mount.target) for mount in snapshot.template_of(task).spec.container.mounts),
-        }
+        mounted = {*used, *list_mount_targets(snapshot.template_of(task).spec.container)}
         newest = max((snapshot.volumes[key].created_at for key in volumes if key in used.values()), default=0)
         for volume in (snapshot.volumes[key] for key in volumes):
             # After a rollback, the unused volume is the newer one.

@@ -12,10 +12,10 @@ import msgspec
 
 from manager.data.claims import as_anonymous, as_stateful, get_owner
 from manager.data.copies import list_copies
+from manager.data.listing import ListedVolume, list_volumes
 from manager.queries.backups.backup_policies import get_backup_policy
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name
-from manager.volumes.listing import ListedVolume, list_volumes
 from manager.volumes.schedules import next_backup_time
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response, no_content
 from node_agent.docker_api.http.routing import Route

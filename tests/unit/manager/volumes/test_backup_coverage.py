@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from manager.controlapi.specs.validate_service import _MOUNT_TYPES
 from manager.data.automatic_pins import find_unpinned_copies, plan_pins
-from manager.volumes.cluster_backups.coverage import Omission, find_uncovered_data, list_covered_volumes
+from manager.data.omissions import Omission
+from manager.volumes.cluster_backups.coverage import find_uncovered_data, list_covered_volumes
 from manager.volumes.cluster_backups.plan import update_backups
 from manager.volumes.cluster_backups.survey import record_survey, survey_nodes
 from node_agent.docker_api.resources.cluster.cluster_backups import backups_to_json, restore_to_json

@@ -4,9 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.data.omissions import Omission
 from manager.data.volumes import VolumeUsers
 from manager.scheduler.plan import ASSIGNED
-from manager.volumes.cluster_backups.coverage import Omission, find_uncovered_data
+from manager.volumes.cluster_backups.coverage import find_uncovered_data
 from shoal_common.api.changes import Put, TaskChange
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
 from shoal_common.api.commands import CreateService, RemoveNode, SetVolumePrimary, UpdateService

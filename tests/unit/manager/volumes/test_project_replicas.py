@@ -7,7 +7,9 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from manager.data.listing import list_volumes
 from manager.data.replicas import adopt_hostnames, get_replica_mounts
+from manager.data.volume_records import reconcile_volumes
 from manager.data.volumes import VolumeUsers
 from manager.diagnostics.checks.storage.image_volumes import check_image_volumes
 from manager.dispatcher.assign import build_assigned_task
@@ -15,8 +17,6 @@ from manager.dispatcher.service_endpoints import build_service_endpoint
 from manager.orchestrator.canaries import update_canary_state
 from manager.queries.availability.update_order import find_stop_first_path
 from manager.store.frames import SnapshotRestorer, encode
-from manager.volumes.listing import list_volumes
-from manager.volumes.plan import reconcile_volumes
 from shoal_common.api.changes import Put, Remove, TaskChange
 from shoal_common.api.errors import FailedPrecondition
 from shoal_common.api.objects import Stack

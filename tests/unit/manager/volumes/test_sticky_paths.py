@@ -4,13 +4,13 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.data.listing import list_volumes
+from manager.data.nested_paths import merge_nested_paths
 from manager.data.volumes import VolumeUsers, get_pinned_volumes, has_fixed_primary
 from manager.dispatcher.assign import allow_mountpoint_creation
-from manager.volumes.listing import list_volumes
 from manager.volumes.monitor import plan_missing_updates
 from manager.volumes.moves import plan
 from manager.volumes.moves.plan import require_move
-from manager.volumes.nested_paths import merge_nested_paths
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import MoveVolume, RemoveVolumeCopy, SetVolumePrimary, UpdateService
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.data.listing import list_volumes
 from manager.data.volumes import (
     VolumeUsers,
     forget_unstarted_tasks,
@@ -14,7 +15,6 @@ from manager.data.volumes import (
     has_fixed_primary,
 )
 from manager.diagnostics.drain import TaskOutcome, preview_drain
-from manager.volumes.listing import list_volumes
 from node_agent.docker_api.resources.storage.volumes import volume_to_json
 from shoal_common.api.changes import Put, Remove, TaskChange
 from shoal_common.api.commands import (

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.storage.second_servers import iter_server_pairs
+from manager.data.listing import list_volumes
 from manager.data.volume_data import is_mounted
 from manager.data.volumes import find_mounting_services, service_mounts_volume
 from manager.diagnostics.drain import TaskOutcome, preview_drain
@@ -14,7 +15,6 @@ from manager.diagnostics.node_change import preview_removal
 from manager.queries.backups.service_backups import find_other_users
 from manager.store.store import Store
 from manager.volumes.cluster_backups.coverage import find_uncovered_data
-from manager.volumes.listing import list_volumes
 from manager.volumes.monitor import group_expected_volumes
 from manager.volumes.moves import plan as moves
 from manager.volumes.moves.controller import MoveController

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.data.listing import list_volumes
 from manager.data.recording import list_subjects, plan_claims
-from manager.volumes.listing import list_volumes
-from manager.volumes.plan import iter_pinned_task_ids, reconcile_volumes
+from manager.data.volume_records import iter_pinned_task_ids, reconcile_volumes
 from shoal_common.api.changes import Change, Put, TaskChange
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
 from shoal_common.api.commands import Command

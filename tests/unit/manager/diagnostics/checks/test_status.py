@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.storage.volumes import remove_volume_copy
+from manager.data.needs import has_node_local_data
 from manager.diagnostics.checks.cluster.managers import list_unreachable_managers
-from manager.diagnostics.checks.services.placement import has_node_local_data
 from manager.diagnostics.explain_service import explain_unschedulable_update
 from manager.diagnostics.problem import Problem, RemediationAction, format_name_list
 from shoal_common.api.changes import Put

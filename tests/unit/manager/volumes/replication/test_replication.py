@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.data.volume_records import reconcile_volumes
 from manager.data.volumes import get_stale_cutoff, has_copy_on
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
@@ -16,7 +17,6 @@ from manager.volumes.freezes import RecentFreezes
 from manager.volumes.moves import plan as moves
 from manager.volumes.moves.controller import MoveController
 from manager.volumes.moves.transfer import NodeOperationError
-from manager.volumes.plan import reconcile_volumes
 from manager.volumes.replication.controller import POLL_INTERVAL, ReplicationController
 from manager.volumes.replication.plan import reconcile_replication_labels
 from shoal_common.aio.clock import ManualClock
