@@ -1,4 +1,4 @@
 """Sticky volumes: state tracking (`shoal_common.api.objects.Volume`), moves between nodes, and backups.
 
-See docs/design/storage.md#sticky-volumes.
+See docs/design/storage.md#records-and-primary-copies.
 """
