@@ -8,6 +8,7 @@ from typing import Any, BinaryIO
 lazy import pyrage
 
 from shoal_common.api.errors import InvalidArgument
+from shoal_common.text.decoding import NotUtf8, decode_text
 
 MAGIC = b"age-encryption.org/"
 
@@ -70,9 +71,9 @@ def decrypt_with_key_files(ciphertext: bytes, key_files: Sequence[Path]) -> byte
             if key_data.startswith(b"-----BEGIN"):
                 keys.append(pyrage.ssh.Identity.from_buffer(key_data))
             else:
-                lines = _parse_key_lines(key_data.decode(errors="replace"))
+                lines = _parse_key_lines(decode_text(key_data))
                 keys += [pyrage.x25519.Identity.from_str(line) for line in lines]
-        except pyrage.IdentityError as error:
+        except (pyrage.IdentityError, NotUtf8) as error:
             raise InvalidArgument(
                 f"{path} does not contain a valid age or SSH private key: {error}",
                 code="invalid_private_key",

@@ -1,4 +1,8 @@
-"""Decodes the text files that users write. YAML is the exception, because PyYAML decodes it."""
+"""Decodes the text files that users write.
+
+The exceptions are YAML and Dockerfiles, whose readers have rules of their own, and values that the cluster
+already stores.
+"""
 
 
 class NotUtf8(ValueError):

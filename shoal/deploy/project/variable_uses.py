@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from shoal.deploy.stack_source import find_used_variables
 from shoal_common.api.stacks.variables import DOTENV_KEY, make_file_key
 from shoal_common.api.variable_uses import ALL_VARIABLES, ServiceUses, ValueUse
+from shoal_common.text.decoding import decode_text
 from stack_specs.compose.dotenv import parse_dotenv
 from stack_specs.compose.files import ProjectOptions, chain_env
 from stack_specs.compose.interpolation import InterpolationError, Lookup, iter_variable_uses, substitute
@@ -253,6 +254,6 @@ def _parse(
         data = read(file.path)
         if file.format != "raw":
             return parse_dotenv(data, look_up, earlier, lambda *_: None, SizeBudget())
-        bare = {name: _mark(name) for name in re.findall(r"(?m)^[^\S\n]*([\w.-]+)\r?$", data.decode())}
+        bare = {name: _mark(name) for name in re.findall(r"(?m)^[^\S\n]*([\w.-]+)\r?$", decode_text(data))}
         return {**earlier, **dict(envfile.parse_env_file(data, bare))}
     return dict(earlier)

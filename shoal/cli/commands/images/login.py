@@ -18,7 +18,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags.key_values import FILTER, group_filters
 from shoal.client.flags.parser import INT, SWITCH, TEXT, Flag, ParsedArguments
 from shoal.client.images import credential_store, registry_auth
-from shoal.client.util.files import MAX_LINE_BYTES, read_stdin_value
+from shoal.client.util.files import MAX_LINE_BYTES, decode_file, read_stdin_value
 from shoal_common.text.registries import HUB_LOGIN_KEY
 
 COLUMNS = (
@@ -106,7 +106,7 @@ def _prompt(session: Session, label: str) -> str:
         )
     session.out.write(f"{label}: ")
     session.out.flush()
-    return session.stdin.readline(MAX_LINE_BYTES).decode().strip()
+    return decode_file("standard input", session.stdin.readline(MAX_LINE_BYTES)).strip()
 
 
 def _logout(session: Session, parsed: ParsedArguments) -> None:

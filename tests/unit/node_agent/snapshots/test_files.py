@@ -70,7 +70,7 @@ def test_sealed_for_a_public_key_only_its_owner_reads_it(tmp_path: Path) -> None
     assert path.name.endswith(".snap.age")
     assert content.startswith(age.MAGIC)
     for name, key in (("ours", ours), ("others", others)):
-        (tmp_path / name).write_text(f"# created\n{key}\n")
+        (tmp_path / name).write_text(f"\ufeff# created\n{key}\n")  # as Notepad saves it
     assert age.decrypt_with_key_files(content, [tmp_path / "ours"]) == b"".join(pieces)
     with raises_code(InvalidArgument, "decryption_failed"):
         age.decrypt_with_key_files(content, [tmp_path / "others"])
