@@ -93,6 +93,10 @@ def main() -> int:
         parser.error(f"unknown subjects: {', '.join(sorted(unknown))}")
     results, failed = list[tuple[Row, Measurement]](), list[str]()
     with export_commit(RELEASES[PREVIOUS_RELEASE]) as release:
+        for name in available:
+            path = Path(*costs.__name__.split("."), f"{name}.py")
+            if not (release / path).exists():
+                (REPOSITORY / path).copy(release / path)
         # Otherwise, the first round would include compilation.
         for tree in (REPOSITORY, release):
             for path in tree.glob("*/__init__.py"):

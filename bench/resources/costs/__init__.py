@@ -2,7 +2,7 @@
 
 A module has `ROWS`, `ROUNDS`, and a function `measure(directory)` that returns one value for each row's key. The
 function runs `ROUNDS` times in each of the two source trees, every time in a new process and with an empty directory.
-Only `bench/` is copied into the older tree, so a module can import only what both trees have.
+A new module is copied into the older tree, so it can import only what both trees have.
 """
 
 from typing import NamedTuple
