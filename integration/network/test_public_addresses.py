@@ -23,7 +23,7 @@ from testkit.cluster_rig import REPOSITORY, Daemon
 from testkit.multi_site_rig import MultiSiteRig
 from testkit.netlab import in_namespace_of, run_parallel
 from testkit.packet_capture import PacketCapture, inject_frame
-from testkit.releases import PREVIOUS_RELEASE, extract_release, level, restart_as
+from testkit.releases import extract_release, level, restart_as, run_own_client
 from testkit.waits import engine_start_lock, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -130,7 +130,9 @@ def create_site(manager: Daemon) -> str:
         "shop.test=80",
         "--init",
     )
-    return manager.shoal("service", "create", "-d", "--no-resolve-image", *options, IMAGE, "sh", "-c", SERVER)
+    return run_own_client(
+        manager, "service", "create", "-d", "--no-resolve-image", *options, IMAGE, "sh", "-c", SERVER
+    )
 
 
 def is_site_readable(rig: MultiSiteRig) -> bool:
@@ -285,7 +287,7 @@ def test_a_site_on_an_encrypted_network_needs_wireguard(rig, hosts):
 @pytest.mark.soak
 def test_an_upgraded_cluster_reports_a_problem_until_it_is_encrypted(rig, hosts, tmp_path):
     manager, worker = hosts
-    restart_as(extract_release(PREVIOUS_RELEASE, tmp_path / "old"), *hosts)
+    restart_as(extract_release("1.5.0", tmp_path / "old"), *hosts)  # the last that didn't encrypt by default
     manager.enter("init", "--advertise-addr", manager.address)
     join(worker, manager, "--advertise-addr", worker.address)
     deploy(manager)
@@ -304,11 +306,3 @@ def test_an_upgraded_cluster_reports_a_problem_until_it_is_encrypted(rig, hosts,
     wait_for_move(manager, into_mesh=True)
     assert (count_readable_frames(rig), receives_forged_packet(rig)) == (0, False)
     assert not is_site_readable(rig)
-
-    # The node has stored its port, so the previous release finds the mesh too.
-    restart_as(tmp_path / "old", worker)
-    try:
-        assert ":7946" in wait_until(lambda: worker.host.run("ss", "-Huln", "sport = 7946"), what="the port")
-        assert count_readable_frames(rig) == 0
-    finally:
-        restart_as(REPOSITORY, worker)

@@ -66,6 +66,7 @@ def test_good_release_on_probation_stays_live(cluster, site):
 def test_held_release_keeps_its_reserve(cluster, site):
     manager, worker = cluster.daemons["m1"], {"image": IMAGE, "init": True, "command": ["sleep", "9999"]}
     failing = define_server("v3", setup="(sleep 15; touch /crash) & true") | site.route()
+    failing["x-shoal"]["update_reserve"] = True
     site.up(web=failing, worker=worker)  # the new service rules out a rollback
     wait_until(
         lambda: manager.problems("rollback_withheld"), what="the release is held", seconds=120, every=1
