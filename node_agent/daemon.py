@@ -32,7 +32,6 @@ from node_agent.inventory import DAEMON_ERRORS, Inventory
 from node_agent.listeners.node_api import NodeApi
 from node_agent.listeners.sockets import DaemonSockets, open_sockets
 from node_agent.listeners.swarm_backend import SwarmBackend
-from node_agent.manager_loader import InstallationChanged
 from node_agent.membership.cleanup import clean_up_after_leave
 from node_agent.membership.join import find_previous_node_ids
 from node_agent.membership.lifecycle import NodeLifecycle
@@ -51,6 +50,7 @@ from shoal_common.aio.loop_supervisor import Auxiliary, Critical, Supervisor
 from shoal_common.aio.supervise import wait_first
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.reports import NODE_LOOP_FAILURE
+from shoal_common.system.import_guard import InstallationChanged
 from shoal_common.version import VERSION
 from worker.data_plane.crypt.driver import (
     UnavailableDriver,

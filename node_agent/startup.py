@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from node_agent.manager_loader import MANAGER_ROLE, ManagerLoader
 from node_agent.state.directory import get_raft_dir
+from shoal_common.system.import_guard import ImportGuard
 from shoal_common.system.raft_storage import has_log
 from worker.data_plane.kernel.probes import check_kernel_support
 lazy from manager.raft import open_storage
@@ -30,7 +31,7 @@ class StartupTasks(NamedTuple):
 
 
 @contextmanager
-def begin_startup_tasks(data_root: Path) -> Iterator[StartupTasks]:
+def begin_startup_tasks(data_root: Path, guard: ImportGuard) -> Iterator[StartupTasks]:
     """Start the tasks. They do not read the daemon's state, which is not locked yet.
 
     Also imports the manager's code if the node has a Raft log.
@@ -45,4 +46,4 @@ def begin_startup_tasks(data_root: Path) -> Iterator[StartupTasks]:
         pool.shutdown(wait=False)
         if verifier is not None:
             import_module(MANAGER_ROLE)
-        yield StartupTasks(kernel_support, verifier, ManagerLoader())
+        yield StartupTasks(kernel_support, verifier, ManagerLoader(guard))

@@ -84,6 +84,7 @@ install_files() {
     pip_install() { "$prefix/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt "$@"; }
     rm -f "$prefix/lib/shoal-build-id"
     require_compiler "$prefix/bin/python"
+    touch -c "$prefix"/lib/python*/site-packages/shoal_common/version.py # a running daemon now loads no more modules
     if [ -n "$wheel" ]; then
         pip_install "$wheel"
         # pip skips a wheel whose version is installed, although the build may differ.

@@ -8,7 +8,6 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from node_agent.manager_loader import DAEMON_PACKAGES
 from shoal_common.aio.clock import ManualClock
 from testkit.api_client import RequestFailed, send_request
 from testkit.cluster_rig import REPOSITORY, Cluster
@@ -55,7 +54,7 @@ VALID_BODIES = {
 def cluster(tmp_path_factory):
     """A manager and a worker. The worker runs from a copy of the source, which a test can modify."""
     directory = tmp_path_factory.mktemp("fp")
-    for package in DAEMON_PACKAGES:
+    for package in ("manager", "node_agent", "shoal", "shoal_common", "stack_specs", "worker"):
         shutil.copytree(REPOSITORY / package, directory / "source" / package)
     program = ("-P", "-c", PROGRAM.format(path=str(directory / "modules")))
     with Cluster("fp", directory) as cluster:
@@ -131,7 +130,7 @@ def test_join_after_an_upgrade_is_refused_before_anything_is_saved(cluster):
     node = cluster.add("w2", program=("-P", "-c", PROGRAM.format(path=str(cluster.folder / "w2-modules"))))
     node.source = cluster.daemons["w1"].source
     node.start()
-    os.utime(node.source / "manager/manager.py", (3, 3))
+    os.utime(node.source / "shoal_common/version.py", (3, 3))
     with pytest.raises(RequestFailed, match="must restart before this node can join"):
         cluster.join(node, manager, "manager")
     assert node.get("/info")["Swarm"]["LocalNodeState"] == "inactive"
@@ -142,7 +141,7 @@ def test_join_after_an_upgrade_is_refused_before_anything_is_saved(cluster):
 @pytest.mark.soak
 def test_promotion_after_an_upgrade_waits_for_a_restart(cluster):
     manager, worker = cluster.daemons["m1"], cluster.daemons["w1"]
-    module = worker.source / "manager/manager.py"
+    module = worker.source / "shoal_common/version.py"
     worker.stop()
     worker.start()
     os.utime(module, (1, 1))

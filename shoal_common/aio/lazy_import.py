@@ -1,8 +1,8 @@
 """Loading of optional subsystems on first use, which keeps the daemon small and quick to start.
 
-An import can take long enough to delay Raft heartbeats, so it runs in a thread. It reads whatever is
-installed at that moment, which after an upgrade is newer than the running daemon. Defer libraries rather than
-Shoal's own modules where possible, and nothing that consensus, tasks or networking depend on.
+An import can take long enough to delay Raft heartbeats, so it runs in a thread. After an upgrade,
+`shoal_common.system.import_guard` refuses it until the daemon restarts. So defer nothing that consensus,
+tasks, networking or shutdown depend on.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ _loaded: set[str] = set()
 
 
 async def load_modules(*names: str) -> None:
-    """Import modules in a thread, so that later import statements return immediately.
+    """Import modules in a thread, so that their lazy imports resolve immediately.
 
     Raises Unavailable if a module cannot be imported.
     """
@@ -24,6 +24,12 @@ async def load_modules(*names: str) -> None:
             continue
         try:
             await asyncio.to_thread(import_module, name)
+        except Unavailable:  # from the import guard
+            raise
+        except OSError as error:
+            raise Unavailable(
+                f"cannot load {name}: {error}. Try again", code="module_unavailable", module=name
+            ) from error
         except ImportError as error:
             message = f"cannot load {name}: {error}"
             if isinstance(error, ModuleNotFoundError):

@@ -2,7 +2,6 @@
 
 import hashlib
 import os
-from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -28,18 +27,11 @@ def fingerprint_packages(*packages: str) -> str:
     """Return a value that changes when these packages of Shoal are edited or reinstalled.
 
     It is cached, so that a running daemon is unaffected by an installation in progress.
-    """
-    return read_fingerprint(Path(PACKAGE_ROOT), packages)
-
-
-def read_fingerprint(root: Path, packages: Iterable[str]) -> str:
-    """Return a digest of the names, sizes and times of the packages' source files, as they are now.
-
     Raises OSError if they cannot be listed, because a partial digest would look like a change.
     """
     digest = hashlib.sha256()
     for package in packages:
-        for directory, children, names in os.walk(root / package, onerror=_raise_unless_missing):
+        for directory, children, names in os.walk(Path(PACKAGE_ROOT, package), onerror=_raise_unless_missing):
             children[:] = sorted(set(children) - {"__pycache__"})
             for path in sorted(f"{directory}/{name}" for name in names if name.endswith(".py")):
                 with suppress(FileNotFoundError):

@@ -7,6 +7,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -25,6 +26,7 @@ from shoal_common.api.features import FEATURE_LEVEL
 from shoal_common.api.network.endpoint import EndpointUpdate
 from shoal_common.api.states import Role
 from shoal_common.rpc.client import RpcError
+from shoal_common.system.import_guard import ImportGuard, InstallationChanged
 from testkit.assertions import mentions, raises_code
 from tests.unit.node_agent.membership.test_lifecycle import FACTS, certified
 from worker.data_plane.plan.node_state import NodeNetworkState
@@ -175,16 +177,16 @@ async def test_queued_endpoint_updates_share_a_pass(state: StateDirectory) -> No
 
 @pytest.mark.parametrize("is_supervised", [False, True])
 async def test_promoted_node_keeps_its_session_for_a_requested_restart(
-    state: StateDirectory, tmp_path: Path, is_supervised: bool
+    state: StateDirectory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_supervised: bool
 ) -> None:
-    node, loader = member(state, HERE), ManagerLoader("missing_role", tmp_path)
+    guard = ImportGuard(str(tmp_path / "marker"))
+    node, loader = member(state, HERE), ManagerLoader(guard, "missing_role")
     vars(node._deps)["manager_loader"] = loader
     loader.request_restart = (lambda: None) if is_supervised else None
-    (tmp_path / "manager").mkdir()
-    (tmp_path / "manager/new.py").touch()
+    (tmp_path / "marker").touch()
     node._identity.set(certified(Role.MANAGER))
-    with raises_code(Unavailable, "installation_changed"):
-        await loader.load()  # later loads fail without waiting for a thread
+    monkeypatch.setattr(loader, "load", AsyncMock(side_effect=InstallationChanged))  # without a thread
+    loader.is_outdated = True
     async with background(node._watch_role):
         for _ in range(10):
             await asyncio.sleep(0)

@@ -1,0 +1,61 @@
+"""Tasks, networking, a failover and a shutdown import nothing, so they work after the files were upgraded."""
+
+import os
+import shutil
+
+import pytest
+
+from testkit.api_client import send_request
+from testkit.cluster_rig import REPOSITORY, Cluster
+from testkit.images import busybox_archive
+from testkit.waits import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.engine]
+
+PROGRAM = """
+import os, sys
+from node_agent.main import main
+def record(event, arguments):
+    if event == "import" and os.path.exists({path!r}):
+        with open({path!r}, "a") as file:
+            print(arguments[0], file=file)
+sys.addaudithook(record)
+main()
+"""
+
+
+def test_running_daemons_need_no_more_modules(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("late")
+    source, imports = directory / "source", directory / "imports"
+    for package in ("manager", "node_agent", "shoal", "shoal_common", "stack_specs", "worker"):
+        shutil.copytree(REPOSITORY / package, source / package)
+    program = ("-P", "-c", PROGRAM.format(path=str(imports)))
+    with Cluster("late", directory, program=program, source=source) as cluster:
+        first = cluster.bring_up(managers=3, workers=1, archive=busybox_archive(directory))
+        leader = cluster.leader()
+        followers = [node for name, node in cluster.daemons.items() if name != "w1" and node is not leader]
+        imports.touch()
+        os.utime(source / "shoal_common/version.py", (1, 1))  # as an installer does
+
+        first.docker("network", "create", "--driver", "overlay", "--opt", "encrypted", "back")
+        first.docker("secret", "create", "key", "-", stdin=b"key")
+        flags = ("--mode", "global", "--network", "back", "--publish", "8080:80", "--secret", "key")
+        flags += ("--init", "--detach", "--no-resolve-image")
+        first.docker("service", "create", "--name", "app", *flags, "shoal-lab", "sleep", "1000")
+        first.wait_running("app", 4)
+
+        leader.kill()
+        successor = cluster.leader(followers)
+        flags = ("--init", "--detach", "--no-resolve-image", "--constraint", "node.role==worker")
+        successor.docker("service", "create", "--name", "next", *flags, "shoal-lab", "sleep", "1000")
+        successor.wait_running("next", 1)
+        successor.docker("service", "rm", "next")
+        wait_until(
+            lambda: len(cluster.daemons["w1"].running().splitlines()) == 1, what="the task has stopped"
+        )
+
+        assert send_request(successor, "GET", "/metrics").code == "installation_changed"
+        for node in (cluster.daemons["w1"], *followers):
+            node.stop()
+            assert node.process.returncode == 0, node.tail()
+        assert set(imports.read_text().split()) <= {"node_agent.listeners.node_metrics"}
