@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -32,14 +33,26 @@ def test_running_daemons_need_no_more_modules(tmp_path_factory):
     program = ("-P", "-c", PROGRAM.format(path=str(imports)))
     with Cluster("late", directory, program=program, source=source) as cluster:
         first = cluster.bring_up(managers=3, workers=1, archive=busybox_archive(directory))
+        first.docker("config", "create", "proxy", "-", stdin=b"http: {middlewares: {zip: {compress: {}}}}")
+        first.shoal("swarm", "update", "--traefik-labels", "--traefik-files", "proxy")
         leader = cluster.leader()
         followers = [node for name, node in cluster.daemons.items() if name != "w1" and node is not leader]
+        for node in followers:
+            maps = Path(f"/proc/{node.pid}/maps")
+            wait_until(lambda maps=maps: "_yaml" in maps.read_text(), what="it can read the Traefik file")
         imports.touch()
         os.utime(source / "shoal_common/version.py", (1, 1))  # as an installer does
 
         first.docker("network", "create", "--driver", "overlay", "--opt", "encrypted", "back")
         first.docker("secret", "create", "key", "-", stdin=b"key")
         flags = ("--mode", "global", "--network", "back", "--publish", "8080:80", "--secret", "key")
+        flags += (
+            "--label",
+            "traefik.enable=true",
+            "--label",
+            "traefik.http.routers.app.rule=Host(`app.test`)",
+        )
+        flags += ("--label", "traefik.http.services.app.loadbalancer.server.port=80")
         flags += ("--init", "--detach", "--no-resolve-image")
         first.docker("service", "create", "--name", "app", *flags, "shoal-lab", "sleep", "1000")
         first.wait_running("app", 4)

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 
 from manager.ca.external import CfsslSigner
@@ -20,6 +20,7 @@ from manager.raft.proposer import StoreMachine
 from manager.raft.transport import PeerStreams
 from manager.store.store import Store
 from manager.web.certificates.preflight import HttpPreflight
+from manager.web.routes import list_route_modules
 from manager.web.url_checks.visitor import build_url_check
 from node_agent.console_server import ConsoleServer, open_console
 from node_agent.dependencies import NodeDependencies
@@ -53,6 +54,7 @@ from node_agent.state.durable import AsyncFile
 from node_agent.state.event_journal import EventJournal
 from node_agent.upgrade.storage import UpgradeStorage
 from shoal_common.aio.clock import align_interval
+from shoal_common.aio.lazy_import import load_modules
 from shoal_common.aio.loop_supervisor import Auxiliary, Critical
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.assignment import ManagerAddr
@@ -75,6 +77,7 @@ from shoal_common.rpc.framed_server import FramedServer
 from shoal_common.rpc.identity import Identity
 from shoal_common.rpc.pool import ConnectionPool
 from shoal_common.rpc.server import RpcServer
+from shoal_common.system.import_guard import InstallationChanged
 
 log = logging.getLogger(__name__)
 
@@ -195,6 +198,9 @@ async def run_manager(
                     partial(_report_problems, deps, manager, node.advertise_addr),
                     "manager report",
                     "this manager's problems are not reported",
+                ),
+                Auxiliary(
+                    partial(_preload_modules, deps, store), "module loader", "a failover can take longer"
                 ),
                 Critical(partial(_reload_certificate_on_change, bootstrap, identity)),
             ):
@@ -375,6 +381,14 @@ async def _report_problems(deps: NodeDependencies, manager: Manager, local_addr:
     finally:
         for subject in ("log", "lacked", "missed", "clones", *loops):
             deps.inventory.report_cluster_problem(subject, "")
+
+
+async def _preload_modules(deps: NodeDependencies, store: Store) -> None:
+    """Load what this manager would need as the leader. After an upgrade of its files, that is too late."""
+    while True:
+        with suppress(InstallationChanged):
+            await load_modules(*list_route_modules(store.snapshot))
+        await deps.clock.sleep(align_interval(deps.clock.monotonic(), _REPORT_INTERVAL))
 
 
 def _build_snapshot_controller(
