@@ -1,7 +1,5 @@
 """The shoal and docker commands, run on the same daemon."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

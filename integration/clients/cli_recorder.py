@@ -6,8 +6,6 @@ Run as a script where a docker CLI 28 is installed to write the tables again; th
     python -m integration.clients.cli_recorder tests/unit/shoal/cli/data
 """
 
-from __future__ import annotations
-
 import http.server
 import json
 import os

@@ -2,8 +2,6 @@
 docker CLI posts.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -5,8 +5,6 @@ Runs against a dockerd in swarm mode of its own, or against the socket that SHOA
 one-node swarm, manager, with the image `shoal-test:1`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

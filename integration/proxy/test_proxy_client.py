@@ -2,8 +2,6 @@
 with its exit codes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The ways to roll out a release, and to go back. Each step waits for its outcome and returns an exit code."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import time

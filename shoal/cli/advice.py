@@ -4,8 +4,6 @@ Variables become flags too, because they may have been set for only one command.
 is omitted, because a suggestion runs in the same directory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

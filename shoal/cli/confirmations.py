@@ -1,7 +1,5 @@
 """Shows a deployment plan's warnings, and prompts for the confirmations that it requires."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from shoal.cli.prompts import confirm_destructive_action, has_keyboard

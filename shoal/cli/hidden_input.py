@@ -3,8 +3,6 @@
 `getpass` would keep the first line of a longer paste, and discard the rest without a word.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import termios

@@ -7,8 +7,6 @@ own.
 Commands raise exceptions. Only this module prints them and sets the exit code.
 """
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

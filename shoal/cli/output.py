@@ -6,8 +6,6 @@ log file is on a full disk. The first error is recorded, and `main` reports it o
 A broken pipe is the exception. It terminates the command as usual, as in `shoal events | head`.
 """
 
-from __future__ import annotations
-
 import codecs
 import errno
 import io

@@ -4,8 +4,6 @@ Every such question goes through `ask`. `Command.run` copies --yes to the sessio
 list `YES` among its flags. A test finds the commands that can ask, and checks that they do.
 """
 
-from __future__ import annotations
-
 from shoal.cli.output import wrap_for
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import SWITCH, Flag

@@ -12,8 +12,6 @@ output methods escape them:
     print_raw    a document; escaped only if stdout is a terminal
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from os import PathLike

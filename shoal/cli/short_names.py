@@ -14,8 +14,6 @@ Each command's `names` field selects an action:
 Outside a project, a command makes no additional request unless it has failed.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterable, Mapping, Sequence

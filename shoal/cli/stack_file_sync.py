@@ -5,8 +5,6 @@ the exit status stay the same, and the one-line summary is printed only to a ter
 is not modified.
 """
 
-from __future__ import annotations
-
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError

@@ -4,8 +4,6 @@ CJK characters and emoji take two columns, and combining marks take none. Counti
 misalign tables and let redrawn lines wrap.
 """
 
-from __future__ import annotations
-
 import re
 lazy import unicodedata
 

@@ -4,8 +4,6 @@ Containers, images and volumes are local to an engine and absent from the swarm'
 proxies the request to each node. A node that does not respond causes a warning and a partial result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shoal.client.connection.client import Client, Json, Query

@@ -4,8 +4,6 @@ The engine reports only raw kernel counters. The formulas match the Docker CLI's
 `docker stats` agree.
 """
 
-from __future__ import annotations
-
 from shoal.client.connection.client import Json
 
 

@@ -3,8 +3,6 @@
 A plugin is a `docker-NAME` executable in one of the plugin directories.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

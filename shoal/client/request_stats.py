@@ -1,7 +1,5 @@
 """Text for the HTTP ingress measurements that `/shoal/usage` returns for a service."""
 
-from __future__ import annotations
-
 from shoal.client.connection.client import Json
 from shoal_common.text.percentages import format_percentage
 

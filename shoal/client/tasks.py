@@ -1,7 +1,5 @@
 """Task states and names, as the API reports them."""
 
-from __future__ import annotations
-
 from shoal.client.connection.client import Client, Json, get_or_none
 
 PROGRESS_STATES = (

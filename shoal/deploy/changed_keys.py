@@ -4,8 +4,6 @@ Diffs use Docker API paths, such as TaskTemplate.ContainerSpec.Args for `command
 not recognize.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The Compose keys for the fields of a service spec, which people know better than the API's paths."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 The origin is only a label, so nothing here fails. Without Git or a commit, it has only the user.
 """
 
-from __future__ import annotations
-
 import getpass
 import os
 import re

@@ -1,7 +1,5 @@
 """Removes a stack's objects, with one line of progress each, as `docker stack rm` does."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from functools import partial

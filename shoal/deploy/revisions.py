@@ -1,7 +1,5 @@
 """Text for the revisions that the API returns. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 
 from shoal.client.connection.client import Json

@@ -1,7 +1,5 @@
 """Orders the deployed services of a stack or project by their dependencies."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """Stack name validation."""
 
-from __future__ import annotations
-
 from shoal.client.errors import CliError
 
 

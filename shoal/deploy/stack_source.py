@@ -4,8 +4,6 @@ It lets users without the files view and edit a running stack, in the console or
 --deployed`. Service specs are not enough, because they preserve neither comments nor variables.
 """
 
-from __future__ import annotations
-
 import base64
 import posixpath
 import re

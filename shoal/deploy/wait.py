@@ -4,8 +4,6 @@ The leader drives the rollout, so waiting is optional. It can start on any machi
 continue across a leader change or a daemon restart.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ value then has an additional key with all of them, by registry. Docker ignores t
 login for the service's image in the usual fields.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -6,8 +6,6 @@ Every CLI command imports this module, so it must not import asyncio, ssl or ema
 A truncated response is an error. Otherwise, a partial log or image would look complete.
 """
 
-from __future__ import annotations
-
 import io
 import socket
 import sys

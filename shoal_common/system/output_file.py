@@ -4,8 +4,6 @@ Regular files are replaced atomically. Devices, FIFOs and /dev/stdout are writte
 followed, because renaming over them would break them for other processes.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Evaluator for parsed Go templates. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, assert_never
 

@@ -1,7 +1,5 @@
 """Template values for Go types that JSON lacks: structs, Stringers, and nil slices and maps. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 lazy import base64

@@ -5,8 +5,6 @@ ASCII. These are valid in free text, so this module never modifies or rejects th
 about commands, names and options.
 """
 
-from __future__ import annotations
-
 import re
 lazy import unicodedata
 

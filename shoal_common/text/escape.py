@@ -1,7 +1,5 @@
 """Escaping of untrusted text that could control a terminal, or hide or reorder output. No I/O."""
 
-from __future__ import annotations
-
 import re
 
 _NAMED_ESCAPES = {"\n": "\\n", "\r": "\\r", "\t": "\\t"}

@@ -1,7 +1,5 @@
 """Human-readable counts, sizes, durations and times. Durations follow Docker: `Up 3 minutes`. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 

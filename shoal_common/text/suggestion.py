@@ -8,8 +8,6 @@ The CLI sets the reader for a command, and the daemon for a request. Controllers
 nobody's flags. A command for another host or another person is plain text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

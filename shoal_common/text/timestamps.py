@@ -3,8 +3,6 @@
 `datetime` has only microseconds, so the fraction of a second is handled separately.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, tzinfo
 from functools import lru_cache
 

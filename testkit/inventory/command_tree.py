@@ -1,7 +1,5 @@
 """Describes the commands of `shoal` and `shoald` in one format, for the man pages and the manual."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -2,8 +2,6 @@
 YAML has its value.
 """
 
-from __future__ import annotations
-
 import base64
 import importlib
 import json

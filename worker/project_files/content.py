@@ -1,7 +1,5 @@
 """Converts between listings and the archives of content images, which have one layer. All functions block."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Collection, Iterator

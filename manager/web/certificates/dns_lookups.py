@@ -1,7 +1,5 @@
 """DNS queries for DNS-01 challenges: where the record belongs, and whether it has propagated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Asks a zone's authoritative name servers what they serve, independently of the provider's API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress

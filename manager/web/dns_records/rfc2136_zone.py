@@ -1,7 +1,5 @@
 """Zones on a server that accepts dynamic updates (RFC 2136). Needs no zone transfer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
 

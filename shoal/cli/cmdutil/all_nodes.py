@@ -1,7 +1,5 @@
 """The `--all-nodes` flag and column of listings such as `ps` and `images`. See `shoal.client.all_nodes`."""
 
-from __future__ import annotations
-
 from shoal.cli.formatting.columns import Column
 from shoal.client.flags.parser import SWITCH, Flag
 

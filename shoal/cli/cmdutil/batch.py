@@ -4,8 +4,6 @@ As in Docker, a failure does not stop the remaining names, and errors are report
 rolled back, because each name is a separate request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from shoal.cli.session import Session

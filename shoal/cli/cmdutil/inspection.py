@@ -3,8 +3,6 @@
 Missing objects are reported at the end, so a script still gets the others if one was removed concurrently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from shoal.cli.cmdutil.batch import fetch_each

@@ -1,7 +1,5 @@
 """Sends a test notification to the receivers of the swarm or of a team."""
 
-from __future__ import annotations
-
 from shoal.cli.session import Session
 from shoal.client.errors import CliError, SilentExit
 

@@ -3,8 +3,6 @@
 They apply `pruneFilters` from Docker's config.json, prompt for confirmation, and report the reclaimed space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

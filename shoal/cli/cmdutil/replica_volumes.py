@@ -1,7 +1,5 @@
 """Explains that replica 1 of a stateful service uses `data`, to a user who typed `data.1`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import wraps

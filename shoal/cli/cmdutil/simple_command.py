@@ -4,8 +4,6 @@ They differ only in the request and its query parameters, so modules such as com
 declaratively.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from shoal.cli.cmdutil.batch import SkipItem, run_for_each_parallel

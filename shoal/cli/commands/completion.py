@@ -1,7 +1,5 @@
 """`shoal completion SHELL`: prints the tab completion script for a shell."""
 
-from __future__ import annotations
-
 from shoal.cli.framework.command import Command, CommandGroup
 from shoal.cli.session import Session
 from shoal.client.flags.parser import ParsedArguments

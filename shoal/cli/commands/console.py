@@ -4,8 +4,6 @@ This process serves the page and proxies its requests to the daemon, so the daem
 printed URL contains a token that authenticates one browser. Listening on a non-loopback address requires TLS.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -3,8 +3,6 @@
 `shoal.client.connection.contexts` stores them in the same location as Docker's contexts.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re

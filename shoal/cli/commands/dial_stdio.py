@@ -3,8 +3,6 @@
 A remote client runs this over SSH for `-H ssh://HOST`, like Docker's command of the same name.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -3,8 +3,6 @@
 Without --until, the command runs until Ctrl-C or until its output pipe closes.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import UTC, datetime
 

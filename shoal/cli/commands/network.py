@@ -4,8 +4,6 @@ The API lists both together, distinguished by scope. A `swarm` network (overlay)
 every node. A `local` network exists only on the daemon's node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

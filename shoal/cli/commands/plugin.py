@@ -4,8 +4,6 @@ A plugin is an image that the engine runs with host privileges, such as device a
 grant these privileges before installation.
 """
 
-from __future__ import annotations
-
 from shoal.cli.cmdutil.batch import run_for_each
 from shoal.cli.cmdutil.inspection import inspect_each
 from shoal.cli.cmdutil.simple_command import per_name_command

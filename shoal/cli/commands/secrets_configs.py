@@ -4,8 +4,6 @@ One function builds both command groups. They differ in three ways: secret data 
 can be stored by an external driver, and `config create` always requires a file.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@ in scripts and monitoring. In a project's directory, a summary of the project fo
 prints the timeline instead, and exits with 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 

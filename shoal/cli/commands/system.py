@@ -3,8 +3,6 @@
 `info` is an alias for `system info`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from shoal.cli.cmdutil.all_nodes import ALL_NODES

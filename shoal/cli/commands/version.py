@@ -3,8 +3,6 @@
 The client version is shown even if the daemon is unreachable, because troubleshooting starts with it.
 """
 
-from __future__ import annotations
-
 import platform
 from typing import Any
 

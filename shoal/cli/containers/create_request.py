@@ -4,8 +4,6 @@ Most flags map to a single field, such as --memory to HostConfig.Memory; see the
 This module handles flags that interact or that set several fields.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ The engine also detects the sequence and closes the connection, but to the clien
 process exit. The client must distinguish the two to know whether to wait for an exit code.
 """
 
-from __future__ import annotations
-
 DEFAULT_DETACH_KEYS = "ctrl-p,ctrl-q"
 _CTRL_KEYS = "@abcdefghijklmnopqrstuvwxyz[\\]^_"
 """Keys that produce control codes 0 to 31 with Ctrl, indexed by code."""

@@ -1,7 +1,5 @@
 """Reads the result of an exec instance, which its stream doesn't carry."""
 
-from __future__ import annotations
-
 from shoal.client.connection.client import Client, Json
 from shoal.client.context import ClientContext
 from shoal.client.errors import CliError

@@ -6,8 +6,6 @@ names are also accepted. The Docker CLI instead requires logging in to the task'
 container ID.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 

@@ -7,8 +7,6 @@ If the remote process has a TTY, the local terminal is put in raw mode, so that 
 including Ctrl-C. Window size changes are forwarded as well.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

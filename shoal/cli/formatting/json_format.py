@@ -3,8 +3,6 @@
 Terminal control characters are written as JSON escapes, which leaves the decoded values unchanged.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -5,8 +5,6 @@ shell scripts and output formats, so commands are wrapped as click commands. Obj
 daemon, with a half-second timeout so that the shell never hangs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 

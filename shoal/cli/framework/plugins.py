@@ -3,8 +3,6 @@
 `shoal compose up` runs the same plugin as `docker compose up`, pointed at the Shoal daemon.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -4,8 +4,6 @@ The words are looked up in a table of jobs, translated to Shoal's nouns and verb
 command tree. `app logs`, `ps:scale` and `machines list` therefore need no entries of their own.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The layout follows the Docker CLI, except that descriptions wrap at the terminal
 flags, such as `service create`, list them in sections.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 lazy import textwrap
 

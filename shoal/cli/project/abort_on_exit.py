@@ -5,8 +5,6 @@ that doesn't exist yet and a task that ended without running are therefore never
 successive polls, and `run_until_exit` does the I/O.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Confirmation before a project's volumes are deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from shoal.cli.prompts import confirm_destructive_action

@@ -4,8 +4,6 @@
 Each is a step between the confirmation of the plan and its commit.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

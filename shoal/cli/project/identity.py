@@ -5,8 +5,6 @@ and write to its volumes. However, one project is often deployed from several pl
 server and CI. Only clear differences are therefore flagged, and explicit names are never checked.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping, Set

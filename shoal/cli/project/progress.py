@@ -4,8 +4,6 @@ On a terminal, each service has a status line that is redrawn in place. A file o
 result.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable, Collection, Mapping

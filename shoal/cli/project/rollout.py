@@ -4,8 +4,6 @@
 `start`, `restart` and `watch` differ only in the manifest that they render.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import cache

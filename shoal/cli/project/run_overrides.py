@@ -3,8 +3,6 @@
 They use the parsers of the Compose file, so that a flag means what the corresponding key means.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ The node creates the container but holds it at a start gate (`worker.tasks.start
 and then releases it, so no input or output is lost.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """What a command checks before it builds or deploys with stored variables, on the user's own computer."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

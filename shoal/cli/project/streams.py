@@ -1,7 +1,5 @@
 """Concurrent reading of several API streams, such as the logs of all services."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from queue import SimpleQueue
 from threading import Thread

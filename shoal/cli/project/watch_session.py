@@ -1,7 +1,5 @@
 """Setup of `develop.watch` for `project watch` and `up --watch`, including rebuilds and redeploys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from contextvars import copy_context

@@ -7,8 +7,6 @@ In a swarm, a restart always creates a new container. The synced files are there
 so that they exist before the process starts. The next `up` reverts to the image in the Compose file.
 """
 
-from __future__ import annotations
-
 import os
 import tarfile
 import tempfile

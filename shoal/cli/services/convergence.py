@@ -3,8 +3,6 @@
 The managers perform the update independently of the client, so Ctrl+C only stops the display.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 
 from shoal.cli.services.progress import LineDisplay, TerminalDisplay, build_view

@@ -3,8 +3,6 @@
 A terminal gets a table that is redrawn in place. A file or pipe gets one line per change.
 """
 
-from __future__ import annotations
-
 import shutil
 from datetime import datetime
 

@@ -4,8 +4,6 @@ The plan can't always predict that, because an image's user is unknown until a n
 failed container has both facts.
 """
 
-from __future__ import annotations
-
 import re
 import tarfile
 from collections.abc import Iterator

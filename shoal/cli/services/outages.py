@@ -1,7 +1,5 @@
 """Confirmation of a change that the managers expect to take a service down."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from shoal.cli.prompts import YES, confirm_destructive_action, has_keyboard

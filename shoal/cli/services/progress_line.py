@@ -1,7 +1,5 @@
 """One line of progress for an operation that the cluster performs, such as a backup, a move or a drain."""
 
-from __future__ import annotations
-
 from math import ceil
 lazy import shutil
 

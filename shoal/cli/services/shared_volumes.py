@@ -3,8 +3,6 @@
 The managers detect these changes. On a terminal, the user must confirm adding a second writer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shoal.cli.prompts import ask, has_keyboard

@@ -1,7 +1,5 @@
 """Waits for the rollout of an applied plan, in the same way for `up` and `stack deploy`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from shoal.cli.services.verdict import check_not_degraded, wait_for_verdict

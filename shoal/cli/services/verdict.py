@@ -1,7 +1,5 @@
 """Ends a deployment, rollback or restart with the managers' verdict on the stack's requests."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Sentences for people: wrapped at words on a terminal, and one line each in a file or pipe."""
 
-from __future__ import annotations
-
 from shoal.cli.output import get_terminal_width
 from shoal.cli.session import Session
 from shoal.cli.text_width import wrap_words

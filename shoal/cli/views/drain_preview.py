@@ -3,8 +3,6 @@
 Shows which tasks cannot be rescheduled and which services would be unavailable during maintenance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shoal.client.connection.client import Json

@@ -8,8 +8,6 @@ with the same reasons share a paragraph, and nodes with the same reason share a 
         constraint: node.labels.disk==ssd; m1 has no such label (same for m2, w1, w2 and 26 more nodes)
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 

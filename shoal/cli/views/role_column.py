@@ -1,7 +1,5 @@
 """The ROLE column of task lists, which appears only if a listed task has a primary check."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from shoal.cli.formatting.render import Listing, Row

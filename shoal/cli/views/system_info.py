@@ -1,7 +1,5 @@
 """Output of `info` and `system df -v`, in the same format as the Docker CLI."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 lazy from datetime import timedelta

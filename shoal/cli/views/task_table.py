@@ -4,8 +4,6 @@ API tasks contain only IDs, so service and node names are fetched and cached. Wi
 also show why the closest matching nodes rejected them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """`status --since`: prints the managers' timeline, in the user's time zone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 

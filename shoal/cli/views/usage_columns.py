@@ -3,8 +3,6 @@
 Nodes report these metrics to the leader every few seconds. A node that has not reported shows "?".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from shoal.client.connection.client import Client, Json, encode_filters

@@ -7,8 +7,6 @@ Archives from containers are untrusted. They may contain links and paths that es
 path is checked before it is written.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Streams archives to the daemon from a file or stdin, in chunks to keep memory use constant."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

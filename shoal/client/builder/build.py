@@ -5,8 +5,6 @@ engine's build API, and `shoal.client.builder.session` serves BuildKit's request
 SSH agents. See docs/adr/0007-builds-with-buildx.md.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Selects where a project is built: on the connected node, or for a team member, on the client's Docker."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from functools import cached_property

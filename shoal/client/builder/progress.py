@@ -4,8 +4,6 @@ BuildKit runs steps in parallel, so their logs interleave. The step name is prin
 output switches to another step.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable, Iterator
 from typing import Any, TextIO

@@ -8,8 +8,6 @@ The session does not offer to fetch tokens, so the engine does that itself. Only
 trust the registry. Field numbers are those of BuildKit's `auth.proto`, `secrets.proto` and `ssh.proto`.
 """
 
-from __future__ import annotations
-
 import csv
 import os
 import select

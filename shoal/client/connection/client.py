@@ -7,8 +7,6 @@ Paths are unversioned, which selects the latest API version in both Shoal and Do
 would cost an extra round trip per command.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

@@ -4,8 +4,6 @@ Sharing the file gives users one set of logins, proxies and table formats. `Flag
 that supply flag defaults. Shoal writes only credentials to it; see `credential_store`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container, Mapping
 from os import PathLike

@@ -4,8 +4,6 @@ Given an ssh:// address, a plugin would log in by itself, run `docker` on the ho
 also drop a token: buildx builds without the headers that Docker's client is configured to send.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import ssl

@@ -4,8 +4,6 @@ A manager is selected before a request is sent, and only after its daemon has re
 is never sent again from here. It only makes the next connection select again.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -13,8 +13,6 @@ control master. A connection takes one of three paths:
 its own master.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json

@@ -4,8 +4,6 @@ One thread serves both directions with non-blocking sockets, because a TLS socke
 threads at once. Neither side is read while its earlier data is unsent, which provides backpressure.
 """
 
-from __future__ import annotations
-
 import json
 import selectors
 import socket

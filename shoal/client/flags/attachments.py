@@ -5,8 +5,6 @@ source=key,target=server.key,mode=0400`) to an API object. Error messages match 
 are dispatched through `_MOUNT_SETTERS`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from typing import Any

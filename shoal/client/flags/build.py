@@ -4,8 +4,6 @@ The engine provides the classic builder and BuildKit. The `buildx` plugin expose
 Engine API lacks. These tables record which builder each flag requires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from shoal.client.flags.key_values import DISABLE_CONTENT_TRUST, EXTRA_HOSTS, LABELS, ULIMIT

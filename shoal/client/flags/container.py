@@ -3,8 +3,6 @@
 `shoal.cli.containers.create_request` handles flags that have no direct mapping.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shoal.client.flags.attachments import MOUNT

@@ -1,7 +1,5 @@
 """Parsers for the GPU, device, block I/O, restart and attach flags of `run`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from shoal.client.flags import values

@@ -4,8 +4,6 @@ Each raises ValueError on invalid input. Accepted syntax and error messages matc
 corresponding `FlagType` constants are at the end of the module.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@
 `ports` parses the same syntax for services, which use a different API type and different range semantics.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Mapping, Sequence
 

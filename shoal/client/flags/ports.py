@@ -7,8 +7,6 @@ ADDRESS is a Shoal extension that restricts the port to one host address. The Do
 so `extensions.publish_on` sends it in a header. See `port_bindings` for standalone containers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from ipaddress import AddressValueError, IPv4Address
 from typing import Any

@@ -4,8 +4,6 @@ Scalar flags are shared. For each list, `create` has one repeatable flag and `up
 --NAME-rm. Names match the Docker CLI. Shoal-specific flags are in `service_options`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from shoal.client.flags.attachments import CONFIG, MOUNT, NETWORK, SECRET

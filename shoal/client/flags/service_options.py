@@ -7,8 +7,6 @@ Users often try `docker run` flags on a service. `RUN_OPTIONS` lists the support
 supplies the "unknown flag" hint for the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from shoal.client.flags.parser import LIST, TEXT, TEXT_DURATION, Flag, FlagType

@@ -4,8 +4,6 @@
 subnet that contains them.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping, Sequence
 from typing import Any

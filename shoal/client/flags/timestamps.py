@@ -4,8 +4,6 @@ Accepts a date, an ISO timestamp, Unix time or a relative time: `2026-01-02T15:0
 `yesterday`, `yesterday 14:00`, `2 hours ago`.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import datetime, timedelta

@@ -4,8 +4,6 @@ Messages keep Go's function prefixes, such as `strconv.ParseInt: ...`, because u
 Invalid values raise ValueError, and `parser` adds the flag name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 lazy import csv

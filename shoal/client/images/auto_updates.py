@@ -3,8 +3,6 @@
 The managers apply the same rule for other clients. The CLI needs it to preview a deploy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shoal.client.connection.client import Json

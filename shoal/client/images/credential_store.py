@@ -3,8 +3,6 @@
 `shoal login` and `docker login` therefore share credentials. `registry_auth` reads them.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -4,8 +4,6 @@ On a terminal, each layer has one line that is redrawn in place. A file or pipe 
 because progress updates would produce thousands of lines.
 """
 
-from __future__ import annotations
-
 import shutil
 import threading
 import time

@@ -4,8 +4,6 @@ The engine performs the transfer but stores no credentials, so each request carr
 registry. `push_to_nodes` copies an image directly to other nodes, for swarms without a registry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from io import StringIO
 from itertools import chain

@@ -3,8 +3,6 @@
 The reference parser is in `shoal_common.text.images`.
 """
 
-from __future__ import annotations
-
 import json
 
 from shoal.client.errors import CliError

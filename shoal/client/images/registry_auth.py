@@ -5,8 +5,6 @@ or else from where `docker login` stores them: a credential helper backed by the
 config.json.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

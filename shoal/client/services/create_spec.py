@@ -8,8 +8,6 @@ match the Docker CLI exactly, or switching between clients would restart all tas
 contains reference specs from the Docker CLI.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

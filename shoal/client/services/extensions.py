@@ -11,8 +11,6 @@ Docker CLI drops unknown fields when it updates a service. The Docker daemon ign
 `stack_specs.options.service_options` parses the values.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Mapping, Sequence

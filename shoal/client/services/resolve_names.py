@@ -3,8 +3,6 @@
 Specs reference objects by ID, because a name can be reused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from typing import Any
 

@@ -7,8 +7,6 @@ as in the Docker CLI, which makes repeated updates idempotent. tests/unit/shoal/
 specs from the Docker CLI.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any

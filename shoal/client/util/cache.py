@@ -1,7 +1,5 @@
 """The user's private cache directory, `~/.cache/shoal`."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ For example, if `current` is a symlink to the latest release, a mount of ./data 
 instead of one release's directory.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ Python decodes invalid UTF-8 in a variable as lone surrogates. JSON would pass t
 container would get a different value than the user set. Such variables are rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from shoal.client.errors import CliError

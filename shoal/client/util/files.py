@@ -3,8 +3,6 @@
 Any file can be a disk image or an endless device, so no function here reads more than a limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import BinaryIO

@@ -3,8 +3,6 @@
 The API has no ignore-case option, so each letter is expanded to a bracket expression with both cases.
 """
 
-from __future__ import annotations
-
 import re
 
 _TOKEN = re.compile(

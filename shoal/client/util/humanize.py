@@ -3,8 +3,6 @@
 Scripts compare and parse this output, so it matches the Docker CLI exactly.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 lazy from zoneinfo import ZoneInfo
 

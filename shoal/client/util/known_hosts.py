@@ -3,8 +3,6 @@
 The cluster trusts only these keys. Nodes cannot prompt to verify a key, and must not accept unverified ones.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from urllib.parse import urlsplit
 lazy import subprocess

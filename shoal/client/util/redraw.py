@@ -1,7 +1,5 @@
 """Redraws lines of progress output in place."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

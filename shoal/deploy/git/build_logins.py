@@ -3,8 +3,6 @@
 A login is stored and used only if the registry accepts it, so an expired token never breaks a working build.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterable, Mapping

@@ -6,8 +6,6 @@ daemon applies the manifest, so that a deposed leader's subprocess cannot. A pre
 nothing.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import closing

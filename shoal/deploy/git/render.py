@@ -5,8 +5,6 @@ and memory, so a resource limit stops this process rather than the daemon. It is
 registry credentials.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import sys

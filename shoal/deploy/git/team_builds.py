@@ -4,8 +4,6 @@ They run on the leader's engine, which also has other teams' images. This module
 could read, and the daemon decides whether the team may use them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 The project is loaded as usual, while its reads of files and variables are recorded.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable, Mapping

@@ -5,8 +5,6 @@ removes the containers. In a cluster, a replica keeps the volume of an image's V
 declares that path, so `volumes_from` must lead to that volume too.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

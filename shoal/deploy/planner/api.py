@@ -5,8 +5,6 @@ A manager implements `PlannerApi` by calling its own handlers
 plans on the client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 lazy import builtins

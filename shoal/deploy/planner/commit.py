@@ -1,7 +1,5 @@
 """Turns a planned deployment into the requests of one atomic deploy. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

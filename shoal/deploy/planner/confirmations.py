@@ -1,7 +1,5 @@
 """The consequences of a plan that the user must accept. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from shoal.client.connection.client import Json

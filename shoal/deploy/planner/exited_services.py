@@ -4,8 +4,6 @@ The orchestrator does not restart a service if its restart policy forbids it or 
 this check, a user who has fixed the cause would also have to change the Compose file.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 

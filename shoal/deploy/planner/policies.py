@@ -1,7 +1,5 @@
 """Applies a manifest's policies to its services, given the deployed ones. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from typing import Any
 

@@ -4,8 +4,6 @@ Services share these, so a change can reach one that the manifest does not selec
 of its own, and the user must confirm it. A service outside the stack is named in a warning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 
 from msgspec.structs import replace

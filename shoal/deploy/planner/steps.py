@@ -10,8 +10,6 @@ replaces names with IDs, so both sides are normalized first (`_normalize_spec`).
 appear to change. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import Any

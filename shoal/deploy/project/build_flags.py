@@ -1,7 +1,5 @@
 """Conversion of a Compose `build` section to `shoal build` flags."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence

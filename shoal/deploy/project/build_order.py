@@ -4,8 +4,6 @@ A Dockerfile can start from another service's image without declaring it. If it 
 Dockerfile uses, builds stay in the order of the services.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 

@@ -1,7 +1,5 @@
 """Plan output for `up`: one line per changed object, plus notes on swarm-specific behavior."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 

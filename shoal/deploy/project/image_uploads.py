@@ -1,7 +1,5 @@
 """Uploads a team member's builds from the client's Docker, without the layers that the manager has."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

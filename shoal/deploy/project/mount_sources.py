@@ -1,7 +1,5 @@
 """Describes the files, directories and volumes that a project mounts, for the planner to place."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from posixpath import normpath
 

@@ -4,8 +4,6 @@ As in Compose, the published image is used unless the service was built before o
 service that has only the `image` of another service's build follows that service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
 

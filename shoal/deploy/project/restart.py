@@ -4,8 +4,6 @@ Compose bind-mounts project files, so users expect a restart to pick up their ed
 files of the restarted services, and their deployed specs instead of those in the Compose file.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Collection, Mapping
 from typing import Any

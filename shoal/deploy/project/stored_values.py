@@ -4,8 +4,6 @@ The loader gets a view of the checkout in which the stored variables are the unt
 file is at its path. Nothing is written to disk.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Iterable, Mapping

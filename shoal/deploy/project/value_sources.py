@@ -3,8 +3,6 @@
 The managers decide what follows from that. See `shoal.deploy.planner.stale_values`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

@@ -5,8 +5,6 @@ is recorded as text and keys only if those reproduce its loaded value. Any other
 alone, and so needs a deployment from the files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping

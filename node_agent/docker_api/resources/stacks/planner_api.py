@@ -4,8 +4,6 @@ The planner therefore sees exactly what the caller could request, with the same 
 the routes in `_READ_ONLY_ROUTES` are reachable, so it cannot write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence

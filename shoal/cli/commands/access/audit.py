@@ -1,7 +1,5 @@
 """`shoal audit`: shows the swarm's audit log. The managers retain the last 5,000 entries."""
 
-from __future__ import annotations
-
 from shoal.cli.formatting.columns import Column, print_objects
 from shoal.cli.formatting.render import FORMAT, QUIET
 from shoal.cli.framework.command import Command

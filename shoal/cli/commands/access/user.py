@@ -5,8 +5,6 @@ header by API clients. Each credential can be revoked individually, for example 
 docs/guides/teams.md.
 """
 
-from __future__ import annotations
-
 import getpass
 import sys
 from collections.abc import Iterator, Mapping

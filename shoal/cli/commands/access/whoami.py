@@ -1,7 +1,5 @@
 """`shoal whoami`: show the authenticated user, their team roles and their resource usage against limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

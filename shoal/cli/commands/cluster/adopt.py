@@ -3,8 +3,6 @@
 The conversion modifies the host and requires root, so this command only execs `shoald`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A snapshot contains all secrets, so the file is readable only by its owner. It i
 download, so that an incomplete snapshot is not first discovered during a disaster.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import BinaryIO
 

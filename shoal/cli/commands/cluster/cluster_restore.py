@@ -3,8 +3,6 @@
 The leader restores the data, so an interrupted command can simply be repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -3,8 +3,6 @@
 The checks and the host's settings belong to `shoald`, so this command locates and execs it.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

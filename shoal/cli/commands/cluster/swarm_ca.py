@@ -4,8 +4,6 @@ Nodes authenticate each other with certificates signed by the root CA. A rotatio
 certificate from the new root. Both roots are trusted until it completes, so there is no downtime.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

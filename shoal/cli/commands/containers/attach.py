@@ -4,8 +4,6 @@
 containers.
 """
 
-from __future__ import annotations
-
 from shoal.cli.cmdutil.batch import run_for_each
 from shoal.cli.containers import attach as main_process
 from shoal.cli.containers import terminal

@@ -4,8 +4,6 @@ They act on the engine of the daemon's node. Most also accept a task (`web.2`), 
 the manager then proxies the request.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from shoal.cli.cmdutil.batch import fetch_each

@@ -1,7 +1,5 @@
 """`container ls` and `ps`: list the containers on this node's engine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

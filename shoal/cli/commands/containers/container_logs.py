@@ -3,8 +3,6 @@
 If no container has the name, it is treated as a service, as in `service logs`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from shoal.cli.containers import terminal

@@ -4,8 +4,6 @@ Use `service update` for tasks, because an updated container would eventually be
 limits.
 """
 
-from __future__ import annotations
-
 from shoal.cli.cmdutil.batch import run_for_each
 from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session

@@ -4,8 +4,6 @@ Tasks are addressed by service and slot, as in `shoal exec web.2 sh`. Unlike Doc
 engine's containers, the manager proxies the connection to the task's node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from shoal.cli.containers import attach, terminal

@@ -4,8 +4,6 @@ The engine streams samples per container. One thread reads each stream, and the 
 latest samples.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from contextlib import suppress

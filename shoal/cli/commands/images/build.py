@@ -1,7 +1,5 @@
 """`build`: builds an image from a Dockerfile. See `shoal.client.builder.build`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 

@@ -1,7 +1,5 @@
 """`shoal builder`: manages builds and the build cache. `build` is also a top-level command."""
 
-from __future__ import annotations
-
 from shoal.cli.cmdutil.prune import FORCE, confirm, print_reclaimed_space, print_removed, read_prune_filters
 from shoal.cli.framework.command import Command, CommandGroup, LazyCommand
 from shoal.cli.prompts import YES

@@ -1,7 +1,5 @@
 """`shoal image` commands and their top-level aliases, which manage images on this node's engine."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any

@@ -3,8 +3,6 @@
 Credentials are shared with the Docker CLI, so one login applies to both clients. See `credential_store`.
 """
 
-from __future__ import annotations
-
 import getpass
 import sys
 

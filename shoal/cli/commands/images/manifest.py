@@ -4,8 +4,6 @@ This is the only command that contacts a registry directly, because the Engine A
 See `registry_client`.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -5,8 +5,6 @@ then warns that the node must not be shut down yet. It also warns about tasks th
 and about jobs that it interrupts.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """`node inspect`: show nodes as JSON or in human-readable form."""
 
-from __future__ import annotations
-
 from shoal.cli.cmdutil.inspection import INSPECT_FLAGS, inspect_each
 from shoal.cli.formatting.render import format_page
 from shoal.cli.framework.command import Command

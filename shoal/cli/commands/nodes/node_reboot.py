@@ -4,8 +4,6 @@ The leader performs the reboots. This command previews them, asks if necessary, 
 keeps polling while the node that it is connected to reboots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from shoal.cli.framework.command import Command, Waits

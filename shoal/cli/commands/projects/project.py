@@ -4,8 +4,6 @@ Most subcommands are in separate modules: `project_views` (listings), `project_l
 (container access) and `project_lifecycle` (start and stop).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

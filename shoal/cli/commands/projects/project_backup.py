@@ -1,7 +1,5 @@
 """`project backup` and `project restore`: the data of all services of a project at once."""
 
-from __future__ import annotations
-
 from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
     confirm_project,

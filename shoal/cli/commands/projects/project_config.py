@@ -1,7 +1,5 @@
 """`project config`: show a Compose project in canonical form, or list parts of it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable
 from functools import partial

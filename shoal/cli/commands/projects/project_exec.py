@@ -3,8 +3,6 @@
 These commands resolve a Compose service name to a container, then delegate to the regular commands.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

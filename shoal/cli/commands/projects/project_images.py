@@ -1,7 +1,5 @@
 """Image commands for Compose projects: `project build`, `pull` and `push`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, nullcontext
 from io import StringIO

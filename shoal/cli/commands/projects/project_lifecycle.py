@@ -1,7 +1,5 @@
 """Lifecycle commands for Compose projects, such as `project start`, `stop` and `restart`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """`project logs`: show service logs from all nodes, in the same format as `up`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from shoal.cli.commands.projects.project import (

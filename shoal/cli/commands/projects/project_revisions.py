@@ -3,8 +3,6 @@
 They do what `stack history` and `stack rollback` do, and describe it in the words of the Compose file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """`project status`: the output of `status` for a project that flags select, and that must be deployed."""
 
-from __future__ import annotations
-
 from shoal.cli.commands.projects.project import PROJECT_FLAGS, resolve_project_name
 from shoal.cli.commands.status import SINCE, print_report, print_summary
 from shoal.cli.framework.command import Command

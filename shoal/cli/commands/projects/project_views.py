@@ -3,8 +3,6 @@
 The output uses Compose's columns and covers containers on all nodes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any

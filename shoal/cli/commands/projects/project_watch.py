@@ -1,7 +1,5 @@
 """`project watch` and `up --watch`: sync file changes to running containers."""
 
-from __future__ import annotations
-
 from threading import Event
 
 from shoal.cli.commands.projects import up

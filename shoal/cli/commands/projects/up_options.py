@@ -1,7 +1,5 @@
 """What the flags of `up` and `create` mean, and which of them contradict each other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace

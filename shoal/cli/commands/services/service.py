@@ -4,8 +4,6 @@ Subcommands are imported lazily from separate modules, so that `service ls` does
 flags of `create`.
 """
 
-from __future__ import annotations
-
 from shoal.cli.framework.command import CommandGroup, LazyCommand
 
 group = CommandGroup(

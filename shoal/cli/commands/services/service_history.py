@@ -3,8 +3,6 @@
 `service rollback --to` restores any of them.
 """
 
-from __future__ import annotations
-
 import copy
 
 from shoal.cli.formatting.render import FORMAT, NO_TRUNC, Listing, get_output_format, print_listing, truncate

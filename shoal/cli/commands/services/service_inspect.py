@@ -4,8 +4,6 @@ The --pretty output matches the Docker CLI, because scripts parse it. Shoal exte
 they are set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 This is the most frequently used command, so it must start quickly. See docs/design/clients.md#cli.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """`service ps`: list the tasks of services, newest first within each slot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from shoal.cli.framework.command import Command, Names

@@ -4,8 +4,6 @@ As in Docker, running tasks are not rescheduled unless --rebalance is set on the
 node therefore stays empty until the next update or this command.
 """
 
-from __future__ import annotations
-
 from shoal.cli.commands.services.service_ps import resolve_service_ids
 from shoal.cli.framework.command import Command, Names, Waits
 from shoal.cli.services import restarts

@@ -3,8 +3,6 @@
 The cluster performs the rebuild. This command previews it, asks, and shows the new task's progress.
 """
 
-from __future__ import annotations
-
 from shoal.cli.framework.command import Arity, Command, Names, Waits
 from shoal.cli.prompts import YES, confirm_destructive_action
 from shoal.cli.services.restarts import Affected, fetch_targets, wait_for_restart

@@ -1,7 +1,5 @@
 """`service rm`: remove services. Returns immediately, and the tasks stop in the background."""
 
-from __future__ import annotations
-
 from shoal.cli.cmdutil.simple_command import per_name_command
 from shoal.cli.framework.command import Names
 

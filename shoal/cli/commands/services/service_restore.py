@@ -3,8 +3,6 @@
 The cluster performs the restore. This command previews it, asks, and waits until the services are healthy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from decimal import Decimal
 

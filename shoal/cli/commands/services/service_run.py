@@ -3,8 +3,6 @@
 A scheduled job has one run per scheduled time. The list also includes skipped times, with the reason.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from shoal.cli.formatting.render import FORMAT, NO_TRUNC, Listing, get_output_format, print_listing, truncate

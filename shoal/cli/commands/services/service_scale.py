@@ -1,7 +1,5 @@
 """`service scale`: set the replica counts of services, with one update per service."""
 
-from __future__ import annotations
-
 from shoal.cli.framework.command import Command, Names, Waits
 from shoal.cli.prompts import YES
 from shoal.cli.services import shared_volumes

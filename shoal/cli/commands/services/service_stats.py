@@ -3,8 +3,6 @@
 Also shows each service's memory limit, its HTTP ingress requests and the autoscaler's decision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from shoal.cli.commands.services.service_ps import raise_for_missing_services, resolve_service_ids

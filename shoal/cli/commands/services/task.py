@@ -4,8 +4,6 @@ The Docker CLI has no such command group. Its equivalents, `inspect --type task`
 work.
 """
 
-from __future__ import annotations
-
 from shoal.cli.cmdutil.inspection import inspect_each
 from shoal.cli.commands.services.service_logs import SERVICE_LOG_FLAGS, stream_task_logs
 from shoal.cli.formatting.render import INSPECT_FORMAT

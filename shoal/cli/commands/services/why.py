@@ -4,8 +4,6 @@ A pending task only reports "no suitable node". Any manager can rerun the schedu
 each node lacks. The `reasons` module formats the response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from shoal.cli.cmdutil.batch import fetch_each

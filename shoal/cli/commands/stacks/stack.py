@@ -4,8 +4,6 @@ A stack is not a cluster object, but the set of objects that share a namespace l
 also work on stacks deployed with the Docker CLI.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from shoal.cli.commands.services.service_list import show_services

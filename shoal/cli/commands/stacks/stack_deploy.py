@@ -5,8 +5,6 @@ The files are rendered into a manifest, which the managers plan and then commit 
 --detach=false, the command waits until all services have converged or one has failed.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ The cluster polls the repository and deploys each new commit, so CI needs no acc
 commands only configure the sync and report its result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

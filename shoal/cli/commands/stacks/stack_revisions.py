@@ -3,8 +3,6 @@
 They work for any stack that Shoal deployed: from a stack file, a Compose project or a Git repository.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

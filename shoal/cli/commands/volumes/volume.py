@@ -3,8 +3,6 @@
 For volumes that tasks are pinned to, also shows and changes the primary node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Set
 from datetime import UTC, datetime
 from typing import Any

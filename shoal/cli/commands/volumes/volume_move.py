@@ -3,8 +3,6 @@
 The cluster performs the move. This command starts it, shows its progress and waits for the tasks.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The cluster performs the replication. This command only waits for the first sync.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Uploads whole directories as images, to fill volumes whose driver keeps the files elsewhere."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The plan's notes on a project's files: at most one of each kind, however many trees there are. Pure."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

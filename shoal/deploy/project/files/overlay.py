@@ -3,8 +3,6 @@
 `worker.project_files.overlay` decides what is copied and what is shared.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 from collections.abc import Iterator

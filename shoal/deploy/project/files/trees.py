@@ -1,7 +1,5 @@
 """Reads the part of a local tree that a project's mounts show, and lists it for a volume or an image."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import posixpath

@@ -3,8 +3,6 @@
 Rollback is tested in tests/unit/manager/deployments.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import itertools

@@ -1,7 +1,5 @@
 """A daemon that answers all requests with hostile text: names, labels, errors, lines of logs, progress."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import socketserver

@@ -1,7 +1,5 @@
 """The promise: with any standard output and input, a command ends in one line and the right status."""
 
-from __future__ import annotations
-
 import io
 import os
 import shlex

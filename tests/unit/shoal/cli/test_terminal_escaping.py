@@ -4,8 +4,6 @@ Every command runs against a daemon all of whose text is hostile. A command that
 table.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import sys

@@ -1,7 +1,5 @@
 """People name the parts of their project as in the file, or as Compose names its containers."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock

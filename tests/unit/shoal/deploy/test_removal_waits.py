@@ -1,7 +1,5 @@
 """A stack's networks are removed once nothing uses them, and no wait outlasts its use."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

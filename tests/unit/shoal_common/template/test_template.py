@@ -2,8 +2,6 @@
 Docker's client.
 """
 
-from __future__ import annotations
-
 from itertools import repeat
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads projects whose files are texts of a test."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 Each file in `examples` has the files of a project, and the model that docker-compose 5.5.1 made of them.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """A stack file that is written from what runs changes nothing when it is deployed."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

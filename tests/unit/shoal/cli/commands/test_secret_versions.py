@@ -2,8 +2,6 @@
 it, but for no job.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ The table under data/ holds command lines, and what docker CLI 29 asked for beyo
 flags ("bare").
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The promise: tables, JSON lines, quiet listings and times look as they do in Docker's CLI."""
 
-from __future__ import annotations
-
 import io
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A table on a terminal fits it without cutting a cell, and has colors for states."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import pkgutil

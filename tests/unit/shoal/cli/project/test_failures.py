@@ -1,7 +1,5 @@
 """People read once why a service does not run, and the next `up` tries again."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

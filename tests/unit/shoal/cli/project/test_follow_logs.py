@@ -1,7 +1,5 @@
 """`up` and `logs -f` stay with the services that are left, and end with the last one."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import MagicMock
 

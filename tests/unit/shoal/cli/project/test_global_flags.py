@@ -1,7 +1,5 @@
 """The flags of `docker compose` work where people type them: before the command."""
 
-from __future__ import annotations
-
 import pytest
 
 from shoal.cli.main import parse_project_flags

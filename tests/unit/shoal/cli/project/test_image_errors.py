@@ -1,7 +1,5 @@
 """A mistyped image is told apart from a registry that does not answer."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

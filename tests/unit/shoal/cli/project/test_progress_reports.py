@@ -1,7 +1,5 @@
 """Commands of a project say what they wait for, and why a service does not run."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import Any
 from unittest.mock import MagicMock

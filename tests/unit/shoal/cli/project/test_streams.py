@@ -1,7 +1,5 @@
 """The logs of several services arrive in one stream, and one that fails does not hide the others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """`up` shows what it does, follows all services at once, and leaves tasks where their folders are."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The progress lines that a command shows for the rows that a manager reports."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -5,8 +5,6 @@ The tables under data/ hold lines of commands and the specs that docker CLI 28 m
 integration/clients/cli_recorder.py writes them.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -2,8 +2,6 @@
 Docker's CLI does.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import json

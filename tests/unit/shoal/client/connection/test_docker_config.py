@@ -1,7 +1,5 @@
 """The promise: what a user has set in Docker's config.json holds for our client, too."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

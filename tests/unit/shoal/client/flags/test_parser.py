@@ -1,7 +1,5 @@
 """The promise: a command line is read as Docker's CLI reads it."""
 
-from __future__ import annotations
-
 import pytest
 
 from shoal.cli.framework.command import Arity

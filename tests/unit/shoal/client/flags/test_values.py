@@ -1,7 +1,5 @@
 """The promise: values are spelt as for Docker's CLI, and what cannot be meant is refused."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 from pathlib import Path

@@ -2,8 +2,6 @@
 server gives for it.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import http.server

@@ -2,8 +2,6 @@
 is refused by name.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

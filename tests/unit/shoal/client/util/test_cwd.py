@@ -2,8 +2,6 @@
 stays a link.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

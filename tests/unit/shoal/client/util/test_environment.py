@@ -2,8 +2,6 @@
 refused by its name.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -2,8 +2,6 @@
 regular file once it is whole.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import stat

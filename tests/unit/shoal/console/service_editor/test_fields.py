@@ -1,7 +1,5 @@
 """Each option of `service update` has a line that says what it made, and that makes it again."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """The files of a commit never lead to those of the manager that deploys it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Services run where their data is, and never start with empty data while it may be elsewhere."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The services of a stack share images and registries, which are asked once and at the same time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -2,8 +2,6 @@
 to restart its tasks.
 """
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from shoal.cli.commands.stacks.stack_deploy import format_variables_hint

@@ -2,8 +2,6 @@
 ends, with the reason.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import textwrap

@@ -1,7 +1,5 @@
 """Existing anonymous volumes are not forgotten when a project moves to the cluster, or starts to share them."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The flags of `up` and `run` change a project as they do in Compose, and the services beside it stay."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

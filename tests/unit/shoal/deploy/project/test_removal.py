@@ -1,7 +1,5 @@
 """`down -v` deletes the data of the node that was named, or none."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import MagicMock

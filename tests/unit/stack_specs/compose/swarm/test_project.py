@@ -1,7 +1,5 @@
 """What a Compose project becomes on a swarm: every key has an effect, a note, or a refusal."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

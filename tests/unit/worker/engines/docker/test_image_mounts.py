@@ -1,7 +1,5 @@
 """Older engines mount a folder as a volume, which is never empty in place of its files."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A change of a service is written into its stack's file: this change, whole, and nothing else."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any, cast

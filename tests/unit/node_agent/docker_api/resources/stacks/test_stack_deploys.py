@@ -1,7 +1,5 @@
 """A deploy is carried out as a whole or not at all, on the versions that its plan was made from."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -2,8 +2,6 @@
 stack.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 Pure, but for the folders that are packed.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import tarfile

@@ -1,7 +1,5 @@
 """What the logs of a service lack is said in words that a reader understands."""
 
-from __future__ import annotations
-
 from io import BytesIO, StringIO
 from types import SimpleNamespace
 from typing import Any, cast

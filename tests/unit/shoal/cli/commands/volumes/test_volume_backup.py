@@ -1,7 +1,5 @@
 """The promise: backups and restores are followed to their end, and nothing is replaced without a question."""
 
-from __future__ import annotations
-
 import io
 from typing import Any, cast
 

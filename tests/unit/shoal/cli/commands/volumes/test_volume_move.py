@@ -2,8 +2,6 @@
 has its reason.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from itertools import count

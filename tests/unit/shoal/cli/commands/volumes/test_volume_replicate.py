@@ -1,7 +1,5 @@
 """The first copy of a volume is followed to its end, and `volume ls` says how old the last one is."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any, cast
 
