@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from integration.faults.rig import IMAGE, create
 from testkit.api_client import send_request
+from testkit.assertions import fails_with
 from testkit.cluster_rig import REPOSITORY, Cluster
-from testkit.images import busybox_archive
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -23,16 +24,21 @@ def record(event, arguments):
 sys.addaudithook(record)
 main()
 """
+TRAEFIK_LABELS = (
+    "enable=true",
+    "http.routers.site.rule=Host(`site.test`)",
+    "http.services.site.loadbalancer.server.port=80",
+)
 
 
-def test_running_daemons_need_no_more_modules(tmp_path_factory):
+def test_running_daemons_need_no_more_modules(tmp_path_factory, archive):
     directory = tmp_path_factory.mktemp("late")
     source, imports = directory / "source", directory / "imports"
     for package in ("manager", "node_agent", "shoal", "shoal_common", "stack_specs", "worker"):
         shutil.copytree(REPOSITORY / package, source / package)
     program = ("-P", "-c", PROGRAM.format(path=str(imports)))
     with Cluster("late", directory, program=program, source=source) as cluster:
-        first = cluster.bring_up(managers=3, workers=1, archive=busybox_archive(directory))
+        first = cluster.bring_up(managers=3, workers=1, archive=archive, image=IMAGE)
         first.docker("config", "create", "proxy", "-", stdin=b"http: {middlewares: {zip: {compress: {}}}}")
         first.shoal("swarm", "update", "--traefik-labels", "--traefik-files", "proxy")
         leader = cluster.leader()
@@ -45,30 +51,37 @@ def test_running_daemons_need_no_more_modules(tmp_path_factory):
 
         first.docker("network", "create", "--driver", "overlay", "--opt", "encrypted", "back")
         first.docker("secret", "create", "key", "-", stdin=b"key")
-        flags = ("--mode", "global", "--network", "back", "--publish", "8080:80", "--secret", "key")
-        flags += (
-            "--label",
-            "traefik.enable=true",
-            "--label",
-            "traefik.http.routers.app.rule=Host(`app.test`)",
+        create(
+            first, "app", "--mode", "global", "--network", "back", "--publish", "8080:80", "--secret", "key"
         )
-        flags += ("--label", "traefik.http.services.app.loadbalancer.server.port=80")
-        flags += ("--init", "--detach", "--no-resolve-image")
-        first.docker("service", "create", "--name", "app", *flags, "shoal-lab", "sleep", "1000")
+        create(
+            first,
+            "site",
+            *(f"--label=traefik.{label}" for label in TRAEFIK_LABELS),
+            "--constraint",
+            "node.role==manager",
+        )
         first.wait_running("app", 4)
+        first.wait_running("site", 1)
 
         leader.kill()
         successor = cluster.leader(followers)
-        flags = ("--init", "--detach", "--no-resolve-image", "--constraint", "node.role==worker")
-        successor.docker("service", "create", "--name", "next", *flags, "shoal-lab", "sleep", "1000")
+        create(successor, "next", "--constraint", "node.role==worker")
         successor.wait_running("next", 1)
         successor.docker("service", "rm", "next")
         wait_until(
             lambda: len(cluster.daemons["w1"].running().splitlines()) == 1, what="the task has stopped"
         )
 
+        assert imports.read_text() == ""
+
         assert send_request(successor, "GET", "/metrics").code == "installation_changed"
+        with fails_with("io.shoal.drain-timeout"):
+            create(successor, "typo", "--label", "io.shoal.drain-timout=1s")
+        assert "difflib" in imports.read_text().split(), "the standard library loads, and that is recorded"
+
+        imports.write_text("")
         for node in (cluster.daemons["w1"], *followers):
             node.stop()
             assert node.process.returncode == 0, node.tail()
-        assert set(imports.read_text().split()) <= {"node_agent.listeners.node_metrics"}
+        assert imports.read_text() == ""
