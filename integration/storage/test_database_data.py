@@ -47,7 +47,7 @@ def wait_task(manager, service, other_than=None):
             None,
         )
 
-    return wait_until(find, what=f"{service} runs", seconds=120)
+    return wait_until(find, what=f"{service} runs", seconds=60)
 
 
 def write_file(directory, service, **sections):
@@ -172,4 +172,4 @@ def test_replicas_get_separate_nodes_only_on_a_filesystem_that_is_known_to_be_lo
         for name in ("ceph-fuse", "juicefs"):
             manager.wait_running(name, 1)
         time.sleep(5)  # a second replica would start within seconds
-        assert sum(len(daemon.running().split()) for daemon in cluster.daemons.values()) == 4
+        assert sum(len(daemon.running().splitlines()) for daemon in cluster.daemons.values()) == 4

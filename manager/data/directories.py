@@ -10,7 +10,6 @@ The rule covers the replicas of a service, and the services of different stacks.
 two servers on a directory, so `manager.controlapi.storage.second_servers` judges those.
 """
 
-import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
@@ -21,6 +20,7 @@ from manager.data.external_volumes import is_on_shared_storage
 from manager.data.mounts import resolve_source
 from manager.data.replicas import has_replica_volumes
 from manager.store.indexes import TemplateKey
+from manager.store.memo import cache_latest
 from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
@@ -30,7 +30,7 @@ from shoal_common.api.specs import STACK_LABEL, ContainerSpec, Mount, ServiceSpe
 from shoal_common.api.states import TaskState
 from shoal_common.api.storage.databases import DataDirectory, Protection, recognize_database
 from shoal_common.api.storage.filesystems import is_local_filesystem
-from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.api.storage.sticky_paths import PathIndex, describe_volume
 from shoal_common.api.storage.volume_options import get_host_path
 from shoal_common.api.storage.volumes import STICKY_LABEL
 
@@ -96,6 +96,7 @@ class DataDirectories:
         self._snapshot = snapshot
         self._find_data_node = find_data_node
         self._directories: dict[Id, Sequence[DataDirectory]] = {}
+        self._replicas: dict[Id, dict[str, list[tuple[Task, Mount]]]] = {}
         self._data_nodes: dict[Id, Id] = {}
         self._storage: dict[tuple[Id, Id, str], _Storage] = {}
         self.assigned: dict[Id, Id] = {}
@@ -122,14 +123,24 @@ class DataDirectories:
         # A job's slots are its runs, which may follow each other.
         if not own or not task.slot or replica.service.job_status is not None:
             return
-        for other in self._snapshot.tasks_of(task.service_id).values():
-            if other.slot == task.slot or other.state.is_terminal:
-                continue
-            for theirs in self._list_directories(other):
-                directory = next((item for item in own if item.is_same(theirs)), None)
-                if directory is not None and (node_id := self._locate_replica(other, task)):
+        users = self._map_replicas(task.service_id)
+        for directory in own:
+            for other, mount in (
+                user for location in directory.locations for user in users.get(location, ())
+            ):
+                if other.slot != task.slot and (node_id := self._locate_replica(other, task)):
                     occupant = Occupant(directory, other.slot)
-                    yield from self._iter_occupied(replica, occupant, other, node_id, theirs.mount)
+                    yield from self._iter_occupied(replica, occupant, other, node_id, mount)
+
+    def _map_replicas(self, service_id: Id) -> Mapping[str, Sequence[tuple[Task, Mount]]]:
+        """Return the service's tasks that haven't ended, by the locations of their directories."""
+        if service_id not in self._replicas:
+            users = self._replicas[service_id] = {}
+            for task in self._snapshot.tasks_of(service_id).values():
+                for directory in () if task.state.is_terminal else self._list_directories(task):
+                    for location in directory.locations:
+                        users.setdefault(location, []).append((task, directory.mount))
+        return self._replicas[service_id]
 
     def _locate_replica(self, other: Task, task: Task) -> Id:
         """Return the node of the other replica. If both wait for one directory, the lower slot gets it."""
@@ -149,7 +160,7 @@ class DataDirectories:
 
     def _iter_other_stacks(self, replica: _Replica, tasks: Iterable[Task]) -> Iterator[tuple[Id, Occupant]]:
         snapshot, (service, template, slot) = self._snapshot, replica
-        own = _filter_guarded(template, list_replica_directories(snapshot, template, service.id, slot))
+        own = _filter_guarded(template, _list_replica_directories(snapshot, template, service.id, slot))
         for other in tasks if own else ():
             guarded = _filter_guarded(snapshot.template_of(other), self._list_directories(other))
             for directory, theirs in ((one, two) for one in own for two in guarded if _collide(one, two)):
@@ -163,7 +174,10 @@ class DataDirectories:
     def _iter_foreign_tasks(self, replica: _Replica) -> Iterator[Task]:
         snapshot, (service, template, _) = self._snapshot, replica
         stack = _get_stack(snapshot, service, template)
-        for key in _get_index(snapshot).find(list_replica_directories(snapshot, template, service.id, 1)):
+        index = _index_directories(snapshot.templates)
+        for key in sorted(
+            {key for path in _list_locations(template, service.id) for key in index.find_overlapping(path)}
+        ):
             other, theirs = snapshot.services.get(key[0]), snapshot.templates[key]
             if other is None or other.id == service.id or _get_stack(snapshot, other, theirs) == stack:
                 continue
@@ -270,27 +284,20 @@ class DataDirectories:
         if not template.spec.container.mounts:
             return ()
         if task.id not in self._directories:
-            self._directories[task.id] = list_replica_directories(
+            self._directories[task.id] = _list_replica_directories(
                 self._snapshot, template, task.service_id, task.slot
             )
         return self._directories[task.id]
 
 
-def list_replica_directories(
+def _list_replica_directories(
     snapshot: Snapshot, template: Template, service_id: Id, slot: int
 ) -> list[DataDirectory]:
     """Return a server's directories with the replica's names, unless a name depends on the node or task."""
     directories = recognize_database(template.spec.container).list_directories(Protection.EXCLUSIVE_DIRECTORY)
-    is_stateful = bool(directories) and has_replica_volumes(snapshot, template)
-    resolved = []
-    for directory in directories:
-        mount = to_replica_mount(directory.mount, slot) if is_stateful else directory.mount
-        if "{{" in mount.source:
-            mount = replace(
-                mount, source=resolve_source(mount.source, template, service_id, slot) or mount.source
-            )
-        resolved.append(directory._replace(mount=mount))
-    return resolved
+    if directories and has_replica_volumes(snapshot, template):
+        directories = tuple(item._replace(mount=to_replica_mount(item.mount, slot)) for item in directories)
+    return [_expand(directory, template, service_id, slot) for directory in directories]
 
 
 def list_served_directories(spec: ServiceSpec) -> list[DataDirectory]:
@@ -356,44 +363,24 @@ def _get_end(task: Task) -> int:
     return task.status.timestamp if task.state.is_terminal else _FOREVER
 
 
-# -- the index -----------------------------------------------------------------------------------------------
-class _Index:
-    """The templates by the directories of their first replica, so that a pass doesn't compare all pairs."""
-
-    def __init__(self, snapshot: Snapshot) -> None:
-        self.templates: Mapping[TemplateKey, Template] = snapshot.templates
-        self._at: dict[str, list[TemplateKey]] = {}
-        self._below: dict[str, list[TemplateKey]] = {}
-        for key, template in snapshot.templates.items():
-            if not template.spec.container.mounts:
-                continue
-            for directory in list_replica_directories(snapshot, template, key[0], 1):
-                for location in directory.locations:
-                    self._at.setdefault(location, []).append(key)
-                    for parent in _iter_parents(location):
-                        self._below.setdefault(parent, []).append(key)
-
-    def find(self, directories: Iterable[DataDirectory]) -> list[TemplateKey]:
-        keys: set[TemplateKey] = set()
-        for location in (location for directory in directories for location in directory.locations):
-            keys.update(self._below.get(location, ()))
-            keys.update(
-                key for path in (location, *_iter_parents(location)) for key in self._at.get(path, ())
-            )
-        return sorted(keys)
+@cache_latest
+def _index_directories(templates: Mapping[TemplateKey, Template]) -> PathIndex[TemplateKey]:
+    """Index the templates by the directories of their first replica, so that no pass compares all pairs."""
+    return PathIndex(
+        (location, key)
+        for key, template in templates.items()
+        if template.spec.container.mounts
+        for location in _list_locations(template, key[0])
+    )
 
 
-_latest_index: list[_Index] = []
+def _list_locations(template: Template, service_id: Id) -> list[str]:
+    directories = recognize_database(template.spec.container).list_directories(Protection.EXCLUSIVE_DIRECTORY)
+    return [location for item in directories for location in _expand(item, template, service_id, 1).locations]
 
 
-def _get_index(snapshot: Snapshot) -> _Index:
-    """Recognition must stay out of the snapshot's indexes, so this one is rebuilt for new templates."""
-    index = next((index for index in _latest_index if index.templates is snapshot.templates), None)
-    if index is None:
-        _latest_index[:] = [index := _Index(snapshot)]
-    return index
-
-
-def _iter_parents(location: str) -> Iterator[str]:
-    while (location := posixpath.dirname(location)).strip("/"):
-        yield location
+def _expand(directory: DataDirectory, template: Template, service_id: Id, slot: int) -> DataDirectory:
+    if "{{" not in directory.source:
+        return directory
+    source = resolve_source(directory.source, template, service_id, slot) or directory.source
+    return directory._replace(mount=replace(directory.mount, source=source))

@@ -24,6 +24,7 @@ from shoal_common.api.network.port_mismatch import EXPOSE_LABEL
 from shoal_common.api.network.wireguard import WireGuardPhase
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.states import NodeState, TaskState
+from shoal_common.api.storage.databases import is_exempt
 
 
 class AffectedObjects(Struct, frozen=True, kw_only=True, gc=False):
@@ -206,6 +207,7 @@ def _assignment_fields(service: Service | None) -> object:
         service.kept_checks and (service.kept_checks, service.template_version),
         service.spec.endpoint_spec,
         service.spec.labels.get(EXPOSE_LABEL),
+        is_exempt(service.spec),
         service.spec.task_template.container.grace,
         get_allocated_routes(service),
         get_hot_reload_option(service),

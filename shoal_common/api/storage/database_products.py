@@ -48,7 +48,7 @@ PRODUCTS: Mapping[str, Product] = {
     "postgis": _POSTGRESQL,
     "postgres": _POSTGRESQL,
     "qdrant": Product("Qdrant", directory="/qdrant/storage"),
-    "rabbitmq": Product("RabbitMQ", directory="/var/lib/rabbitmq"),
+    "rabbitmq": Product("RabbitMQ", directory="/var/lib/rabbitmq/mnesia"),
     "redis": Product("Redis", REDIS, directory="/data"),
     "scylla": Product("ScyllaDB", directory="/var/lib/scylla"),
     "timescale": _POSTGRESQL,
