@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from manager.data.external_volumes import is_on_shared_storage
 from manager.data.mounts import resolve_source
 from manager.data.replicas import has_replica_volumes
-from manager.store.indexes import TemplateKey
+from manager.store.indexes import TemplateKey, slot_of
 from manager.store.memo import cache_latest
 from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
@@ -228,6 +228,13 @@ class DataDirectories:
             yield node_id, occupant
         storage, exempt = self._locate_files(other, node_id, mount), {node_id}
         if storage is _Storage.LOCAL:
+            # The node may export its disk to those that have rejected the replica (`list_contested_paths`).
+            visits = (
+                self._snapshot.tasks_of_slot(replica.service.id, replica.slot) if get_host_path(mount) else ()
+            )
+            for visit in visits:
+                if visit.was_rejected and self._get_report(visit, occupant.directory.mount) in _REMOTE:
+                    yield visit.node_id, occupant
             return
         if storage is _Storage.UNREPORTED:
             if not self._get_node(other):
@@ -254,6 +261,7 @@ class DataDirectories:
         if "{{" in (path := get_host_path(mount)):
             return _Storage.LOCAL  # it is named after the node
         tasks = (task, *self._snapshot.tasks_of(task.service_id).values()) if path else (task,)
+        tasks = tuple(each for each in tasks if not each.was_rejected)
         for nearest in ([each for each in tasks if each.node_id == node_id], tasks):
             reports = {self._get_report(each, mount) for each in nearest}
             if found := [storage for storage in (*_REMOTE, _Storage.LOCAL) if storage in reports]:
@@ -288,6 +296,21 @@ class DataDirectories:
                 self._snapshot, template, task.service_id, task.slot
             )
         return self._directories[task.id]
+
+
+def list_contested_paths(snapshot: Snapshot, task: Task) -> tuple[str, ...]:
+    """Return the sources of a new server's host paths that another server uses on its own node's disk.
+
+    That node may export the directory, so the task's node must find it on a local filesystem.
+    """
+    container = snapshot.template_of(task).spec.container
+    if not any(map(get_host_path, container.mounts)) or task.service_id not in snapshot.services:
+        return ()
+    if any(other.has_run for other in snapshot.tasks_of_slot(*slot_of(task))):
+        return ()
+    occupants = DataDirectories(snapshot, lambda _snapshot, _task: "").find_occupied(task).values()
+    mounts = (occupant.directory.mount for occupant in occupants if not occupant.is_unreported)
+    return tuple(sorted({mount.source for mount in mounts if get_host_path(mount)}))
 
 
 def _list_replica_directories(

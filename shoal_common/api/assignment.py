@@ -104,6 +104,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """
     expected_shares: Mapping[str, str] = {}
     """For a database, its predecessor's `TaskStatus.shares`. It waits while one of those mounts is absent."""
+    contested_paths: tuple[str, ...] = ()
+    """The sources of a new database's mounts that another server has on another node. They must be local."""
     post_start: tuple[Hook, ...] = ()
     """Hooks run in the container after it starts and before the task is RUNNING."""
     pre_stop: tuple[Hook, ...] = ()

@@ -12,6 +12,7 @@ from shoal_common.aio.supervise import scoped_task, wait_first
 from shoal_common.api.reports import MountWait
 from shoal_common.api.services.templates import TemplateError
 from shoal_common.api.specs import Mount
+from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.api.storage.volume_options import get_bound_path, get_host_path, is_local_volume
 from worker.interfaces import EngineError, HostMounts
 from worker.tasks.container_plan import InvalidTaskError, expand_container_spec
@@ -51,6 +52,13 @@ class MountGate:
         for mount, path in await self._find_paths() if self._recorder.task.spec.container.mounts else ():
             if mounts is not None and (wait := await self._check(mounts, mount, path)) is not None:
                 return wait
+        task, record = self._recorder.task, self._recorder.record
+        for source in () if record.container_id else task.contested_paths:
+            if source in record.status.shares or source in record.status.opaque_mounts:
+                raise InvalidTaskError(
+                    f"another server has its database in {describe_volume(source)}, which isn't on a local "
+                    f"filesystem of {self._context.host.hostname}, and may be the same directory"
+                )
         return None
 
     async def _check_image_volumes(self) -> MountWait | None:

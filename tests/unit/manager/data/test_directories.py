@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.controlapi.storage.second_servers import check_deployment, check_service_change
+from manager.data.directories import list_contested_paths
 from manager.scheduler.plan import ASSIGNED
 from manager.store.apply import apply_change_set
 from shoal_common.api.changes import ChangeSet, TaskChange
@@ -77,6 +78,25 @@ def test_replicas_that_are_created_together_wait_for_the_first_report(filesystem
     if filesystem != "local":
         assert [remedy.code for remedy in list_remedies(world)] == ["separate_data"]
         assert mentions(world.explain(), "{{.Task.Slot}}", "read-only")
+
+
+def test_a_new_replica_leaves_the_nodes_that_have_a_share_where_the_first_has_its_disk():
+    world = PinWorld(nodes=3)
+    first = world.deploy(postgres(bind("/srv/db")))
+    world.script = lambda task: runs(task) if task.id == first.id else TaskState.PREPARING
+    world.scale(2)
+    for _ in range(2):
+        world.wait(20)
+        (second,) = (task for task in world.wanted() if task.slot == 2)
+        assert list_contested_paths(world.now, second) == ("/srv/db",)
+        rejection = replace(
+            second.status, state=TaskState.REJECTED, rejected=True, shares={"/srv/db": "/srv"}
+        )
+        world.do(TaskChange(id=second.id, status=rejection))
+    world.wait(60)
+    assert [task.id for task in world.wanted() if task.node_id] == [first.id]
+    assert list_contested_paths(world.now, first) == ()
+    assert "separate_data" in [remedy.code for remedy in list_remedies(world)]
 
 
 def test_a_replica_that_moves_on_a_share_keeps_the_other_one_waiting():

@@ -93,3 +93,12 @@ async def test_a_task_waits_for_the_share_of_its_predecessor_and_passes_it_on(st
         stage.host_mounts.shares.add("/mnt")
         await stage.clock.advance(2)
     assert (stage.last("t1").state, stage.last("t1").shares) == (TaskState.RUNNING, {PATH: "/mnt"})
+
+
+@pytest.mark.parametrize(("shares", "state"), [(set(), TaskState.RUNNING), ({"/mnt"}, TaskState.REJECTED)])
+async def test_a_path_that_another_server_uses_must_be_on_a_local_filesystem(stage, shares, state):
+    stage.host_mounts.absent.clear()
+    stage.host_mounts.shares = shares
+    async with stage.daemon() as daemon:
+        await daemon.complete(replace(task_with(BIND), contested_paths=(PATH,)))
+    assert (stage.last("t1").state, {*stage.last("t1").shares.values()}) == (state, shares)
