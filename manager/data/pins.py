@@ -28,6 +28,7 @@ from manager.data.copies import (
     locate_task,
     settle,
 )
+from manager.data.mount_index import MountIndex
 from manager.data.mounts import (
     Copies,
     DataMount,
@@ -138,7 +139,12 @@ def _iter_sharers(
     snapshot: Snapshot, service: Service, data: DataMount
 ) -> Iterator[tuple[Service, int, DataMount]]:
     """Yield the first replica of each other service that mounts the name and doesn't decline it."""
-    service_ids = {*snapshot.indexes.mount_users.get(data.mount.source, ())}
+    same_source = snapshot.indexes.mount_users.get(data.mount.source, ())
+    if "{{" in data.mount.source:  # a thousand services can have one template for as many names
+        candidates = MountIndex.of(snapshot).candidates.get(data.name, ())
+        service_ids = {service_id for (service_id, _), _ in candidates if service_id in same_source}
+    else:
+        service_ids = {*same_source}
     for name in {claim.service_name for claim in list_claims(snapshot, data.name)}:
         if (claimant := snapshot.get_by_name(Kind.SERVICE, name)) is not None:
             service_ids.add(claimant.id)

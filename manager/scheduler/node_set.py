@@ -149,6 +149,9 @@ class NodeSet:
             yield from sorted(feasible.ids, key=lambda node_id: (self._loads.get(node_id, 0), node_id))
             return
         buckets = self._get_buckets()
+        # Earlier groups of the pass have left an empty bucket at each load that the nodes have passed.
+        for load in [load for load, bucket in buckets.items() if not bucket]:
+            del buckets[load]
         for load in _iter_loads(buckets):
             bucket = buckets[load]
             position = 0

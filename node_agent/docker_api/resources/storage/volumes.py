@@ -4,6 +4,7 @@ The volumes themselves are managed by the engines: see `/volumes`, and `/shoal/n
 nodes.
 """
 
+import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -56,7 +57,11 @@ class VolumeHandlers:
 
     async def list(self, _: ApiRequest) -> ApiResponse:
         snapshot = await self._swarm.read()
-        return json_response([volume_to_json(snapshot, volume) for volume in list_volumes(snapshot)])
+        return json_response(
+            await asyncio.to_thread(
+                lambda: [volume_to_json(snapshot, item) for item in list_volumes(snapshot)]
+            )
+        )
 
     async def set_primary(self, request: ApiRequest) -> ApiResponse:
         """Make `node` the volume's primary node, pinning the volume's tasks to it.

@@ -13,6 +13,7 @@ from manager.data.volumes import find_mounting_services, service_mounts_volume
 from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.diagnostics.node_change import preview_removal
 from manager.queries.backups.service_backups import find_other_users
+from manager.scheduler.plan import schedule_tasks
 from manager.store.store import Store
 from manager.volumes.cluster_backups.coverage import find_uncovered_data
 from manager.volumes.monitor import group_expected_volumes
@@ -48,6 +49,9 @@ def build_world(services):
         )[number // 2 % 4]
         spec = postgres(mount, name=f"shop_db{number:03}", labels={STACK_LABEL: "shop"})
         world.create(spec, spec.name, extensions=Extensions(backup_schedule="@daily" * (number // 8 % 2)))
+    world.orchestrate()
+    world.equip()
+    world.unscheduled = world.now
     world.settle()
     volumes = world.now.volumes.values()
     world.do(*(Put(object=replace(volume, scheduled_through=1), base=volume.version) for volume in volumes))
@@ -57,7 +61,7 @@ def build_world(services):
 
 @cache
 def build_snapshots(services):
-    """Return the cluster at rest, after a drain has begun, and while all of the node's volumes switch."""
+    """Return the cluster before scheduling, at rest, when a drain begins, and while its volumes switch."""
     world = build_world(services)
     steady = world.now
     world.change_node("n1", availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
@@ -68,7 +72,7 @@ def build_snapshots(services):
         switching = replace(volume, move=replace(volume.move, phase=MovePhase.SWITCHING))
         world.do(Put(object=switching, base=volume.version))
     world.orchestrate()
-    return {"steady": steady, "draining": draining, "switching": world.now}
+    return {"new": world.unscheduled, "steady": steady, "draining": draining, "switching": world.now}
 
 
 def preview(snapshot, *, moves_volumes):
@@ -84,6 +88,7 @@ def evacuate(snapshot):
 
 
 OPERATIONS = {
+    "scheduling": ("new", schedule_tasks),
     "drain preview": ("steady", lambda snapshot: preview(snapshot, moves_volumes=False)),
     "drain preview with volumes": ("steady", lambda snapshot: preview(snapshot, moves_volumes=True)),
     "removal preview": ("steady", lambda snapshot: preview_removal(snapshot, snapshot.nodes["n1"])),
@@ -111,9 +116,9 @@ def test_work_grows_linearly(state, operation):
             operation(snapshot)
         return steps
 
-    small, large = count(16), count(64)
+    small, large = count(16), count(128)
     assert large
-    assert not find_superlinear(small, large, factor=4)
+    assert not find_superlinear(small, large, factor=8)
 
 
 async def test_event_loop_runs_between_the_plans_of_an_evacuation(monkeypatch):
