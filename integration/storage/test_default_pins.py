@@ -179,3 +179,41 @@ def test_a_waiting_replica_blocks_no_update_and_no_scale_down_ends_the_service(a
         cluster.lab.plug("w1")
         wait_for_pages("1:2")
         wait_until(lambda: not manager.running().strip(), what="the surplus replica has stopped")
+
+
+def test_an_only_replica_does_not_leave_the_files_of_its_host_directory(archive, tmp_path_factory):
+    directory = tmp_path_factory.mktemp("notes")
+    srv, disks = directory / "srv", directory / "disks"
+    with Cluster("notes", directory, network="10.97.174", program=node_disk.program(srv, disks)) as cluster:
+        manager = cluster.bring_up(managers=1, workers=1, archive=archive)
+        for name in ("m1", "w1"):
+            for path in ("notes", "logs"):
+                (disks / name / path).mkdir()
+
+        def read(service):
+            with suppress(CommandFailed):
+                return manager.shoal("exec", service, "ls", "/data").split() or ["nothing"]
+
+        manager.docker("node", "update", "--availability=pause", "m1")
+        for name in ("notes", "logs"):
+            create = ("service", "create", "--detach", "--no-resolve-image", "--stop-grace-period=0s")
+            mount = f"--mount=type=bind,source={srv}/{name},target=/data"
+            manager.docker(*create, f"--name={name}", mount, "shoal-lab", "sleep", "100000")
+            wait_until(lambda name=name: read(name), what=f"{name} runs")
+            manager.shoal("exec", name, "touch", "/data/monday")
+        manager.docker("node", "update", "--availability=active", "m1")
+        manager.docker("node", "update", "--availability=drain", "w1")
+
+        advice = "service update --force notes"
+        wait_until(lambda: advice in manager.shoal("service", "why", "notes"), what="the replica waits")
+        assert read("notes") is None
+        assert wait_until(lambda: read("logs") == ["nothing"], what="the log writer has moved")
+        assert mentions(manager.shoal("service", "why", "logs"), "has files on w1")
+        manager.docker("node", "update", "--availability=active", "w1")
+        assert wait_until(lambda: read("notes"), what="the replica is back") == ["monday"]
+
+        manager.docker("node", "update", "--availability=drain", "w1")
+        wait_until(lambda: advice in manager.shoal("service", "why", "notes"), what="it waits again")
+        (disks / "m1/notes/copied").touch()
+        manager.shoal(*advice.split())
+        assert read("notes") == ["copied"]

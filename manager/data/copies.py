@@ -68,6 +68,11 @@ def find_claim(snapshot: Snapshot, service_id: Id, slot: int, data: DataMount) -
         # A pre-start hook may fill the volume before the only replica's first task is placed.
         for task in _list_writers(snapshot, list_hook_tasks(snapshot, service), None):
             claim = _add_write(snapshot, (service.spec.name, slot), claim, task, data)
+    if claim is not None and data.storage is Storage.HOST_PATH:
+        # The last writer keeps reporting until it has stopped.
+        for task in snapshot.tasks_of_slot(service_id, slot):
+            if (task.created_at, task.node_id) == (claim.written_at, claim.node_id):
+                claim = replace(claim, has_files=data.source in task.status.filled_mounts)
     return claim
 
 
@@ -98,7 +103,15 @@ def _add_write(
     if copy != claim.node_id and not (share and claim.share) and data.storage is not Storage.REMOTE:
         earlier = (*(other for other in earlier if other != copy), claim.node_id)[-MAX_EARLIER_COPIES:]
     written_at = max(claim.written_at, task.created_at)
-    return replace(claim, node_id=copy, written_at=written_at, earlier=earlier, share=share)
+    return replace(
+        claim,
+        node_id=copy,
+        written_at=written_at,
+        earlier=earlier,
+        share=share,
+        lacking=(),
+        lacking_version=0,
+    )
 
 
 def list_hook_tasks(snapshot: Snapshot, service: Service) -> Sequence[Task]:

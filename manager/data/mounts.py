@@ -309,6 +309,13 @@ def has_replicas(service: Service) -> bool:
     return is_replicated and RUN_OF not in service.spec.labels
 
 
+def get_default_inputs(service: Service) -> tuple[bool, bool]:
+    """Return what the rules read from a service rather than from a task's template, for comparison."""
+    return is_exempt(service.spec), bool(service.spec.task_template.container.mounts) and has_one_replica(
+        service.spec
+    )
+
+
 def get_replica_claim(snapshot: Snapshot, service_id: Id, slot: int, name: str) -> Claim | None:
     """Return the replica's stored claim on a volume or host path."""
     service = snapshot.services.get(service_id)
@@ -331,6 +338,11 @@ def get_replica_claim(snapshot: Snapshot, service_id: Id, slot: int, name: str) 
 
 def is_occupied(snapshot: Snapshot, service_id: Id, slot: int) -> bool:
     return any(task.desired_state < TaskState.REMOVE for task in snapshot.tasks_of_slot(service_id, slot))
+
+
+def is_expendable(mount: Mount, container: ContainerSpec) -> bool:
+    """Return True if serving matters more than the mount's files."""
+    return _is_proxy(container) or _is_scratch(mount, container)
 
 
 def _is_proxy(container: ContainerSpec) -> bool:

@@ -15,12 +15,13 @@ from manager.data.claims import (
     plan_conversion,
 )
 from manager.data.copies import find_claim, has_started, is_in_use, settle
+from manager.data.host_directories import note_lacking_node
 from manager.data.mounts import DataMount, describe_service_data, describe_task_data, has_replicas
 from manager.data.pins import find_hook_owner, find_successor, list_slots
 from manager.data.volumes import should_retain_record
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
-from shoal_common.api.changes import Change, Expect, Put, Remove
+from shoal_common.api.changes import Change, Expect, Put, Remove, TaskChange
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, Volume
 from shoal_common.api.services.replicas import RUN_OF
@@ -35,6 +36,7 @@ MAX_REMOVED_SERVICES = 200
 
 type Subject = Slot | str
 """A slot whose writes are recorded, or a volume or host path whose claims are settled."""
+type _Step = Put | Remove | Expect | TaskChange
 
 
 def list_subjects(snapshot: Snapshot) -> list[Subject]:
@@ -52,7 +54,8 @@ def list_subjects(snapshot: Snapshot) -> list[Subject]:
 def iter_slots(snapshot: Snapshot, tasks: Iterable[Task]) -> Iterator[Slot]:
     """Yield the slots whose claims these tasks can have changed."""
     for task in tasks:
-        if task.state < TaskState.RUNNING or not snapshot.template_of(task).spec.container.mounts:
+        is_news = task.state >= TaskState.RUNNING or task.status.mount_wait is not None
+        if not is_news or not snapshot.template_of(task).spec.container.mounts:
             continue
         yield slot_of(task)
         service = snapshot.services.get(task.service_id)
@@ -79,14 +82,14 @@ def plan_claims(snapshot: Snapshot, subjects: Iterable[Subject]) -> tuple[list[C
     return changes, unfinished
 
 
-def _get_target(change: Put | Remove | Expect) -> tuple[Kind, Id]:
+def _get_target(change: _Step) -> tuple[Kind, Id]:
     if isinstance(change, Put):
         return Kind.CLAIM if isinstance(change.object, Claim) else Kind.VOLUME, change.object.id
-    return change.kind, change.id
+    return Kind.TASK if isinstance(change, TaskChange) else change.kind, change.id
 
 
 # -- a slot's writes -----------------------------------------------------------------------------------------
-def _plan_slot(snapshot: Snapshot, slot: Slot) -> Sequence[Put | Remove | Expect]:
+def _plan_slot(snapshot: Snapshot, slot: Slot) -> Sequence[_Step]:
     service = snapshot.services.get(slot[0])
     if service is None or RUN_OF in service.spec.labels or not can_store_claims(snapshot):
         return ()
@@ -94,7 +97,7 @@ def _plan_slot(snapshot: Snapshot, slot: Slot) -> Sequence[Put | Remove | Expect
     versions = {task.template_version: task for task in tasks}.values()
     mounts = [data for task in versions for data in describe_task_data(snapshot, task)]
     mounts += describe_service_data(snapshot, service, slot[1])
-    changes: dict[tuple[Kind, Id], Put | Remove | Expect] = {}
+    changes: dict[tuple[Kind, Id], _Step] = {}
     for data in {data.name: data for data in mounts if data.is_claimed}.values():
         if data.volume is not None and (conversion := plan_conversion(snapshot, data.volume)):
             return conversion
@@ -106,16 +109,22 @@ def _plan_slot(snapshot: Snapshot, slot: Slot) -> Sequence[Put | Remove | Expect
             # The claim may say "primary copy", which depends on where that is.
             step.append(Expect(kind=Kind.VOLUME, id=data.volume.id, base=data.volume.version))
         changes |= {_get_target(change): change for change in step}
-    return [*changes.values()]
+    return [*changes.values()] or _end_waiting_task(snapshot, slot)
 
 
-def _record_replica(
-    snapshot: Snapshot, service: Service, slot: int, data: DataMount
-) -> list[Put | Remove | Expect]:
+def _end_waiting_task(snapshot: Snapshot, slot: Slot) -> Sequence[_Step]:
+    """Free the slot to try another node, if its task has found a directory without the replica's files."""
+    for task in snapshot.tasks_of_slot(*slot):
+        if (claim := note_lacking_node(snapshot, task)) is not None:
+            return [*_put(snapshot, claim), TaskChange(id=task.id, desired_state=TaskState.SHUTDOWN)]
+    return ()
+
+
+def _record_replica(snapshot: Snapshot, service: Service, slot: int, data: DataMount) -> list[_Step]:
     claim = find_claim(snapshot, service.id, slot, data)
     if claim is None:
         return []
-    changes: list[Put | Remove | Expect] = []
+    changes: list[_Step] = []
     is_only = replica_count(service.spec) == 1 and list_slots(snapshot, service.id) == [slot]
     if not claim.is_owner and (is_only or claim.is_only):
         only_id = format_claim_id(service.spec.name, ONLY_REPLICA, data.name)
@@ -139,7 +148,7 @@ def _record_replica(
 
 def _record_nodes(
     snapshot: Snapshot, service: Service, tasks: Iterable[Task], data: DataMount
-) -> list[Put | Remove | Expect]:
+) -> list[_Step]:
     """A global service or a job has no replicas to follow, so it claims each copy that it has written."""
     claims: dict[Id, Claim] = {}
     for task in sorted(tasks, key=lambda task: task.created_at):
@@ -171,7 +180,7 @@ def _remove(claim: Claim) -> Remove:
 
 
 # -- the claims on one name ----------------------------------------------------------------------------------
-def _plan_name(snapshot: Snapshot, name: str) -> Sequence[Put | Remove | Expect]:
+def _plan_name(snapshot: Snapshot, name: str) -> Sequence[_Step]:
     volume = snapshot.volumes.get(name)
     if volume is None:
         return [*_tidy_claims(snapshot, name, None)]
@@ -233,11 +242,11 @@ def _follow_successor(snapshot: Snapshot, volume: Volume) -> Sequence[Put]:
     return changes
 
 
-def _tidy_claims(snapshot: Snapshot, name: str, volume: Volume | None) -> Iterator[Put | Remove | Expect]:
+def _tidy_claims(snapshot: Snapshot, name: str, volume: Volume | None) -> Iterator[_Step]:
     """Refer to the primary copy as such, and drop the claims that locate nothing."""
     if not can_store_claims(snapshot):
         return
-    claims, changes = list_claims(snapshot, name), list[Put | Remove | Expect]()
+    claims, changes = list_claims(snapshot, name), list[_Step]()
     orphans = sorted(
         (claim for claim in claims if not claim.is_owner and _is_orphan(snapshot, claim)),
         key=lambda claim: (claim.written_at, claim.id),

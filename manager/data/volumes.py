@@ -84,9 +84,12 @@ def may_be_pinned(snapshot: Snapshot, template: Template, service_id: Id) -> boo
 
 
 def may_be_fenced(snapshot: Snapshot, template: Template) -> bool:
-    """Return True if the template mounts a host path that has a record, and so may have a stale copy."""
-    paths = map(get_host_path, template.spec.container.mounts) if snapshot.volumes else ()
-    return any(find_path_record(snapshot, path) for path in paths)
+    """Return True if the template mounts a host path that may be stale or empty on some nodes."""
+    paths = filter(None, map(get_host_path, template.spec.container.mounts))
+    return any(
+        "{{" in path or path in snapshot.indexes.name_claims or find_path_record(snapshot, path)
+        for path in paths
+    )
 
 
 def has_local_volumes(template: Template) -> bool:

@@ -21,7 +21,15 @@ from shoal_common.text.suggestion import Suggestion
 
 def is_awaiting_mount(snapshot: Snapshot, task: Task) -> bool:
     node = snapshot.nodes.get(task.node_id)
-    return bool(task.status.mount_wait) and task.is_desired and node is not None and node.is_responsive
+    wait = task.status.mount_wait
+    # The leader ends a task that waits for files at once, and its replacement has the explanation.
+    return (
+        wait is not None
+        and not wait.filled_on
+        and task.is_desired
+        and node is not None
+        and node.is_responsive
+    )
 
 
 def suggest_mount_fix(snapshot: Snapshot, task: Task) -> Remediation:

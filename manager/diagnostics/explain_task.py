@@ -10,6 +10,7 @@ from itertools import islice
 
 from manager.controlapi.storage.rebuild import can_rebuild
 from manager.data.copies import find_stranded_data, is_same_host
+from manager.data.host_directories import find_stranded_directory
 from manager.data.mounts import OPT_OUT
 from manager.data.pins import find_own_copy
 from manager.data.volumes import format_node_name
@@ -294,6 +295,13 @@ def suggest_volume_recovery(snapshot: Snapshot, task: Task) -> Iterator[str]:
         return
     if (fix := suggest_own_directory(snapshot, task)) is not None:
         yield _format_fix(fix)  # after a move, the other server would follow the volume
+        return
+    if (directory := find_stranded_directory(snapshot, task)) is not None:
+        service, node_id = snapshot.services[task.service_id], directory.claim.node_id
+        retry = Suggestion("service update --force", service.spec.name)
+        yield f"to run the task on another node, copy {directory.data.name} there, and then run `{retry}`"
+        if node_id in snapshot.nodes:
+            yield from _suggest_own_copy_recovery(snapshot, task, service, node_id)
         return
     affinity = VolumeAffinityResolver(snapshot)
     placement = affinity.resolve(task)

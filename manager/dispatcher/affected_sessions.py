@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manager.access.teams.container_names import iter_affected_services
+from manager.data.mounts import get_default_inputs
 from manager.dispatcher.nodes import is_node_lost
 from manager.dispatcher.peers import data_plane_settings
 from manager.dispatcher.service_endpoints import expects_task, is_expected, task_to_backend
@@ -24,7 +25,6 @@ from shoal_common.api.network.port_mismatch import EXPOSE_LABEL
 from shoal_common.api.network.wireguard import WireGuardPhase
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.states import NodeState, TaskState
-from shoal_common.api.storage.databases import is_exempt
 
 
 class AffectedObjects(Struct, frozen=True, kw_only=True, gc=False):
@@ -72,7 +72,11 @@ def find_affected_objects(previous: Snapshot, snapshot: Snapshot, changes: Chang
         ):
             # Service settings are embedded in each task assignment.
             _add_by_node(tasks, snapshot.select_tasks(service_id, lambda task: not task.state.is_terminal))
-    for service in iter_affected_services(previous, snapshot, changes):
+    # Nodes report on a service's directories only once the managers can store that.
+    writers = (
+        snapshot.find_services(ServiceKey.MOUNTS) if previous.feature_level != snapshot.feature_level else ()
+    )
+    for service in (*iter_affected_services(previous, snapshot, changes), *writers):
         _add_by_node(tasks, snapshot.select_tasks(service.id, lambda task: not task.state.is_terminal))
     for node_id in changes.nodes:
         if _backend_fields(previous.nodes.get(node_id)) != _backend_fields(snapshot.nodes.get(node_id)):
@@ -207,7 +211,7 @@ def _assignment_fields(service: Service | None) -> object:
         service.kept_checks and (service.kept_checks, service.template_version),
         service.spec.endpoint_spec,
         service.spec.labels.get(EXPOSE_LABEL),
-        is_exempt(service.spec),
+        get_default_inputs(service),
         service.spec.task_template.container.grace,
         get_allocated_routes(service),
         get_hot_reload_option(service),

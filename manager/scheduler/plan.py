@@ -410,7 +410,7 @@ class _SchedulingPass:
             if self._try_ranked_nodes(task, requirements, replace(affinity, fenced=fenced), picker):
                 return
         if not self._try_ranked_nodes(task, requirements, affinity, picker):
-            self._mark_unschedulable(task, picker.get_error(affinity.fenced))
+            self._mark_unschedulable(task, affinity.unschedulable_reason or picker.get_error(affinity.fenced))
 
     def _try_ranked_nodes(
         self, task: Task, requirements: Requirements, affinity: VolumeAffinity, picker: _NodePicker

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from manager.data.claims import record_owner
 from manager.data.copies import find_claim
 from manager.data.file_deliveries import is_awaiting_files
+from manager.data.host_directories import find_stranded_directory, list_filled_directories
 from manager.data.mounts import Copies, DataMount, describe_task_data
 from manager.data.needs import has_mounts
 from manager.data.pins import (
@@ -38,6 +39,7 @@ from manager.data.volumes import (
 )
 from manager.queries.availability.identity import is_on_down_node
 from manager.queries.availability.update_order import may_overlap
+from manager.store.indexes import slot_of
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Expect, Put
@@ -63,6 +65,8 @@ class VolumeAffinity(Struct, frozen=True, kw_only=True, gc=False):
     """Nodes with a stale or unfinished copy that must not be mounted."""
     avoided: frozenset[Id] = frozenset()
     """Nodes that hold the volumes of a stateful service's other replicas, which may not be running yet."""
+    unschedulable_reason: str = ""
+    """The task's error if no node is left, where the filters' counts would mislead."""
     is_routine_wait: bool = False
     """True if `blocked_reason` is a normal step that ends without intervention."""
     blocked_reason: str = ""
@@ -103,8 +107,7 @@ class VolumeAffinityResolver:
         mounts = describe_slot_data(self._snapshot, task)
         fenced = frozenset(list_fences(self._snapshot, mounts))
         if not names:
-            moved = find_moved_node(self._snapshot, task, mounts)
-            return VolumeAffinity(planned_node=moved, fenced=fenced) if moved or fenced else NO_AFFINITY
+            return self._resolve_unpinned(task, mounts, fenced)
         own_names = get_pinned_volumes(self._snapshot, task)
         self._adopt_claimed_copies(task, mounts)
         volumes = [*filter(None, map(self._get_volume, names))]
@@ -144,6 +147,34 @@ class VolumeAffinityResolver:
             fenced=fenced,
             avoided=self._find_sibling_nodes(task),
         )
+
+    def _resolve_unpinned(
+        self, task: Task, mounts: Sequence[DataMount], fenced: frozenset[Id]
+    ) -> VolumeAffinity:
+        """A task that no volume pins prefers the node that has its files, and avoids those that lack them."""
+        snapshot = self._snapshot
+        planned, reason = find_moved_node(snapshot, task, mounts), ""
+        for directory in list_filled_directories(snapshot, task):
+            if lacking := directory.list_lacking_nodes(task):
+                fenced, reason = (
+                    fenced.union(lacking),
+                    f"no suitable node ({directory.format_reason(snapshot)})",
+                )
+            node, tasks = snapshot.nodes.get(directory.claim.node_id), snapshot.tasks_of_slot(*slot_of(task))
+            if (
+                node is not None
+                and node.is_responsive
+                and not any(
+                    other.was_rejected
+                    and other.node_id == node.id
+                    and other.template_version == task.template_version
+                    for other in tasks
+                )
+            ):
+                planned = planned or node.id
+        if not planned and not fenced:
+            return NO_AFFINITY
+        return VolumeAffinity(planned_node=planned, fenced=fenced, unschedulable_reason=reason)
 
     def _find_wait(
         self, task: Task, volumes: Sequence[Volume], mounts: Sequence[DataMount]
@@ -191,9 +222,16 @@ class VolumeAffinityResolver:
     def find_fence(self, task: Task, node_id: Id) -> str:
         """Return why the task must not mount what the node has, or ""."""
         snapshot = self._snapshot
-        if not snapshot.volumes or not has_mounts(snapshot.template_of(task).spec.container):
+        if not has_mounts(snapshot.template_of(task).spec.container):
             return ""
-        return list_fences(snapshot, describe_task_data(snapshot, task)).get(node_id, "")
+        directory = find_stranded_directory(snapshot, task)
+        if directory is not None and node_id in directory.list_lacking_nodes(task):
+            return directory.format_reason(snapshot)
+        return (
+            list_fences(snapshot, describe_task_data(snapshot, task)).get(node_id, "")
+            if snapshot.volumes
+            else ""
+        )
 
     def _select_sidecar_volume(self, task: Task, by_primary_node: Mapping[Id, Volume]) -> dict[Id, Volume]:
         """Choose among sidecar volumes on different nodes, preferring the node where the slot last ran."""

@@ -9,6 +9,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -23,11 +24,29 @@ from worker.interfaces import HostMount
 from worker.volumes.host_paths import trigger_automount
 
 _log = logging.getLogger(__name__)
+_MAX_SCANNED_DIRECTORIES = 1000
 
 
 def find_mount(path: str, mounts: Iterable[MountEntry]) -> MountEntry:
     """Return the mount of the filesystem that has the path. An automounter's placeholder is none."""
     return find_containing_mount(path, (mount for mount in mounts if mount.type != "autofs"))
+
+
+def _has_files(path: str) -> bool | None:
+    """Sockets and empty directories don't count, because a program creates them again when it starts."""
+    if os.path.exists(path) and not os.path.isdir(path):
+        return None
+    pending = [path]
+    for _ in range(_MAX_SCANNED_DIRECTORIES):
+        with suppress(OSError), os.scandir(pending.pop()) as entries:
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    pending.append(entry.path)
+                elif entry.is_symlink() or entry.is_file():
+                    return True
+        if not pending:
+            return False
+    return True
 
 
 def find_absent_mount(path: str, current: str, known: Iterable[str]) -> str:
@@ -51,6 +70,7 @@ class MountLedger:
         self._forgotten: set[str] = set()
         self._lookups: dict[str, asyncio.Future[tuple[str, MountEntry]]] = {}
         """The unfinished lookups, so that a hung share costs only one thread for each path."""
+        self._scans: dict[str, asyncio.Future[bool | None]] = {}
 
     async def check(self, path: str, *, remember: bool = False, share: str = "") -> HostMount:
         if is_system_path(path):
@@ -82,6 +102,12 @@ class MountLedger:
             except OSError as error:  # a full disk must not stop tasks, and the next one tries again
                 _log.error("cannot save %s: %s", self._file, error)
         return HostMount(share=current) if is_shared else HostMount(is_opaque=is_opaque)
+
+    async def has_files(self, path: str) -> bool | None:
+        if path not in self._scans:
+            self._scans[path] = run_in_daemon_thread(lambda: _has_files(path), name="host files")
+            self._scans[path].add_done_callback(lambda _: self._scans.pop(path))
+        return await asyncio.shield(self._scans[path])
 
     async def forget(self, mount_point: str) -> None:
         """Accept that paths below the mount point are on whichever filesystem has them now."""

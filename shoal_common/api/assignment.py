@@ -27,6 +27,15 @@ class AssignedAttachment(Value, frozen=True, kw_only=True):
     aliases: tuple[str, ...] = ()
 
 
+class WatchedDirectory(Value, frozen=True, kw_only=True):
+    """A writable host directory of an only replica. The node reports whether it has files."""
+
+    filled_on: str = ""
+    """The other node on which the replica has left files. The task then waits while this one has none."""
+    only_warns: bool = False
+    """True if the task starts without those files, as for logs."""
+
+
 class AssignedTask(Value, frozen=True, kw_only=True):
     """Everything a node needs to run a task. Secrets, configs and networks are sent separately, once each."""
 
@@ -129,6 +138,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """For a database, the path that gets a volume if its image declares none."""
     guarded_targets: tuple[str, ...] = ()
     """The keys of `anonymous_volumes` that may hold a database. The task waits if it would mount none."""
+    watched_directories: Mapping[str, WatchedDirectory] = {}
+    """By the source of their mounts."""
     has_replica_volumes: bool = False
     """True outside projects if the task's anonymous volumes belong to a replica of a stateful service."""
     # The node's API resolves the next two names to the container.

@@ -169,9 +169,17 @@ class MountWait(Value, frozen=True, kw_only=True):
     """The volumes and shared host paths of a container that the engine takes too long to create or start."""
     dropped: str = ""
     """The volume with a database's files, if the task's image has no VOLUME at its target, `path`."""
+    filled_on: str = ""
+    """The node on which the replica has left files, if the directory `path` has none here."""
+    source: str = ""
+    """The source of that directory's mount."""
 
     @property
     def message(self) -> str:
+        if self.filled_on:
+            return (
+                f"host path {self.path} has files on {self.filled_on}, but is empty or missing on this node"
+            )
         if self.dropped:
             return (
                 f"the database would start empty: its data is in volume {self.dropped}, and this image "
@@ -219,6 +227,8 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """Shoal extension: the host mount points of shared filesystems, by the source of a writable mount."""
     opaque_mounts: tuple[str, ...] = ()
     """Shoal extension: the sources of writable mounts whose filesystem isn't known to be local or shared."""
+    filled_mounts: tuple[str, ...] = ()
+    """Shoal extension: the sources of those `AssignedTask.watched_directories` that have files."""
     port_mismatch: PortMismatch | None = None
     """Shoal extension: exposed ports on which the running task refuses connections."""
     open_ports: tuple[int, ...] = ()

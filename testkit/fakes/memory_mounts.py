@@ -13,6 +13,7 @@ class MemoryMounts:
     def __init__(self, *, absent: Iterable[str] = ()) -> None:
         self.absent = set(absent)
         self.shares: set[str] = set()
+        self.filled: set[str] = set()
         self.hangs = False
         self.remembered: set[str] = set()
 
@@ -25,6 +26,9 @@ class MemoryMounts:
         if remember and not absent:
             self.remembered.add(path)
         return HostMount(absent=absent, share=current)
+
+    async def has_files(self, path: str) -> bool | None:
+        return path in self.filled
 
     async def forget(self, mount_point: str) -> None:
         self.absent.remove(mount_point)

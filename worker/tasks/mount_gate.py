@@ -24,6 +24,8 @@ from worker.volumes.host_paths import FILESYSTEM_TIMEOUT
 
 POLL_INTERVAL = 1.0
 """In seconds."""
+FILES_INTERVAL = 5.0
+"""Seconds between checks of whether a running task's watched directories have files."""
 REMOTE_REPORT_DELAY = 10.0
 """Seconds after which a task whose engine call hasn't returned names its remote storage."""
 
@@ -41,7 +43,7 @@ class MountGate:
 
         Raises EngineError, InvalidTaskError or TemplateError.
         """
-        wait = await self._check_paths() or await self._check_image_volumes()
+        wait = await self._check_paths() or await self._check_files() or await self._check_image_volumes()
         self._recorder.report_mount_wait(wait)
         if wait is not None:
             await wait_first(wait_stop_requested, lambda: self._context.clock.sleep(POLL_INTERVAL))
@@ -60,6 +62,50 @@ class MountGate:
                     f"filesystem of {self._context.host.hostname}, and may be the same directory"
                 )
         return None
+
+    async def _check_files(self) -> MountWait | None:
+        """An only replica doesn't start on an empty directory after it has filled that of another node."""
+        found = await self._scan()
+        # The claim follows this task as soon as it runs, so its first report must not deny the files.
+        self._recorder.report_filled_mounts(tuple(sorted(source for source in found if found[source][1])))
+        for source, (path, has_files) in found.items():
+            watched = self._recorder.task.watched_directories.get(source)
+            if has_files or watched is None or not watched.filled_on:
+                continue
+            wait = MountWait(path=path, filled_on=watched.filled_on, source=source)
+            if not watched.only_warns:
+                return wait
+            self._recorder.record_warning(wait.message)
+        return None
+
+    async def watch_files(self, wait_running: Callable[[], Awaitable[object]]) -> None:
+        """Keep reporting which of the watched directories have files, because the node can fail any time."""
+        while True:
+            await wait_running()
+            await self.report_files()
+            await self._context.clock.sleep(FILES_INTERVAL)
+
+    async def report_files(self) -> None:
+        with suppress(EngineError, InvalidTaskError, TemplateError):
+            found = await self._scan()
+            filled = {*self._recorder.record.status.filled_mounts} - found.keys()
+            filled.update(source for source, (_, has_files) in found.items() if has_files)
+            if not self._recorder.record.state.is_terminal:
+                self._recorder.report_filled_mounts(tuple(sorted(filled)))
+
+    async def _scan(self) -> dict[str, tuple[str, bool]]:
+        """Return each watched directory that responds, with its path and whether it has files."""
+        mounts, found = self._context.host_mounts, {}
+        if mounts is not None and (watched := self._recorder.task.watched_directories):
+            for mount, path in await self._find_paths():
+                with suppress(TimeoutError):
+                    async with self._context.clock.timeout(FILESYSTEM_TIMEOUT):
+                        if (
+                            mount.source in watched
+                            and (has_files := await mounts.has_files(path)) is not None
+                        ):
+                            found[mount.source] = path, has_files
+        return found
 
     async def _check_image_volumes(self) -> MountWait | None:
         """A database doesn't start empty because its new image has dropped or moved its VOLUME."""

@@ -189,6 +189,7 @@ def build_task_status(
         oom_kills=record.status.oom_kills,
         shares=record.status.shares,
         opaque_mounts=record.status.opaque_mounts,
+        filled_mounts=record.status.filled_mounts,
         anonymous_volumes=record.status.anonymous_volumes,
         anonymous_targets=record.status.anonymous_targets
         if container is None

@@ -157,6 +157,18 @@ class TaskRecorder:
             if not self.unassigned:
                 self._context.reporter.report(self.task.id, status)
 
+    def report_filled_mounts(self, sources: tuple[str, ...]) -> None:
+        """Report the watched directories that have files, if they have changed."""
+        if sources != self.record.status.filled_mounts:
+            self.save(self.record.advance(replace(self.record.status, filled_mounts=sources)))
+            if not self.unassigned:
+                self._context.reporter.report(self.task.id, self.record.status)
+
+    def record_warning(self, warning: str) -> None:
+        """Add a warning to the task's next report, unless it already has one."""
+        if not self.record.status.warning:
+            self.save(self.record.advance(replace(self.record.status, warning=warning)))
+
     def report_trial(self, result: TrialResult | None) -> None:
         """Report the result of the trial check, or that there is none."""
         self.save(self.record.advance(replace(self.record.status, trial=result)))

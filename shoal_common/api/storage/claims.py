@@ -28,6 +28,12 @@ class Claim(Value, frozen=True, kw_only=True, tag="claim", tag_field="t"):
     """The copies that the replica has left, oldest first."""
     share: str = ""
     """The mount point of the shared filesystem that holds the copy, if the node has reported one."""
+    has_files: bool = False
+    """True if the node has reported files in a host directory. See `manager.data.host_directories`."""
+    lacking: tuple[Id, ...] = ()
+    """The nodes on which that directory was empty or missing since."""
+    lacking_version: int = 0
+    """The template version of the tasks that found it so."""
     is_only: bool = False
     """True for the claim that the service made while it had one replica, whichever slot that was in."""
     is_owner: bool = False

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from shoal_common.api.assignment import WatchedDirectory
 from shoal_common.api.reports import MountWait
 from shoal_common.api.specs import ContainerSpec, DriverConfig, Mount, VolumeOptions
 from shoal_common.api.states import TaskState
@@ -102,3 +103,27 @@ async def test_a_path_that_another_server_uses_must_be_on_a_local_filesystem(sta
     async with stage.daemon() as daemon:
         await daemon.complete(replace(task_with(BIND), contested_paths=(PATH,)))
     assert (stage.last("t1").state, {*stage.last("t1").shares.values()}) == (state, shares)
+
+
+@pytest.mark.parametrize("only_warns", [False, True])
+async def test_a_task_does_not_start_without_the_files_that_its_replica_left_elsewhere(stage, only_warns):
+    stage.host_mounts.absent.clear()
+    watched = {PATH: WatchedDirectory(filled_on="w1", only_warns=only_warns)}
+    async with stage.daemon() as daemon:
+        await daemon.complete(replace(task_with(BIND), watched_directories=watched), settle=10)
+        status = stage.last("t1")
+        assert (status.state is TaskState.RUNNING) == only_warns
+        assert "has files on w1" in (status.warning if only_warns else status.err)
+        stage.host_mounts.filled.add(PATH)
+        await stage.clock.advance(6)
+        assert (stage.last("t1").state, stage.last("t1").filled_mounts) == (TaskState.RUNNING, (PATH,))
+
+
+async def test_a_task_that_stops_reports_its_last_files(stage):
+    stage.host_mounts.absent.clear()
+    task = replace(task_with(BIND), watched_directories={PATH: WatchedDirectory()})
+    async with stage.daemon() as daemon:
+        await daemon.complete(task)
+        stage.host_mounts.filled.add(PATH)
+        await daemon.step(replace(task, desired_state=TaskState.SHUTDOWN))
+    assert (stage.last("t1").state, stage.last("t1").filled_mounts) == (TaskState.SHUTDOWN, (PATH,))
