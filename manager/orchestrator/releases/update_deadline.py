@@ -16,10 +16,10 @@ from manager.orchestrator.releases.probation import MAX_CAUSE_LENGTH
 from manager.orchestrator.releases.rollback import fail_update
 from manager.orchestrator.updates.budget import is_blocked_externally
 from manager.orchestrator.updates.update import get_failure_action, pause
-from manager.queries.availability.waiting_replicas import waits_for_node
 from manager.queries.lifecycle.deadlines import format_timeout, get_progress_timeout, has_running_job
 from manager.queries.lifecycle.dependencies import creation_order, get_pre_start_job, list_awaited_hook_owners
 from manager.queries.lifecycle.drift import is_task_unreachable, is_task_unschedulable
+from manager.queries.lifecycle.waiting_replicas import waits_for_node
 from manager.queries.services.references import ROLLBACK
 from manager.store.indexes import slot_of
 from shoal_common.api.objects import Service, Task

@@ -17,8 +17,8 @@ from manager.orchestrator.stops.primary_order import find_primary_slots
 from manager.queries.availability.disruption import get_main_service
 from manager.queries.availability.reserves import find_reserve, has_serving_task
 from manager.queries.availability.serving import Serving, get_serving
-from manager.queries.availability.waiting_replicas import find_data_node, waits_for_node
 from manager.queries.lifecycle.drift import is_node_schedulable
+from manager.queries.lifecycle.waiting_replicas import find_data_node, waits_for_node
 from manager.scheduler.requirements import get_spread_labels
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot

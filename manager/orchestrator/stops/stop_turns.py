@@ -10,8 +10,8 @@ from collections.abc import Set
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.queries.availability.serving import is_serving
 from manager.queries.availability.update_order import get_update_config, should_start_first
-from manager.queries.availability.waiting_replicas import waits_for_node
 from manager.queries.lifecycle.drift import is_task_unschedulable
+from manager.queries.lifecycle.waiting_replicas import waits_for_node
 from manager.store.indexes import Slot
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.states import TaskState, UpdateState
