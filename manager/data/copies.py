@@ -289,4 +289,6 @@ def find_fenced_nodes(snapshot: Snapshot, volume: Volume) -> dict[Id, str]:
         fenced[volume.replica.node_id] = "the replica"
     fenced |= {job.target: "an unfinished copy" for job in (volume.move, volume.restore) if job is not None}
     fenced.pop(volume.primary_node, None)
+    if volume.is_blocked and volume.primary_node:
+        fenced[volume.primary_node] = "an outgoing copy"
     return fenced

@@ -2,7 +2,6 @@
 
 from manager.data.copies import format_replica, iter_mounting_tasks
 from manager.data.pins import iter_staying_claims
-from manager.data.volumes import get_pinned_volumes
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Volume
@@ -22,6 +21,6 @@ def find_move_obstacle(snapshot: Snapshot, volume: Volume, target: Id) -> str:
             name = snapshot.template_of(task).service_name + (f".{task.slot}" if task.slot else "")
             if node_id == target:
                 return f"{name} uses its own copy of {what} on {node}. Select another node, or stop it first"
-            if volume.id not in get_pinned_volumes(snapshot, task):
+            if not task.slot:
                 return f"{name} uses {what} and can't move with it. Stop it first"
     return ""

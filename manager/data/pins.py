@@ -49,7 +49,7 @@ from shoal_common.api.constraints import InvalidConstraint, matches_constraints,
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Task, Template, Volume
 from shoal_common.api.specs import Placement
-from shoal_common.api.states import Availability, Kind, TaskState
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from shoal_common.api.storage.claims import PRIMARY_COPY, Claim
 from shoal_common.api.storage.databases import has_one_replica, list_server_mounts
 from shoal_common.api.storage.sticky_paths import describe_volume
@@ -72,6 +72,8 @@ def uses_primary_copy(
     is_relocating = volume.move is not None or volume.restore is not None
     if data.declines and not is_relocating:
         return False
+    if volume.is_blocked and _may_open_primary_copy(snapshot, service_id, slot, volume):
+        return True
     service = snapshot.services.get(service_id)
     if service is not None and service.hook_run is not None and (owner := find_hook_owner(snapshot, service)):
         for own in describe_service_data(snapshot, *owner):
@@ -94,6 +96,15 @@ def uses_primary_copy(
     if not has_one_replica(service.spec) and not (is_server and slot == 1):
         return False
     return (copy == PRIMARY_COPY and not is_server) or not _has_rival(snapshot, service, data, volume)
+
+
+def _may_open_primary_copy(snapshot: Snapshot, service_id: Id, slot: int, volume: Volume) -> bool:
+    """A task that has yet to start or to stop there must be gone too, although no claim shows it."""
+    node = snapshot.nodes.get(volume.primary_node)
+    if node is None or node.status.state is NodeState.DOWN:
+        return False
+    tasks = snapshot.tasks_of_slot(service_id, slot)
+    return any(task.node_id == node.id and not task.state.is_terminal for task in tasks)
 
 
 def _find_last_copy(snapshot: Snapshot, service_id: Id, slot: int, volume: Volume) -> Id | None:

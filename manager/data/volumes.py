@@ -57,9 +57,7 @@ from shoal_common.api.storage.volume_options import get_host_path, is_local_volu
 from shoal_common.api.storage.volumes import (
     TASK_ENDED_BEFORE_RECOVERY,
     TASK_RECORD_LOST,
-    MovePhase,
     MoveResult,
-    RestorePhase,
     StaleCopy,
 )
 
@@ -460,18 +458,7 @@ def without_replica(volume: Volume, *, until: int = 0) -> Volume:
 # -- moves and restores --------------------------------------------------------------------------------------
 def is_volume_blocked(volume: Volume | None) -> bool:
     """Return True if no task may use the volume, because its primary node or its data is about to change."""
-    if volume is None:
-        return False
-    restore = volume.restore
-    if restore is None:
-        return volume.move is not None and volume.move.phase is MovePhase.SWITCHING
-    if restore.phase is RestorePhase.FILLING:
-        # Tasks normally keep using the old data in this phase, unless a superseded restore left partial data
-        # in the volume.
-        return (
-            restore.undo_node == volume.primary_node
-        )  # also true with no primary: the target will be the first
-    return restore.phase in (RestorePhase.HOLDING, RestorePhase.UNDOING)
+    return volume is not None and volume.is_blocked
 
 
 def is_awaiting_volume_move(snapshot: Snapshot, task: Task) -> bool:

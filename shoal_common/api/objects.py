@@ -78,8 +78,10 @@ from shoal_common.api.storage.volume_replicas import VolumeFailover, VolumeRepli
 from shoal_common.api.storage.volumes import (
     BackupPolicy,
     BackupRun,
+    MovePhase,
     MoveResult,
     PreviousFiles,
+    RestorePhase,
     RestoreSignal,
     SkippedBackup,
     StaleCopy,
@@ -775,6 +777,17 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     """The reasons for the suspect backups before the latest one, by backup ID."""
     delivery: FileDelivery | None = None
     """Set until the volume has the files of its project's current revision."""
+
+    @property
+    def is_blocked(self) -> bool:
+        """True if no task may use the primary copy, because its node or its data is about to change."""
+        if self.restore is None:
+            return self.move is not None and self.move.phase is MovePhase.SWITCHING
+        if self.restore.phase is RestorePhase.FILLING:
+            # Tasks keep using the old data in this phase, unless a superseded restore has left partial data
+            # in the volume. This is also true with no primary, because the target will be the first.
+            return self.restore.undo_node == self.primary_node
+        return self.restore.phase in (RestorePhase.HOLDING, RestorePhase.UNDOING)
 
 
 class Certificate(Value, frozen=True, kw_only=True, tag="certificate", tag_field="t"):

@@ -244,6 +244,7 @@ def _generate_copies(seed):
             add(rng.choice((4, 10)), "activate_workers")
     add(10, "activate_workers")
     add(10, "pass_a_day")
+    add(0, "change_leader")  # no timer notices a jump of the clock
     add(10, "set_load", load=0)
     return Script(Settings(seed=seed, managers=1, workers=len(nodes), tick=0.5), tuple(steps))
 

@@ -17,6 +17,7 @@ from shoal_common.api.storage.volume_transfer import VolumeInfo
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from testkit.assertions import mentions, raises_code
 from tests.remedies.admission import status
+from tests.unit.manager.orchestrator.conftest import runs
 from tests.unit.manager.volumes.test_default_pins import FILES, PinWorld, app, on
 from tests.unit.manager.volumes.test_single_databases import bind, nodes_of, postgres, volume
 
@@ -57,11 +58,17 @@ class ClaimWorld(PinWorld):
 
     def finish_move(self):
         assert self.next_step() == moves.StopTasks()
+        self.begin_switch()
+        self.switch()
+
+    def begin_switch(self):
         record = self.volume()
         switching = replace(record.move, phase=moves.MovePhase.SWITCHING)
         self.do(Put(object=replace(record, move=switching), base=record.version))
         self.wait(10)
-        assert record.primary_node not in nodes_of(self.alive())
+
+    def switch(self):
+        assert self.volume().primary_node not in nodes_of(self.alive())
         self.do(*moves.plan_switch(self.now, [self.volume()], at=self.at.wall))
         self.wait(10)
 
@@ -240,6 +247,32 @@ def test_no_task_mounts_the_destination_of_a_move(world, level, newcomer):
     world.create(newcomer, "s2")
     world.wait(10)
     assert {*nodes_of(world.alive())} == {"n1"}
+
+
+def test_no_further_replica_starts_on_the_source_during_the_final_pass(world):
+    gather(world, app())
+    world.begin_move("n2")
+    world.begin_switch()
+    world.scale(2)
+    world.wait(10)
+    assert not any(task.node_id for task in world.tasks() if task.slot == 2)
+    world.switch()
+    assert nodes_of(world.alive()) == ["n2", "n2"]
+
+
+def test_the_final_pass_waits_for_a_task_that_has_no_container_yet(world):
+    gather(world, app())
+    world.begin_move("n2")
+    world.script = lambda task: runs(task) if task.slot == 1 else None
+    world.scale(2)
+    world.wait(2)
+    assert [task.node_id for task in world.wanted() if task.slot == 2] == ["n1"]
+    assert world.next_step() == moves.StopTasks()
+    world.begin_switch()
+    assert isinstance(world.next_step(), moves.Wait)
+    world.script = runs
+    world.wait(10)
+    assert (world.next_step(), world.alive()) == (moves.Copy(is_last=True), [])
 
 
 def test_a_move_ends_at_once_if_a_task_uses_the_destination(world):
