@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
+import cryptography.hazmat.backends.openssl.backend  # noqa: F401 - or its first signature would import it
 import msgspec
 
 from node_agent.config import Config, get_insecure_api_warnings

@@ -34,7 +34,7 @@ from testkit.waits import is_listening, wait_until
 
 ROOT = Path(__file__).resolve().parents[1]
 DAEMON = "node_agent.main"
-_LAZY_IMPORTS = ("shoal_common.rpc.loop", "cryptography.hazmat.backends.openssl.backend")
+_LAZY_IMPORTS = ("shoal_common.rpc.loop",)
 """Modules that the daemon imports during startup."""
 _INITIAL_ENV = dict(os.environ)
 _SERVER_LOCK = threading.Lock()

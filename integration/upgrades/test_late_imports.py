@@ -43,6 +43,11 @@ def test_running_daemons_need_no_more_modules(tmp_path_factory, archive):
         first.shoal("swarm", "update", "--traefik-labels", "--traefik-files", "proxy")
         leader = cluster.leader()
         followers = [node for name, node in cluster.daemons.items() if name != "w1" and node is not leader]
+        worker = cluster.daemons["w1"]
+        worker.stop()  # the join has loaded modules that a restarted daemon may lack
+        offset = len(worker.log.read_text())
+        worker.start()
+        wait_until(lambda: "established session" in worker.log.read_text()[offset:], what="it has a session")
         for node in followers:
             maps = Path(f"/proc/{node.pid}/maps")
             wait_until(lambda maps=maps: "_yaml" in maps.read_text(), what="it can read the Traefik file")
@@ -69,9 +74,7 @@ def test_running_daemons_need_no_more_modules(tmp_path_factory, archive):
         create(successor, "next", "--constraint", "node.role==worker")
         successor.wait_running("next", 1)
         successor.docker("service", "rm", "next")
-        wait_until(
-            lambda: len(cluster.daemons["w1"].running().splitlines()) == 1, what="the task has stopped"
-        )
+        wait_until(lambda: len(worker.running().splitlines()) == 1, what="the task has stopped")
 
         assert imports.read_text() == ""
 
@@ -81,7 +84,7 @@ def test_running_daemons_need_no_more_modules(tmp_path_factory, archive):
         assert "difflib" in imports.read_text().split(), "the standard library loads, and that is recorded"
 
         imports.write_text("")
-        for node in (cluster.daemons["w1"], *followers):
+        for node in (worker, *followers):
             node.stop()
             assert node.process.returncode == 0, node.tail()
         assert imports.read_text() == ""

@@ -39,3 +39,10 @@ def test_worker_starts_without_the_managers_code():
 def test_daemon_starts_without_optional_subsystems():
     loaded = list_loaded_modules("node_agent.manager_role")
     assert not NEVER_LOADED.union(*LOADED_ON_DEMAND.values()).intersection(loaded)
+
+
+@pytest.mark.slow
+def test_renewing_a_certificate_imports_nothing():
+    """The import guard would refuse it after an upgrade, and the certificate would expire."""
+    renewal = "shoal_common.rpc.identity as keys; keys.create_csr(keys.generate_private_key())"
+    assert set(list_loaded_modules(renewal)) == set(list_loaded_modules("sys"))
