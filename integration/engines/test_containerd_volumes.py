@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -27,11 +28,13 @@ from testkit.containerd_rig import (
     needs_containerd,
 )
 from testkit.images import saved_image
+from testkit.kernel_mounts import silent_share
+from testkit.waits import WAIT_TIMEOUT
 from worker.engines.containerd.bundle.volumes import VolumeMountSpec
 from worker.engines.containerd.client import ContainerdClient
 from worker.engines.containerd.engine import ContainerdConfig, ContainerdEngine
 from worker.engines.containerd.transfer import TransferService
-from worker.engines.containerd.volumes import LocalVolumeDriver
+from worker.engines.containerd.volumes import LocalVolumeDriver, NamedVolumeStore
 from worker.interfaces import TASK_LABEL, ContainerPlan, EngineError
 
 pytestmark = [pytest.mark.root]
@@ -241,3 +244,11 @@ async def test_a_task_has_volumes_and_images_and_nothing_stays_mounted_when_it_i
         await assert_subpath_cannot_be_redirected(engine, tmp_path)
     await engine.stop_log_recorder()
     await engine.close()
+
+
+def test_a_volume_is_described_without_asking_its_server(tmp_path: Path) -> None:
+    """The daemon does this on its event loop."""
+    store = NamedVolumeStore(tmp_path)
+    created = store.create("media", {"type": "nfs", "device": ":/media"}, {})
+    with ThreadPoolExecutor() as pool, silent_share(Path(created.path)):
+        assert pool.submit(store.list_all).result(WAIT_TIMEOUT) == [created]
