@@ -43,6 +43,14 @@ MUTANTS = {
         "latest-copy",
         "database",
     ),
+    "source-is-not-fenced": Mutant(
+        "manager.data.copies:find_fenced_nodes",
+        "if volume.is_blocked",
+        "if False and volume.is_blocked",
+        "durability",
+        "move_volume scale",
+        (("manager.data.pins:_may_open_primary_copy", "if node is None", "if True or node is None"),),
+    ),
     # Reserves.
     "exited-reserve-restarts": Mutant(
         "manager.queries.availability.reserves:has_exited",

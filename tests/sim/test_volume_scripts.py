@@ -44,6 +44,12 @@ def test_no_replica_that_is_pinned_by_default_starts_without_its_data():
 
 
 @pytest.mark.slow
+def test_random_changes_lose_and_split_no_copy():
+    output = run("--theme=copies", "--seeds=8")
+    assert all(event in output for event in ("last copy", "moves of unlabeled", "8 of 8 seeds passed"))
+
+
+@pytest.mark.slow
 def test_a_database_without_a_label_never_starts_empty_or_twice():
     output = run("--replay=tests/sim/scripts/unlabeled-database.txt", "--seeds=2")
     assert all(event in output for event in ("writes to unlabeled", "2 of 2 seeds passed"))
@@ -57,6 +63,7 @@ def test_a_database_without_a_label_never_starts_empty_or_twice():
         ("scale-up-during-move", "accepted CancelVolumeMove"),
         ("move-of-shared-copy", "replicas that followed a move"),
         ("scale-up-after-move", "moves of unlabeled volumes"),
+        ("source-is-not-fenced", "moves of unlabeled volumes"),
         ("update-beside-waiting-replica", "checks beside a waiting replica"),
         ("scale-down-to-waiting-replica", "checks beside a waiting replica"),
     ],
