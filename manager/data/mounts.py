@@ -7,7 +7,7 @@ replica's copy is, as opposed to what the spec asks for, is in `manager.data.cop
 import enum
 import posixpath
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -252,7 +252,7 @@ class _Replica:
         if storage is Storage.HOST_PATH:
             paths = get_sticky_paths(snapshot, template, self._service_id)
             return Reason.STICKY_PATH if any(is_subpath(name, path) for path in paths) else None
-        if get_sticky_label(mount):
+        if get_sticky_label(mount) and not is_borrowed(snapshot, template.service_labels, mount):
             if has_replica_volumes(snapshot, template):
                 return Reason.STATEFUL
             return Reason.PROJECT if get_project_id(snapshot, template) else Reason.LABEL
@@ -301,6 +301,16 @@ class _Replica:
     @property
     def _is_server(self) -> bool:
         return bool(self._slot) and self._service is not None and has_replicas(self._service)
+
+
+def is_borrowed(snapshot: Snapshot, labels: Mapping[str, str], mount: Mount) -> bool:
+    """Return True if a one-off container mounts the volume of a service that hasn't made it sticky."""
+    users = snapshot.indexes.mount_users.get(mount.source, ()) if RUN_OF in labels else ()
+    specs = [spec for user in users if RUN_OF not in (spec := snapshot.services[user].spec).labels]
+    mounts = [
+        own for spec in specs for own in spec.task_template.container.mounts if own.source == mount.source
+    ]
+    return bool(mounts) and not any(get_sticky_label(own) == "true" for own in mounts)
 
 
 def has_replicas(service: Service) -> bool:

@@ -30,6 +30,7 @@ from manager.data.copies import (
 )
 from manager.data.mount_index import MountIndex
 from manager.data.mounts import (
+    OPT_OUT,
     Copies,
     DataMount,
     Reason,
@@ -48,6 +49,7 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import InvalidConstraint, matches_constraints, parse_constraints
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Task, Template, Volume
+from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import Placement
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from shoal_common.api.storage.claims import PRIMARY_COPY, Claim
@@ -313,6 +315,17 @@ def list_kept_data(snapshot: Snapshot, service: Service, slot: int) -> list[Data
     return [data for data in describe_service_data(snapshot, service, slot) if data.copies is Copies.REPLICA]
 
 
+def suggest_opt_out(snapshot: Snapshot, task: Task) -> str:
+    """Return the sentence for a waiting task's error, if nobody has asked for it to stay with its data."""
+    owner = find_owner(snapshot, task)
+    mounts = () if owner is None else describe_service_data(snapshot, *owner)
+    if any(data.copies is Copies.CLUSTER for data in mounts) or not any(
+        data.stays or data.volume for data in mounts
+    ):
+        return ""
+    return f"To start without the data, label the service {OPT_OUT}"
+
+
 def locate_kept_data(snapshot: Snapshot, service: Service, slot: int) -> dict[str, Id]:
     """Return the node of each local copy that the replica stays with, or is about to create."""
     nodes = {}
@@ -394,15 +407,34 @@ def find_partner_node(snapshot: Snapshot, task: Task, placed: Mapping[tuple[Id, 
         if data.storage is not Storage.VOLUME or data.volume is not None or not _would_join(data):
             continue
         for other, _, theirs in _iter_sharers(snapshot, service, data):
-            if not has_one_replica(other.spec) or not _would_join(theirs) or not (data.stays or theirs.stays):
-                continue
-            if data.stays and theirs.stays and _get_kind(other) == _get_kind(service):
+            if not _are_partners(service, data, other, theirs):
                 continue
             number = min(list_slots(snapshot, other.id), default=1)
             node_id = placed.get((other.id, number)) or _find_placed_node(snapshot, other, number, data.name)
             if node_id and allows_node(snapshot, service.spec.task_template.placement, node_id):
                 return node_id if is_local(snapshot, data, node_id, "") else ""
     return ""
+
+
+def starts_together(snapshot: Snapshot, service: Service, other: Service, name: str) -> bool:
+    """Return True if the two services will use one copy of a volume that has no record yet."""
+    own, theirs = (
+        next((data for data in describe_service_data(snapshot, one) if data.name == name), None)
+        for one in (service, other)
+    )
+    if own is None or theirs is None or own.volume is not None or list_claims(snapshot, name):
+        return False
+    constraints = {(one.spec.task_template.placement or Placement()).constraints for one in (service, other)}
+    return len(constraints) == 1 and _are_partners(service, own, other, theirs)
+
+
+def _are_partners(service: Service, own: DataMount, other: Service, theirs: DataMount) -> bool:
+    """Return True if one of two only replicas would follow the other's pin."""
+    if not all(has_one_replica(one.spec) for one in (service, other)) or not all(
+        map(_would_join, (own, theirs))
+    ):
+        return False
+    return _get_kind(service) != _get_kind(other) if own.stays and theirs.stays else own.stays or theirs.stays
 
 
 def _would_join(data: DataMount) -> bool:
@@ -424,6 +456,18 @@ def find_moved_node(snapshot: Snapshot, task: Task, mounts: Sequence[DataMount])
         if copy == PRIMARY_COPY and any(used_at <= stale.since for stale in volume.stale_copies):
             return volume.primary_node
     return ""
+
+
+def find_borrowed_node(snapshot: Snapshot, task: Task, mounts: Sequence[DataMount]) -> Id:
+    """For a one-off container, return the node of the first replica that wrote to one of its volumes."""
+    if RUN_OF not in snapshot.template_of(task).service_labels:
+        return ""
+    names = (data.name for data in mounts if data.storage is Storage.VOLUME and data.volume is None)
+    claims = (
+        claim for name in names for claim in list_claims(snapshot, name) if claim.node_id in snapshot.nodes
+    )
+    claim = min(claims, key=lambda claim: (not claim.slot, claim.slot, claim.id), default=None)
+    return "" if claim is None else claim.node_id
 
 
 def describe_slot_data(snapshot: Snapshot, task: Task) -> list[DataMount]:

@@ -12,8 +12,9 @@ from manager.controlapi.storage.rebuild import can_rebuild
 from manager.data.copies import find_stranded_data, is_same_host
 from manager.data.host_directories import find_stranded_directory
 from manager.data.mounts import OPT_OUT
-from manager.data.pins import find_own_copy
-from manager.data.volumes import format_node_name
+from manager.data.pins import describe_slot_data, find_own_copy, find_owner, suggest_opt_out
+from manager.data.stale_copies import get_separation
+from manager.data.volumes import format_node_name, get_pinned_volumes, has_stale_copy
 from manager.diagnostics.admission import can_set_primary
 from manager.diagnostics.explain_mounts import (
     is_awaiting_mount,
@@ -35,7 +36,7 @@ from manager.queries.lifecycle.working_version import has_left_port_unserved, ha
 from manager.queries.nodes.isolation import is_isolated
 from manager.queries.nodes.messages import Message
 from manager.queries.services.first_health_check import describe_health_wait
-from manager.scheduler.explain import lacks_generic_resources
+from manager.scheduler.explain import explain_rejections, get_candidate_nodes, lacks_generic_resources
 from manager.scheduler.volume_affinity import VolumeAffinityResolver, format_primary_node, must_wait_for
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
@@ -46,6 +47,7 @@ from shoal_common.api.objects import Node, Service, Task, Volume
 from shoal_common.api.services.exit_reasons import ENDED_UNKNOWN, format_task_error
 from shoal_common.api.specs import SECOND, Mode
 from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.volumes import Separation
 from shoal_common.text.humanize import format_utc_time
 from shoal_common.text.suggestion import Suggestion
 
@@ -313,6 +315,11 @@ def suggest_volume_recovery(snapshot: Snapshot, task: Task) -> Iterator[str]:
             f"`{Suggestion('volume set-primary', placement.suspect_volume.id, 'NODE')}`. To compare copies, "
             f"run `{Suggestion('volume ls --long')}`"
         )
+    if placement.is_split:
+        last = get_pinned_volumes(snapshot, task)[-1:]
+        yield f"to bring the volumes to one node, run `{Suggestion('volume move', *last, 'NODE')}`"
+        yield from _suggest_opt_out(snapshot, task)
+    yield from _suggest_stale_copy_removal(snapshot, task)
     volume = placement.pinned_volume
     if volume is None:
         if not placement.volumes and (copy := find_own_copy(snapshot, task)) is not None:
@@ -332,9 +339,30 @@ def suggest_volume_recovery(snapshot: Snapshot, task: Task) -> Iterator[str]:
             "to run the task on another node, move the volume with "
             f"`{Suggestion('volume move', name, 'NODE')}`"
         )
-        return
+    else:
+        yield from _suggest_lost_volume_recovery(snapshot, task, volume)
+    yield from _suggest_opt_out(snapshot, task)
 
-    yield from _suggest_lost_volume_recovery(snapshot, task, volume)
+
+def _suggest_opt_out(snapshot: Snapshot, task: Task) -> Iterator[str]:
+    if suggest_opt_out(snapshot, task) and (owner := find_owner(snapshot, task)) is not None:
+        command = Suggestion("service update --label-add", OPT_OUT, owner[0].spec.name)
+        yield f"to let the service run on any node without its data, run `{command}`"
+
+
+def _suggest_stale_copy_removal(snapshot: Snapshot, task: Task) -> Iterator[str]:
+    """Yield the remedy for a task that only a stale copy keeps off a node."""
+    volumes = [
+        data.volume for data in describe_slot_data(snapshot, task) if data.volume and data.volume.stale_copies
+    ]
+    rejected = {rejection.node_id for rejection in explain_rejections(snapshot, task)} if volumes else ()
+    for volume in volumes:
+        for node in sorted(get_candidate_nodes(snapshot, task), key=lambda node: node.called):
+            is_separate = get_separation(snapshot, volume, node) is Separation.SEPARATE
+            if node.id not in rejected and has_stale_copy(snapshot, volume, node) and is_separate:
+                command = Suggestion("volume rm --node", node.called, volume.id)
+                yield f"to run on {node.called}, save what you need of its stale copy, and run `{command}`"
+                return
 
 
 def _suggest_own_copy_recovery(snapshot: Snapshot, task: Task, owner: Service, node_id: Id) -> Iterator[str]:

@@ -14,7 +14,14 @@ from msgspec.structs import replace
 
 from manager.data.directories import DataDirectories
 from manager.data.needs import has_writable_mounts
-from manager.data.pins import find_own_copies, find_own_copy, find_owner, find_partner_node, list_kept_data
+from manager.data.pins import (
+    find_own_copies,
+    find_own_copy,
+    find_owner,
+    find_partner_node,
+    list_kept_data,
+    suggest_opt_out,
+)
 from manager.data.volumes import (
     get_pinned_volumes_with_sidecars,
     has_local_volumes,
@@ -506,9 +513,12 @@ class _SchedulingPass:
         """Assign the task to its volumes' primary node, or leave it pending."""
         if affinity.pinned_volume is None:
             reason = affinity.blocked_reason
-            self._mark_unschedulable(
-                task, reason if affinity.is_routine_wait else f"no suitable node ({reason})"
-            )
+            if affinity.is_split:
+                self._wait_for_data(task, reason)
+            else:
+                self._mark_unschedulable(
+                    task, reason if affinity.is_routine_wait else f"no suitable node ({reason})"
+                )
             return
         volume, node_id = affinity.pinned_volume, affinity.pinned_volume.primary_node
         if node_id in (LOST_NODE, PENDING_RESTORE_NODE):
@@ -523,9 +533,7 @@ class _SchedulingPass:
             reason = describe_node_unavailability(self._snapshot, node_id)
             blocked_reason = f", which {reason}" if reason else f": {failed_filter.format_reason(1)}"
             location = f"{format_primary_node(self._snapshot, volume)}{blocked_reason}"
-            self._mark_unschedulable(
-                task, f"no suitable node ({describe_volume(volume.id)} is on {location})"
-            )
+            self._wait_for_data(task, f"{describe_volume(volume.id)} is on {location}")
             return
         blocking_task = self.volume_affinities.find_blocking_task(task, affinity)
         if blocking_task is not None:
@@ -567,9 +575,7 @@ class _SchedulingPass:
                 reason = describe_node_unavailability(self._snapshot, node_id)
                 blocked_reason = f", which {reason}" if reason else f": {failed_filter.format_reason(1)}"
                 location = f"{self._snapshot.nodes[node_id].called}{blocked_reason}"
-                self._mark_unschedulable(
-                    task, f"no suitable node ({owner.spec.name} has its data on {location})"
-                )
+                self._wait_for_data(task, f"{owner.spec.name} has its data on {location}")
             return
         for other in filter(holds_resources, self._snapshot.tasks_of_slot(*slot_of(task))):
             if other.node_id == node_id and must_wait_for(self._snapshot, task, other):
@@ -692,6 +698,10 @@ class _SchedulingPass:
             status = replace(task.status, timestamp=0, message=message, err="")
             self.changes.append(TaskChange(id=task.id, status=status))
         return True
+
+    def _wait_for_data(self, task: Task, reason: str) -> None:
+        advice = suggest_opt_out(self._snapshot, task)
+        self._mark_unschedulable(task, ". ".join(filter(None, (f"no suitable node ({reason})", advice))))
 
     def _mark_unschedulable(self, task: Task, reason: str) -> None:
         """Leave the task PENDING and record the user-visible reason, unless the reason is unchanged."""

@@ -20,6 +20,7 @@ from manager.data.mounts import Copies, DataMount, describe_task_data
 from manager.data.needs import has_mounts
 from manager.data.pins import (
     describe_slot_data,
+    find_borrowed_node,
     find_moved_node,
     find_own_copies,
     find_successor,
@@ -67,6 +68,8 @@ class VolumeAffinity(Struct, frozen=True, kw_only=True, gc=False):
     """Nodes that hold the volumes of a stateful service's other replicas, which may not be running yet."""
     unschedulable_reason: str = ""
     """The task's error if no node is left, where the filters' counts would mislead."""
+    is_split: bool = False
+    """True if the task is blocked because its volumes are on different nodes."""
     is_routine_wait: bool = False
     """True if `blocked_reason` is a normal step that ends without intervention."""
     blocked_reason: str = ""
@@ -127,7 +130,8 @@ class VolumeAffinityResolver:
                 name: format_node_name(self._snapshot, node_id) for name, node_id in own_copies.items()
             }
             locations = ", ".join(f"{name} on {node}" for name, node in sorted(places.items()))
-            return VolumeAffinity(blocked_reason=f"the task's volumes are on different nodes: {locations}")
+            reason = f"the task's volumes are on different nodes: {locations}"
+            return VolumeAffinity(blocked_reason=reason, is_split=True)
         # A volume may have moved after the snapshot used for recovery was taken.
         if self._snapshot.recovered_at:
             for volume in volumes:
@@ -153,7 +157,8 @@ class VolumeAffinityResolver:
     ) -> VolumeAffinity:
         """A task that no volume pins prefers the node that has its files, and avoids those that lack them."""
         snapshot = self._snapshot
-        planned, reason = find_moved_node(snapshot, task, mounts), ""
+        planned = find_moved_node(snapshot, task, mounts) or find_borrowed_node(snapshot, task, mounts)
+        reason = ""
         for directory in list_filled_directories(snapshot, task):
             if lacking := directory.list_lacking_nodes(task):
                 fenced, reason = (

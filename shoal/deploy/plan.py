@@ -68,6 +68,8 @@ class PlanStep(Value, frozen=True, kw_only=True):
     stop_count: int = 0
     """Number of tasks that will stop without a replacement."""
     note: str = ""
+    data: tuple[str, ...] = ()
+    """For a service, a line for each mount whose data is new or is treated differently."""
     is_held_on_failure: bool = False
     """True if the plan's other changes rule out the service's default rollback, as `note` then says."""
     specs: tuple[Any, Any] | None = None

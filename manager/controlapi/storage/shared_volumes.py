@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from manager.data.directories import list_served_directories
 from manager.data.mounts import NEVER, get_sticky_label, resolve_volume_name
-from manager.data.pins import allows_node
+from manager.data.pins import allows_node, starts_together
 from manager.data.replicas import has_replica_volumes
 from manager.data.volumes import get_slot_pinned_volumes
 from manager.queries.services.stopped import as_started
@@ -91,6 +91,7 @@ def warn_separate_copies(snapshot: Snapshot, service: Service) -> Iterator[str]:
             other.spec.name
             for other in others
             if other.id != service.id and _has_one_place(other)
+            if not starts_together(snapshot, service, other, mount.source)
             if len(_list_allowed_nodes(snapshot, service) | _list_allowed_nodes(snapshot, other)) > 1
         )
         if names:

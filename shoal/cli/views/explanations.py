@@ -76,6 +76,7 @@ def format_service_explanation(explanation: Json, *, max_node_lines: int) -> Ite
             yield f"  {line}"
     if more := explanation.get("MoreTasks"):
         yield f"  and {format_count(more, 'more task')}: {Suggestion('service ps', explanation['Name'])}"
+    yield from (f"  {data['Message']}" for data in explanation.get("Data") or ())
 
 
 def format_task_explanation(task: Json, *others: Json, max_node_lines: int) -> Iterator[str]:

@@ -200,6 +200,7 @@ def format_plan(plan_steps: Sequence[PlanStep]) -> Iterator[str]:
         for change in step.changes:
             if change.path not in (*IGNORED_LABELS, RERUN_PATH):
                 yield f"    {describe_change(change) if step.kind == 'service' else change}"
+        yield from (f"    {line}" for line in step.data)
     counts = Counter(step.action for step in plan_steps)
     summary = (
         f"{counts[CREATE]} to create, {counts[UPDATE]} to update, {counts[REMOVE]} to remove, "

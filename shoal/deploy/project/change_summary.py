@@ -46,6 +46,7 @@ def format_plan(project: str, steps: Sequence[PlanStep], notes: Sequence[PlanNot
         yield (
             f"{ACTION_SYMBOLS[step.action]} {step.kind:<{kind_width}}  {name:<{name_width}}  {effect}"
         ).rstrip()
+        yield from (f"    {line.removeprefix(prefix)}" for line in step.data)
     yield from _format_notes(notes)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
+from manager.data.summaries import summarize_data
 from manager.data.volume_data import list_local_data
 from manager.diagnostics.drain import DrainedTask, DrainPreview, preview_drain
 from manager.diagnostics.explain_budget import list_pending_evictions, list_stopping_tasks
@@ -160,6 +161,8 @@ async def fetch_service_explanation(
     `fetch_usage` is called only for services with a memory limit.
     """
     explanation = _service_explanation_to_json(explain_service_state(snapshot, service, at=at), snapshot)
+    if summaries := summarize_data(snapshot, service):
+        explanation["Data"] = [{"Target": summary.target, "Message": summary.text} for summary in summaries]
     # Autoscaling can also be enabled by a third-party label.
     if service.extensions.autoscale is not None or AUTOSCALER_LABEL in service.spec.labels:
         for text in explain_autoscaling(service, await fetch_scaling()):

@@ -12,7 +12,7 @@ from shoal.cli.commands.services.service_list import format_service_mode
 from shoal.cli.formatting.render import format_page
 from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
-from shoal.client.connection.client import Json
+from shoal.client.connection.client import Json, get_or_none
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import ParsedArguments
 from shoal.client.util import humanize
@@ -41,13 +41,21 @@ def _inspect(session: Session, parsed: ParsedArguments) -> None:
     # Only --pretty resolves network IDs to names.
     if is_pretty_requested(parsed):
         networks = {network["Id"]: network["Name"] for network in session.client.list("/networks")}
-    inspect_each(
-        session, parsed, fetch, kind="Service", pretty=lambda service: format_service(service, networks)
-    )
+
+    def format_pretty(service: Json) -> str:
+        container = (service["Spec"].get("TaskTemplate") or {}).get("ContainerSpec") or {}
+        why = (
+            get_or_none(session.client, f"/shoal/services/{service['ID']}/why")
+            if container.get("Mounts")
+            else None
+        )
+        return format_service(service, networks, [data["Message"] for data in (why or {}).get("Data") or ()])
+
+    inspect_each(session, parsed, fetch, kind="Service", pretty=format_pretty)
 
 
-def format_service(service: Json, networks: dict[str, str]) -> str:
-    """Format a service for --pretty. `networks` maps network IDs to names."""
+def format_service(service: Json, networks: dict[str, str], data: Sequence[str] = ()) -> str:
+    """Format a service for --pretty. `networks` maps network IDs to names, and `data` explains its mounts."""
     spec = service["Spec"]
     task = spec.get("TaskTemplate") or {}
     container = task.get("ContainerSpec") or {}
@@ -65,6 +73,7 @@ def format_service(service: Json, networks: dict[str, str]) -> str:
     lines += _format_canary(extensions)
     lines += _format_stateful(extensions)
     lines += _format_container_spec(container)
+    lines += _format_section("Data:", [f" {line}" for line in data])
     if driver := task.get("LogDriver"):
         lines += ["Log Driver:", f" Name:\t\t{driver.get('Name', '')}"]
         lines += _format_section(" LogOpts:", _format_sorted_pairs("  {}:\t{}", driver.get("Options")))

@@ -5,13 +5,21 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.data.claims import list_claims
+from manager.data.summaries import summarize_data
 from manager.volumes.monitor import group_expected_volumes, plan_missing_updates
 from manager.volumes.moves import plan as moves
 from shoal_common.api.changes import Put, Remove, TaskChange
-from shoal_common.api.commands import CancelVolumeMove, MoveVolume, RemoveNode, SetVolumePrimary
+from shoal_common.api.commands import (
+    CancelVolumeMove,
+    CreateService,
+    MoveVolume,
+    RemoveNode,
+    SetVolumePrimary,
+)
 from shoal_common.api.errors import FailedPrecondition
 from shoal_common.api.features import LEVEL_3_0
-from shoal_common.api.specs import GlobalMode, ServiceMode
+from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.specs import GlobalMode, ReplicatedJobMode, ServiceMode
 from shoal_common.api.states import Availability, Kind, NodeState
 from shoal_common.api.storage.volume_transfer import VolumeInfo
 from shoal_common.api.storage.volumes import STICKY_LABEL
@@ -452,3 +460,71 @@ def test_the_claims_of_a_removed_service_end_with_its_volume(world):
     assert not plan_missing_updates(world.now, node_id, ["data"], [], at=1)
     world.do(*plan_missing_updates(world.now, node_id, ["data"], ["data"], at=1))
     assert not world.now.claims
+
+
+# -- what users see ------------------------------------------------------------------------------------------
+LINES = {
+    "data: stays on n1, one writer (recognized as PostgreSQL)": postgres(volume()),
+    "data: stays on n1 and n2, one writer (recognized as PostgreSQL)": postgres(volume(), replicas=2),
+    "/srv/db: stays on n1, one writer (recognized as PostgreSQL)": postgres(bind("/srv/db")),
+    "data: stays on n1, several writers allowed (the service's only replica)": app(),
+    "data: stays on n1, one writer (labeled io.shoal.sticky=true)": app(labeled("true"), replicas=2),
+    "data: each node has its own, several writers allowed (the service has several replicas)": app(
+        replicas=2
+    ),
+    "data: each node has its own, read-only": app(replace(FILES, read_only=True)),
+    "data: follows its task, one writer (stored by a volume driver or on a server)": postgres(volume("disk")),
+}
+
+
+@pytest.mark.parametrize("line", LINES)
+def test_each_mount_gets_one_line(world, line):
+    world.deploy(LINES[line])
+    assert [summary.text for summary in summarize_data(world.now, world.now.services["s1"])] == [line]
+
+
+@pytest.mark.parametrize("lose", ["drain", "down"])
+@pytest.mark.parametrize("mount", [FILES, labeled("true")], ids=["unlabeled", "sticky"])
+def test_a_wait_names_the_opt_out_if_nobody_asked_for_it(world, lose, mount):
+    first = world.deploy(app(mount))
+    world.lose(first) if lose == "down" else world.change_node(first.node_id, availability=Availability.DRAIN)
+    world.wait(10)
+    assert (f"{STICKY_LABEL}=false" in world.wanted()[0].status.err) == (mount is FILES)
+    assert (f"--label-add {STICKY_LABEL}=false app" in world.explain()) == (mount is FILES)
+
+
+def test_a_reader_of_volumes_on_two_nodes_is_told_the_ways_out(world):
+    other = replace(FILES, source="wiki", target="/wiki")
+    world.deploy(app(placement=on("node.id==n1")))
+    world.deploy(app(other, name="wiki", placement=on("node.id==n2")), "s2")
+    reader = postgres(
+        replace(FILES, read_only=True), replace(other, read_only=True), name="all", image="nginx"
+    )
+    admission = admit(world.now, CreateService(id="s3", spec=reader))
+    assert mentions(" ".join(admission.warnings), "volume move", f"{STICKY_LABEL}=false", "n1", "n2")
+    world.do(*admission.changes)
+    world.wait(5)
+    assert mentions(world.explain("s3"), "volume move wiki", f"--label-add {STICKY_LABEL}=false all")
+    world.change(replace(reader, labels=OPTED_OUT), "s3")
+    assert len(world.running("s3")) == 1
+
+
+def test_a_task_that_a_stale_copy_keeps_off_its_node_is_told_how_to_remove_it(world):
+    gather(world, app())
+    world.begin_move("n2")
+    world.finish_move()
+    world.create(app(name="other", placement=on("node.id==n1")), "s2")
+    world.wait(5)
+    assert "volume rm --node n1 data" in world.explain("s2")
+
+
+def test_a_one_off_container_pins_nothing_for_a_service(world):
+    gather(world, app(replicas=2))
+    claims = list_claims(world.now, "data")
+    job = ServiceMode(replicated_job=ReplicatedJobMode(max_concurrent=1, total_completions=1))
+    world.ask(
+        CreateService(id="run", spec=app(labeled("true"), name="run", mode=job, labels={RUN_OF: "app"}))
+    )
+    world.wait(5)
+    assert nodes_of(world.running("run")) == ["n1"]
+    assert (list_claims(world.now, "data"), len(world.now.volumes)) == (claims, 0)
