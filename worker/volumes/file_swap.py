@@ -189,7 +189,9 @@ class VolumeFiles:
         Raises FileNotFoundError if they are no longer retained.
         """
         if not self._previous_dir.exists():  # skip if already done
-            self._exchange(self._previous_dir_for(restore_id), self._previous_dir)
+            retained = self._previous_dir_for(restore_id)
+            retained.stat()  # fail before the current contents are moved away
+            self._exchange(retained, self._previous_dir)
 
     def _previous_dir_for(self, restore_id: str) -> Path:
         return self._work_dir / (f"former-{restore_id}" if restore_id else "former")

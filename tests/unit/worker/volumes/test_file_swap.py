@@ -125,6 +125,7 @@ def test_what_each_restore_replaced_can_be_taken_back(volume: Path) -> None:
     fresh(volume)
     with pytest.raises(FileNotFoundError):
         VolumeFiles(str(volume), "r5").restore_previous("r4")
+    assert content(volume) == {"half": "a dump"}
 
 
 @pytest.mark.parametrize("act", [restore, VolumeFiles.clear, VolumeFiles.undo_restore])
