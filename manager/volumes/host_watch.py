@@ -1,8 +1,8 @@
 """Leader loop that finds out when the host of a down node has stopped answering.
 
-Containers outlive their daemon, so a node with a presumed writer (see `lost_tasks`) is marked down with its
-host presumed up. This loop withdraws that presumption. It begins to probe when the node falls silent, so that
-a power loss is established by the time that the node is down.
+Containers outlive their daemon, so a node with a presumed writer (`manager.data.writers`) is marked down with
+its host presumed up. This loop withdraws that presumption. It begins to probe when the node falls silent, so
+that a power loss is established by the time that the node is down.
 """
 
 import asyncio
