@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from node_agent.docker_api.http.filters import Filters
+from node_agent.docker_api.http.filters import Filters, compile_user_pattern
 from node_agent.docker_api.http.messages import Json
 from node_agent.docker_api.http.timestamps import parse_timestamp
 from shoal_common.api.errors import InvalidArgument
@@ -20,7 +20,7 @@ from worker.engines.docker.versions import ApiVersion
 
 IMAGE_FILTERS = ("before", "dangling", "label", "label!", "reference", "since", "until")
 _NONE = "<none>"
-_GLOB = re.compile(r"\*|\?|\[[^\]]*\]|[^*?\[]+|\[")
+_GLOB = re.compile(r"\*|\?|\[[^\]]*\]?|[^*?\[]+")
 
 
 def repo_tags(image: ImageDetails) -> list[str]:
@@ -108,15 +108,14 @@ def matches_reference_pattern(pattern: str, name: str) -> bool:
 
     `*` does not match a slash, and a pattern without a tag matches any tag. Raises InvalidArgument.
     """
-    try:
-        expression = re.compile("".join(_glob_token_to_regex(token) for token in _GLOB.findall(pattern)))
-    except re.error as error:
+    expression = compile_user_pattern("".join(map(_glob_token_to_regex, _GLOB.findall(pattern))))
+    if expression is None:
         raise InvalidArgument(
-            f"invalid filter reference={pattern}: {error}",
+            f"invalid filter reference={pattern}: syntax error in pattern",
             code="invalid_filter",
             filter="reference",
             value=pattern,
-        ) from error
+        )
     return expression.fullmatch(name) is not None or expression.fullmatch(repository_name(name)) is not None
 
 

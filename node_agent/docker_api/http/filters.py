@@ -1,15 +1,16 @@
 """Docker's `filters` parameter for list, events and prune requests: `?filters={"label":{"a=b":true}}`."""
 
-import re
-from collections.abc import Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from typing import Any
 
 import msgspec
+lazy import re2
 
 from shoal_common.api.errors import InvalidArgument, InvalidValue
 
 _TRUE, _FALSE = frozenset({"1", "true"}), frozenset({"0", "false"})
 """Values that Docker accepts for boolean filters."""
+_SPECIAL = frozenset("\\.+*?()|[]{}^$")
 
 
 class Filters:
@@ -18,10 +19,11 @@ class Filters:
     An absent filter matches everything. Multiple values of one filter are ORed.
     """
 
-    __slots__ = ("_values",)
+    __slots__ = ("_matchers", "_values")
 
     def __init__(self, values: Mapping[str, Iterable[str]] = {}) -> None:
         self._values = {name: tuple(items) for name, items in values.items()}
+        self._matchers: dict[str, list[Callable[[str], object]]] = {}
 
     @classmethod
     def parse(cls, text: str, *, allowed: Collection[str] | None = None) -> Filters:
@@ -82,7 +84,12 @@ class Filters:
     def matches_pattern(self, name: str, value: str) -> bool:
         """Return True if any filter value matches as a substring or regex. Docker matches names this way."""
         requested = self._values.get(name)
-        return requested is None or any(_matches_pattern(text, value) for text in requested)
+        if requested is None or any(text in value for text in requested):
+            return True
+        if name not in self._matchers:
+            patterns = (compile_user_pattern(text) for text in requested if not _SPECIAL.isdisjoint(text))
+            self._matchers[name] = [pattern.search for pattern in patterns if pattern is not None]
+        return any(search(value) for search in self._matchers[name])
 
     def matches_labels(self, labels: Mapping[str, str] | None, *, name: str = "label") -> bool:
         """Return True if `labels` matches every requested `key` or `key=value`."""
@@ -126,14 +133,18 @@ def _is_string_set(value: object) -> bool:
     return isinstance(value, dict | list) and all(isinstance(item, str) for item in value)
 
 
-def _matches_pattern(pattern: str, value: str) -> bool:
-    if pattern in value:
-        return True
-    # `a{9999999999}` overflows, and thousands of brackets exceed the recursion limit.
+def compile_user_pattern(pattern: str) -> Any:
+    """Compile a regular expression from a request, or return None if it is invalid.
+
+    RE2 has the syntax that Docker accepts, and matches in linear time. With `re`, a pattern such as `(.*)*x`
+    would block the event loop for good.
+    """
+    options = re2.Options()
+    options.log_errors, options.never_capture = False, True
     try:
-        return re.search(pattern, value) is not None
-    except re.error, OverflowError, RecursionError:
-        return False
+        return re2.compile(pattern, options)
+    except re2.error:
+        return None
 
 
 def _has_label(selector: str, labels: Mapping[str, str]) -> bool:

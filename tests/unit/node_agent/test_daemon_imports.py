@@ -14,6 +14,7 @@ LOADED_ON_DEMAND = {
     "GitOps": {"node_agent.gitops.controller", "node_agent.gitops.git", "shoal.deploy.git"},
     "stack files": {"shoal.deploy.planner", "stack_specs.writing.edit", "yaml"},
     "email": {"aiosmtplib", "email.message"},
+    "patterns in filters": {"re2"},
     "metrics": {"prometheus_client"},
     "encrypted snapshots": {"pyrage"},
     "slow parts of the standard library": {"difflib", "importlib.metadata", "importlib.resources", "tomllib"},

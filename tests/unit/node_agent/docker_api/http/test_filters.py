@@ -51,10 +51,20 @@ def test_values_match_exactly_by_prefix_or_anywhere() -> None:
     assert not filters.matches_pattern("name", "dbx")
 
 
-@pytest.mark.parametrize("pattern", ["(", "a{9999999999}", "(" * 5000 + ")" * 5000])
+@pytest.mark.parametrize("pattern", ["(", "a{9999999999}", "(" * 5000 + ")" * 4999])
 def test_a_name_that_is_no_pattern_stands_for_itself(pattern: str) -> None:
     assert not Filters({"name": [pattern]}).matches_pattern("name", "x")
     assert Filters({"name": [pattern]}).matches_pattern("name", f"x{pattern}")
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("pattern", ["(.*)*x", "^(a|aa)+$", "^([a-z]+_?)*$", ".*" * 30 + "x"])
+def test_no_pattern_backtracks(pattern):
+    assert not Filters({"name": [pattern]}).matches_pattern("name", "a" * 62 + "1")
+
+
+def test_patterns_have_dockers_syntax():
+    assert Filters({"name": [r"(?i)^[[:alpha:]]+\.\d\z"]}).matches_pattern("name", "Web.1")
 
 
 def test_all_labels_asked_for_must_be_there() -> None:
