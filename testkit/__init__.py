@@ -7,7 +7,7 @@ The packages hold the tools of one subject:
     data_plane   generated network states and reference tables
     engines      conformance tests for real and fake engines, image archives, plugins
     fakes        in-memory engine, images, networks, Raft and swarm
-    inventory    the product's commands, routes and examples, for tests that cover them all
+    inventory    the product's commands, routes, patterns and examples, for tests that cover them all
     loopback     a cluster whose tasks are processes, for machines that can't run containers
     manual       the generated tables of the manual
     runner       the programs behind `make check` and the longer suites
@@ -26,7 +26,7 @@ The modules in this directory are for tests on real hosts and clusters, or for a
     workloads    traffic, wrk, recording_clients, graceful_server, versioned_site
     faults       drain_rig, pause_drill, slow_link, crash_injection, file_corruption
     programs     commands, api_client, forked_cli, forked_daemon, profiled_daemon, pseudo_terminal
-    checks       assertions, waits, host_state, invariants, doctor, stack_objects, own_files
+    checks       assertions, backtracking, waits, host_state, invariants, doctor, stack_objects, own_files
     the manual   guides, transcripts
     upgrades     releases
     store state  snapshots, virtual_nodes

@@ -107,3 +107,28 @@ def test_a_job_keeps_its_earlier_runs_with_their_logs(manager: Daemon) -> None:
         if runs < 3:
             manager.docker("service", "update", *QUICK, "--force", "job")
     assert len(manager.docker("service", "ps", "-q", "job").split()) == 3
+
+
+def test_long_numbers_in_names_leave_the_managers_responsive(cluster: Cluster, manager: Daemon) -> None:
+    name = "ci_postgres-20270109114700-1799493406-12345-restore"
+    create(manager, name)
+    manager.wait_running(name, 1)
+    for daemon in cluster.daemons.values():
+        daemon.engine("tag", "shoal-lab", "localhost/shoal-lab:2")
+    manager.docker("service", "update", *QUICK, "--image", "localhost/shoal-lab:2", name, timeout=60)
+    wait_until(
+        lambda: manager.get(f"/services/{name}").get("UpdateStatus", {}).get("State") == "completed",
+        what="the update is complete",
+    )
+    image = f"localhost/{name.removeprefix('ci_')}"
+    flags = ("--name", "restore", "--replicas", "0", "--mount", "source=restored,target=/data")
+    manager.docker("service", "create", *QUICK, *flags, image, timeout=60)
+    for daemon in (cluster.daemons[key] for key in ("m1", "m2", "m3")):
+        assert daemon.docker("service", "ls", "--format", "{{.Name}}", timeout=60).split() == [
+            name,
+            "restore",
+        ]
+        assert daemon.get(filtered("/networks", name=["(.*)*(.*)*(.*)*!"])) == []
+        assert daemon.get(filtered("/tasks", name=["(.*)*!"])) == []
+    for daemon in cluster.daemons.values():
+        daemon.engine("rmi", "localhost/shoal-lab:2")

@@ -1,1 +1,1 @@
-"""Lists of the product's commands, routes and examples, for tests that must cover them all."""
+"""Lists of the product's commands, routes, patterns and examples, for tests that must cover them all."""
