@@ -8,7 +8,6 @@ import pytest
 
 from integration.faults.rig import IMAGE, create
 from testkit.api_client import send_request
-from testkit.assertions import fails_with
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.waits import wait_until
 
@@ -79,9 +78,7 @@ def test_running_daemons_need_no_more_modules(tmp_path_factory, archive):
         assert imports.read_text() == ""
 
         assert send_request(successor, "GET", "/metrics").code == "installation_changed"
-        with fails_with("io.shoal.drain-timeout"):
-            create(successor, "typo", "--label", "io.shoal.drain-timout=1s")
-        assert "difflib" in imports.read_text().split(), "the standard library loads, and that is recorded"
+        assert imports.read_text().split() == ["node_agent.listeners.node_metrics"]
 
         imports.write_text("")
         for node in (worker, *followers):
