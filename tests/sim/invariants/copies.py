@@ -229,7 +229,7 @@ class CopyChecker:
             tasks = [
                 task
                 for task in entry.after.tasks.values()
-                if task.is_desired and self._replicas.get(task.id) == replica
+                if task.is_desired and not task.state.is_terminal and self._replicas.get(task.id) == replica
             ]
             for task in tasks:
                 if task.node_id:
