@@ -42,6 +42,19 @@ export function test_status_badges() {
   equal(statuses({ OldCopies: [{ NodeID: "w4", Node: "w4", State: "down" }] }).w4, "Node unreachable");
 }
 
+export function test_a_copy_that_a_replica_uses_is_neither_stale_nor_free() {
+  const describe = (row) => [row.status[1], row.says[0], row.users, row.free];
+  const copies = (Replicas, FormerReplicas) => [{ NodeID: "w3", Node: "w3", Replicas, FormerReplicas }];
+  const Tasks = [
+    { Name: "db.1", NodeID: "w1" },
+    { Name: "db.2", NodeID: "w3" },
+  ];
+  const rows = said({ Tasks, Copies: copies(["db.2"], []) }, describe);
+  equal(rows.w3, ["In use", "Copy of db.2. The primary node is w1.", ["db.2"], false]);
+  equal(rows.w1[2], ["db.1"]);
+  equal(said({ Copies: copies([], ["db.1"]) }).w3, "Earlier copy of db.1. The primary node is w1.");
+}
+
 export function test_what_a_move_has_copied_is_no_old_copy() {
   equal(said({ Move: { target: "w3" } }).w3, "Move from w1 in progress.");
 }

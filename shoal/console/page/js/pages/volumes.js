@@ -67,12 +67,22 @@ function isMounted(name, services) {
   return sources.some((source) => matcher(source.replace(/\{\{.*?\}\}/g, "*")).test(name));
 }
 
+const isStale = ({ OldCopies: copies = [] }, id) => copies.some((one) => one.NodeID === id);
+
+/** Return the replicas that have written to a node's copy, unless that copy is stale. */
+const writersOf = (volume, id) =>
+  isStale(volume, id) ? undefined : volume.Copies?.find((one) => one.NodeID === id);
+
 /**
  * True if nothing needs what a node has of a volume: a task, a service, a move, or the one whose second copy
  * it is.
  */
-function isFree(name, id, { Move: move, Copy: copy, Claim: claim } = {}, tasks, services, isHome) {
-  if (!isHome) return move?.target !== id && copy?.NodeID !== id;
+function isFree(name, id, volume = {}, tasks, services, isHome) {
+  const { Move: move, Copy: copy, Claim: claim } = volume;
+  if (!isHome) {
+    const isKept = writersOf(volume, id)?.Replicas.length && isMounted(name, services);
+    return move?.target !== id && copy?.NodeID !== id && !tasks.length && !isKept;
+  }
   // A stateful service keeps the volumes of replicas that are stopped or scaled away.
   const isClaimed = [...services.values()].some(({ Spec: spec }) => claim && spec.Name === claim.ServiceName);
   return !tasks.length && !isClaimed && !isMounted(name, services);
@@ -90,9 +100,7 @@ export function rowsOf(known, found, { nodes, services }, now) {
     const volume = by.get(name);
     const home = volume?.Home;
     const isHome = !home || home.NodeID === id;
-    const tasks = isHome
-      ? (volume?.Tasks ?? []).filter((task) => home || !task.NodeID || task.NodeID === id)
-      : [];
+    const tasks = (volume?.Tasks ?? []).filter((task) => (task.NodeID ? task.NodeID === id : isHome));
     there.add(`${name} ${id}`);
     const uses = tasks.length > 0 && volume?.Note === "not sticky";
     const job = isHome ? jobOf(volume) : undefined;
@@ -152,7 +160,9 @@ function statusOf({ volume, id, isHome, job, missing, isUsed }) {
   if (job) return ["info", JOBS[job.what]];
   if (!isHome) {
     if (volume.Move?.target === id) return ["info", JOBS.move];
-    return volume.Copy?.NodeID === id ? ["info", "Replica"] : ["neutral", "Stale copy"];
+    if (volume.Copy?.NodeID === id) return ["info", "Replica"];
+    if (isStale(volume, id)) return ["neutral", "Stale copy"];
+    return isUsed ? ["success", "In use"] : ["neutral", "Separate copy"];
   }
   if (volume?.Backup?.Damaged) return ["warning", "Backup damaged"];
   if (volume?.Backup?.Doubt) return ["warning", "Backup suspect"];
@@ -161,9 +171,16 @@ function statusOf({ volume, id, isHome, job, missing, isUsed }) {
 }
 
 /** Return what a node has of a volume whose tasks run on another one. Pure. */
-function otherCopy({ Home: home, Copy: copy, Move: move }, id, now) {
+function otherCopy(volume, id, now) {
+  const { Home: home, Copy: copy, Move: move } = volume;
   if (move?.target === id) return `Move from ${home.Node} in progress.`;
-  if (copy?.NodeID !== id) return `Stale copy. The primary node is ${home.Node}.`;
+  if (copy?.NodeID !== id) {
+    const { Replicas: replicas = [], FormerReplicas: former = [] } = writersOf(volume, id) ?? {};
+    let what = isStale(volume, id) ? "Stale copy" : "Separate copy";
+    if (former.length) what = `Earlier copy of ${former.join(", ")}`;
+    if (replicas.length) what = `Copy of ${replicas.join(", ")}`;
+    return `${what}. The primary node is ${home.Node}.`;
+  }
   const age = copy.At ? `last synced ${when(Date.parse(copy.At), now)}` : "initial sync pending";
   return `Volume replica (primary node: ${home.Node}), ${age}.`;
 }
