@@ -15,6 +15,7 @@ from shoal.cli.session import Session
 from shoal.client.connection.client import Json, Query, encode_filters
 from shoal.client.errors import ApiError, CliError
 from shoal.client.waiting import Waiter
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion
@@ -59,15 +60,18 @@ def explain_interrupted_jobs(preview: Sequence[Json]) -> str:
 
 def explain_stranded_tasks(preview: Sequence[Json], name: str) -> str:
     """Return a warning about the tasks that no other node can run, or ""."""
-    tasks = [task["Name"] for task in preview if task["Outcome"] == "waits"]
-    if not tasks:
+    waiting = [task for task in preview if task["Outcome"] == "waits"]
+    if not (tasks := [task["Name"] for task in waiting]):
         return ""
+    opt_out = f"{STICKY_LABEL}=false"
+    can_opt_out = any(opt_out in task.get("Reason", "") for task in waiting)
     if len(tasks) > _MAX_NAMED_TASKS:
         tasks[_MAX_NAMED_TASKS - 1 :] = [f"{len(tasks) - _MAX_NAMED_TASKS + 1} more"]
     return escape_control_chars(
         f"{join_names(tasks)} will stay down, with no other node to run on. For the cause, run "
         f"`{Suggestion('status')}`. To move tasks with their volumes, run "
         f"`{Suggestion('node update --availability drain --move-volumes', name)}`"
+        + (f". To let a service start elsewhere without its data, label it {opt_out}" if can_opt_out else "")
     )
 
 

@@ -86,5 +86,11 @@ def test_drain_warns_about_the_tasks_that_stay_down():
     assert drain({"Tasks": tasks[1:]}) == ["w1"]
 
 
+def test_drain_names_the_opt_out_if_it_would_help():
+    task, label = {"Name": "db.1", "Outcome": "waits"}, "io.shoal.sticky=false"
+    assert label in drain({"Tasks": [{**task, "Reason": f"label the service {label}"}]})[0]
+    assert label not in drain({"Tasks": [{**task, "Reason": "insufficient resources"}]})[0]
+
+
 def test_drain_proceeds_without_a_preview():
     assert drain(ApiError(404, "page not found")) == ["w1"]
