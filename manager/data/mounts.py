@@ -174,9 +174,8 @@ def describe_task_data(snapshot: Snapshot, task: Task) -> Sequence[DataMount]:
 
 def describe_service_data(snapshot: Snapshot, service: Service, slot: int = 1) -> Sequence[DataMount]:
     """Describe the data of the slot's next task. This version of the service need not be stored."""
-    if snapshot.services.get(service.id) is service:
-        template = snapshot.templates[service.id, service.template_version]
-    else:
+    template = snapshot.templates.get((service.id, service.template_version))
+    if template is None or snapshot.services.get(service.id) is not service:
         snapshot = with_service(snapshot, service)
         template = build_task_template(service.spec, service.extensions)
     is_global = service_mode(service.spec) in (Mode.GLOBAL, Mode.GLOBAL_JOB)

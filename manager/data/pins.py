@@ -44,6 +44,7 @@ from manager.data.mounts import (
     has_replicas,
     is_occupied,
 )
+from manager.store.memo import cache_latest
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import InvalidConstraint, matches_constraints, parse_constraints
@@ -59,6 +60,8 @@ from shoal_common.api.storage.volume_options import get_host_path
 from shoal_common.api.storage.volumes import DRAIN_VOLUMES
 
 _WITHOUT_PRIMARY_COPY = frozenset({Reason.GLOBAL, Reason.HOST_PATH})
+
+type _Sharer = tuple[Service, int, DataMount]
 
 
 # -- the primary copy ----------------------------------------------------------------------------------------
@@ -129,8 +132,8 @@ def _find_last_container(snapshot: Snapshot, service_id: Id, slot: int) -> Task 
 
 def _has_rival(snapshot: Snapshot, service: Service, data: DataMount, volume: Volume) -> bool:
     """Return True if another instance of the same server has the primary copy, or is about to take it."""
-    for other, slot, theirs in _iter_sharers(snapshot, service, data):
-        if not theirs.is_claimed or _get_kind(other) != _get_kind(service):
+    for other, slot, theirs in _group_sharers(snapshot, data).get(_get_kind(service), ()):
+        if not theirs.is_claimed or other.id == service.id:
             continue
         if (claim := find_claim(snapshot, other.id, slot, theirs)) is not None:
             if claim.node_id == PRIMARY_COPY:
@@ -148,10 +151,26 @@ def _get_kind(service: Service) -> str:
     return "" if list_server_mounts(container) else get_image_name(container)
 
 
-def _iter_sharers(
-    snapshot: Snapshot, service: Service, data: DataMount
-) -> Iterator[tuple[Service, int, DataMount]]:
-    """Yield the first replica of each other service that mounts the name and doesn't decline it."""
+@cache_latest
+def _get_known_sharers(_: Snapshot) -> dict[tuple[str, str], Mapping[str | None, Sequence[_Sharer]]]:
+    """Each of a thousand services that mount one name asks about the others."""
+    return {}
+
+
+def _group_sharers(snapshot: Snapshot, data: DataMount) -> Mapping[str | None, Sequence[_Sharer]]:
+    """Return the services that mount the name, by kind. Those that only read it have no kind."""
+    known, key = _get_known_sharers(snapshot), (data.mount.source, data.name)
+    if key not in known:
+        groups: dict[str | None, list[_Sharer]] = {}
+        for other, slot, theirs in _iter_sharers(snapshot, data):
+            kind = _get_kind(other) if theirs.is_claimed else None
+            groups.setdefault(kind, []).append((other, slot, theirs))
+        known[key] = groups
+    return known[key]
+
+
+def _iter_sharers(snapshot: Snapshot, data: DataMount) -> Iterator[_Sharer]:
+    """Yield the first replica of each service that mounts the name and doesn't decline it."""
     same_source = snapshot.indexes.mount_users.get(data.mount.source, ())
     if "{{" in data.mount.source:  # a thousand services can have one template for as many names
         candidates = MountIndex.of(snapshot).candidates.get(data.name, ())
@@ -161,7 +180,7 @@ def _iter_sharers(
     for name in {claim.service_name for claim in list_claims(snapshot, data.name)}:
         if (claimant := snapshot.get_by_name(Kind.SERVICE, name)) is not None:
             service_ids.add(claimant.id)
-    for other in map(snapshot.services.__getitem__, sorted(service_ids - {service.id})):
+    for other in map(snapshot.services.__getitem__, sorted(service_ids)):
         if has_replicas(other):
             slot = _find_first_slot(snapshot, other, data.name) or 1
             for theirs in describe_service_data(snapshot, other, slot):
@@ -400,20 +419,42 @@ def find_partner_node(snapshot: Snapshot, task: Task, placed: Mapping[tuple[Id, 
 
     `placed` has the nodes that the scheduler is about to give to replicas.
     """
+    for service, data, other in _iter_partners(snapshot, task):
+        number = min(list_slots(snapshot, other.id), default=1)
+        node_id = placed.get((other.id, number)) or _find_placed_node(snapshot, other, number, data.name)
+        # Without a record, there is no data to wait for.
+        if not node_id or snapshot.nodes[node_id].spec.availability is not Availability.ACTIVE:
+            continue
+        if allows_node(snapshot, service.spec.task_template.placement, node_id):
+            return node_id if is_local(snapshot, data, node_id, "") else ""
+    return ""
+
+
+def find_partnerless_nodes(snapshot: Snapshot, task: Task) -> set[Id]:
+    """Return the nodes on which a replica that would share the task's new volume can't run."""
+    placements = (other.spec.task_template.placement for _, _, other in _iter_partners(snapshot, task))
+    distinct = {one.constraints: one for one in placements if one is not None and one.constraints}
+    return {
+        node_id
+        for placement in distinct.values()
+        for node_id in snapshot.nodes
+        if not allows_node(snapshot, placement, node_id)
+    }
+
+
+def _iter_partners(snapshot: Snapshot, task: Task) -> Iterator[tuple[Service, DataMount, Service]]:
+    """Yield the task's service, a volume without a record, and each service that is to share it."""
     if (owner := find_owner(snapshot, task)) is None or not has_one_replica(owner[0].spec):
-        return ""
+        return
     service, slot = owner
     for data in describe_service_data(snapshot, service, slot):
         if data.storage is not Storage.VOLUME or data.volume is not None or not _would_join(data):
             continue
-        for other, _, theirs in _iter_sharers(snapshot, service, data):
-            if not _are_partners(service, data, other, theirs):
-                continue
-            number = min(list_slots(snapshot, other.id), default=1)
-            node_id = placed.get((other.id, number)) or _find_placed_node(snapshot, other, number, data.name)
-            if node_id and allows_node(snapshot, service.spec.task_template.placement, node_id):
-                return node_id if is_local(snapshot, data, node_id, "") else ""
-    return ""
+        own_kind = _get_kind(service) if data.is_claimed else None
+        for kind, sharers in _group_sharers(snapshot, data).items():
+            for other, _, theirs in sharers if kind != own_kind else ():
+                if other.id != service.id and _are_partners(service, data, other, theirs):
+                    yield service, data, other
 
 
 def starts_together(snapshot: Snapshot, service: Service, other: Service, name: str) -> bool:

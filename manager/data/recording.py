@@ -17,8 +17,8 @@ from manager.data.claims import (
 from manager.data.copies import find_claim, has_started, is_in_use, settle
 from manager.data.host_directories import note_lacking_node
 from manager.data.mounts import DataMount, describe_service_data, describe_task_data, has_replicas
-from manager.data.pins import find_hook_owner, find_successor, list_slots
-from manager.data.volumes import should_retain_record
+from manager.data.pins import find_hook_owner, find_successor, iter_staying_claims, list_slots
+from manager.data.volumes import has_replica_on, may_be_last_copy, should_retain_record, without_replica
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Expect, Put, Remove, TaskChange
@@ -220,11 +220,14 @@ def _follow_successor(snapshot: Snapshot, volume: Volume) -> Sequence[Put]:
         if claim.id != successor.id and claim.node_id in (PRIMARY_COPY, before) and claim.slot
     ]
     is_shared = any(not claim.is_owner and _is_present(snapshot, claim) for claim in others)
-    stale_copies = [copy for copy in volume.stale_copies if copy.node_id != node_id]
+    # The next sync would overwrite what may be the last of the earlier copy's data.
+    is_replica_kept = may_be_last_copy(snapshot, volume) or has_replica_on(snapshot, volume.id, node_id)
+    followed = without_replica(volume) if is_replica_kept else volume
+    stale_copies = [copy for copy in followed.stale_copies if copy.node_id != node_id]
     if before in snapshot.nodes and volume.has_data and not is_shared:
         stale_copies.append(StaleCopy(node_id=before, hostname=volume.hostname))
     followed = replace(
-        volume,
+        followed,
         primary_node=node_id,
         hostname=snapshot.hostname_of(node_id),
         has_data=True,
@@ -300,9 +303,11 @@ def _is_on_removed_node(snapshot: Snapshot, claim: Claim) -> bool:
 def plan_return(snapshot: Snapshot, volume: Volume, node_id: Id) -> list[Put]:
     """Return the changes with which replicas return to a copy that they left, once a user has chosen it."""
     changes = []
+    # While a replica stays with the primary copy, the choice is about that replica.
+    is_vacant = all(claim.node_id != PRIMARY_COPY for claim in iter_staying_claims(snapshot, volume))
     for claim in list_claims(snapshot, volume.id):
         is_following = claim.node_id == PRIMARY_COPY and node_id in claim.earlier
-        if claim.version and (is_following or PRIMARY_COPY in claim.earlier):
+        if claim.version and (is_following or (is_vacant and PRIMARY_COPY in claim.earlier)):
             copies = (copy or volume.primary_node for copy in (*claim.earlier, claim.node_id))
             earlier = tuple(dict.fromkeys(copy for copy in copies if copy not in ("", node_id)))
             changes += _put(snapshot, replace(claim, node_id=PRIMARY_COPY, earlier=earlier))

@@ -12,7 +12,7 @@ from manager.controlapi.storage.rebuild import can_rebuild
 from manager.data.copies import find_stranded_data, is_same_host
 from manager.data.host_directories import find_stranded_directory
 from manager.data.mounts import OPT_OUT
-from manager.data.pins import describe_slot_data, find_own_copy, find_owner, suggest_opt_out
+from manager.data.pins import describe_slot_data, find_own_copies, find_own_copy, find_owner, suggest_opt_out
 from manager.data.stale_copies import get_separation
 from manager.data.volumes import format_node_name, get_pinned_volumes, has_stale_copy
 from manager.diagnostics.admission import can_set_primary
@@ -47,6 +47,7 @@ from shoal_common.api.objects import Node, Service, Task, Volume
 from shoal_common.api.services.exit_reasons import ENDED_UNKNOWN, format_task_error
 from shoal_common.api.specs import SECOND, Mode
 from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.api.storage.volumes import Separation
 from shoal_common.text.humanize import format_utc_time
 from shoal_common.text.suggestion import Suggestion
@@ -318,7 +319,13 @@ def suggest_volume_recovery(snapshot: Snapshot, task: Task) -> Iterator[str]:
     if placement.is_split:
         last = get_pinned_volumes(snapshot, task)[-1:]
         yield f"to bring the volumes to one node, run `{Suggestion('volume move', *last, 'NODE')}`"
+        for name, node_id in find_own_copies(snapshot, task).items():
+            yield (
+                f"to start without the copy on {format_node_name(snapshot, node_id)}, label its mount of "
+                f"{describe_volume(name)} {OPT_OUT}"
+            )
         yield from _suggest_opt_out(snapshot, task)
+        return
     yield from _suggest_stale_copy_removal(snapshot, task)
     volume = placement.pinned_volume
     if volume is None:

@@ -19,6 +19,7 @@ from manager.data.pins import (
     find_own_copy,
     find_owner,
     find_partner_node,
+    find_partnerless_nodes,
     list_kept_data,
     suggest_opt_out,
 )
@@ -401,8 +402,8 @@ class _SchedulingPass:
 
         A rollback prefers the node that has run the restored image, because visitors may be waiting.
         """
-        if occupied := self._directories.find_occupied(task):
-            affinity = replace(affinity, avoided=affinity.avoided.union(occupied))
+        if avoided := {*self._directories.find_occupied(task), *find_partnerless_nodes(self._snapshot, task)}:
+            affinity = replace(affinity, avoided=affinity.avoided | avoided)
         planned = affinity.planned_node or self._host_affinities.resolve(task)
         silent = self._node_set.feasibility_cache.silent
         if not planned and (node_id := _find_restored_image(self._snapshot, task)) not in affinity.avoided:

@@ -4,8 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.data import pins
 from manager.data.claims import list_claims
 from manager.data.summaries import summarize_data
+from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.volumes.monitor import group_expected_volumes, plan_missing_updates
 from manager.volumes.moves import plan as moves
 from shoal_common.api.changes import Put, Remove, TaskChange
@@ -21,6 +23,7 @@ from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import GlobalMode, ReplicatedJobMode, ServiceMode
 from shoal_common.api.states import Availability, Kind, NodeState
+from shoal_common.api.storage.volume_replicas import VolumeReplica
 from shoal_common.api.storage.volume_transfer import VolumeInfo
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from testkit.assertions import mentions, raises_code
@@ -186,6 +189,32 @@ def test_another_service_keeps_the_copy_that_a_replica_has_left(world):
     assert "n1" in world.report_status()["volume_earlier_copy"].title
 
 
+def test_a_failover_returns_no_replica_to_the_copy_that_it_left():
+    world = ClaimWorld(nodes=1)
+    world.deploy(app())
+    world.deploy(app(name="cron", image="cron"), "s2")
+    for node_id in ("n2", "n3"):
+        world.add_node(node_id)
+    world.change(app(labels=OPTED_OUT, placement=on("node.id==n2")))
+    world.change(app(replicas=0))
+    world.lose(world.running("s2")[0])
+    world.ask(SetVolumePrimary(request_id="failover", name="data", node_id="n3"))
+    world.change(app())
+    assert nodes_of([*world.running("s1"), *world.running("s2")]) == ["n2", "n3"]
+
+
+def test_a_new_primary_copy_is_not_synced_over_the_replica_of_a_lost_one():
+    world = ClaimWorld(nodes=3)
+    world.deploy(app(placement=on("node.id==n1")))
+    synced = VolumeReplica(every=60, node_id="n3", hostname="n3", at=world.at.wall)
+    world.do(Put(object=replace(world.volume(), replica=synced), base=world.volume().version))
+    world.lose(world.running()[0])
+    world.change(app(labels=OPTED_OUT))
+    world.change(app())
+    assert (world.home(), world.volume().replica.node_id) == ("n2", "")
+    assert {(copy.node_id, copy.until) for copy in world.volume().stale_copies} == {("n1", 0), ("n3", 0)}
+
+
 def test_a_service_that_opted_out_from_the_start_finds_its_copy_without_any_task(world):
     world.deploy(app(labels=OPTED_OUT, placement=on("node.id==n2")))
     world.remove()
@@ -297,6 +326,42 @@ def test_a_move_names_a_task_that_cannot_come_along(world):
     )
     world.begin_move("n2")
     assert mentions(world.next_step().reason, "agent")
+
+
+def with_uploads(number, shared=FILES):
+    return postgres(
+        replace(FILES, source=f"uploads{number}", target="/uploads"), shared, image="app", name=f"app{number}"
+    )
+
+
+@pytest.fixture
+def two_instances():
+    """app2 on n2 has the primary copy of uploads2, and its own copy of data."""
+    world = ClaimWorld(nodes=3)
+    assert nodes_of([world.deploy(with_uploads(number), f"s{number}") for number in (1, 2)]) == ["n1", "n2"]
+    return world
+
+
+def test_a_move_does_not_part_a_replica_from_its_own_copy_of_another_volume(two_instances):
+    world = two_instances
+    changes, reason = moves.plan_move_start(world.now, "uploads2", world.now.nodes["n3"], "m")
+    assert not changes
+    assert mentions(reason, "app2.1", "volume data", f"{STICKY_LABEL}=false")
+    (task,) = preview_drain(world.now, world.now.nodes["n2"], moves_volumes=True).tasks
+    assert task.outcome is TaskOutcome.STAYS
+    world.change(with_uploads(2, labeled("false")), "s2")
+    assert moves.plan_move_start(world.now, "uploads2", world.now.nodes["n3"], "m")[0]
+
+
+def test_a_replica_whose_other_volume_has_failed_over_is_told_how_to_follow_it(two_instances):
+    world = two_instances
+    world.lose(world.running("s2")[0])
+    world.ask(SetVolumePrimary(request_id="failover", name="uploads2", node_id="n3"))
+    world.wait(10)
+    assert f"label its mount of volume data {STICKY_LABEL}=false" in world.explain("s2")
+    assert "The data stays on n3" not in world.explain("s2")
+    world.change(with_uploads(2, labeled("false")), "s2")
+    assert nodes_of(world.running("s2")) == ["n3"]
 
 
 @each_level
@@ -418,6 +483,35 @@ def test_replicas_that_would_follow_each_other_start_together(
     world.wait(5)
     assert len(world.alive()) == 2
     assert (len({*nodes_of(world.alive())}) == 1) == is_together
+
+
+@pytest.mark.parametrize("node_id", ["n1", "n2"])
+def test_a_replica_starts_where_a_partner_with_constraints_can_follow(world, node_id):
+    world.create(app())
+    world.orchestrate(), world.equip()
+    world.create(app(name="web", image="nginx", placement=on(f"node.id=={node_id}")), "s2")
+    world.place()  # the partner has no task yet, as when it depends on the first
+    world.wait(5)
+    assert nodes_of(world.alive()) == [node_id, node_id]
+
+
+def test_a_new_writer_does_not_wait_for_the_paused_node_of_a_reader(world):
+    gather(world, app(replace(FILES, read_only=True), name="web", image="nginx"))
+    world.change_node("n1", availability=Availability.PAUSE)
+    world.create(app(), "s2")
+    world.wait(5)
+    assert nodes_of(world.running("s2")) == ["n2"]
+
+
+def test_placing_many_services_with_one_volume_name_takes_linear_work(monkeypatch):
+    world, calls, get_kind = ClaimWorld(nodes=3), [], pins._get_kind
+    for number in range(50):
+        world.create(app(name=f"app{number}"), f"s{number}")
+    world.orchestrate(), world.equip()
+    monkeypatch.setattr(pins, "_get_kind", lambda service: calls.append(service) or get_kind(service))
+    world.place()
+    assert all(task.node_id for task in world.now.tasks.values())
+    assert 0 < len(calls) < 500
 
 
 @pytest.mark.parametrize("change", ["none", "opt out", "remove"])
