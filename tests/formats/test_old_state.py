@@ -11,11 +11,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from integration.state_sample import KINDS, described, read, unpack
+from manager.data.claims import read_legacy_claims
+from manager.data.pins import find_own_copy
+from manager.data.recording import list_subjects, plan_claims
+from manager.data.volumes import get_pinned_volumes
+from manager.store.apply import apply_change_set
 from node_agent.host_tools.recovery.restore import read_archive
 from node_agent.state.directory import StateDirectory
 from shoal_common.aio.clock import SystemClock
+from shoal_common.api.changes import ChangeSet
+from shoal_common.api.features import LEVEL_3_0
+from shoal_common.api.states import TaskState
+from shoal_common.api.storage.claims import Claim
 from tests.soak import soak_except
 from worker.tasks.journal import Journal
 
@@ -59,6 +69,36 @@ def test_a_snapshot_can_be_restored_from(sample: Path) -> None:
     assert [
         list(differences(wrote[kind], found[kind])) for kind in ("services", "secrets", "configs", "networks")
     ] == [[]] * 4
+
+
+def locate_replicas(snapshot):
+    """Return the nodes on which the data of each running task would place its replacement."""
+    located = {}
+    for task in snapshot.tasks.values():
+        if task.is_desired and task.state is TaskState.RUNNING:
+            volumes = filter(None, map(snapshot.volumes.get, get_pinned_volumes(snapshot, task)))
+            own = find_own_copy(snapshot, task)
+            located[task.id] = {volume.primary_node for volume in volumes} | ({own[1]} if own else set())
+    return located
+
+
+def test_recording_the_claims_changes_no_placement(sample: Path) -> None:
+    _, _, snapshot = read_archive(sample / "snapshot")
+    before, tasks = locate_replicas(snapshot), snapshot.tasks
+    assert all(nodes <= {tasks[task_id].node_id} for task_id, nodes in before.items())
+    assert not any(isinstance(getattr(change, "object", None), Claim) for change in plan(snapshot))
+    snapshot = replace(snapshot, cluster=replace(snapshot.cluster, feature_level=LEVEL_3_0))
+    for _ in range(10):
+        entry = ChangeSet(at=1, changes=tuple(plan(snapshot)))
+        snapshot, rejection = apply_change_set(snapshot, snapshot.version + 1, entry)
+        assert rejection is None
+    assert not plan(snapshot)
+    assert (locate_replicas(snapshot), snapshot.tasks) == (before, tasks)
+    assert not any(map(read_legacy_claims, snapshot.volumes.values()))
+
+
+def plan(snapshot):
+    return plan_claims(snapshot, list_subjects(snapshot))[0]
 
 
 def test_a_worker_knows_its_tasks_and_networks(sample: Path, tmp_path: Path) -> None:
