@@ -34,7 +34,8 @@ from shoal_common.api.storage.databases import (
 )
 from shoal_common.api.storage.sticky_paths import is_subpath, sticky_path_error
 from shoal_common.api.storage.volume_options import get_host_path, is_local_volume
-from shoal_common.api.storage.volumes import STICKY_LABEL
+from shoal_common.api.storage.volume_replicas import SYNC_INTERVAL_LABEL
+from shoal_common.api.storage.volumes import SCHEDULE_OFF, STICKY_LABEL
 from shoal_common.template.values import Struct
 
 NEVER = 1 << 62
@@ -276,7 +277,7 @@ class _Replica:
             container if service is None else service.spec.task_template.container
         ):
             return Reason.PROXY
-        if not is_database and _is_scratch(mount, container):
+        if not is_database and _is_scratch(mount, container) and not self._is_preserved(mount, name):
             return Reason.SCRATCH
         if service is None or not self._is_server:
             return Reason.JOB
@@ -292,6 +293,15 @@ class _Replica:
             return Reason.ONLY_REPLICA
         claim = get_replica_claim(self._snapshot, self._service_id, self._slot, name)
         return Reason.FIRST_REPLICA if claim is not None and claim.is_only else Reason.REPLICAS
+
+    def _is_preserved(self, mount: Mount, name: str) -> bool:
+        """Return True if a user backs up or replicates the volume, which shows that its files matter."""
+        options, volume = self._service and self._service.extensions, self._snapshot.volumes.get(name)
+        return bool(
+            SYNC_INTERVAL_LABEL in mount.labels
+            or (options and (options.backup_cmd or options.backup_schedule not in ("", SCHEDULE_OFF)))
+            or (volume and volume.replica)
+        )
 
     @property
     def _is_exempt(self) -> bool:

@@ -4,7 +4,13 @@ import enum
 from collections.abc import Collection, Iterator
 
 from manager.data.claims import is_automatic
-from manager.data.mounts import get_sticky_label, resolve_host_path, resolve_volume_name
+from manager.data.mounts import (
+    Reason,
+    describe_data,
+    get_sticky_label,
+    resolve_host_path,
+    resolve_volume_name,
+)
 from manager.data.pins import list_slots
 from manager.data.replicas import get_replica_mounts, keeps_anonymous_volumes
 from manager.data.volumes import get_slot_paths
@@ -37,6 +43,7 @@ class Omission(enum.StrEnum):
     NOT_RESTORED = "not restored"
     TURNED_OFF = "backups are turned off"
     CACHE = "labeled as not sticky"
+    TEMPORARY = "temporary files or a cache"
     READ_ONLY = "mounted read-only"
     SYSTEM_PATH = "system path"
     REMOTE = "stored by a volume driver or on a server"
@@ -65,10 +72,16 @@ def iter_uncovered_mounts(
     """Yield the mounts that can never be pinned, and so never be backed up."""
     slot = min(list_distinct_slots(snapshot, service, template))
     mounts = get_replica_mounts(snapshot, template, (service.id, slot, ""))
+    scratch = {
+        data.mount.target
+        for data in describe_data(snapshot, template, service.id, slot)
+        if data.reason is Reason.SCRATCH and data.volume is None
+    }
     for mount in mounts:
         if slot and _has_pinned_path(snapshot, service, template, mount):
             continue
-        if (reason := _explain_mount(service, template, mount, slot)) is not None:
+        reason = _explain_mount(service, template, mount, slot)
+        if (reason := reason or (Omission.TEMPORARY if mount.target in scratch else None)) is not None:
             name = resolve_volume_name(mount, template, service.id, slot) if slot else ""
             yield name or mount.source or f"{service.spec.name}:{mount.target}", reason
     # Only the nodes know which volumes an image declares.

@@ -1,6 +1,7 @@
 """The volumes in which services keep their data. Pure.
 
-Read-only mounts, caches (volumes labeled as not sticky) and uploaded project directories hold no such data.
+Read-only mounts, temporary files, volumes labeled as not sticky and uploaded project directories hold no such
+data.
 """
 
 from collections.abc import Mapping

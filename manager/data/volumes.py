@@ -497,7 +497,8 @@ def get_slot_movable_volumes(
 def _awaits_record(data: DataMount) -> bool:
     """Return True for a volume that would pin the slot once a command such as a move gives it a record."""
     is_named = bool(data.name) and "{{" not in data.name
-    return data.volume is None and is_named and get_sticky_label(data.mount) != "false"
+    is_cache = data.reason is Reason.SCRATCH or get_sticky_label(data.mount) == "false"
+    return data.volume is None and is_named and not is_cache
 
 
 # -- volume users --------------------------------------------------------------------------------------------

@@ -6,8 +6,11 @@ from msgspec.structs import replace
 from manager.controlapi.control import admit
 from manager.data import pins
 from manager.data.claims import list_claims
+from manager.data.omissions import Omission
 from manager.data.summaries import summarize_data
+from manager.data.volumes import get_dump_volume
 from manager.diagnostics.drain import TaskOutcome, preview_drain
+from manager.volumes.cluster_backups.coverage import find_uncovered_data, find_unpinned_volumes
 from manager.volumes.monitor import group_expected_volumes, plan_missing_updates
 from manager.volumes.moves import plan as moves
 from shoal_common.api.changes import Put, Remove, TaskChange
@@ -20,6 +23,7 @@ from shoal_common.api.commands import (
 )
 from shoal_common.api.errors import FailedPrecondition
 from shoal_common.api.features import LEVEL_3_0
+from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import GlobalMode, ReplicatedJobMode, ServiceMode
 from shoal_common.api.states import Availability, Kind, NodeState
@@ -450,6 +454,21 @@ def test_temporary_files_do_not_keep_a_replica_on_a_lost_node(world, spec, stays
     first = world.deploy(spec)
     world.lose(first)
     assert (not any(task.node_id != first.node_id for task in world.alive())) == stays
+
+
+def test_moves_and_cluster_backups_do_not_make_temporary_files_sticky(world):
+    scratch = replace(FILES, source="scratch", target="/tmp")
+    gather(world, postgres(FILES, scratch, image="app", name="app"))
+    assert not find_unpinned_volumes(world.now), "a cluster restore would wait for it"
+    assert find_uncovered_data(world.now)["scratch"] is Omission.TEMPORARY
+    world.ask(MoveVolume(request_id="m", name="data", target="n2"))
+    assert [*world.now.volumes] == ["data"]
+
+
+def test_files_that_a_user_backs_up_are_not_temporary(world):
+    first = world.deploy(redis("--save", ""), extensions=Extensions(backup_cmd=("dump",)))
+    assert get_dump_volume(world.now, first) == "data"
+    assert world.volume().is_automatic
 
 
 def test_the_opt_out_works_in_the_request_that_sets_it(world):
