@@ -142,8 +142,9 @@ async def test_cluster_responses_match_schemas(tmp_path):
     world.create(web())
     world.create(web(name="stuck", placement=Placement(constraints=("node.labels.disk==ssd",))), "s2")
     world.settle()
-    idle_volume = replace(filled(Volume), id="idle", move=None, restore=None, backup_run=None)
-    world.do(Put(object=filled(Volume)), Put(object=idle_volume))
+    volume = replace(filled(Volume), legacy_used_by={"x.1": "x"})
+    idle_volume = replace(volume, id="idle", move=None, restore=None, backup_run=None)
+    world.do(Put(object=volume), Put(object=idle_volume))
     manager = AsyncMock(get_load_history=lambda _: ())
     swarm = MagicMock(no_leader_reason="", read=AsyncMock(return_value=world.now), manager=lambda: manager)
     async with serve_api(tmp_path, swarm) as send:
