@@ -146,7 +146,7 @@ def build_cluster_status(
         *unless_partial(check_volumes(snapshot)),
         *check_external_volumes(snapshot, services),
         *check_separate_copies(snapshot, services),
-        *check_image_volumes(snapshot),
+        *check_image_volumes(snapshot, services),
         *unless_partial(check_volume_replicas(snapshot, at)),
         *unless_partial(check_backups(replace(snapshot, cluster=(full_snapshot or snapshot).cluster), at)),
         *unless_partial(check_cluster_backups(snapshot, at)),

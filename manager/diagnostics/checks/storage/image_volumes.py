@@ -3,31 +3,32 @@
 A plan cannot tell, because the paths are known only once a node has pulled the image.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from manager.data.claims import get_anonymous_owner
 from manager.data.needs import list_mount_targets
 from manager.data.replicas import is_anonymous_database, keeps_data_in_container
 from manager.diagnostics.problem import Problem, Remediation
 from manager.store.snapshot import Snapshot
+from shoal_common.api.objects import Service
 from shoal_common.api.states import Kind, TaskState
 
 
-def check_image_volumes(snapshot: Snapshot) -> Iterator[Problem]:
+def check_image_volumes(snapshot: Snapshot, services: Sequence[Service]) -> Iterator[Problem]:
     yield from _check_changed_paths(snapshot)
-    yield from _check_missing_volumes(snapshot)
+    yield from _check_missing_volumes(snapshot, services)
 
 
-def _check_missing_volumes(snapshot: Snapshot) -> Iterator[Problem]:
-    for service_id, service in sorted(snapshot.services.items()):
-        if not is_anonymous_database(service, snapshot.templates[service_id, service.template_version]):
+def _check_missing_volumes(snapshot: Snapshot, services: Sequence[Service]) -> Iterator[Problem]:
+    for service in services:
+        if not is_anonymous_database(service, snapshot.templates[service.id, service.template_version]):
             continue
-        tasks = (task for task in snapshot.tasks_of(service_id).values() if task.state is TaskState.RUNNING)
+        tasks = (task for task in snapshot.tasks_of(service.id).values() if task.state is TaskState.RUNNING)
         if any(keeps_data_in_container(snapshot, task) for task in tasks):
             yield Problem(
                 type_key="data-in-container",
                 kind=Kind.SERVICE,
-                ids=(service_id,),
+                ids=(service.id,),
                 title=f"{service.spec.name} keeps its database in its container",
                 reason="its image declares no VOLUME, so the data is lost when the task is replaced",
                 remediation=Remediation(

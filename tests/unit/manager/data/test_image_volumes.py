@@ -61,7 +61,9 @@ def test_a_cache_keeps_the_volume_that_an_earlier_image_declared():
 @pytest.mark.parametrize(("targets", "codes"), [((), ["database_without_volume"]), (("/etcd",), [])])
 def test_status_notes_a_database_that_has_no_volume(targets, codes):
     world, _ = start(postgres(image="etcd"), *targets)
-    assert [problem.code for problem in check_image_volumes(world.now)] == codes
+    assert [
+        problem.code for problem in check_image_volumes(world.now, [*world.now.services.values()])
+    ] == codes
 
 
 @pytest.mark.parametrize(

@@ -453,4 +453,6 @@ def test_moved_image_volume_is_reported_until_the_old_image_returns(monkeypatch)
     for image, expected in (("postgres:18", [volume]), ("postgres:2", [])):
         world.update(replace(world.now.services["s1"].spec, task_template=db(image).task_template))
         assert world.replicas()
-        assert [note.details["volume"] for note in check_image_volumes(world.now)] == expected
+        assert [
+            note.details["volume"] for note in check_image_volumes(world.now, [*world.now.services.values()])
+        ] == expected
