@@ -32,6 +32,7 @@ from shoal_common.api.errors import (
 from shoal_common.api.ids import Id
 from shoal_common.api.specs import SECOND
 from shoal_common.api.storage import volume_operations as ops
+from shoal_common.api.storage.sticky_paths import is_host_path
 from shoal_common.api.storage.volume_backups import (
     PREVIOUS_FILES_PREFIX,
     BackupList,
@@ -558,6 +559,10 @@ class BackupRequestHandler:
     async def _find_volume_files(self, name: str, restore_id: Id = "") -> VolumeFiles:
         """Return the `VolumeFiles` of a local volume. Raises NotFound or InvalidArgument."""
         volume = await self._volumes.find(name)
+        if volume is None and restore_id and is_host_path(name):
+            # After a crash between a swap's two renames, the directory is missing.
+            await asyncio.to_thread(VolumeFiles(name).recover)
+            volume = await self._volumes.find(name)
         if volume is None:
             raise NotFound(f"volume {name} not found", code="not_found", kind="volume", name=name)
         if volume.driver != "local" or volume.options:

@@ -10,6 +10,7 @@ from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -36,8 +37,10 @@ from worker.volumes.backup import restic_exec
 from worker.volumes.backup.handler import BackupRequestHandler
 from worker.volumes.backup.restic import Restic
 from worker.volumes.backup.restic_errors import RepositoryLocked, RepositoryNotFound, parse_restic_error
+from worker.volumes.file_swap import VolumeFiles
 from worker.volumes.freeze_tracker import FreezeTracker
 from worker.volumes.handler import VolumeRequestHandler
+from worker.volumes.host_volumes import HostPathVolumeStore
 from worker.volumes.rsync import RsyncCopier
 from worker.volumes.snapshot_runner import VolumeSnapshotter
 
@@ -426,6 +429,30 @@ async def test_files_that_were_put_aside_come_back(node: Node) -> None:
     assert await node.ask(ops.UndoRestore, OperationResult) == OperationResult()
     assert os.listdir(volume) == ["file"]
     assert os.listdir(volume.parent) == ["_data"]
+
+
+async def test_a_host_path_comes_back_after_a_crash_between_the_two_renames(tmp_path):
+    class HostNode(Node):
+        async def find(self, name):
+            return await HostPathVolumeStore(None, self).find(name)
+
+        async def check(self, path):
+            return SimpleNamespace(absent=False)
+
+    def rename_and_crash(source, target):
+        os.rename(source, target)
+        raise InterruptedError
+
+    directory = tmp_path / "srv" / "data"
+    directory.mkdir(parents=True)
+    (directory / "file").write_text("former")
+    with pytest.raises(InterruptedError):
+        VolumeFiles(str(directory), "r1", rename_and_crash).clear()
+    assert not directory.exists()
+
+    result = await HostNode(tmp_path).ask(ops.UndoRestore, OperationResult, name=str(directory), restore="r1")
+    assert result == OperationResult()
+    assert (directory / "file").read_text() == "former"
 
 
 async def test_a_repository_is_only_created_when_that_is_allowed(node: Node, tmp_path: Path) -> None:
