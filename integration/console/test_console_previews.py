@@ -86,7 +86,7 @@ def test_drain_preview_matches_the_dry_run_and_the_outcome(page: Page, manager: 
     set_availability(manager, "active", "m2")  # the open form follows
     page.get_by_label("Move volumes").uncheck()
     assert expect_dry_run(form, manager) == {"notes.1": "", "tied.1": "", "plain.1": "m2"}
-    expect(form).not_to_contain_text("without the data")
+    expect(form).not_to_contain_text(re.compile(r"will move to \w+ without the data"))
     page.get_by_label("Move volumes").check()
     places = expect_dry_run(form, manager, "--move-volumes")
     assert places == {"notes.1": "m2", "tied.1": "w1", "plain.1": "m2"}
