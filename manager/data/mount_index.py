@@ -2,17 +2,24 @@
 
 import operator
 import posixpath
-from collections.abc import Iterable, Iterator
-from typing import ClassVar
+from collections.abc import Iterable, Iterator, Mapping
+from typing import ClassVar, NamedTuple
 
 from manager.data.mounts import resolve_host_path, resolve_volume_name
-from manager.data.replicas import get_replica_mounts, keeps_anonymous_volumes
+from manager.data.replicas import get_project_id, get_replica_mounts, keeps_anonymous_volumes
 from manager.store.indexes import TemplateKey
 from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task, Template
 from shoal_common.api.storage.volume_options import get_host_path, is_local_volume
+
+
+class _FixedNames(NamedTuple):
+    """The names that all slots of a template mount. The next index reuses them if `inputs` are the same."""
+
+    inputs: tuple[object, ...]
+    names: frozenset[str]
 
 
 class MountIndex:
@@ -28,7 +35,7 @@ class MountIndex:
         """Return the snapshot's index, which is the previous one unless its inputs have changed."""
         index = cls._latest
         if index is None or not all(map(operator.is_, index.inputs, cls._get_inputs(snapshot), strict=True)):
-            index = cls._latest = cls(snapshot)
+            index = cls._latest = cls(snapshot, index.fixed if index else {})
         return index
 
     @staticmethod
@@ -36,18 +43,34 @@ class MountIndex:
         owners = snapshot.indexes.anonymous_volumes
         return snapshot.templates, snapshot.services, snapshot.tasks, snapshot.stacks, owners
 
-    def __init__(self, snapshot: Snapshot) -> None:
+    def __init__(self, snapshot: Snapshot, previous: Mapping[TemplateKey, _FixedNames]) -> None:
         self.inputs = self._get_inputs(snapshot)
         self.candidates: dict[str, list[tuple[TemplateKey, int | None]]] = {}
         """The slot is None if all of the template's slots mount the same names."""
         self.named_by_slot: set[Id] = set()
         """The services that would mount further names in further slots, because of a template."""
+        self.fixed: dict[TemplateKey, _FixedNames] = {}
         for key, template in snapshot.templates.items():
-            if any("Task" in mount.source + get_host_path(mount) for mount in template.spec.container.mounts):
-                self.named_by_slot.add(key[0])
-            for slot in self._list_distinct_slots(snapshot, template, key[0]):
-                for name in {*self._iter_names(snapshot, template, key[0], slot or 1)}:
+            for slot, names in self._iter_slots(snapshot, key, template, previous.get(key)):
+                for name in names:
                     self.candidates.setdefault(name, []).append((key, slot))
+
+    def _iter_slots(
+        self, snapshot: Snapshot, key: TemplateKey, template: Template, known: _FixedNames | None
+    ) -> Iterator[tuple[int | None, frozenset[str]]]:
+        service, main = snapshot.services.get(key[0]), find_main_service(snapshot, template)
+        inputs = template, service, main, bool(get_project_id(snapshot, template))
+        if known is not None and all(map(operator.is_, known.inputs, inputs, strict=True)):
+            self.fixed[key] = known
+            yield None, known.names
+            return
+        if any("Task" in mount.source + get_host_path(mount) for mount in template.spec.container.mounts):
+            self.named_by_slot.add(key[0])
+        for slot in self._list_distinct_slots(snapshot, template, key[0]):
+            names = frozenset(self._iter_names(snapshot, template, key[0], slot or 1))
+            if slot is None:
+                self.fixed[key] = _FixedNames(inputs, names)
+            yield slot, names
 
     @staticmethod
     def _list_distinct_slots(snapshot: Snapshot, template: Template, service_id: Id) -> Iterable[int | None]:

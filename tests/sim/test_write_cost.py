@@ -14,6 +14,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from manager.data.mount_index import MountIndex
 from node_agent.docker_api.resources.images.shared_images import _find_registry_pin
 from shoal_common.api import commands
 from shoal_common.api.cluster_spec import TRAEFIK_LABELS
@@ -44,8 +45,6 @@ ALLOWED_SCANS = {
     # These run on a timer, however many writes there are.
     "ImageUpdater.run",
     "ReplicationController.run",
-    # Placing or moving a volume looks for every task that has mounted it.
-    "_MountIndex.__init__",
 }
 HOSTNAME_SCANS = {"build_ingress_config", "find_managed_names", "list_served_hostnames"}
 """These functions list all hostnames, so they read every service that has one."""
@@ -145,6 +144,7 @@ def test_writes_do_not_read_unrelated_services(has_hostnames):
             image = f"localhost/app:{name}@sha256:{'0' * 64}"
             await world.execute(create(name, image=image, web=serve(name) if has_hostnames else None))
         await asyncio.sleep(3)
+        MountIndex.of(world.snapshot)  # Only a process's first index reads every service.
         with record_reads() as reads:
             _find_registry_pin(world.snapshot, "localhost/app")
             for command in iter_writes(world):
