@@ -60,7 +60,7 @@ def read_names(manager):
     return wait_until(read, what="every replica answers", seconds=180)
 
 
-def test_each_replica_returns_to_its_data(cluster, tmp_path):
+def test_each_replica_returns_to_its_data(cluster, archive, tmp_path):
     manager = cluster.daemons["m1"]
     (tmp_path / "stack.json").write_text(json.dumps(STACK))
     deploy = ("stack", "deploy", "--resolve-image=never", "-c", str(tmp_path / "stack.json"), "s")
@@ -80,7 +80,9 @@ def test_each_replica_returns_to_its_data(cluster, tmp_path):
     manager.docker("stack", "rm", "s")
     wait_until(lambda: not manager.get("/tasks"), what="the tasks are gone")
     with engine_start_lock():
-        cluster.join(cluster.add("w3").start(), manager, "worker")
+        spare = cluster.add("w3").start()
+    spare.import_image("shoal-lab", archive, "ENV PATH=/bin")
+    cluster.join(spare, manager, "worker")
     manager.docker(*deploy)
     assert read_names(manager) == names
 
@@ -91,6 +93,10 @@ def test_each_replica_returns_to_its_data(cluster, tmp_path):
     wait_until(lambda: advice in manager.shoal("service", "why", "s_db"), what="the replica waits")
     manager.shoal(*advice.split())
     manager.wait_running("s_db", 2)
+    # The replica starts empty, and not on the directory of the other one.
+    first, second = (manager.shoal("exec", f"s_db.{slot}", "cat", "/var/lib/mysql/name") for slot in (1, 2))
+    assert first == names["db.1"]
+    assert second not in ("", *names.values())
 
 
 @pytest.mark.skipif(not postgres.is_installed(), reason=f"needs PostgreSQL: {postgres.INSTALL}")
