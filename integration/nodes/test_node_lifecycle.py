@@ -372,14 +372,14 @@ def count_starts(ledger: Path) -> dict[str, int]:
 
 
 @pytest.mark.parametrize(
-    ("has_mesh", "patience"),
+    ("has_mesh", "wait_seconds"),
     [
         (True, 0),
         *(pytest.param(has_mesh, 3 * PROBE_TIMEOUT, marks=pytest.mark.soak) for has_mesh in (True, False)),
     ],
 )
 def test_an_only_writer_is_replaced_when_its_host_is_gone_but_not_when_its_daemon_is(
-    cluster: Cluster, founded: Daemon, two: Daemon, tmp_path: Path, *, has_mesh: bool, patience: float
+    cluster: Cluster, founded: Daemon, two: Daemon, tmp_path: Path, *, has_mesh: bool, wait_seconds: float
 ) -> None:
     if not has_mesh:
         founded.docker("network", "rm", "ingress", stdin=b"y\n")
@@ -389,7 +389,7 @@ def test_an_only_writer_is_replaced_when_its_host_is_gone_but_not_when_its_daemo
     founded.docker("node", "update", "--availability", "active", "one")
     two.kill()
     wait_until(lambda: founded.get("/nodes/two")["Status"]["State"] == "down", what="the node is down")
-    time.sleep(patience)
+    time.sleep(wait_seconds)
     assert "shoal node rm --force two" in founded.shoal("service", "why", "store")
     assert len(founded.problems("task_node_down")) == 1
     assert count_starts(tmp_path) == {"store": 1}

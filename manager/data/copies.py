@@ -43,7 +43,7 @@ def has_started(task: Task) -> bool:
 
 
 def is_live(snapshot: Snapshot, task: Task) -> bool:
-    """Return True if the task is known to be running, and is meant to go on."""
+    """Return True if the task is known to be running, and should keep running."""
     node = snapshot.nodes.get(task.node_id)
     is_running = task.state is TaskState.RUNNING and task.is_desired
     return is_running and node is not None and node.status.state is NodeState.READY

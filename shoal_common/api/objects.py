@@ -586,7 +586,7 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
 
     @property
     def was_interrupted(self) -> bool:
-        """True if the task is meant to go on, so it is replaced at once, unless it may not be retried."""
+        """True if the task should keep running, so it is replaced at once, unless it may not be retried."""
         return self.was_stopped_by_node or self.end_cause == ENDED_BY_RESTART
 
     def advance(self, status: TaskStatus) -> Task:

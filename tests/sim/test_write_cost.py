@@ -144,7 +144,7 @@ def test_writes_do_not_read_unrelated_services(has_hostnames):
             image = f"localhost/app:{name}@sha256:{'0' * 64}"
             await world.execute(create(name, image=image, web=serve(name) if has_hostnames else None))
         await asyncio.sleep(3)
-        MountIndex.of(world.snapshot)  # Only a process's first index reads every service.
+        MountIndex.of(world.snapshot)  # Later indexes reuse the entries of unchanged services.
         with record_reads() as reads:
             _find_registry_pin(world.snapshot, "localhost/app")
             for command in iter_writes(world):

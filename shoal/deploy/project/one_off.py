@@ -88,7 +88,7 @@ def prepare_one_off(
         if (targets := {mount["Target"] for mount in mounts if is_subpath(mount["Source"], path)})
         and targets.issubset(flag_targets)
     }
-    # A stack's replicas may share a volume that nothing pins, and must go on without a pin.
+    # A stack's replicas may share a volume that nothing pins, and must keep running without one.
     listed = context.client.list("/shoal/volumes") if placement.volumes else ()
     unpinned = {volume["Name"] for volume in listed if "Home" not in volume and volume.get("Copies")}
     borrowed |= {name: node_id for name, node_id in placement.volumes.items() if name in unpinned}
