@@ -236,8 +236,8 @@ def _follow_successor(snapshot: Snapshot, volume: Volume) -> Sequence[Put]:
         stale_copies=tuple(stale_copies),
     )
     changes = [Put(object=followed, base=volume.version)]
-    for claim in list_claims(snapshot, volume.id) if can_store_claims(snapshot) else ():
-        claim = successor if claim.id == successor.id else claim  # noqa: PLW2901
+    for stored in list_claims(snapshot, volume.id) if can_store_claims(snapshot) else ():
+        claim = successor if stored.id == successor.id else stored
         # The copy that was the primary now goes by its node.
         copy = PRIMARY_COPY if claim is successor or claim.is_owner else claim.node_id or before
         earlier = tuple(filter(None, (other or before for other in claim.earlier)))
