@@ -9,7 +9,13 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from manager.access.teams.scope import get_object_stack, get_teams, infer_stack, resolve_stack
+from manager.access.teams.scope import (
+    get_object_stack,
+    get_secret_record_stack,
+    get_teams,
+    infer_stack,
+    resolve_stack,
+)
 from manager.controlapi.setting_changes import (
     describe_node_changes,
     describe_receivers,
@@ -76,7 +82,11 @@ def build_audit_entry(
             case ObjectRef():
                 name, stack = _resolve_name_and_stack(snapshot, part)
                 words.append(name)
-            case ServiceSpec() | NetworkSpec() | SecretSpec() | ConfigSpec():
+            case SecretSpec(name=name, labels=labels):
+                words.append(name)
+                stack = resolve_stack(snapshot.cluster, name, labels)
+                stack = get_secret_record_stack(snapshot.cluster, name, stack)
+            case ServiceSpec() | NetworkSpec() | ConfigSpec():
                 words.append(part.name)
                 stack = resolve_stack(snapshot.cluster, part.name, part.labels)
             case _:
@@ -117,7 +127,8 @@ def _resolve_name_and_stack(snapshot: Snapshot, ref: ObjectRef) -> tuple[str, st
     item = snapshot.get(ref.kind, ref.id)
     if not isinstance(item, Service | Network | Secret | Config):
         return ref.id, ""
-    return item.spec.name, get_object_stack(snapshot.cluster, item)
+    name, stack = item.spec.name, get_object_stack(snapshot.cluster, item)
+    return name, get_secret_record_stack(snapshot.cluster, name, stack) if isinstance(item, Secret) else stack
 
 
 def _resolve_hostname(snapshot: Snapshot, node_id: Id) -> str:

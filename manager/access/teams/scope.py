@@ -23,7 +23,7 @@ from manager.data.volume_stacks import get_volume_stacks
 from manager.queries.services.sites import get_allocated_routes
 from manager.secrets.secret_consumers import list_cluster_secrets
 from manager.store.indexes import IndexDraft
-from manager.store.snapshot import EMPTY_SNAPSHOT, Snapshot
+from manager.store.snapshot import EMPTY_SNAPSHOT, AuditRecord, Snapshot
 from manager.store.tables import Map
 from shoal_common.api.access.root_ca import RootCA
 from shoal_common.api.access.teams import Team, TeamRole, Teams
@@ -229,6 +229,15 @@ def get_object_stack(cluster: Cluster | None, item: StackObject) -> str:
     return resolve_stack(cluster, item.spec.name, item.spec.labels)
 
 
+def get_secret_record_stack(cluster: Cluster | None, name: str, stack: str) -> str:
+    """Return the stack whose team may read an audit entry or event about a secret in `stack`, or "".
+
+    A setting's secret is created before the setting refers to it, and removed afterward. A secret such as
+    `notify-slack.com`, whose stack is only its own name, is therefore never attributed to a team.
+    """
+    return "" if name == stack or name in list_cluster_secrets(cluster) else stack
+
+
 def get_task_stack(snapshot: Snapshot, task: Task) -> str:
     """Return the stack of a task's service, even if that service has been removed."""
     if (service := snapshot.services.get(task.service_id)) is not None:
@@ -355,7 +364,7 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
     audit_entries = {
         number: entry
         for number, entry in snapshot.audit_log.items()
-        if entry.stack and scope.can_view(entry.stack)
+        if entry.stack and scope.can_view(_get_audit_stack(snapshot.cluster, entry))
     }
     return Snapshot(
         version=snapshot.version,
@@ -385,6 +394,15 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
         history_from=snapshot.version,
         is_filtered=True,
     )
+
+
+def _get_audit_stack(cluster: Cluster | None, entry: AuditRecord) -> str:
+    """A setting may have adopted the secret since the entry was recorded."""
+    match entry.action.split(maxsplit=3):
+        case ["secret", _, name, *_]:
+            return get_secret_record_stack(cluster, name, entry.stack)
+        case _:
+            return entry.stack
 
 
 def _select_claims(

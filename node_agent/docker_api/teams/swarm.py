@@ -15,7 +15,14 @@ from msgspec.structs import replace
 
 from manager.access.teams.hints import redact_hints
 from manager.access.teams.images import list_new_images
-from manager.access.teams.scope import Scope, can_view_backup, can_view_volume, filter_snapshot, infer_stack
+from manager.access.teams.scope import (
+    Scope,
+    can_view_backup,
+    can_view_volume,
+    filter_snapshot,
+    get_secret_record_stack,
+    infer_stack,
+)
 from manager.access.teams.services import (
     check_container_access,
     check_log_access,
@@ -334,7 +341,10 @@ class TeamSwarm:
         """True if the user can see the object. For a removed one, the event's attributes tell the stack."""
         if snapshot.get(Kind(kind), object_id) is not None:
             return object_id in self._filter_snapshot(snapshot).table(Kind(kind))
-        return self._scope.can_view(attributes.get(STACK_LABEL) or infer_stack(snapshot.cluster, name))
+        stack = attributes.get(STACK_LABEL) or infer_stack(snapshot.cluster, name)
+        if kind == Kind.SECRET:
+            stack = get_secret_record_stack(snapshot.cluster, name, stack)
+        return self._scope.can_view(stack)
 
     async def send_test_notifications(self, team: Team) -> Sequence[DeliveryTestResult]:
         """Send a test notification to each receiver of a team that the user leads."""

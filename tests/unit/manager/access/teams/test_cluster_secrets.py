@@ -1,19 +1,24 @@
 """A secret that a cluster setting uses belongs to no team, whatever its name and labels."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
 from manager.access.teams.scope import filter_snapshot, get_user_scope
 from manager.access.teams.services import check_log_access, is_restricted
 from manager.controlapi.audit import build_audit_entry
-from shoal_common.api.changes import Put
+from manager.controlapi.control import admit
+from node_agent.docker_api.resources.events.event_merge import Actor, Event
+from node_agent.docker_api.teams.swarm import TeamSwarm
+from shoal_common.api.changes import AuditEntry, Put
 from shoal_common.api.cluster_settings import CLUSTER_SETTINGS, LABELS, SettingKind
-from shoal_common.api.commands import CreateSecret, RemoveSecret, UpdateSecret
+from shoal_common.api.commands import AttributedCommand, CreateSecret, RemoveSecret, UpdateSecret
 from shoal_common.api.errors import Forbidden, NotFound
 from shoal_common.api.specs import STACK_LABEL, SecretSpec
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes
-from tests.unit.manager.access.teams.test_scope import ask, made, swarm, with_secret
+from tests.unit.manager.access.teams.test_scope import SHOP, ask, made, swarm, with_secret
 
 WITH_SECRET = {
     "acme-dns": "cloudflare={}",
@@ -77,3 +82,40 @@ def test_service_that_already_mounts_the_secret_becomes_restricted():
     assert is_restricted(snapshot, scope, service)
     with raises_code(Forbidden, "logs_access_denied"):
         check_log_access(snapshot, scope, service)
+
+
+def run_as_root(snapshot, command):
+    return apply_changes(snapshot, *admit(snapshot, AttributedCommand(by="root", command=command)).changes)
+
+
+def read_audit_log(snapshot):
+    view = filter_snapshot(snapshot, get_user_scope(snapshot.cluster, "ann"))
+    return [entry.action for entry in view.audit_log.values()]
+
+
+@every_setting
+def test_member_reads_no_audit_entry_from_before_the_setting(setting):
+    snapshot = run_as_root(swarm(), CreateSecret(id="new", spec=SecretSpec(name="shop_next", data=b"1")))
+    assert read_audit_log(snapshot) == ["secret create shop_next"]
+    assert read_audit_log(configure(snapshot, setting, "shop_next")) == []
+
+
+def test_secret_without_a_stack_is_not_recorded_under_its_own_name():
+    snapshot, spec = swarm(replace(SHOP, stacks=("notify-*",))), SecretSpec(name="notify-ntfy.sh", data=b"1")
+    for command in (CreateSecret(id="new", spec=spec), RemoveSecret(id="new", request_id="r")):
+        snapshot = run_as_root(snapshot, command)
+    assert [entry.stack for entry in snapshot.audit_log.values()] == ["", ""]
+    recorded_by_2_0 = AuditEntry(actor="root", action=f"secret rm {spec.name}", stack=spec.name)
+    assert read_audit_log(apply_changes(snapshot, recorded_by_2_0)) == []
+
+
+@pytest.mark.parametrize(("name", "is_visible"), [("notify-ntfy.sh", False), ("notify-app_key", True)])
+def test_events_of_a_removed_secret_follow_the_same_rule(name, is_visible):
+    snapshot = swarm(replace(SHOP, stacks=("notify-*",)))
+    member = TeamSwarm(
+        SimpleNamespace(local_snapshot=lambda: snapshot), get_user_scope(snapshot.cluster, "ann")
+    )
+    event = Event(
+        type="secret", action="remove", actor=Actor(id="gone", attributes={"name": name}), time_nano=1
+    )
+    assert (member.filter_event(event) is not None) is is_visible
