@@ -6,8 +6,7 @@ does not use the feature.
 
 import asyncio
 import re
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 from urllib.parse import urlencode
@@ -18,12 +17,11 @@ from node_agent.docker_api.http.filters import Filters
 from node_agent.docker_api.http.hijack import MULTIPLEXED_STREAM, RAW_STREAM
 from node_agent.docker_api.http.messages import parse_engine_list
 from node_agent.docker_api.passthrough.engine_request import EngineRequest
+from node_agent.docker_api.passthrough.volume_usage import remove_volumes
 from shoal_common.api.errors import InvalidArgument, InvalidValue
-from shoal_common.api.storage.volume_options import PRUNE_GUARD_OPTIONS
 from shoal_common.http.protocol import Headers
 from worker.engines.docker.client import EngineClient, quote_path_segment
 from worker.engines.docker.responses import EngineResponse
-from worker.engines.volume_sizes import measure_directory_size
 
 DEFAULT_STOP_TIMEOUT = 10
 """Docker's default grace period in seconds. The container or the request can override it."""
@@ -205,20 +203,7 @@ async def prune_anonymous_volumes(
     unused = [
         volume for volume in volumes if is_anonymous(volume) and _matches_prune_filters(volume, label_filters)
     ]
-    return await remove_volumes(unused, engine)
-
-
-async def remove_volumes(volumes: Sequence[Mapping[str, Any]], engine: EngineClient) -> EngineResponse:
-    """Remove the volumes and return a report in the format of `/volumes/prune`."""
-    # Sizes must be fetched before removal.
-    sizes = await _fetch_volume_sizes(engine) if volumes else {}
-    deleted, reclaimed = [], 0
-    for volume in volumes:
-        name = volume["Name"]
-        if (await engine.request("DELETE", f"/volumes/{quote_path_segment(name)}")).ok:
-            deleted.append(name)
-            reclaimed += max(sizes.get(name, 0), 0)  # -1 means unknown
-    return _json_reply({"VolumesDeleted": deleted, "SpaceReclaimed": reclaimed})
+    return _json_reply(await remove_volumes(unused, engine))
 
 
 async def prune_empty_build_cache(_: EngineRequest, __: EngineClient) -> EngineResponse:
@@ -239,12 +224,6 @@ def is_anonymous(volume: Mapping[str, Any]) -> bool:
 
 def _matches_prune_filters(resource: Mapping[str, Any], filters: Filters) -> bool:
     return filters.matches_labels(resource.get("Labels")) and not filters.is_excluded(resource.get("Labels"))
-
-
-async def _fetch_volume_sizes(engine: EngineClient) -> Mapping[str, int]:
-    """Return the size of each volume in bytes, keyed by name. Best effort: empty on error."""
-    volumes = parse_engine_list(await engine.request("GET", "/system/df"), "Volumes")
-    return {volume["Name"]: (volume.get("UsageData") or {}).get("Size", 0) for volume in volumes}
 
 
 # -- images and disk usage -----------------------------------------------------------------------------------
@@ -270,10 +249,7 @@ _FIELDS_BY_TYPE = {
 
 
 async def fetch_disk_usage(request: EngineRequest, engine: EngineClient) -> EngineResponse:
-    """Filter `system df` by type, because older engines always report all types.
-
-    Also adds the prune-protected volumes that the engine omits.
-    """
+    """Filter `system df` by type, because older engines always report all types."""
     types = request.query.get_all("type") or [*_FIELDS_BY_TYPE]
     fields: set[str] = set()
     for type_ in types:
@@ -283,27 +259,4 @@ async def fetch_disk_usage(request: EngineRequest, engine: EngineClient) -> Engi
     reply = await engine.request("GET", request.path)
     if not reply.ok:
         return reply
-    usage = {name: value for name, value in reply.json().items() if name in fields}
-    if "volume" in types:
-        usage["Volumes"] = [*(usage.get("Volumes") or ()), *await _measure_protected_volumes(engine)]
-    return _json_reply(usage)
-
-
-async def _measure_protected_volumes(engine: EngineClient) -> Sequence[Mapping[str, Any]]:
-    """Return the volumes that have the prune guard options, with their usage data.
-
-    The engine does not measure volumes that have driver options.
-    """
-    volumes = parse_engine_list(await engine.request("GET", "/volumes"), "Volumes")
-    protected = [volume for volume in volumes if volume.get("Options") == PRUNE_GUARD_OPTIONS]
-    if not protected:
-        return ()
-    containers = await engine.request("GET", "/containers/json", query="all=true")
-    ref_counts: Counter[str] = Counter()
-    for container in parse_engine_list(containers):
-        ref_counts.update(mount.get("Name") for mount in container.get("Mounts") or ())
-    measured = []
-    for volume in protected:
-        size = await asyncio.to_thread(measure_directory_size, volume["Mountpoint"])
-        measured.append({**volume, "UsageData": {"RefCount": ref_counts[volume["Name"]], "Size": size}})
-    return measured
+    return _json_reply({name: value for name, value in reply.json().items() if name in fields})

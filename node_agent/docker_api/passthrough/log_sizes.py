@@ -7,18 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from node_agent.docker_api.http.messages import (
-    ApiRequest,
-    ApiResponse,
-    EnginePassthrough,
     Json,
-    json_response,
-    to_api_response,
 )
-from node_agent.docker_api.passthrough.disk_usage import SUMMARY_VERSION, add_usage_summaries
 from worker.engines.docker.client import EngineClient
-from worker.engines.docker.responses import EngineResponse
 
-DISK_USAGE_PATH = "/system/df"
 _LOG_FILES = (
     ("containers/{id}", ("*-json.log*", "container-cached.log*", "local-logs/*")),  # dockerd
     ("overlay-containers/{id}", ("userdata/ctr.log*",)),  # Podman
@@ -26,23 +18,7 @@ _LOG_FILES = (
 """A container's directory below the engine's data root, and the log files in it."""
 
 
-async def handle_disk_usage(client: EngineClient, request: ApiRequest) -> EnginePassthrough:
-    """Proxy `system df` to the local engine, adding log sizes and summaries if requested."""
-    wants_logs = request.query.get_bool("logs")
-
-    async def extend(reply: EngineResponse) -> ApiResponse:
-        if not reply.ok:
-            return to_api_response(reply)
-        usage = reply.json()
-        if wants_logs and await client.is_local():
-            await _add_log_sizes(client, usage)
-        return json_response(add_usage_summaries(usage, request))
-
-    is_extended = wants_logs or request.version >= SUMMARY_VERSION
-    return EnginePassthrough(path=DISK_USAGE_PATH, transform_response=extend if is_extended else None)
-
-
-async def _add_log_sizes(client: EngineClient, usage: Json) -> None:
+async def add_log_sizes(client: EngineClient, usage: Json) -> None:
     # Shoal's containerd API server already reports the sizes.
     containers = [container for container in usage.get("Containers") or () if "LogSize" not in container]
     if containers and (root := (await client.request("GET", "/info")).json().get("DockerRootDir")):

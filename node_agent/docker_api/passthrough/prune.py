@@ -18,7 +18,8 @@ from node_agent.docker_api.http.messages import (
     to_api_response,
 )
 from node_agent.docker_api.http.timestamps import parse_timestamp
-from node_agent.docker_api.passthrough.engine_emulations import is_anonymous, remove_volumes
+from node_agent.docker_api.passthrough.engine_emulations import is_anonymous
+from node_agent.docker_api.passthrough.volume_usage import is_guarded, remove_volumes
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import NotSupported, ShoalError, Unavailable
 from shoal_common.api.specs import SECOND
@@ -215,17 +216,17 @@ def make_volume_prune_handler(
                     f"{error}. Try again later, or remove volumes by name",
                     code="sticky_volumes_unknown",
                 ) from error
-        if not protected:
+        if not protected and not any(map(is_guarded, candidates)):
             return EnginePassthrough()
-        # As in Docker, skip plugin volumes and volumes with options. The engine rejects those in use.
+        # As in Docker, skip plugin volumes and volumes with options of their own.
         removable = [
             volume
             for volume in candidates
             if volume["Name"] not in protected
             and volume.get("Driver") == "local"
-            and not volume.get("Options")
+            and (is_guarded(volume) or not volume.get("Options"))
         ]
-        return to_api_response(await remove_volumes(removable, client))
+        return json_response(await remove_volumes(removable, client))
 
     return prune
 

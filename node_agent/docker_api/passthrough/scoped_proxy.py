@@ -15,7 +15,7 @@ from functools import partial
 from node_agent.docker_api.http.messages import ApiRequest, EnginePassthrough, Response, no_content
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.http.server import ApiServer
-from node_agent.docker_api.passthrough import image_prune, log_sizes
+from node_agent.docker_api.passthrough import image_prune, system_df
 from node_agent.docker_api.passthrough.engine_proxy import EngineProxy
 from node_agent.docker_api.passthrough.exec_hangup import hang_up_exec
 from shoal_common.api.errors import NotFound
@@ -124,8 +124,8 @@ def _node_routes(client: EngineClient, reused_images: Container[str]) -> Sequenc
         return EnginePassthrough()
 
     return [
-        *(Route("GET", path, forward) for path in ALLOWED_LIST_PATHS if path != log_sizes.DISK_USAGE_PATH),
-        Route("GET", log_sizes.DISK_USAGE_PATH, partial(log_sizes.handle_disk_usage, client)),
+        *(Route("GET", path, forward) for path in ALLOWED_LIST_PATHS if path != system_df.DISK_USAGE_PATH),
+        Route("GET", system_df.DISK_USAGE_PATH, partial(system_df.handle_disk_usage, client)),
         Route("DELETE", "/volumes/{name}", forward),
         Route(
             "POST",

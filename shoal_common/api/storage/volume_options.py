@@ -17,11 +17,7 @@ DriverOptions = Mapping[str, str]
 NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "ceph", "glusterfs", "fuse", "davfs", "lustre")
 """Prefixes of the local driver's `type` option."""
 PRUNE_GUARD_OPTIONS: DriverOptions = {"size": "0"}
-"""No-op options that protect a volume from pruning.
-
-dockerd's `volume prune` skips volumes that have options. Before Docker 23 it removes all other unused
-volumes, as does `docker system prune --volumes`.
-"""
+"""No-op options of the named volumes that Shoal creates. dockerd never prunes a volume that has options."""
 PODMAN_KEEP_OWNER_OPTIONS: DriverOptions = {"o": "uid=0"}
 """No-op options that stop Podman from giving a volume to the user of its first container."""
 

@@ -25,7 +25,6 @@ from shoal_common.api.specs import (
     TmpfsOptions,
 )
 from shoal_common.api.storage.volume_options import PRUNE_GUARD_OPTIONS, is_local_volume
-from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.api.values import Value
 from worker.engines.docker.run_options import build_host_config_overrides
 from worker.engines.docker.versions import PODMAN_UNSUPPORTED, EngineVersions, PodmanRelease, Unsupported
@@ -434,30 +433,24 @@ _SUBPATH_API_VERSION, _SUBPATH_PODMAN = (1, 45), (6, 0)
 
 def _volume_options(mount: Mount, engine: EngineVersions) -> Json:
     options = mount.volume_options
-    if options is None:
-        return {}
-    if options.subpath:
+    if options is not None and options.subpath:
         _require_version(
             engine, _SUBPATH_API_VERSION, mount, "volume subpath", min_podman_version=_SUBPATH_PODMAN
         )
-    fields = _to_json(options)
-    # On older engines, `volume prune` removes named volumes unless they have driver options.
-    if (
-        options.labels.get(STICKY_LABEL) == "true"
-        and is_local_volume(mount)
-        and needs_prune_protection(engine)
-    ):
-        fields["DriverConfig"] = {"Name": "local", "Options": dict(PRUNE_GUARD_OPTIONS)}
-    return {"VolumeOptions": fields}
+    fields = {} if options is None else _to_json(options)
+    if is_local_volume(mount) and (guard := get_prune_guard(engine)):
+        # Naming the driver would conflict with an existing volume of a plugin.
+        fields["DriverConfig"] = {**fields.get("DriverConfig", {}), "Options": guard}
+    return {} if options is None and not fields else {"VolumeOptions": fields}
 
 
 def supports_subpaths(engine: EngineVersions) -> bool:
     return engine.supports(_SUBPATH_API_VERSION, min_podman_version=_SUBPATH_PODMAN)
 
 
-def needs_prune_protection(engine: EngineVersions) -> bool:
-    """Return True if `docker volume prune` also removes named volumes on this engine."""
-    return not engine.is_podman and not engine.supports((1, 42))
+def get_prune_guard(engine: EngineVersions) -> dict[str, str]:
+    """Return the driver options for a new named volume. No option makes Podman's prune spare one."""
+    return {} if engine.is_podman else dict(PRUNE_GUARD_OPTIONS)
 
 
 def _tmpfs_options(mount: Mount) -> Json:

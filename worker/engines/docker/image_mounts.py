@@ -12,10 +12,9 @@ from msgspec.structs import replace
 from shoal_common.api.images.images import DIRECTORY_IMAGE_SUBPATH, directory_image_tag
 from shoal_common.api.specs import STACK_LABEL, Mount, VolumeOptions
 from shoal_common.api.stacks.project_data import DIRECTORY_LABEL
-from shoal_common.api.storage.volume_options import PRUNE_GUARD_OPTIONS
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from worker.engines.docker.client import EngineClient, quote_path_segment
-from worker.engines.docker.create import needs_prune_protection
+from worker.engines.docker.create import get_prune_guard
 from worker.engines.docker.responses import EngineApiError
 from worker.engines.docker.versions import LIBPOD_PREFIX, EngineVersions
 from worker.interfaces import RemovedExternally
@@ -164,7 +163,7 @@ async def seed_volume(client: EngineClient, name: str, image: str, stack: str) -
         await client.request_checked("DELETE", f"/volumes/{quote_path_segment(name)}")
     else:
         await client.request_checked("POST", "/containers/create", query={"name": marker}, json=body)
-    options = PRUNE_GUARD_OPTIONS if needs_prune_protection(await client.get_versions()) else {}
+    options = get_prune_guard(await client.get_versions())
     volume = {"Name": name, "Labels": {STICKY_LABEL: "true", STACK_LABEL: stack}, "DriverOpts": options}
     await client.request_checked("POST", "/volumes/create", json=volume)
     mount = {"Type": "volume", "Source": name, "Target": f"/{DIRECTORY_IMAGE_SUBPATH}"}

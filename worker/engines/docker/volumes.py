@@ -11,13 +11,12 @@ from shoal_common.api.stacks.project_data import is_tree_volume
 from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath, sticky_path_error
 from shoal_common.api.storage.volume_options import (
     PODMAN_KEEP_OWNER_OPTIONS,
-    PRUNE_GUARD_OPTIONS,
     strip_prune_guard,
 )
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from worker.engines.cgroups import find_freezer_file
 from worker.engines.docker.client import EngineClient, quote_path_segment
-from worker.engines.docker.create import needs_prune_protection
+from worker.engines.docker.create import get_prune_guard
 from worker.engines.docker.responses import EngineApiError
 from worker.interfaces import TASK_LABEL, LocalVolume, VolumeUser
 
@@ -63,7 +62,7 @@ class DockerVolumes:
 
     async def create(self, name: str, labels: Mapping[str, str] = {}) -> LocalVolume:
         versions = await self._client.get_versions()
-        options = PRUNE_GUARD_OPTIONS if needs_prune_protection(versions) else {}
+        options: Mapping[str, str] = get_prune_guard(versions)
         if versions.is_podman and is_tree_volume(name):
             options = PODMAN_KEEP_OWNER_OPTIONS
         request = {"Name": name, "Labels": {STICKY_LABEL: "true", **labels}, "DriverOpts": options}

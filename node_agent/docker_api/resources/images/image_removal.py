@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 from node_agent.docker_api.http.messages import ApiRequest, EnginePassthrough, Response, parse_engine_list
 from node_agent.docker_api.http.routing import Route
-from node_agent.docker_api.passthrough import image_prune, log_sizes
+from node_agent.docker_api.passthrough import image_prune, system_df
 from node_agent.docker_api.resources.interfaces import AdminSwarm
 from shoal_common.api.errors import Conflict, ShoalError
 from shoal_common.api.images.image_gc import NodeImage, normalize_image_name
@@ -21,7 +21,7 @@ def build_local_image_routes(swarm: AdminSwarm, engine: EngineClient) -> Sequenc
     return (
         Route("POST", image_prune.IMAGE_PRUNE_PATH, partial(prune_local_images, swarm, engine)),
         Route("DELETE", "/images/{name:*}", partial(remove_local_image, swarm, engine)),
-        Route("GET", log_sizes.DISK_USAGE_PATH, partial(log_sizes.handle_disk_usage, engine)),
+        Route("GET", system_df.DISK_USAGE_PATH, partial(system_df.handle_disk_usage, engine)),
     )
 
 

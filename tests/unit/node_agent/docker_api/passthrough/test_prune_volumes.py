@@ -17,6 +17,7 @@ VOLUMES = [
     *({"Name": name, "Driver": "local"} for name in ("scratch", "late", ANONYMOUS, ADOPTED)),
     {"Name": "labeled", "Driver": "local", "Labels": {STICKY_LABEL: "true"}},
     {"Name": "nfs", "Driver": "local", "Options": {"type": "nfs"}},
+    *({"Name": name, "Driver": "local", "Options": {"size": "0"}} for name in ("guarded", "busy")),
     {"Name": "cloud", "Driver": "plugin"},
 ]
 ALL = 'filters={"all":["true"]}'
@@ -26,7 +27,12 @@ class Engine:
     def __init__(self):
         self.deleted = []
 
+    async def is_local(self):
+        return False
+
     async def request(self, method, path, **_):
+        if path == "/containers/json":
+            return EngineResponse(status=200, headers=Headers(), body=b'[{"Mounts": [{"Name": "busy"}]}]')
         if method == "DELETE":
             self.deleted.append(path.removeprefix("/volumes/"))
         return EngineResponse(status=200, headers=Headers(), body=json.dumps({"Volumes": VOLUMES}).encode())
@@ -47,7 +53,11 @@ async def prune(engine, sticky, version, query):
 
 @pytest.mark.parametrize(
     ("version", "query", "deleted"),
-    [("1.44", ALL, ["scratch", ANONYMOUS]), ("1.41", "", ["scratch", ANONYMOUS]), ("1.44", "", [ANONYMOUS])],
+    [
+        ("1.44", ALL, ["scratch", ANONYMOUS, "guarded"]),
+        ("1.41", "", ["scratch", ANONYMOUS, "guarded"]),
+        ("1.44", "", [ANONYMOUS]),
+    ],
 )
 async def test_sticky_volumes_need_no_label(version, query, deleted):
     async def sticky(names):

@@ -313,7 +313,7 @@ def test_what_no_engine_here_can_do_is_refused(spec: ContainerSpec, case: str) -
 
 
 def test_secrets_and_resolv_conf_are_read_only_binds_before_the_specs_own_mounts() -> None:
-    spec = ContainerSpec(image="app", mounts=(Mount(type="volume", source="v", target="/b"),))
+    spec = ContainerSpec(image="app", mounts=(Mount(type="volume", target="/b"),))
     found = host(
         spec,
         sandbox=SandboxPlan(binds=(("/r", "/etc/resolv.conf"),)),
@@ -322,7 +322,7 @@ def test_secrets_and_resolv_conf_are_read_only_binds_before_the_specs_own_mounts
     assert found["Mounts"] == [
         {"Type": "bind", "Source": "/r", "Target": "/etc/resolv.conf", "ReadOnly": True},
         {"Type": "bind", "Source": "/s", "Target": "/run/secrets/s", "ReadOnly": True},
-        {"Type": "volume", "Source": "v", "Target": "/b", "ReadOnly": False},
+        {"Type": "volume", "Source": "", "Target": "/b", "ReadOnly": False},
     ]
 
 
