@@ -308,12 +308,15 @@ def _add_migrations(
     remediation = None
     if release is not None and (jobs := list_jobs(snapshot, release)):
         notes.append(f"the release ran {format_name_list(jobs)}, which no rollback undoes")
-        for symptom in problems.list_symptoms(service_ids):
+        symptoms = problems.list_symptoms(service_ids)
+        for symptom in symptoms:
             if symptom is not problem:
                 problems.items.remove(symptom)
                 notes.append(f"{symptom.title} ({symptom.reason})")
-        failed = [name for name in jobs if _has_job_failed(snapshot, release, name)]
-        remediation = _suggest_job_logs(snapshot, failed[0]) if failed else _suggest_return(snapshot, release)
+        if failed := [name for name in jobs if _has_job_failed(snapshot, release, name)]:
+            remediation = _suggest_job_logs(snapshot, failed[0])
+        elif symptoms:  # the release has failed, so it is a way out only if the restored version fails too
+            remediation = _suggest_return(snapshot, release)
     problems.extend(problem, notes, remediation)
 
 

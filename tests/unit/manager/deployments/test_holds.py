@@ -459,11 +459,7 @@ async def test_requested_rollback_past_a_migration_takes_the_build_along_and_is_
     assert rig.deployment.message.startswith("shop_web")
     (problem,) = list_problems(rig)
     assert mentions(problem.context, "shop_migrate", "shop_worker", "shop_audit", "shop_cache")
-    await rig.execute(
-        RollbackStack(request_id=rig.generate_id(), name="shop", to=problem.remediation.details["revision"])
-    )
-    await sleep(150)
-    assert get_builds(rig) == [2, 2, 2, 2]
+    assert problem.remediation.code == "view_history"
 
 
 @with_rig
@@ -473,7 +469,28 @@ async def test_stack_rollback_past_a_migration_names_it(rig):
     assert get_builds(rig) == [1, 1, 1, 1]
     (problem,) = list_problems(rig)
     assert mentions(problem.context, "shop_migrate")
-    assert problem.remediation.code == "return_to_release"
+    assert problem.remediation.code == "view_history"
+
+
+@pytest.mark.parametrize("case", [*product(["crash-30", "crash"], [True, False])], ids=str)
+@with_rig
+async def test_return_to_a_failed_release_is_offered_only_while_the_restored_version_fails(rig, case):
+    def list_offers():
+        remedies = (problem.remediation for problem in list_problems(rig))
+        return [item for item in remedies if item and item.code == "return_to_release"]
+
+    image, has_flag = case
+    await release_shop(rig, image, defaults=("shop_worker",), rollback_on_failure=has_flag)
+    for _ in range(45):
+        await sleep(2)
+        assert not list_offers()
+    assert get_builds(rig)[:2] == [1, 1]
+    rig.outage = "crash-1"
+    await sleep(40)
+    (offer,) = list_offers()
+    await rig.execute(RollbackStack(request_id=rig.generate_id(), name="shop", to=offer.details["revision"]))
+    await sleep(2)
+    assert get_builds(rig) == [2, 2, 2, 2]
 
 
 @with_rig
