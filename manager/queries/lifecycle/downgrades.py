@@ -11,7 +11,7 @@ tells the user so.
 from collections.abc import Sequence
 from itertools import takewhile
 
-from manager.data.earlier_versions import list_data_sources, uses_data_of
+from manager.data.earlier_versions import map_lasting_data, uses_data_of
 from manager.queries.availability.readiness_checks import has_check
 from manager.queries.lifecycle.dependencies import creation_order
 from manager.queries.lifecycle.working_version import (
@@ -20,7 +20,7 @@ from manager.queries.lifecycle.working_version import (
     has_crashed,
     is_recovering,
 )
-from manager.queries.services.builds import get_build, has_same_build
+from manager.queries.services.builds import get_build
 from manager.queries.services.sites import get_allocated_routes
 from manager.queries.stacks.revisions import is_blamed, unpack_content
 from manager.store.indexes import Slot, slot_of
@@ -28,7 +28,7 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.images.images import has_build_tag
 from shoal_common.api.objects import Service, Task
 from shoal_common.api.services.exit_reasons import ENDED_BY_ITSELF, ENDED_OUT_OF_MEMORY, format_task_error
-from shoal_common.api.specs import SECOND, ServiceSpec
+from shoal_common.api.specs import SECOND, STACK_LABEL, ServiceSpec
 from shoal_common.api.stacks.deployments import Revision
 from shoal_common.api.states import TaskState
 from shoal_common.api.storage.databases import Protection, recognize_database
@@ -44,7 +44,8 @@ def explain_downgrade(
     """Return why the service must not return to `target`, or "". `failed` has the causes of the rollback."""
     if target is None or service.job_status is not None or get_build(target) == get_build(service.spec):
         return ""
-    if not _is_database(service) and not (failed and all(_has_own_data(service, item) for item in failed)):
+    is_guessed = bool(failed) and all(_has_own_data(snapshot, service, item) for item in failed)
+    if not (is_guessed or _is_database(service)):
         return ""
     for slot in sorted({*map(slot_of, snapshot.tasks_of(service.id).values())}):
         if task := find_upgrading_task(snapshot, slot, target):
@@ -180,16 +181,44 @@ def _is_database(service: Service) -> bool:
     )
 
 
-def _has_own_data(service: Service, failed: Service) -> bool:
-    """Return True if the service may be an unknown database, rather than a part of the failed application."""
-    own, shared = list_data_sources(service.spec), list_data_sources(failed.spec)
-    if not own or not own.isdisjoint(shared):
+def _has_own_data(snapshot: Snapshot, service: Service, failed: Service) -> bool:
+    """Return True if the service may be an unknown database, rather than a part of an application."""
+    if not (own := map_lasting_data(service.spec)):
         return False
-    if has_same_build(service, failed):
-        return bool(shared)  # two servers of one kind, unlike a stateless web service and its worker
-    return not (
-        get_allocated_routes(service) or has_build_tag(service.spec.task_template.container.short_image)
-    )
+    if _has_had_build(failed, service):
+        return _are_peers(service, failed)
+    if not {*own.values()}.isdisjoint(map_lasting_data(failed.spec).values()):
+        return False
+    if get_allocated_routes(service) or has_build_tag(service.spec.task_template.container.short_image):
+        return False
+    # A job proves nothing, because a database's image also runs its backups.
+    others = [
+        other
+        for other in snapshot.services_of_stack(service.spec.labels.get(STACK_LABEL, "")).values()
+        if other.id != service.id and other.job_status is None and _has_had_build(other, service)
+    ]
+    has_roles = any(_get_command(other) != _get_command(service) for other in others)
+    return not has_roles or any(_are_peers(service, other) for other in others)
+
+
+def _has_had_build(service: Service, other: Service) -> bool:
+    """Return True if the service has the other's build, or has just left it by a rollback of its own."""
+    specs = (service.spec, *(past.spec for past in service.history[:1]))
+    return get_build(other.spec) in map(get_build, specs)
+
+
+def _are_peers(first: Service, second: Service) -> bool:
+    """Return True if two services of one build look like servers of one kind, each with its own data."""
+    ours, theirs = map_lasting_data(first.spec), map_lasting_data(second.spec)
+    if any(ours[path] != theirs[path] for path in ours.keys() & theirs.keys()):
+        return True
+    is_separate = bool(theirs) and {*ours.values()}.isdisjoint(theirs.values())
+    return is_separate and _get_command(first) == _get_command(second)
+
+
+def _get_command(service: Service) -> tuple[str, ...]:
+    container = service.spec.task_template.container
+    return (*container.command, *container.args)
 
 
 # -- tasks ---------------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from manager.diagnostics.checks.stacks.deployments import suggest_stack_rollback
 from manager.diagnostics.problem import DEPLOYMENT_QUALIFIER, Problem, Remediation, format_name_list
 from manager.queries.availability.update_order import is_rolling_back
 from manager.queries.lifecycle.dependencies import creation_order
-from manager.queries.lifecycle.downgrades import explain_conversion, find_downgrades
+from manager.queries.lifecycle.downgrades import explain_conversion, explain_downgrade, find_downgrades
 from manager.queries.lifecycle.working_version import describe_exit, takes_traffic
 from manager.queries.services.rollback_decisions import get_hold, has_followed
 from manager.queries.services.secret_versions import describe_old_secrets
@@ -232,7 +232,8 @@ def _explain_service_rollback(snapshot: Snapshot, problem: Problem, problems: _P
     notes = [f"{_list_names(followers)} went back with it"] if followers else []
     notes += _note_kept_databases(snapshot, service.spec.labels.get(STACK_LABEL, ""))
     if release is not None and (stayed := [*_iter_remaining(snapshot, release, members)]):
-        notes.append(f"{_list_names(stayed)} stayed on revision {release.number}")
+        reasons = (explain_downgrade(snapshot, other, other.previous_spec, [service]) for other in stayed)
+        notes += [f"{_list_names(stayed)} stayed on revision {release.number}", *filter(None, reasons)]
     _add_migrations(
         snapshot,
         problem,

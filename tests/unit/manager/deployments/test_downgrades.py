@@ -1,6 +1,7 @@
 """No automatic rollback, and no advice, returns a database to an image that may not read its data."""
 
 from asyncio import sleep
+from itertools import product
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +13,16 @@ from node_agent.docker_api.resources.views.revision_outcomes import describe_pro
 from shoal_common.api.commands import RemoveService, RollbackStack
 from shoal_common.api.reports import ContainerStatus
 from shoal_common.api.services.extensions import Dependency
-from shoal_common.api.specs import SECOND, ContainerSpec, Mount, UpdateConfig
+from shoal_common.api.services.schedules import Schedule
+from shoal_common.api.specs import (
+    SECOND,
+    ContainerSpec,
+    Mount,
+    ReplicatedJobMode,
+    ServiceMode,
+    UpdateConfig,
+    VolumeOptions,
+)
 from shoal_common.api.states import UpdateState
 from testkit.assertions import mentions
 from tests.remedies.admission import of_service, status
@@ -233,3 +243,82 @@ async def test_earlier_image_is_not_said_to_have_converted_data(rig):
     await rig.deploy(with_volume("db", "crash"))
     await sleep(60)
     assert "converted" not in "".join(list_reports(rig))
+
+
+# -- services of one build -----------------------------------------------------------------------------------
+def role(name, image, *mounts, command="", **fields):
+    container = ContainerSpec(image=image, args=(command or name,), mounts=mounts)
+    return service(name, container=container, **fields)
+
+
+def volume(source, target, **fields):
+    return Mount(type="volume", source=source, target=target, **fields)
+
+
+@pytest.mark.parametrize("case", [("worker", True), ("worker", False), ("proxy", True)], ids=str)
+@with_rig
+async def test_roles_of_one_build_go_back_together_despite_their_volumes(rig, case):
+    failing, has_flag = case
+
+    def define(image):
+        return [
+            role("api", image, volume("uploads", "/uploads"), volume("a", "/tmp")),
+            role("worker", image, volume("work", "/work"), volume("b", "/tmp"), update_config=ROLLS_BACK),
+            role("beat", image, volume("beat", "/beat")),
+            role("proxy", f"{image}:proxy"),
+        ]
+
+    await release(rig, define("v1"), define("v2"), wait=2, rollback_on_failure=has_flag)
+    for _ in range(3):
+        if rig.image(failing).startswith("v2"):
+            await rig.report(failing)
+            await sleep(1.5)
+    await sleep(30)
+    assert [rig.serving(name) for name in ("api", "worker", "beat")] == [["v1"]] * 3
+
+
+NOT_STICKY = {"volume_options": VolumeOptions(labels={"io.shoal.sticky": "false"})}
+SECOND_SERVERS = {
+    "same path": ([volume("a", "/data")], [volume("b", "/data/")], "", "v2"),
+    "same command": ([volume("a", "/a")], [volume("b", "/b")], "serve", "v2"),
+    "shared backups": (*([volume(name, "/data"), volume("dumps", "/dumps")] for name in "ab"), "", "v2"),
+    "template": (*[[volume("{{.Service.Name}}", "/data")]] * 2, "", "v2"),
+    "same volume": (*[[volume("a", "/data")]] * 2, "", "v1"),
+    "opted out": ([volume("a", "/data", **NOT_STICKY)], [volume("b", "/data", **NOT_STICKY)], "", "v1"),
+}
+
+
+@pytest.mark.parametrize("case", [*product(SECOND_SERVERS, [True, False])], ids=str)
+@with_rig
+async def test_only_the_peer_of_a_failed_server_keeps_its_image(rig, case):
+    first, second, command, expected = SECOND_SERVERS[case[0]]
+    before, after = (
+        [
+            role("a", image, *first, command=command, update_config=ROLLS_BACK),
+            role("b", image, *second, command=command),
+        ]
+        for image in ("v1", "v2")
+    )
+    await release(rig, before, after, wait=2, rollback_on_failure=case[1])
+    await rig.report("a")
+    await sleep(30)
+    assert (rig.serving("a"), rig.serving("b")) == (["v1"], [expected])
+    if expected == "v2":
+        (problem,) = status(rig.snapshot, at=rig.clock.wall()).problems
+        assert mentions(problem.context, "shop_b has started v2 on its data")
+
+
+@pytest.mark.parametrize("case", ["peers", "backup job"])
+@with_rig
+async def test_unknown_database_with_other_roles_stays_if_another_build_fails(rig, case):
+    def define(web, image):
+        job = {
+            "mode": ServiceMode(replicated_job=ReplicatedJobMode()),
+            "schedule": Schedule(expression="@daily"),
+        }
+        peers = [role("b", image, volume("b", "/data")), role("gateway", image)]
+        others = peers if case == "peers" else [role("backup", image, **job)]
+        return [service("web", web), role("a", image, volume("a", "/data")), *others]
+
+    await release(rig, define("v0", "v1"), define("crash-3", "v2"))
+    assert (rig.serving("web"), rig.serving("a")) == (["v0"], ["v2"])
