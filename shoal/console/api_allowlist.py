@@ -8,6 +8,8 @@ import json
 import re
 from typing import Any
 
+lazy from stack_specs.writing.hidden_variables import hide_values, may_have_values
+
 _ID = r"[\w.~%:@!$&'()*+,;=-]+"
 _READ_PATHS = (
     r"/(info|version|swarm|nodes|services|tasks|networks|secrets|configs)",
@@ -99,4 +101,13 @@ def redact_secrets(path: str, response: Any, *, read_only: bool) -> bytes:
     for config in configs:
         if "Spec" in config:
             config["Spec"].pop("Data", None)
+    return json.dumps(response).encode()
+
+
+def hide_variable_values(body: bytes) -> bytes:
+    """Return a JSON response without the values of variables, for a read-only console."""
+    if not may_have_values(body):
+        return body
+    response = json.loads(body)
+    hide_values(response)
     return json.dumps(response).encode()

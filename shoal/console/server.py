@@ -227,6 +227,8 @@ class Console:
             return error_response(502, str(error))
         if body and status == 200 and api_allowlist.may_contain_secrets(path):
             body = api_allowlist.redact_secrets(path, json.loads(body), read_only=session.read_only)
+        if session.read_only and status == 200:
+            body = await asyncio.to_thread(api_allowlist.hide_variable_values, body)
         headers = {**build_security_headers(), **_filter_response_headers(response.head.headers)}
         if len(body) > MIN_COMPRESS_BYTES and "gzip" in request.headers.get("Accept-Encoding", ""):
             body = await asyncio.to_thread(gzip.compress, body, 1)

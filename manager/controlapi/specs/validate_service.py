@@ -52,6 +52,7 @@ from shoal_common.api.specs import (
     service_mode,
 )
 from shoal_common.api.stacks.compose_names import is_extended_service_name
+from shoal_common.api.stacks.variables import HIDDEN_VALUE
 from shoal_common.api.storage.volume_options import get_host_path
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.text.images import has_reference_syntax
@@ -414,6 +415,12 @@ def _check_container(container: ContainerSpec) -> None:
         if not variable or variable.startswith("="):
             raise InvalidValue(
                 f"ContainerSpec: invalid environment variable: {variable!r}", "TaskTemplate.ContainerSpec.Env"
+            )
+        if variable.partition("=")[2] == HIDDEN_VALUE:
+            raise InvalidValue(
+                f"ContainerSpec: {variable!r} comes from a read-only copy of the service. Read the service "
+                "again with the deploy role, or set the variable's real value",
+                "TaskTemplate.ContainerSpec.Env",
             )
 
 

@@ -21,6 +21,7 @@ from node_agent.docker_api.http.messages import (
     Response,
     json_response,
     parse_engine_list,
+    to_api_response,
 )
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.passthrough.remote_containers import RemoteContainers
@@ -30,6 +31,7 @@ from node_agent.docker_api.resources.requests import convert_json
 from node_agent.docker_api.teams.own_teams import team_labels
 from node_agent.docker_api.teams.status import certificate_expiry_warning
 from node_agent.docker_api.teams.swarm import TeamSwarm
+from node_agent.docker_api.teams.variable_values import hide_response_values
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import Forbidden, NotFound
 from worker.engines.docker.client import EngineClient
@@ -50,13 +52,8 @@ _VISIBLE_INFO_FIELDS = (
 )
 """`docker info` fields that team members can see."""
 _VISIBLE_SWARM_FIELDS = ("NodeID", "LocalNodeState", "ControlAvailable", "Error", "Nodes", "Managers")
-_INSPECT_VERBS = ("json", "stats")
-"""Operations that expose only a container's metadata and statistics."""
-_READ_VERBS = ("logs", "top")
-"""Operations that expose process output or command lines.
-
-All other operations can modify files or run commands, and require the `deploy` role.
-"""
+_PLAIN_PS_OPTIONS = frozenset({"", "-e", "-ef", "ax", "aux", "-aux"})
+"""Many others make `ps` print the environment, such as `e` and `-o environ`."""
 _NODE_OBJECT_PATHS = ("/images/{name:*}/json", "/plugins/{name:*}/json")
 
 
@@ -105,15 +102,31 @@ class TeamContainerHandlers:
 
     def _build_route(self, method: str, verb: str) -> Route:
         path = f"/containers/{{id}}/{verb}"
-        if verb in _INSPECT_VERBS:
-            return Route(method, path, self.proxy, role="view")
-        if verb in _READ_VERBS:
-            return Route(method, path, self.proxy_read, role="view")
+        reads = {"json": self.inspect, "stats": self.proxy, "logs": self.proxy_read, "top": self.top}
+        if verb in reads:
+            return Route(method, path, reads[verb], role="view")
+        # All other operations can modify files or run commands.
         return Route(method, path, self.proxy_access, role="deploy")
 
     async def proxy(self, request: ApiRequest) -> Response:
         """Proxy the request to the engine that runs the container."""
         return await self._route_to_container(request, EnginePassthrough())
+
+    async def inspect(self, request: ApiRequest) -> Response:
+        """Inspect a container. Only those who can exec into it get the values of its variables."""
+        try:
+            await self._swarm.authorize_container_access(request.params["id"])
+        except Forbidden:
+            hide = EnginePassthrough(
+                transform_response=lambda reply: hide_response_values(to_api_response(reply))
+            )
+            return await self._route_to_container(request, hide)
+        return await self.proxy(request)
+
+    async def top(self, request: ApiRequest) -> Response:
+        if not _PLAIN_PS_OPTIONS.issuperset(value for _, value in request.query.pairs):
+            await self._swarm.authorize_container_access(request.params["id"])
+        return await self.proxy_read(request)
 
     async def proxy_read(self, request: ApiRequest) -> Response:
         """Proxy a request for process output. Raises Forbidden if the task has other teams' secrets."""

@@ -44,6 +44,7 @@ from node_agent.docker_api.teams.routes import filter_allowed_routes
 from node_agent.docker_api.teams.status import TeamStatusHandlers
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from node_agent.docker_api.teams.usage import TeamUsageHandlers
+from node_agent.docker_api.teams.variable_values import hide_values_from_viewers
 from node_agent.docker_api.teams.volumes import TeamVolumeHandlers
 from node_agent.docker_api.teams.why import TeamExplainHandlers
 from node_agent.docker_api.uploads.handlers import ImageUploadHandlers, UploadPins
@@ -126,7 +127,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         TeamVolumeHandlers(swarm, node_resources),
         ServiceRestoreHandlers(swarm, swarm.backups, swarm.unfiltered, swarm.user),
         VolumeBackupHandlers(swarm, swarm.backups),
-        StackFileHandlers(swarm),
+        StackFileHandlers(swarm, swarm.authorize_stack_write),
         VariableHandlers(swarm, clock, TeamMember(swarm.scope, swarm.unfiltered)),
         ProjectFileHandlers(swarm.unfiltered, node_resources, content, swarm.scope),
         ImageUploadHandlers(uploads, swarm.scope),
@@ -152,6 +153,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         if route.pattern != "/info"
     ]
     routes = [*system_routes, *(route for resource in resources for route in resource.routes())]
+    routes = hide_values_from_viewers(routes, swarm)
     reads = ReadOnlyRoutes(filter_allowed_routes(routes, swarm.scope), None, is_admin=False)
     deployer = StackDeployer(
         swarm, planner_threads, reads, images, clock, member=TeamMember(swarm.scope, swarm.unfiltered)

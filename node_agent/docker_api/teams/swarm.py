@@ -13,6 +13,7 @@ from typing import get_args
 
 from msgspec.structs import replace
 
+from manager.access.teams.admission import check_stack_access
 from manager.access.teams.hints import redact_hints
 from manager.access.teams.images import list_new_images
 from manager.access.teams.scope import (
@@ -154,6 +155,10 @@ class TeamSwarm:
                 assert self.images is not None
                 await check_image_access(self.images, snapshot, self._scope, uses)
         return await self._swarm.execute(AsUser(person=self._scope.user, command=command))
+
+    async def authorize_stack_write(self, stack: str) -> None:
+        """Raise Forbidden unless the user may deploy the stack."""
+        check_stack_access(await self._swarm.read(), self._scope, stack)
 
     def logs(self, request: LogRequest) -> AsyncIterator[LogChunk]:
         """Stream the logs of a service or task that is visible to the user.

@@ -14,6 +14,8 @@ from shoal_common.api.values import Value
 from shoal_common.api.variable_uses import ServiceUses
 
 DOTENV_KEY = "./.env"
+HIDDEN_VALUE = "(hidden)"
+"""What a viewer gets in place of a variable's value."""
 LOCAL_VARIABLES = frozenset({"COMPOSE_PROJECT_NAME", "COMPOSE_ENV_FILES", "COMPOSE_DISABLE_ENV_FILE"})
 """These select the project or its source of variables, so they cannot be stored."""
 MAX_STORED_BYTES, MAX_STORED_KEYS = 500 * 1024, 1000

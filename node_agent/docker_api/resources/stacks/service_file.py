@@ -10,7 +10,7 @@ the lines to commit instead.
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -68,8 +68,8 @@ class RewrittenStackFile(NamedTuple):
 class ServiceFileWriter:
     """Writes service changes to stack files. Loaded on first use, like `stack_drift`."""
 
-    def __init__(self, swarm: Swarm) -> None:
-        self._swarm = swarm
+    def __init__(self, swarm: Swarm, authorize: Callable[[str], Awaitable[None]] | None) -> None:
+        self._swarm, self._authorize = swarm, authorize
 
     async def write(self, request: ApiRequest) -> ApiResponse:
         """Write the changes made after service version `since` to the stack file.
@@ -144,6 +144,8 @@ class ServiceFileWriter:
         snapshot = await self._swarm.read()
         service: Service = resolve_object(snapshot, Kind.SERVICE, request.params["id"])
         stack = snapshot.stacks.get(service.spec.labels.get(STACK_LABEL, ""))
+        if stack is not None and self._authorize is not None:
+            await self._authorize(stack.id)  # even a preview quotes the file
         return snapshot, service, stack if stack is not None and stack.spec.text else None
 
 

@@ -5,7 +5,7 @@ generated from the running services.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -45,8 +45,9 @@ class StackFileBody(Value, frozen=True, kw_only=True):
 class StackFileHandlers:
     """Handlers for the stack file endpoints."""
 
-    def __init__(self, swarm: Swarm) -> None:
-        self._swarm = swarm
+    def __init__(self, swarm: Swarm, authorize: Callable[[str], Awaitable[None]] | None = None) -> None:
+        """For a team member, `authorize` raises Forbidden unless they may deploy a stack."""
+        self._swarm, self._authorize = swarm, authorize
 
     def routes(self) -> Sequence[Route]:
         path = "/shoal/stacks/{name}/file"
@@ -120,7 +121,7 @@ class StackFileHandlers:
 
     async def write_service_change(self, request: ApiRequest) -> ApiResponse:
         await load_modules("node_agent.docker_api.resources.stacks.service_file")
-        return await ServiceFileWriter(self._swarm).write(request)
+        return await ServiceFileWriter(self._swarm, self._authorize).write(request)
 
     async def remove(self, request: ApiRequest) -> ApiResponse:
         """Delete the stored file, leaving the stack's services in place."""

@@ -96,6 +96,18 @@ class Tenant(NamedTuple):
         """The marker in its logs, containers and volumes."""
         return f"content-of-{self.tag}"
 
+    def value(self, place):
+        """The marker in a variable's value."""
+        return f"value-of-{self.tag}-in-{place}"
+
+    @property
+    def file(self):
+        return (
+            f"x-shared: &shared {{DSN: {self.value('anchor')}}}  # was {self.value('comment')}\n"
+            f"services:\n  app:\n    image: {IMAGE}\n    labels: {{marker: {self.metadata}}}\n"
+            f"    environment:\n      <<: *shared\n      VERSION: 2\n      REGION: {self.value('file')}\n"
+        )
+
     @property
     def labels(self):
         return {STACK_LABEL: self.stack, "marker": self.metadata}
@@ -118,7 +130,7 @@ class Tenant(NamedTuple):
                 "Networks": [{"Target": self.id("net")}],
                 "ContainerSpec": {
                     "Image": IMAGE,
-                    "Env": [f"MARKER={self.metadata}", f"VERSION={version}"],
+                    "Env": [f"MARKER={self.metadata}", f"VERSION={version}", f"DSN={self.value('spec')}"],
                     "Mounts": [mount(self.name(volume)) for volume in volumes],
                     "Secrets": [owner.reference("Secret", "key") for owner in secrets],
                     "Configs": [self.reference("Config", "conf")] * (key == "app"),
@@ -178,6 +190,11 @@ USERS = (
     User("neighbor", BANK, TeamRole.DEPLOY),
     User("former", SHOP, None),
 )
+
+
+AUDITOR = User("auditor", BANK, TeamRole.DEPLOY)
+"""Also has the `view` role in team `shop`."""
+ADMINISTRATOR = User("admin", BANK, TeamRole.ADMIN)
 
 
 def mount(source):
@@ -240,15 +257,17 @@ def build_history():
 
 
 def _build_cluster():
+    users = (*USERS, AUDITOR, ADMINISTRATOR)
     teams = tuple(
         Team(
             name=own.stack,
             stacks=(own.stack, f"{own.stack}-*"),
-            members={user.name: user.role for user in USERS if user.own == own and user.role},
+            members={AUDITOR.name: TeamRole.VIEW}
+            | {user.name: user.role for user in users if user.own == own and user.role},
         )
         for own in (BANK, SHOP)
     )
-    tokens = tuple(Token(id=user.name, user=user.name, digest=hash_token(user.name)) for user in USERS)
+    tokens = tuple(Token(id=user.name, user=user.name, digest=hash_token(user.name)) for user in users)
     labels = {BACKUP_REPOSITORY_LABEL: "/backups", BACKUP_KEYS_LABEL: "restic", STICKY_VOLUMES_LABEL: "true"}
     authority = create_root_ca(generate_key().decode(), cluster_id="cluster", now=time.time(), serial=1)
     return new_cluster(
@@ -273,13 +292,16 @@ def _deploy(tenant, history, run):
         run(commands.CreateSecret(id=tenant.id(f"{spare}key"), spec=secret))
         config = convert_json(tenant.file_spec(f"{spare}conf", tenant.metadata), ConfigSpec)
         run(commands.CreateConfig(id=tenant.id(f"{spare}conf"), spec=config))
-    file = StackSpec(name=tenant.stack, text=f"services: {{app: {{image: {IMAGE}}}}} # {tenant.metadata}\n")
+    file = StackSpec(name=tenant.stack, text=tenant.file, variables={"ZONE": tenant.value("shell")})
+    hooks = {"PostStart": [{"Command": ["true"], "Env": [f"DSN={tenant.value('hook')}"]}]}
     specs = {key: to_spec(tenant.spec(key, version=1)) for key in SERVICES}
     parts = tuple(
         commands.CreateService(
             id=tenant.id(key),
             spec=spec,
-            extensions=resolve_extensions(encode_options({"Stateful": key == "db"}), spec, replace_all=True),
+            extensions=resolve_extensions(
+                encode_options({"Stateful": key == "db", **hooks}), spec, replace_all=True
+            ),
             registry_auth=SECRET_VALUE,
         )
         for key, spec in specs.items()
@@ -290,7 +312,8 @@ def _deploy(tenant, history, run):
         request_id=next(_ids), id=app.id, version=app.spec_version, spec=to_spec(tenant.spec())
     )
     run(commands.DeployStack(request_id=next(_ids), spec=file, parts=(change,)))
-    repository = Repository(url="https://localhost/app", path="stack.yml", variables={"KEY": SECRET_VALUE})
+    variables = {"KEY": SECRET_VALUE, **file.variables}
+    repository = Repository(url="https://localhost/app", path="stack.yml", variables=variables)
     run(
         commands.SetStackRepository(
             request_id=next(_ids),
@@ -365,6 +388,7 @@ class Nodes:
                 return 200, {
                     "Id": tenant.id("exec"),
                     "Image": tenant.metadata if is_metadata else tenant.data,
+                    "Config": {"Env": [f"DSN={tenant.value('container')}"] * path.endswith("/json")},
                 }
         return 404, {"message": "no such object"}
 
