@@ -55,6 +55,7 @@ class StopReason(enum.Enum):
     MOVE_CANCELED = "the move for which it was created has failed, or is futile"
     OUT_OF_TURN = "the disruption budget keeps the task that it would replace"
     BLOCKS_DEPENDENCY = "it reserves resources that a dependency needs"
+    HOOK_FAILED = "its version waits for a pre-start hook that has failed"
     ABANDONED = "its version was replaced before it could start"
     # The reserve.
     RESERVE_EXPIRED = "the release no longer needs a reserve"

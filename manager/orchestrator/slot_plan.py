@@ -14,7 +14,7 @@ from manager.orchestrator.slots import decide_slot
 from manager.orchestrator.stops.handover import wait_for_stop
 from manager.orchestrator.updates import budget
 from manager.orchestrator.updates.kept_version import decide_versions
-from manager.queries.lifecycle.dependencies import creation_order
+from manager.queries.lifecycle.dependencies import creation_order, was_started
 from manager.queries.lifecycle.downgrades import has_newer_data
 from manager.queries.lifecycle.drift import may_be_running, with_template
 from manager.queries.lifecycle.policies import is_paused
@@ -47,10 +47,23 @@ def plan_replica(
     """A slot that a paused or blocked update has not reached follows `fallback`."""
     if is_paused(service) and (decisions := _revert_slot(slot, tasks, service, context)):
         return decisions
+    if choose_version(slot, service, fallback, context) is not service and (
+        stops := _stop_blocked_tasks(tasks, service, context)
+    ):
+        return stops
     version = service
     if fallback and not any(context.is_up_to_date(task, service) for task in filter_desired(tasks)):
         version = choose_version(slot, service, fallback, context)
     return _decide_within_budget(slot, tasks, version, context) + tidy_slot(tasks, service, context)
+
+
+def _stop_blocked_tasks(tasks: tuple[Task, ...], service: Service, context: ReconcileContext) -> Step:
+    """Remove the prepared tasks that wait for a failed hook, so that their slots are filled again."""
+    if context.find_substitute(service) is None:
+        return []
+    prepared = (task for task in filter_desired(tasks) if not was_started(task))
+    blocked = (task for task in prepared if context.is_up_to_date(task, service))
+    return stop(blocked, StopReason.HOOK_FAILED, remove=True)
 
 
 def plan_canaries(
@@ -97,8 +110,16 @@ def plan_job_slot(slot: Slot, tasks: tuple[Task, ...], service: Service, context
     ):
         decisions.append(wait_for_stop(context.snapshot, current[0], earlier))
     elif current:
-        decisions += decide_slot(slot, current, service, context, target_state=TaskState.COMPLETE)
+        version = choose_job_version(service, context)
+        stops = [] if version is service else _stop_blocked_tasks(current, service, context)
+        decisions += stops or decide_slot(slot, current, version, context, target_state=TaskState.COMPLETE)
     return decisions + tidy_slot(tasks, service, context)
+
+
+def choose_job_version(service: Service, context: ReconcileContext) -> Service:
+    """A scheduled job keeps running behind a failed hook. Any other run is meant for the new version."""
+    is_scheduled = service.runs is not None and service.runs.schedule is not None
+    return (context.find_substitute(service) if is_scheduled else None) or service
 
 
 def filter_current_run(tasks: tuple[Task, ...], service: Service) -> tuple[Task, ...]:
@@ -151,7 +172,7 @@ def get_fallback_service(service: Service, by_slot: Slots, context: ReconcileCon
         if not context.is_up_to_date(task, service)
     ]
     if not outdated:
-        return None
+        return context.find_substitute(service)
     # Overlapping updates can leave several outdated versions, some of which never worked.
     working = [task for task in outdated if is_working(context.snapshot, task)]
     fallback = None if working else find_previous_version(context.snapshot, service)

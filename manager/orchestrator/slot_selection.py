@@ -137,6 +137,7 @@ def _invalidate(table: SlotTable, service: Service, context: ReconcileContext) -
         else None,
         status.task_id if status else "",
         bool(context.get_wait_reason(service)),
+        context.find_substitute(service) is None,
         context.should_release_resources(service),
     )
     if rules != table.rules:

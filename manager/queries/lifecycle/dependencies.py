@@ -16,6 +16,7 @@ Prepared tasks reserve node resources. They release them if a dependency is unsc
 Pre-start hooks are checked after all dependencies. `pre_start.py` runs them. A build is released as a unit,
 so a new version also waits for the hooks of its dependencies, and of the services of its stack that get the
 same new build. That wait outlasts the rollback of such a service, because the migration is still missing.
+Once a hook has failed, new replicas and scheduled runs use the previous version instead of waiting.
 
 Admission rejects dependency cycles. If concurrent requests still create one, its services do not block each
 other.
@@ -38,7 +39,12 @@ from manager.queries.lifecycle.drift import (
     is_task_unschedulable,
 )
 from manager.queries.lifecycle.policies import is_paused
-from manager.queries.services.builds import get_build, has_gone_back_without, has_same_build
+from manager.queries.services.builds import (
+    get_build,
+    has_gone_back_without,
+    has_same_build,
+    has_skipped_build,
+)
 from manager.queries.services.stopped import is_stopped
 from manager.queries.stacks.revisions import is_revisioned
 from manager.store.indexes import Slot, has_had_hooks, slot_of
@@ -64,6 +70,8 @@ class Blocker(NamedTuple):
     reason: str
     lost_node: Node | None = None
     """An unreachable node on which the blocking service may still be running."""
+    needs_update: bool = False
+    """True if only another update can end the wait, because a pre-start hook has failed or won't run."""
 
 
 def can_be_blocked(snapshot: Snapshot, service: Service) -> bool:
@@ -143,6 +151,19 @@ def get_wait_reason(snapshot: Snapshot, service: Service) -> str:
     """Describe what blocks the service's tasks from starting, or return an empty string."""
     blocker = find_blocker(snapshot, service)
     return "" if blocker is None else blocker.reason
+
+
+def is_behind_failed_hook(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if the service's version can't start until someone updates a service."""
+    blocker = find_blocker(snapshot, service) if can_be_blocked(snapshot, service) else None
+    return blocker is not None and blocker.needs_update
+
+
+def awaits_migration(snapshot: Snapshot, service: Service) -> bool:
+    """Return True if the service's version has yet to pass its own pre-start hooks, or those of others."""
+    return can_be_blocked(snapshot, service) and (
+        _is_migrating(snapshot, service) or bool(list_awaited_hook_owners(snapshot, service))
+    )
 
 
 def has_version_run(snapshot: Snapshot, service: Service) -> bool:
@@ -319,6 +340,12 @@ def has_pending_hooks(snapshot: Snapshot, service: Service) -> bool:
     """
     if not service.extensions.pre_start or is_rolling_back(service):
         return False
+    stored = snapshot.services.get(service.id, service)
+    if (
+        service.template_version != stored.template_version
+        and not (stored.previous_extensions or stored.extensions).pre_start
+    ):
+        return False  # an old version that predates the hooks
     return not any(
         is_same_version(snapshot, service, version)
         and snapshot.templates[service.id, version].spec.force_update >= service.hook_generation
@@ -345,7 +372,8 @@ def _find_blocking_hook(snapshot: Snapshot, service: Service) -> Blocker | None:
     if job.hook_run is not None and job.hook_run.number:
         position = f"step {job.hook_run.number} of {len(job.hook_run.hooks)}"
         if job.hook_run.has_given_up:
-            return Blocker(name, f"waiting for a service update because service {name} failed in {position}")
+            reason = f"waiting for a service update because service {name} failed in {position}"
+            return Blocker(name, reason, needs_update=is_paused(service))
         reason += f" ({position})"
     for task in _list_desired_tasks(snapshot, job):
         if is_task_unreachable(snapshot, task) and not task.state.is_terminal:
@@ -391,11 +419,11 @@ def _find_build_blocker(snapshot: Snapshot, service: Service) -> Blocker | None:
     owner = next(_iter_awaited_builds(snapshot, service), None)
     if owner is None:
         return None
-    if has_same_build(owner, service):
+    if _is_migrating(snapshot, owner):
         return _find_blocking_hook(snapshot, owner)
     name = owner.spec.name
     reason = f"service {name} was rolled back before its pre-start hook succeeded with this image"
-    return Blocker(name, f"waiting for a service update because {reason}")
+    return Blocker(name, f"waiting for a service update because {reason}", needs_update=True)
 
 
 def _list_build_owners(snapshot: Snapshot, service: Service) -> list[Service]:
@@ -406,7 +434,9 @@ def _list_build_owners(snapshot: Snapshot, service: Service) -> list[Service]:
     def has_yet_to_migrate(owner: Service) -> bool:
         if has_same_build(owner, service):
             return _is_migrating(snapshot, owner)
-        return has_gone_back_without(owner, service) and any(
+        # The next release can reach the owner first, and must not let the failed one start.
+        is_superseded = has_skipped_build(owner, build) and _is_migrating(snapshot, owner)
+        return (is_superseded or has_gone_back_without(owner, service)) and any(
             past.extensions.pre_start and get_build(past.spec) == build for past in owner.history
         )
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from manager.queries.availability.readiness_checks import has_trial
 from manager.queries.availability.serving import is_serving
+from manager.queries.lifecycle.dependencies import awaits_migration
 from manager.queries.lifecycle.drift import (
     has_equivalent_template,
     is_task_unreachable,
@@ -151,6 +152,8 @@ def is_way_back(snapshot: Snapshot, service: Service) -> bool:
     A proven version that fails later, for example with its database, is still the one to return to. A version
     without a verdict counts once it is rolled out, so a quick series of good releases goes back one step.
     """
+    if awaits_migration(snapshot, service):
+        return False  # an idle job, or a service without replicas, shows no other sign of that
     if service.job_status is not None or is_proven(service):
         return True
     return not list_failures(service) and is_rolled_out(snapshot, service)

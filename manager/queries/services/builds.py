@@ -1,6 +1,6 @@
 """The builds that services run: whether two are the same under any name, and what their commits are. Pure."""
 
-from itertools import groupby
+from itertools import groupby, takewhile
 
 from manager.store.snapshot import Snapshot
 from shoal_common.api.images.images import has_build_tag, identify_build
@@ -34,6 +34,12 @@ def has_gone_back_without(service: Service, other: Service) -> bool:
     build, since = _list_builds(other)[0]
     names = [name for name, _ in earlier]
     return current in names and build in names[: names.index(current)] and since <= returned_at
+
+
+def has_skipped_build(service: Service, build: str) -> bool:
+    """Return True if the service had the build after its last working one, and has moved on to another."""
+    working = get_build(service.previous_spec or service.spec)
+    return build in takewhile(working.__ne__, (name for name, _ in _list_builds(service)[1:]))
 
 
 def describe_build_commit(snapshot: Snapshot, spec: ServiceSpec) -> str:

@@ -18,6 +18,7 @@ from manager.queries.lifecycle.dependencies import (
     Blocker,
     find_blocker,
     get_failed_pre_start_job,
+    is_behind_failed_hook,
     should_release_resources,
 )
 from manager.queries.lifecycle.policies import is_updating
@@ -53,11 +54,13 @@ def annotate_blocked_services(
             yield problem
             continue
         blocked_note = f"{_describe_waiting(services)} for this dependency"
+        if all(is_behind_failed_hook(snapshot, service) for service in services):
+            blocked_note = _describe_held(services)
         yield replace(problem, blocked_note=blocked_note, is_note=False)
     for dependency, services in blocked.values():
         exists = snapshot.get_by_name(Kind.SERVICE, dependency.name) is not None
-        # A missing dependency or a lost node does not resolve without operator action.
-        is_stuck = not exists or dependency.lost_node
+        # A missing dependency, a lost node or a failed hook does not resolve without operator action.
+        is_stuck = not exists or dependency.lost_node or dependency.needs_update
         # A start in the future was recorded by a clock that has since been corrected.
         if not is_stuck and abs(now - min(map(_get_wait_start, services))) < SLOW_START_THRESHOLD:
             continue
@@ -107,6 +110,9 @@ def _group_by_root_dependency(
         dependency_service = snapshot.get_by_name(Kind.SERVICE, dependency.name)
         if dependency_service is None:
             blocked[service.id] = (dependency, dependency.name)
+        elif dependency.needs_update and isinstance(dependency_service, Service):
+            hook = dependency_service.hook_run  # whose failure is reported as a problem of its owner
+            blocked[service.id] = (dependency, hook.service_id if hook else dependency_service.id)
         elif _has_pending_work(snapshot, service):
             blocked[service.id] = (dependency, dependency_service.id)
     by_dependency: dict[str, tuple[Blocker, list[Service]]] = {}
@@ -150,6 +156,11 @@ def _get_wait_start(service: Service) -> int:
     # A scheduled job is updated at every due time, even if the run is skipped.
     run = get_active_run(service)
     return service.updated_at if run is None else run.started
+
+
+def _describe_held(services: Sequence[Service]) -> str:
+    names = format_name_list([service.spec.name for service in services], overflow_label="more services")
+    return f"{names} can't run the new version until the pre-start hook succeeds"
 
 
 def _describe_waiting(services: Sequence[Service], *, article: str = "the") -> str:

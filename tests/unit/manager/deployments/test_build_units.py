@@ -208,3 +208,66 @@ async def test_first_deployment_restarts_and_one_off_containers_do_not_wait(rig)
     await rig.execute(rig.build_restart("front"))
     await sleep(30)
     assert {("repair", "v2"), ("front", "front")} <= starts
+
+
+async def scale(rig, name, replicas):
+    live = rig.get(name)
+    await rig.update(replace(live.spec, mode=service(name, replicas=replicas)[0].mode), live.extensions)
+    await sleep(30)
+
+
+@pytest.mark.parametrize("case", ["one release", "two releases", "new hook"])
+@with_rig
+async def test_failed_hook_leaves_replicas_and_scheduled_runs_on_the_previous_version(rig, case):
+    """The job's run is due during the hook, and `idle` has no old task, so both have a prepared one."""
+
+    def stack(version, hook, idle):
+        image = f"exit-900:{version}"
+        return (
+            api(image, hook, update_config=PAUSES) if hook else service("api", image),
+            service("worker", image),
+            service("idle", image, replicas=idle),
+            report(image),
+        )
+
+    await deploy(rig, *stack(1, "" if case == "new hook" else "exit", 0))
+    starts = record_starts(rig)
+    for version in (2, 3) if case == "two releases" else (2,):
+        await deploy(rig, *stack(version, "crash-30", 1), seconds=40)
+    assert rig.serving("idle") == ["exit-900:1"]
+    problems = status(rig.snapshot, at=rig.clock.wall()).problems
+    [problem] = [item for item in problems if item.code != "job_always_replaced"]
+    assert mentions(problem.context, "shop_idle", "shop_report", "shop_worker")
+    for name in ("worker", "api"):
+        await scale(rig, name, 0)
+        await scale(rig, name, 2)
+        assert rig.serving(name) == ["exit-900:1"] * 2
+    starts.discard(("report", "exit-900:1"))
+    await sleep(30)
+    assert ("report", "exit-900:1") in starts
+    assert {image for _, image in starts} == {"exit-900:1", "crash-30"}
+
+    await deploy(rig, *stack(4, "exit", 1), seconds=60)
+    assert {(name, "exit-900:4") for name in ("api", "worker", "idle", "report")} <= starts
+    assert rig.states[-1] == "successful"
+
+
+@with_rig
+async def test_run_that_waited_for_a_failed_hook_does_not_block_the_schedule(rig):
+    def stack(image, hook):
+        job = service("report", image, mode=JOB, restart=ONE_SHOT, schedule=Schedule(expression="@every 5s"))
+        return api(image, hook, update_config=PAUSES), job
+
+    await deploy(rig, *stack("exit-2:1", "exit"))
+    await deploy(rig, *stack("exit-2:2", "crash-12"), seconds=60)
+    assert {run.state.value for run in rig.get("report").runs.recent[1:4]} == {"complete"}
+
+
+@with_rig
+async def test_next_release_of_the_owner_does_not_start_the_failed_build_elsewhere(rig):
+    await deploy(rig, api("v1"), service("worker"))
+    starts = record_starts(rig)
+    await deploy(rig, api("v2", "crash", update_config=PAUSES), service("worker", "v2"))
+    await rig.update(*api("v3", "crash-20", update_config=PAUSES))
+    await sleep(60)
+    assert (rig.serving("worker"), ("worker", "v2") in starts) == (["v1"], False)
