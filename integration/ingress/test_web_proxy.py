@@ -148,7 +148,7 @@ def site(port: int, *places: str, users: tuple[str, ...] = (), compress: bool = 
         for place in places
         for host, _, path in [place.partition("/")]
     )
-    return WebSite(routes=routes, ports={80: port}, users=users, compress=compress)
+    return WebSite(routes=routes, ports={80: port}, users=users, compress=compress, http2=True)
 
 
 def with_lanes(*ports: int) -> ServiceState:
@@ -897,7 +897,8 @@ async def test_a_request_that_an_application_does_not_answer_fails_and_nobody_se
     ):
         chat = WebRoute(host="chat.example.org", port=80, protocol=protocol)
         await proxy.configure(
-            [WebSite(routes=(chat,), ports={80: CHAT})], WebProxyConfig(certificates=(CERTIFICATE,))
+            [WebSite(routes=(chat,), ports={80: CHAT}, http2=True)],
+            WebProxyConfig(certificates=(CERTIFICATE,)),
         )
         with application(host, lambda head: b"", tls) as asked:
             for version in ("--http2", "--http1.1"):

@@ -345,9 +345,8 @@ async def test_canceled_http2_stream_is_counted_and_an_event_stream_is_not(host,
 
 
 async def test_response_that_is_cut_off_fails_at_the_client(host, proxy):
-    await serve(
-        proxy, tls=["app", "gzip"], app=site(APP, "app"), api=replace(site(API, "gzip"), compress=True)
-    )
+    app, gzip = (replace(web, http2=False) for web in (site(APP, "app"), site(API, "gzip", compress=True)))
+    await serve(proxy, tls=["app", "gzip"], app=app, api=gzip)
 
     def looks_complete(version, address):
         flags = ("-sk", "--compressed", "--dump-header", "-", "--connect-to", f"::{host.address}:")
@@ -361,10 +360,51 @@ async def test_response_that_is_cut_off_fails_at_the_client(host, proxy):
 
     addresses = ("app/cut-length", "app/cut-chunked", "gzip/cut-length", "gzip/cut-chunked")
     cases = {(version, address) for version in ("--http1.1", "--http2") for address in addresses}
-    if re.search(r"version 2\.", host.run("haproxy", "-v")):
-        # A documented limit: it ends the stream normally, so only a declared length reveals the loss.
-        cases -= {("--http2", address) for address in addresses[1:]}
     assert [case for case in sorted(cases) if looks_complete(*case)] == []
+
+
+async def test_haproxy_2_offers_http2_only_where_it_is_needed_or_asked_for(host, proxy):
+    """The hostnames share a certificate, and the offer follows changes, renewals and restarts."""
+    names = ("a.test", "*.a.test", "*.b.test")
+    hosts = {"a.test", "app.a.test", "events.a.test", "rpc.a.test", "any.b.test", "own.b.test"}
+    is_affected = driver.probe_version("haproxy") < (3, 0)
+
+    def list_http2_hosts():
+        context, found = ssl.create_default_context(), set()
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.set_alpn_protocols(["h2", "http/1.1"])
+        for name in hosts:
+            with host.inside():
+                connection = socket.create_connection((host.address, 443), timeout=WAIT_TIMEOUT)
+            with context.wrap_socket(connection, server_hostname=name) as secured:
+                found |= {name} if secured.selected_alpn_protocol() == "h2" else set()
+        return found
+
+    async def check(asking, pem, expected):
+        others = {"a.test", "app.a.test", "events.a.test", "*.b.test", "own.b.test"} - {*asking}
+        grpc = WebRoute(host="rpc.a.test", path="/rpc", port=80, protocol="h2c")
+        sites = [
+            site(APP, *asking),
+            replace(site(API, *others), http2=False),
+            replace(site(CHAT), routes=(grpc,), http2=False),
+        ]
+        config = WebProxyConfig(certificates=(WebCertificate(names=names, pem=pem),))
+        assert await proxy.configure(sites, config) == ()
+        assert list_http2_hosts() == ({"rpc.a.test", *expected} if is_affected else hosts)
+
+    first, renewed = self_signed("test", *names), self_signed("test", *names)
+    await check([], first, [])
+    await check(["a.test", "*.b.test"], first, ["a.test", "any.b.test"])
+    await check(["events.a.test"], renewed, ["events.a.test"])
+    for name, code in (("events.a.test", "200"), ("app.a.test", "421"), ("any.b.test", "421")):
+        answer = status(host, "https://rpc.a.test/", "--http2", "-H", f"Host: {name}")
+        assert answer == (code if is_affected else "200")
+    before = list_http2_hosts()
+    os.kill(await proxy._query_pid(), signal.SIGKILL)
+    await proxy.wait_for_exit()
+    await proxy.ensure_running()
+    assert list_http2_hosts() == before
+    await check([], renewed, [])
 
 
 async def test_client_that_half_closes_gets_its_response(host, proxy):

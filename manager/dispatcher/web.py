@@ -33,7 +33,7 @@ def build_web_site(snapshot: Snapshot, service: Service) -> WebSite | None:
     if site is None:
         return None
     routes = tuple(map(encode_route_fail_closed, site.routes))
-    site = replace(site, service=service.spec.name, routes=routes)
+    site = replace(site, service=service.spec.name, routes=routes, http2=service.extensions.web_http2)
     if not all(route.has_target for route in routes):
         # A node ignores a route with rules unless its port is in `ports`, and deny-all routes have port 0.
         site = replace(site, ports={**site.ports, 0: 0})

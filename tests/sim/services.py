@@ -161,7 +161,8 @@ SAMPLES_BY_LABEL = {
     "security-opt": ("no-new-privileges",),
 }
 EXEMPT_OPTIONS = {
-    "web.cert": "needs a certificate that is valid at the simulated date, and never affects tasks"
+    "web.cert": "needs a certificate that is valid at the simulated date, and never affects tasks",
+    "web-visit": "simulated nodes have no proxy to visit",
 }
 PREREQUISITES = {
     "failover": {"volume": "one"},

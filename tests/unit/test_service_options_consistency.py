@@ -277,6 +277,7 @@ SAME: list[tuple[dict[str, str], list[str], list[str]]] = [
         ["--web=a.example/api=80", "--web-strip-prefix", "--web-header=A=b, c=d", "--web-header=Server="],
         ["web: {routes: a.example/api=80, strip_prefix: true, headers: {A: 'b, c=d', Server: ''}}"],
     ),
+    ({"web-visit": "off"}, ["--web-visit=off"], ["web_visit: off", "web_visit: false", "web_visit: 'off'"]),
     # the options of `docker run`
     *(
         ({name: "true"}, [f"--{name}"], [f"{name}: true", f"{name}: 'true'"])

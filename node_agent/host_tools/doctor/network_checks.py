@@ -247,7 +247,8 @@ def check_haproxy_version(facts: HostFacts) -> Iterator[Finding]:
         yield warn(
             "software",
             f"with HAProxy 2.{facts.haproxy_version[1]}, an upload that an application rejects early may get "
-            f"no response, a download that it cuts off may look complete over HTTP/2, and {early_hints}",
+            f"no response, {early_hints}, and only hostnames with a gRPC route or --web-http2 get HTTP/2. "
+            "Without it, browsers open at most six event streams. With it, a cut download may look whole",
             "install HAProxy 3.0 or later, which Debian 13 includes. Early Hints need 3.2",
         )
     elif (3,) <= facts.haproxy_version < (3, 2):

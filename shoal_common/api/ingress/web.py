@@ -254,6 +254,8 @@ class WebSite(Value, frozen=True, kw_only=True):
     rate_limit: tuple[int, int] | None = None
     """Requests, and the window in seconds. Not in `WebRules`, which would make the routes non-public."""
     log: str = ""
+    http2: bool = False
+    """True if the service asks for HTTP/2 with any version of HAProxy."""
 
 
 def is_subpath(path: str, parent: str) -> bool:

@@ -110,6 +110,10 @@ class Extensions(Value, frozen=True, kw_only=True):
     """Share of 5xx responses that is reported as a problem, or `off`. It is not part of `web`, so that it can
     be set for routes from Traefik labels.
     """
+    web_visit: str = ""
+    """`off` if Shoal must not request the service's routes to check a deployment."""
+    web_http2: bool = False
+    """Offer HTTP/2 for the service's hostnames, even if HAProxy then hides that a response was cut off."""
     schedule: Schedule | None = None
     """Schedule on which a job runs."""
     files_in_place: tuple[str, ...] = ()

@@ -27,6 +27,13 @@ from worker.data_plane.kernel.connections import list_bound_sockets
 from worker.data_plane.kernel.port_reservations import describe_socket_owners
 from worker.data_plane.plan.published_ports import PROXY_PORTS
 from worker.data_plane.plan.service_state import ServiceState
+from worker.data_plane.web.certificate_list import (
+    REPORTS_CUTS_OVER_HTTP2,
+    ListEntry,
+    build_entries,
+    map_http2_hosts,
+    parse_entries,
+)
 from worker.data_plane.web.command_channel import CommandChannel
 from worker.data_plane.web.configuration import (
     CHROOT_DIR,
@@ -194,10 +201,11 @@ class WebProxy:
         """
         certificates = [to_certificate_file(item) for item in config.certificates if item.names]
         names = {item.file: item.names for item in certificates if len(item.pem) <= _MAX_COMMAND_BYTES}
-        maps, _ = _build_maps(sites, config, sticky_backends, names, peer_addresses)
+        entries = build_entries(names, map_http2_hosts(sites))  # until `configure` knows HAProxy's version
+        maps, _ = _build_maps(sites, config, sticky_backends, entries, peer_addresses)
         with suppress(OSError):
             self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-            self._save(maps, names, certificates)
+            self._save(maps, entries, certificates)
 
     # -- lifecycle -------------------------------------------------------------------------------------------
     async def wait_for_exit(self) -> None:
@@ -434,32 +442,31 @@ class WebProxy:
         """
         problems = []
         rejected_names = set[str]()
-        loaded = await self._list_certificates()
+        listed = await self._list_entries()
+        http2_hosts = map_http2_hosts(sites) if await self._hides_cuts_over_http2() else None
         desired = [
             to_certificate_file(certificate) for certificate in config.certificates if certificate.names
         ]
-        for certificate in desired:
-            # File names are content hashes, so this certificate is already loaded.
-            if certificate.file in loaded:
-                continue
+        names = {certificate.file: certificate.names for certificate in desired}
+        certificates = {certificate.file: certificate for certificate in desired}
+        loaded, present = {entry.file for entry in listed.values()}, {*listed.values()}
+        entries = []
+        for entry in build_entries(names, http2_hosts):
             try:
-                await self._add_certificate(certificate)
-                loaded[certificate.file] = certificate.names
+                if entry.file not in loaded:  # file names are content hashes
+                    await self._load_certificate(certificates[entry.file])
+                if entry not in present:
+                    await self._run_checked(f"add ssl crt-list {CRT_LIST_FILE} <<\n{entry}\n")
+                loaded.add(entry.file)
+                entries.append(entry)
             except ProxyCommandError as error:
-                names = ", ".join(certificate.names)
-                problems.append(f"cannot load the certificate for {names}: {error}")
-                rejected_names.update(certificate.names)
-
-        desired_files = {certificate.file for certificate in desired}
-        retained, unused = {}, []
-        for file, hostnames in loaded.items():
-            if file in desired_files or not rejected_names.isdisjoint(hostnames):
-                retained[file] = hostnames
-            else:
-                unused.append(file)
+                problems.append(f"cannot load the certificate for {', '.join(entry.names)}: {error}")
+                rejected_names.update(entry.names)
+        kept = (entry for entry in listed.values() if not rejected_names.isdisjoint(entry.names))
+        entries = [*dict.fromkeys((*entries, *kept))]
 
         # Update the maps before removing certificates, so that no request fails in between.
-        desired_maps, too_long = _build_maps(sites, config, sticky_backends, retained, peer_addresses)
+        desired_maps, too_long = _build_maps(sites, config, sticky_backends, entries, peer_addresses)
         for route in too_long:
             problems.append(
                 f"route {route} is disabled: its rules exceed the limit of {_MAX_COMMAND_BYTES} bytes"
@@ -468,11 +475,14 @@ class WebProxy:
             if self._maps.get(name) != desired_maps[name]:
                 await self._replace_map(name, desired_maps[name])
                 self._maps[name] = desired_maps[name]
-        for file in unused:
-            # HAProxy cannot delete a certificate that a crt-list references.
-            await self._send_command(f"del ssl crt-list {CRT_LIST_FILE} {file}")
+        unused = present.difference(entries)
+        for key, entry in listed.items():
+            if entry in unused:
+                await self._send_command(f"del ssl crt-list {CRT_LIST_FILE} {key}")
+        # HAProxy cannot delete a certificate that a crt-list references.
+        for file in loaded.difference(entry.file for entry in entries):
             await self._send_command(f"del ssl cert {file}")
-        return (*problems, *self._save(desired_maps, retained, desired))
+        return (*problems, *self._save(desired_maps, entries, desired))
 
     async def try_change_sticky_backends(self, before: StickyBackends, after: StickyBackends) -> bool:
         """Apply a change of a few tasks. Return False if `configure` must do so."""
@@ -517,30 +527,28 @@ class WebProxy:
                 raise ProxyUnavailable(f"HAProxy rejected a change of tasks: {response.splitlines()[0]}")
         self._lanes = lanes
 
-    async def _list_certificates(self) -> dict[str, tuple[str, ...]]:
-        """Return the hostnames of each loaded certificate, keyed by file name."""
-        certificates = {}
-        for line in (await self._send_command(f"show ssl crt-list {CRT_LIST_FILE}")).splitlines():
-            if line and not line.startswith("#"):
-                file, *names = line.split()
-                certificates[file] = tuple(names)
-        return certificates
+    async def _hides_cuts_over_http2(self) -> bool:
+        version = re.search(r"\nVersion: (\d+)\.(\d+)", await self._send_command("show info"))
+        return version is None or tuple(map(int, version.groups())) < REPORTS_CUTS_OVER_HTTP2
 
-    async def _add_certificate(self, certificate: CertificateFile) -> None:
+    async def _list_entries(self) -> dict[str, ListEntry]:
+        return parse_entries(await self._send_command(f"show ssl crt-list -n {CRT_LIST_FILE}"))
+
+    async def _load_certificate(self, certificate: CertificateFile) -> None:
         """Load a certificate into HAProxy. Raises ProxyCommandError or ProxyUnavailable."""
         file = certificate.file
         if len(certificate.pem) > _MAX_COMMAND_BYTES:
             raise ProxyCommandError(
                 f"size of {len(certificate.pem)} bytes exceeds the limit of {_MAX_COMMAND_BYTES} bytes"
             )
-        names = " ".join(certificate.names)
-        _, *responses = await self._send_commands(
-            f"new ssl cert {file}",  # response ignored: may exist from an interrupted attempt
-            f"set ssl cert {file} <<\n{certificate.pem.decode()}\n",
-            f"commit ssl cert {file}",
-            f"add ssl crt-list {CRT_LIST_FILE} <<\n{file} {names}\n",
+        await self._send_command(f"new ssl cert {file}")  # it may exist from an interrupted attempt
+        await self._run_checked(
+            f"set ssl cert {file} <<\n{certificate.pem.decode()}\n", f"commit ssl cert {file}"
         )
-        for response in responses:
+
+    async def _run_checked(self, *commands: str) -> None:
+        """Run commands that change certificates. Raises ProxyCommandError or ProxyUnavailable."""
+        for response in await self._send_commands(*commands):
             # A successful `set ssl cert` returns "Transaction created" or "Transaction updated".
             if "Success" not in response and "ransaction" not in response:
                 raise ProxyCommandError(" ".join(response.split()))
@@ -602,18 +610,18 @@ class WebProxy:
     # -- files -----------------------------------------------------------------------------------------------
     def _save(
         self,
-        entries: Mapping[str, Mapping[str, str]],
-        names: Mapping[str, Sequence[str]],
+        maps: Mapping[str, Mapping[str, str]],
+        entries: Sequence[ListEntry],
         certificates: Iterable[CertificateFile],
     ) -> tuple[str, ...]:
         """Persist the maps, certificates and crt-list for HAProxy's next start. Returns any problems."""
+        files = {entry.file for entry in entries}
         try:
             for certificate in certificates:
-                if certificate.file in names and not (self._directory / certificate.file).exists():
+                if certificate.file in files and not (self._directory / certificate.file).exists():
                     self._write_atomic(certificate.file, certificate.pem)
-            by_file = {file: " ".join(hosts) for file, hosts in names.items()}
-            self._write_atomic(CRT_LIST_FILE, "".join(_format_map_lines(by_file)).encode())
-            for name, map_entries in entries.items():
+            self._write_atomic(CRT_LIST_FILE, "".join(f"{entry}\n" for entry in entries).encode())
+            for name, map_entries in maps.items():
                 self._write_atomic(name, "".join(_format_map_lines(map_entries)).encode())
         except OSError as error:
             return (
@@ -624,7 +632,7 @@ class WebProxy:
             )
         # Delete last, because HAProxy fails to start if a listed certificate is missing.
         for path in self._directory.glob("*.pem"):
-            if path.name not in names:
+            if path.name not in files:
                 path.unlink(missing_ok=True)
         return ()
 
@@ -642,11 +650,11 @@ def _build_maps(
     sites: Sequence[WebSite],
     config: WebProxyConfig,
     sticky_backends: StickyBackends,
-    certificate_names: Mapping[str, Sequence[str]],
+    entries: Iterable[ListEntry],
     peer_addresses: Sequence[str],
 ) -> tuple[Mapping[str, Mapping[str, str]], Sequence[str]]:
     """Return HAProxy's maps, and the routes that are disabled because they don't fit in a command."""
-    tls_hosts = {name for hostnames in certificate_names.values() for name in hostnames}
+    tls_hosts = {name for entry in entries for name in entry.names}
     maps = build_proxy_maps(
         sites, config, sticky_backends, tls_hosts=tls_hosts, peer_addresses=peer_addresses
     )

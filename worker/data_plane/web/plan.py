@@ -17,6 +17,7 @@ from shoal_common.api.values import Value
 from shoal_common.text.hostnames import H2C, HTTPS
 from worker.data_plane.plan.published_ports import sticky_slot_address
 from worker.data_plane.plan.shards import diff_keys
+from worker.data_plane.web.certificate_list import map_http2_hosts, to_wildcard
 from worker.data_plane.web.rules import CONSOLE_PORT, SitesByName, encode_rules, iter_public_routes
 
 SITES_MAP, USERS_MAP, TOKENS_MAP, STICKY_MAP, TRUSTED_PROXIES_MAP, PEERS_MAP = (
@@ -28,7 +29,9 @@ SITES_MAP, USERS_MAP, TOKENS_MAP, STICKY_MAP, TRUSTED_PROXIES_MAP, PEERS_MAP = (
     "others",
 )
 """HAProxy map names."""
-MAP_NAMES = (USERS_MAP, STICKY_MAP, SITES_MAP, TOKENS_MAP, TRUSTED_PROXIES_MAP, PEERS_MAP)
+HTTP2_MAP = "http2-hosts"
+"""Has 1 for each hostname that needs HTTP/2 or asks for it, and 0 for the others. Empty if none does."""
+MAP_NAMES = (USERS_MAP, STICKY_MAP, HTTP2_MAP, SITES_MAP, TOKENS_MAP, TRUSTED_PROXIES_MAP, PEERS_MAP)
 """In update order: credentials must be loaded before the site that requires them."""
 ACME_ACCOUNT_KEY = "account"
 """Key of the ACME account thumbprint in `TOKENS_MAP`."""
@@ -132,6 +135,7 @@ def build_proxy_maps(
     if config.console:
         secure = f":{SECURE_FLAG}" if _has_certificate(config.console, tls_hosts) else ""
         routes[f"{config.console}/"] = f"{CONSOLE_PORT}{secure}{OPTIONS_MARKER}:{CONSOLE_FLAG}"
+    http2 = map_http2_hosts(sites)
     return {
         # Later entries win: a route with a target overrides a blocked path, which overrides a path exempt
         # from forward auth.
@@ -142,6 +146,7 @@ def build_proxy_maps(
             **routes,
         },
         USERS_MAP: users,
+        HTTP2_MAP: {host: str(int(wants)) for host, wants in http2.items()} if any(http2.values()) else {},
         TOKENS_MAP: {ACME_ACCOUNT_KEY: config.thumbprint} if config.thumbprint else {},
         TRUSTED_PROXIES_MAP: dict(config.trusted_proxies),
         STICKY_MAP: sticky_entries,
@@ -193,13 +198,13 @@ def _redirect_origin(host: str, tls_hosts: Collection[str], served_hosts: Contai
     """
     if _has_certificate(host, tls_hosts):
         return f"https://{host}"
-    if host in served_hosts or _to_wildcard(host) in served_hosts:
+    if host in served_hosts or to_wildcard(host) in served_hosts:
         return f"http://{host}"
     return f"//{host}"
 
 
 def _has_certificate(host: str, tls_hosts: Collection[str]) -> bool:
-    return host in tls_hosts or _to_wildcard(host) in tls_hosts
+    return host in tls_hosts or to_wildcard(host) in tls_hosts
 
 
 def _encode_target(
@@ -290,11 +295,6 @@ def diff_sticky_entries(
             current.update(step)
             changes += step
     return changes
-
-
-def _to_wildcard(host: str) -> str:
-    """Replace the first label of `host` with `*`."""
-    return f"*.{host.partition('.')[2]}"
 
 
 def _build_fallback_entries(keys: Iterable[str]) -> dict[str, str]:

@@ -35,7 +35,8 @@ CHECK = {
 SAMPLES = {
     "true": "update-reserve update-no-reserve "
     "endpoint-prefer-local files-in-place stateful ordered-start web.sticky web.compress web.plain "
-    "web.strip-prefix oom-kill-disable privileged",
+    "web.strip-prefix web-http2 oom-kill-disable privileged",
+    "off": "web-visit",
     "1": "rebalance update-canary max-unavailable schedule.keep cpuset-cpus cpuset-mems memory-swappiness",
     "1000": "blkio-weight cpu-period cpu-quota cpu-rt-period cpu-rt-runtime cpu-shares",
     "90s": "drain-timeout restart-backoff update-promote-after update-progress-deadline schedule.deadline",

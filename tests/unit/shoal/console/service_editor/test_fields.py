@@ -87,6 +87,8 @@ TEXTS = {
     "update-canary": "25%",
     "update-max-error-rate": "5%",
     "web-error-threshold": "off",
+    "web-visit": "off",
+    "web-http2": "true",
     "update-progress-deadline": "20m0s",
     "update-promote-after": "10m0s",
     "files-in-place": "SIGHUP",
