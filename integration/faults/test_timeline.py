@@ -58,7 +58,7 @@ def test_a_night(cluster: Cluster, tmp_path):
         "Revision 2 of shop was deployed",
         "A task of shop_web crashed",
         "Revision 2 of shop failed",
-        "Revision 3 of shop restored revision 1 (now live) [by Shoal]",
+        "Revision 3 of shop restored revision 1 [by Shoal]",
         "A process in a running task of shop_queue was killed for lack of memory",
         "A run of job report failed",
         f"node update {reader.name} label.db=true [by root",
@@ -71,7 +71,7 @@ def test_a_night(cluster: Cluster, tmp_path):
     assert positions == sorted(positions), text
     assert "hunter2" not in text
     assert "The update of" not in text
-    assert len(text.splitlines()) <= 24, text
+    assert len(text.splitlines()) <= 26, text
     kinds = {entry["Kind"] for entry in read("--service", "shop_queue")}
     assert kinds - {"problem"} == {"deployment", "memory", "change", "node"}
     assert not any("report" in entry["Text"] for entry in read("--stack", "shop"))

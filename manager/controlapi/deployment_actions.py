@@ -24,7 +24,7 @@ from shoal_common.api.commands import AsUser, AttributedCommand, RollbackStack, 
 from shoal_common.api.errors import Forbidden, StaleSnapshot
 from shoal_common.api.ids import IdGenerator
 from shoal_common.api.objects import Service
-from shoal_common.api.stacks.deployments import Deployment
+from shoal_common.api.stacks.deployments import AUTOMATIC_AUTHOR, Deployment
 from shoal_common.api.states import Kind, TaskState
 from shoal_common.text.suggestion import Suggestion
 
@@ -89,7 +89,7 @@ class AdmittedActions:
         scope = get_user_scope(snapshot.cluster, user)
         is_member = bool(user) and (scope is None or not scope.is_admin)
         command = AttributedCommand(
-            by=revision.author or "automatic rollback",
+            by=AUTOMATIC_AUTHOR,
             command=AsUser(person=user, command=rollback) if is_member else rollback,
             user=revision.administrator,
         )

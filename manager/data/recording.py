@@ -116,7 +116,9 @@ def _end_waiting_task(snapshot: Snapshot, slot: Slot) -> Sequence[_Step]:
     """Free the slot to try another node, if its task has found a directory without the replica's files."""
     for task in snapshot.tasks_of_slot(*slot):
         if (claim := note_lacking_node(snapshot, task)) is not None:
-            return [*_put(snapshot, claim), TaskChange(id=task.id, desired_state=TaskState.SHUTDOWN)]
+            reason = f"node {snapshot.get_node_name(task.node_id)} lacks its files"
+            stop = TaskChange(id=task.id, desired_state=TaskState.SHUTDOWN, stop_reason=reason)
+            return [*_put(snapshot, claim), stop]
     return ()
 
 

@@ -46,7 +46,7 @@ class StopReason(enum.Enum):
     EVICTED = "it must leave its node"
     DRAIN_DEADLINE = "it must leave its node, and its replacement was not ready in time"
     # Another task takes its place.
-    REPLACED = "another task holds the slot"
+    REPLACED = "another task has taken its place"
     OUTDATED = "an update replaces it before it has served"
     RELEASE_SERVES = "it would start an old version after the new one has served"
     REVERTED = "its version cannot start, and the slot returns to the previous one"

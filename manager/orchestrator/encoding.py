@@ -20,6 +20,7 @@ from manager.orchestrator.decisions import (
     Wait,
     WriteService,
 )
+from manager.orchestrator.stop_reasons import describe_stop
 from manager.orchestrator.updates.budget import list_preconditions
 from manager.queries.availability.volume_stops import plan_stop_tasks
 from shoal_common.api.changes import Change, Expect, Put, Remove, TaskChange
@@ -63,14 +64,17 @@ def _encode(decision: Decision, context: ReconcileContext) -> Iterator[Change]:
             yield TaskChange(id=task.id, desired_state=state)
         case Stop(task, StopReason.NEVER_STARTED, state):
             status = report(state, "node went down before the task was started")
+            status = replace(status, container=task.status.container)
             yield TaskChange(
-                id=task.id, desired_state=state, status=replace(status, container=task.status.container)
+                id=task.id, desired_state=state, status=status, stop_reason=decision.reason.value
             )
-        case Stop(task, state=state):
+        case Stop(task, reason, state):
             was_excluded = state is TaskState.SHUTDOWN and context.is_excluded(task)
-            yield TaskChange(id=task.id, desired_state=state, was_excluded=was_excluded)
+            text = describe_stop(task, reason, context)
+            yield TaskChange(id=task.id, desired_state=state, was_excluded=was_excluded, stop_reason=text)
         case Keep(task):
-            yield TaskChange(id=task.id, desired_state=TaskState.SHUTDOWN, is_reserve=True)
+            text = describe_stop(task, StopReason.REPLACED, context)
+            yield TaskChange(id=task.id, desired_state=TaskState.SHUTDOWN, is_reserve=True, stop_reason=text)
         case Reload(task, service):
             version = service.template_version
             yield Put(

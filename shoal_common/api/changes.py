@@ -52,6 +52,7 @@ class TaskChange(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True
     is_reserve: bool = False
     """Applies together with `desired_state`, so any other write of that field ends a reserve."""
     was_excluded: bool = False
+    stop_reason: str = ""
 
 
 class RecordRequest(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=4, tag_field="c"):

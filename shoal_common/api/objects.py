@@ -489,6 +489,8 @@ class Task(Value, frozen=True, kw_only=True, tag="task", tag_field="t"):
     """True once a reserve has been told to stop. Set by the store."""
     was_excluded: bool = False
     """True if the task was shut down on a node that no longer met its constraints."""
+    stop_reason: str = ""
+    """Why the managers stopped the task. Empty if it ended by itself, which `status` explains."""
 
     @property
     def state(self) -> TaskState:

@@ -362,7 +362,7 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
         if service_id in visible_ids
     }
     audit_entries = {
-        number: entry
+        number: _redact_record(snapshot, visible_ids, entry)
         for number, entry in snapshot.audit_log.items()
         if entry.stack and scope.can_view(_get_audit_stack(snapshot.cluster, entry))
     }
@@ -436,6 +436,13 @@ def _redact_task(snapshot: Snapshot, visible_ids: Collection[Id], task: Task) ->
 
 def _redact_deployment(snapshot: Snapshot, visible_ids: Collection[Id], deployment: Deployment) -> Deployment:
     return replace(deployment, message=_redact_service_names(snapshot, visible_ids, deployment.message))
+
+
+def _redact_record(snapshot: Snapshot, visible_ids: Collection[Id], record: AuditRecord) -> AuditRecord:
+    if record.deployment is None or not record.deployment.message:
+        return record
+    message = _redact_service_names(snapshot, visible_ids, record.deployment.message)
+    return replace(record, deployment=replace(record.deployment, message=message))
 
 
 def _redact_service_names(snapshot: Snapshot, visible_ids: Collection[Id], reason: str) -> str:

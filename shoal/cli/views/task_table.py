@@ -105,6 +105,10 @@ def show_tasks(session: Session, tasks: list[Json], flags: Flags, *, no_trunc: b
             row.update(usage.get(task["ID"], empty_cells))
     sorted_tasks = [task for _, task in sorted_by_name]
     listing, with_roles = add_role_column(listing, rows, sorted_tasks, output_format, after="Node")
+    reasons = [(task.get("Shoal") or {}).get("StopReason", "") for task in sorted_tasks]
+    if ".StopReason" in output_format or (any(reasons) and output_format in ("", "table")):
+        listing = listing.with_column("StopReason", "STOPPED BECAUSE", after=listing.default_fields[-1])
+        with_roles = [{**row, "StopReason": text} for row, text in zip(with_roles, reasons, strict=True)]
     print_listing(
         session, listing, with_roles, output_format, quiet=quiet, no_trunc=flags.is_enabled("no-trunc")
     )

@@ -28,6 +28,10 @@ PATHS_FAILING = "paths_failing"
 """Code of a successful deployment after which only some paths fail."""
 DOWNTIME_CODES = (REQUESTS_FAILING, SITE_DOWN)
 REQUEST_CODES = (*DOWNTIME_CODES, PATHS_FAILING)
+AUTOMATIC_AUTHOR = "Shoal"
+"""The author of what no user requested, such as the rollback of a failed release."""
+MAX_NAMED_SERVICES = 5
+"""In the description of a revision, for each kind of change."""
 MAX_DEPLOY_BYTES = 32 * 1024 * 1024
 """Maximum size of an encoded request to check, plan or deploy a stack, including its secrets and configs."""
 
@@ -148,6 +152,8 @@ class Revision(Value, frozen=True, kw_only=True, tag="revision", tag_field="t"):
     summary: ChangeSummary = ChangeSummary()
     files: tuple[FileVersion, ...] = ()
     images: tuple[str, ...] = ()
+    updated_images: Mapping[str, str] = {}
+    """The images of the first updated services, for the audit log."""
     trees: Mapping[str, str] = {}
     """The version of the project's files in each volume. See `shoal_common.api.storage.file_deliveries`."""
     content: bytes = b""
@@ -215,6 +221,27 @@ class Deployment(Value, frozen=True, kw_only=True, tag="deployment", tag_field="
     """
     was_undone: bool = False
     """True if the services' own rollbacks undid all of its changes. Recorded by the next deploy."""
+
+
+class DeploymentRecord(Value, frozen=True, kw_only=True):
+    """The start or an outcome of a deployment, as the audit log keeps it after the revision is gone."""
+
+    number: int
+    state: DeploymentState = DeploymentState.RUNNING
+    message: str = ""
+    started_at: int = 0
+    summary: ChangeSummary = ChangeSummary()
+    images: Mapping[str, str] = {}
+    commit: str = ""
+    rollback_to: int = 0
+
+    @property
+    def is_outcome(self) -> bool:
+        return self.state is not DeploymentState.RUNNING
+
+    @property
+    def services(self) -> list[str]:
+        return sorted((*self.summary.created, *self.summary.updated, *self.summary.removed))
 
 
 def revision_id(stack: str, number: int) -> Id:

@@ -11,8 +11,8 @@ from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, Json, j
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.http.timestamps import parse_timestamp
 from node_agent.docker_api.resources.interfaces import Swarm
+from node_agent.docker_api.resources.views.audit_records import describe_deployment, list_records
 from shoal_common.aio.clock import Clock
-from shoal_common.api.stacks.deployments import ChangeSummary, Revision
 from shoal_common.text.timestamps import format_rfc3339
 
 
@@ -30,26 +30,31 @@ class AuditResource:
         filters = request.query.get_filters("user", "stack")
         since_param, snapshot = request.query.get("since"), await self._swarm.read()
         since = parse_timestamp(since_param, now=self._clock.wall(), name="since") if since_param else 0
-        revisions = {revision.version: revision for revision in snapshot.revisions.values()}
         rows = []
-        for _, entry in sorted(snapshot.audit_log.items()):
+        for entry in list_records(snapshot):
             if entry.at < since:
                 continue
             if filters.matches_exact("user", parse_actor_name(entry.actor)) and filters.matches_exact(
                 "stack", entry.stack
             ):
-                rows.append(_audit_entry_to_json(entry, revisions.get(entry.version)))
+                rows.append(_audit_entry_to_json(entry))
         return json_response(rows)
 
 
-def _audit_entry_to_json(entry: AuditRecord, revision: Revision | None) -> Json:
-    summary = revision.summary if revision else ChangeSummary()
-    services = sorted((*summary.created, *summary.updated, *summary.removed))
-    return {
+def _audit_entry_to_json(entry: AuditRecord) -> Json:
+    view: Json = {
         "At": format_rfc3339(entry.at),
         "By": entry.actor,
         "What": entry.action,
         "Stack": entry.stack,
         "Index": entry.version,
-        **({"Services": services} if services else {}),
     }
+    if (deployment := entry.deployment) is not None:
+        view |= {
+            "Revision": deployment.number,
+            "Services": deployment.services,
+            "Details": describe_deployment(deployment),
+        }
+        if deployment.is_outcome:
+            view["Outcome"] = deployment.state
+    return view

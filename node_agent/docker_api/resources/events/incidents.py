@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from node_agent.docker_api.resources.events.event_merge import Event
 from shoal_common.api.services.exit_reasons import ENDED_OUT_OF_MEMORY, NODE_DISCONNECTED
 from shoal_common.api.services.schedules import RunState
+from shoal_common.api.services.stop_reasons import REMOVED, REQUESTED_STOPS
 from shoal_common.api.states import Availability, Kind, NodeState, UpdateState
 
 PROBLEM = "problem"
@@ -41,6 +42,8 @@ def classify(event: Event) -> EntryKind | None:
         bounds_loss = NodeState.DOWN in (get("state.old"), get("state.new")) or event.action == "remove"
         return EntryKind.NODE if bounds_loss or get("availability.new") == Availability.DRAIN else None
     if event.type == Kind.SERVICE:
+        if get("autoscaled.new"):
+            return EntryKind.CHANGE
         if get("runstate.new") in (RunState.FAILED, RunState.MISSED):
             return EntryKind.JOB
         return EntryKind.UPDATE if get("updatestate.new") in _UPDATE_OUTCOMES else None
@@ -49,6 +52,8 @@ def classify(event: Event) -> EntryKind | None:
     if get("failure") == ENDED_OUT_OF_MEMORY or get("oomkills.new"):
         return EntryKind.MEMORY
     if get("failoverfrom") or (get("state.new") and get("reason") == NODE_DISCONNECTED):
+        return EntryKind.TASK
+    if get("stopreason", REMOVED) not in REQUESTED_STOPS:
         return EntryKind.TASK
     if not get("failure") or get("run"):  # a run has its own event when it has no attempts left
         return None

@@ -153,6 +153,10 @@ def _task_event(
         attributes["reason"] = reason
     if "state.new" in differences and is_own_failure(snapshot, after):
         attributes["failure"] = after.end_cause
+    if after.stop_reason and not (before and before.stop_reason):
+        attributes["stopreason"] = after.stop_reason
+    if "state.new" in differences and after.status.err == NODE_DISCONNECTED:
+        attributes["stoppedat"] = str(after.status.timestamp)
     if "ready.new" in differences and (origin := _find_failover_origin(snapshot, after)):
         attributes["failoverfrom"] = snapshot.get_node_name(origin)
     action = "create" if before is None else "update"
@@ -267,6 +271,8 @@ def _service_differences(before: Service, after: Service) -> Mapping[str, str] |
             **run_transitions(before, after),
         }
     )
+    if "replicas.new" in changed and after.last_scale not in (None, before.last_scale):
+        changed["autoscaled.new"] = "true"
     if changed or _visible_fields(before) != _visible_fields(after):
         return changed
     return None

@@ -1,4 +1,4 @@
-"""The timeline of `shoal status --since`: events, revisions and the audit log in one list. Pure.
+"""The timeline of `shoal status --since`: events and the audit log in one list. Pure.
 
 Entries with the same subject and cause are folded into the first one of their incident, which counts them.
 """
@@ -11,19 +11,19 @@ from itertools import pairwise
 from msgspec import Struct
 from msgspec.structs import replace
 
-from manager.queries.services.image_versions import get_spec_image
-from manager.queries.stacks.revisions import unpack_content
+from manager.store.audit_log import OUTCOME_VERBS
 from manager.store.snapshot import AuditRecord, Snapshot
 from node_agent.docker_api.resources.events.event_merge import Event
 from node_agent.docker_api.resources.events.incidents import EntryKind, classify, get_object_name
-from node_agent.docker_api.resources.views.revision_outcomes import get_outcome
+from node_agent.docker_api.resources.views.audit_records import describe_deployment, list_records
 from shoal_common.api.commands import UNCHANGED, VARIABLES_READ
 from shoal_common.api.services.schedules import RunState
 from shoal_common.api.specs import SECOND, STACK_LABEL
-from shoal_common.api.stacks.deployments import DeploymentSource, DeploymentState, Revision, revision_id
+from shoal_common.api.stacks.deployments import (
+    DeploymentRecord,
+    DeploymentState,
+)
 from shoal_common.api.states import Availability, NodeState, TaskState, UpdateState
-from shoal_common.text.humanize import format_names
-from shoal_common.text.images import without_digest
 
 _NOT_CHANGES = (
     *("sign in ", "sign out ", "record session activity", "confirm SSO account", VARIABLES_READ),
@@ -37,7 +37,6 @@ _UPDATE_TEXTS: Mapping[str, str] = {
     UpdateState.ROLLBACK_STARTED: "The update of {} was undone",
     UpdateState.ROLLBACK_PAUSED: "The rollback of {} was paused",
 }
-_MAX_NAMES = 5
 _INCIDENT_PAUSE = 300 * SECOND
 """An occurrence after such a pause starts another incident."""
 _MAX_INCIDENTS = 5
@@ -81,35 +80,39 @@ def build_timeline(
 
     The entries about nodes pass both filters, because they may be the cause of any other.
     """
-    revisions = [
-        item for item in snapshot.revisions.values() if item.options.source != DeploymentSource.DRIFT
-    ]
-    deployed = {revision.version for revision in revisions}
+    records = list_records(snapshot)
+    deployments = [(record, record.deployment) for record in records if record.deployment]
     changes = [
         record
-        for record in snapshot.audit_log.values()
+        for record in records
         if record.at >= since
-        and record.version not in deployed
+        and record.deployment is None
         and not record.action.startswith(_NOT_CHANGES)
         and record.action.split()[3:] != [UNCHANGED]  # not at the end of a value that a user chose
     ]
     by_kind: dict[EntryKind | None, list[Event]] = {}
     for event in events:
         by_kind.setdefault(classify(event), []).append(event)
-    requested = {str(version) for version in (*deployed, *(record.version for record in changes))}
+    requested = {str(record.version) for record in records if record.is_request}
+    failures: dict[str, list[tuple[int, int]]] = {}
+    for record, deployment in deployments:
+        if deployment.state is DeploymentState.FAILED:
+            failures.setdefault(record.stack, []).append((deployment.started_at, record.at))
     by_kind[EntryKind.UPDATE] = [
         event
         for event in by_kind.get(EntryKind.UPDATE, ())
         if event.actor.attributes.get("index") not in requested
-        and not _is_in_failed_revision(snapshot, event)
+        and not _is_during(event, failures.get(event.actor.attributes.get(STACK_LABEL, ""), ()))
     ]
+    node_names = {event.actor.id: get_object_name(event) for event in by_kind.get(EntryKind.NODE, ())}
     entries = [
         *outages,
-        *(entry for revision in revisions for entry in _describe_revision(snapshot, revision, since, redact)),
+        *(_describe_deployment(*pair, redact) for pair in deployments if pair[0].at >= since),
         *_describe_nodes(by_kind.pop(EntryKind.NODE, ()), {item.version: item for item in changes}, now),
         *map(_describe_change, changes),
+        *map(_describe_autoscaling, by_kind.pop(EntryKind.CHANGE, ())),
         *_describe_problems(by_kind.pop(EntryKind.PROBLEM, ()), now),
-        *(_describe_task(snapshot, event) for event in by_kind.pop(EntryKind.TASK, ())),
+        *(_describe_task(event, node_names) for event in by_kind.pop(EntryKind.TASK, ())),
         *(_describe_failure(kind, event) for kind, found in by_kind.items() if kind for event in found),
     ]
     drains = {entry.at for entry in entries if entry.kind is EntryKind.NODE and entry.author}
@@ -132,13 +135,8 @@ def describe_outages(manager: str, outages: Iterable[tuple[int, int]]) -> Iterat
         yield Entry(at=start, kind=EntryKind.NODE, text=text, reason=reason, duration=end - start)
 
 
-def _is_in_failed_revision(snapshot: Snapshot, event: Event) -> bool:
-    revisions = snapshot.revisions_of(event.actor.attributes.get(STACK_LABEL, ""))
-    return any(
-        deployment.state is DeploymentState.FAILED
-        and deployment.created_at <= event.time_nano <= deployment.finished_at
-        for deployment in (snapshot.deployments[revision.id] for revision in revisions)
-    )
+def _is_during(event: Event, periods: Iterable[tuple[int, int]]) -> bool:
+    return any(start <= event.time_nano <= end for start, end in periods)
 
 
 def _get_order(entry: Entry) -> tuple[int, bool]:
@@ -179,53 +177,21 @@ def _merge(first: Entry, entry: Entry) -> Entry:
 
 
 # -- records in the store ------------------------------------------------------------------------------------
-def _describe_revision(
-    snapshot: Snapshot, revision: Revision, since: int, redact: Callable[[str], str]
-) -> Iterator[Entry]:
-    summary, deployment = revision.summary, snapshot.deployments[revision.id]
-    changed = {"created": summary.created, "updated": summary.updated, "removed": summary.removed}
-    shown = changed | {"updated": _add_images(revision)} if revision.created_at >= since else changed
-    details = [f"{verb} {format_names(names, _MAX_NAMES)}" for verb, names in shown.items() if names]
-    if commit := revision.origin.commit:
-        details.append(f"commit {commit[:7]}")
-    subject, target = f"Revision {revision.number} of {revision.stack}", revision.options.rollback_to
-    action = f"restored revision {target}" if target else "was deployed"
-    abandoned = snapshot.deployments.get(revision_id(revision.stack, revision.rollback_from))
-    # An automatic rollback is committed together with the failure, in the name of the release's author.
-    is_automatic = (
-        abandoned is not None
-        and abandoned.finished_at == revision.created_at
-        and abandoned.state is DeploymentState.FAILED
-    )
-    entry = Entry(
-        at=revision.created_at,
+def _describe_deployment(
+    record: AuditRecord, deployment: DeploymentRecord, redact: Callable[[str], str]
+) -> Entry:
+    action = f"restored revision {deployment.rollback_to}" if deployment.rollback_to else "was deployed"
+    is_failure, details = deployment.state is DeploymentState.FAILED, describe_deployment(deployment)
+    return Entry(
+        at=record.at,
         kind=EntryKind.DEPLOYMENT,
-        text=f"{subject} {action} (now {get_outcome(snapshot, revision)})",
-        reason="; ".join(details),
-        author="Shoal" if is_automatic else revision.author,
-        names=[name for names in changed.values() for name in names],
-        stacks=(revision.stack,),
-        is_failure=False,
-    )
-    yield entry
-    if deployment.state is DeploymentState.FAILED:
-        reason = redact(deployment.message)
-        yield replace(
-            entry,
-            at=deployment.finished_at,
-            text=f"{subject} failed",
-            reason=reason,
-            author="",
-            is_failure=True,
-        )
-
-
-def _add_images(revision: Revision) -> tuple[str, ...]:
-    """Return the updated services with their images. This unpacks the revision, which takes time."""
-    services = unpack_content(revision).services
-    images = {name: without_digest(get_spec_image(service.spec)) for name, service in services.items()}
-    return tuple(
-        f"{name} ({images[name]})" if images.get(name) else name for name in revision.summary.updated
+        text=f"Revision {deployment.number} of {record.stack} {OUTCOME_VERBS.get(deployment.state, action)}",
+        reason=redact(details) if is_failure else details,
+        author="" if deployment.is_outcome else record.actor,
+        names=deployment.services,
+        stacks=(record.stack,),
+        is_failure=is_failure,
+        fold_key=(record.stack, str(record.version), deployment.state),
     )
 
 
@@ -254,15 +220,25 @@ def _start_entry(kind: EntryKind, event: Event, text: str) -> Entry:
     )
 
 
-def _describe_task(snapshot: Snapshot, event: Event) -> Entry:
+def _describe_autoscaling(event: Event) -> Entry:
+    get = event.actor.attributes.get
+    text = f"The autoscaler scaled {get('name')} from {get('replicas.old')} to {get('replicas.new')}"
+    return replace(_start_entry(EntryKind.CHANGE, event, text), is_failure=False, fold_key=(text,))
+
+
+def _describe_task(event: Event, node_names: Mapping[str, str]) -> Entry:
+    """`node_names` has the names of the nodes that were lost or removed, by ID."""
     name, get = get_object_name(event), event.actor.attributes.get
     if origin := get("failoverfrom"):
         entry = _start_entry(EntryKind.TASK, event, f"{name} moved to {get('node')}")
-        return replace(entry, reason=f"the replacement for its task on {origin} is ready", is_failure=False)
+        reason = f"the replacement for its task on {node_names.get(origin, origin)} is ready"
+        return replace(entry, reason=reason, is_failure=False)
+    if get("desiredstate.new") and (reason := get("stopreason", "")):
+        entry = _start_entry(EntryKind.TASK, event, f"A task of {name} was stopped")
+        return replace(entry, reason=reason, is_failure=False)
     entry = _start_entry(EntryKind.TASK, event, f"A task of {name} was stopped on {get('node')}")
     # The node could report the stop only once it had reconnected.
-    task = snapshot.tasks.get(event.actor.id)
-    return replace(entry, at=min(entry.at, task.status.timestamp)) if task else entry
+    return replace(entry, at=min(entry.at, int(get("stoppedat", entry.at))))
 
 
 def _describe_failure(kind: EntryKind, event: Event) -> Entry:

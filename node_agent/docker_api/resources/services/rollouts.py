@@ -54,7 +54,7 @@ class RolloutHandlers:
             commit=service.commit,
         )
         # Authors are recorded in the audit log, not in the specs.
-        authors = {entry.version: entry.actor for entry in snapshot.audit_log.values()}
+        authors = {entry.version: entry.actor for entry in snapshot.audit_log.values() if entry.is_request}
         rows = []
         for spec in (current, *service.history):
             row = {**_past_spec_to_json(spec, snapshot), "By": authors.get(spec.version, "")}

@@ -73,6 +73,8 @@ def task_to_json(task: Task, snapshot: Snapshot, *, shared_views: ViewProvider =
     }
     if task.is_reserve:
         view["Shoal"]["Reserve"] = True
+    elif task.stop_reason:
+        view["Shoal"]["StopReason"] = task.stop_reason
     if role := _role(task, snapshot):
         view["Shoal"]["Role"] = role
     if task.node_id:
@@ -142,6 +144,8 @@ def task_to_brief_json(task: Task, snapshot: Snapshot) -> Json:
     }
     if task.is_reserve:
         view["Shoal"]["Reserve"] = True
+    elif task.stop_reason:
+        view["Shoal"]["StopReason"] = task.stop_reason
     if role := _role(task, snapshot):
         view["Shoal"]["Role"] = role
     if task.node_id:

@@ -14,6 +14,7 @@ COLUMNS = (
     Column("Time", "TIME", lambda entry, _: entry["At"]),
     Column("By", "BY", lambda entry, _: entry["By"]),
     Column("What", "WHAT", lambda entry, _: entry["What"]),
+    Column("Details", "DETAILS", lambda entry, _: entry.get("Details") or ""),
     Column("Stack", "STACK", lambda entry, _: entry.get("Stack") or ""),
     Column("Index", "INDEX", lambda entry, _: str(entry["Index"])),
 )
@@ -27,7 +28,7 @@ def _audit(session: Session, parsed: ParsedArguments) -> None:
     print_objects(
         session,
         COLUMNS,
-        ("Time" if flags.is_enabled("timestamps") else "At", "By", "What"),
+        ("Time" if flags.is_enabled("timestamps") else "At", "By", "What", "Details"),
         entries,
         flags,
         key="Index",

@@ -7,7 +7,8 @@ import { createListPage } from "../ui/list_page.js";
 import { plain } from "../words.js";
 
 /**
- * @typedef {{At: string, By: string, What: string, Stack: string, Index: number, Services?: string[]}} Entry
+ * @typedef {{Services?: string[], Details?: string}} Deployment
+ * @typedef {{At: string, By: string, What: string, Stack: string, Index: number} & Deployment} Entry
  * @typedef {Entry & {position: number, text: string}} Row
  */
 
@@ -22,7 +23,7 @@ const COLUMNS = [
     title: "Action",
     class: "wide",
     sortBy: (row) => row.What,
-    cell: (row) => [plain(row.What), note(row.Services && `Changed ${row.Services.join(", ")}`)],
+    cell: (row) => [plain(row.What), note(row.Details)],
   },
   { key: "stack", title: "Stack", sortBy: (row) => row.Stack, cell: (row) => plain(row.Stack) },
   {

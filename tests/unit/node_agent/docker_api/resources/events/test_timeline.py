@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import msgspec
+from msgspec.structs import replace
 
 from manager.access.teams.scope import get_user_scope
 from node_agent.docker_api.http.messages import Query
@@ -12,20 +13,24 @@ from node_agent.docker_api.resources.events.incidents import MAX_ARCHIVED_PER_OB
 from node_agent.docker_api.resources.events.problem_events import plan_problem_events
 from node_agent.docker_api.resources.events.swarm_events import derive_events
 from node_agent.docker_api.resources.events.timeline_route import TimelineHandlers
+from node_agent.docker_api.resources.views.audit_records import list_records
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal.cli.views.timeline import format_timeline
-from shoal_common.api.changes import AuditEntry, Put, TaskChange
+from shoal_common.api.changes import AuditEntry, Put, Remove, Scale, TaskChange
 from shoal_common.api.commands import CreateSecret, UpdateSecret, UpdateService
 from shoal_common.api.objects import Node, NodeDescription, Service, Task, TaskStatus
 from shoal_common.api.services.exit_reasons import ENDED_BY_NODE, NODE_DISCONNECTED
-from shoal_common.api.specs import SECOND, STACK_LABEL, SecretSpec, ServiceSpec
-from shoal_common.api.states import TaskState
+from shoal_common.api.services.stop_reasons import SCALED_DOWN
+from shoal_common.api.specs import SECOND, STACK_LABEL, ReplicatedMode, SecretSpec, ServiceMode, ServiceSpec
+from shoal_common.api.stacks.deployments import DeploymentState
+from shoal_common.api.states import Kind, TaskState
 from testkit.assertions import mentions
 from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 from tests.unit.manager.controlapi.stacks.stack_rig import StackRig, spec
 from tests.unit.node_agent.docker_api.teams.test_status import TEAMS, Swarm
 
 NOW = 100_000
+ONE = ServiceMode(replicated=ReplicatedMode(replicas=1))
 
 
 class LocalSwarm(Swarm):
@@ -220,11 +225,11 @@ async def test_only_updates_that_change_something_are_listed():
         target = {"id": rig.service("web").id, "version": rig.now.version}
         rig.run(UpdateService(request_id=rig.generate_id(), spec=spec("web", env=env), **target))
     entries = (await fetch(EventLog(), snapshot=rig.now))["Entries"]
-    assert [(entry["Text"], entry["Count"]) for entry in entries[2:]] == [
+    assert [(entry["Text"], entry["Count"]) for entry in entries[3:]] == [
         ("secret update key", 1),
         ("service update shop_web changed=env.A (unchanged)", 1),
     ]
-    assert len(rig.now.audit_log) == 8
+    assert len(rig.now.audit_log) == 9
 
 
 async def test_a_release_names_the_images_of_the_services_that_it_updated():
@@ -232,4 +237,70 @@ async def test_a_release_names_the_images_of_the_services_that_it_updated():
     rig.deploy(spec("web"), spec("db", "db:1"))
     rig.deploy(spec("web", "app:2@sha256:" + "0" * 64), spec("db", "db:1"), text="v2")
     entries = (await fetch(EventLog(), snapshot=rig.now))["Entries"]
-    assert entries[-1]["Reason"] == "updated shop_web (app:2)"
+    assert entries[-2]["Reason"] == "updated shop_web (app:2)"
+
+
+async def test_a_stop_that_nobody_requested_is_listed_with_its_reason():
+    story = Story()
+    for second, service, reason in ((10, "shop", "node node2 was drained"), (20, "bank", SCALED_DOWN)):
+        stop = TaskChange(id=f"{service}_dbfirst", desired_state=TaskState.SHUTDOWN, stop_reason=reason)
+        story.apply(second, stop)
+        story.apply(second + 1, replace(stop, desired_state=TaskState.REMOVE, stop_reason="a later reason"))
+        assert story.now.tasks[stop.id].stop_reason == reason
+    (entry,) = (await fetch(story.log, snapshot=story.now))["Entries"]
+    assert mentions(f"{entry['Text']} {entry['Reason']}", "shop_db", "node2", "drained")
+
+
+async def test_a_failover_names_a_node_that_was_removed():
+    story = Story()
+    story.report(30, "first", state=TaskState.ORPHANED)
+    story.apply(31, Remove(kind=Kind.NODE, id="n2"))
+    story.start(33, "second", "n1")
+    entries = (await fetch(story.log, "since=1&stack=shop", snapshot=story.now))["Entries"]
+    assert mentions(entries[-1]["Reason"], "node2")
+
+
+async def test_the_autoscaler_is_listed():
+    story = Story()
+    service = story.now.services["shop_db"]
+    story.apply(9, Put(object=replace(service, spec=replace(service.spec, mode=ONE)), base=service.version))
+    base = story.now.services["shop_db"].version
+    story.apply(10, Scale(service_id="shop_db", base=base, replicas=3, reason="CPU at 90%"))
+    (entry,) = (await fetch(story.log, snapshot=story.now))["Entries"]
+    assert mentions(f"{entry['Text']} {entry['Reason']}", "shop_db", "3", "CPU")
+
+
+async def test_the_records_of_deployments_never_change():
+    rig, timeline, audit = StackRig(), [], []
+
+    async def check_that_they_only_grow():
+        nonlocal timeline, audit
+        earlier = timeline, audit
+        timeline, audit = (await fetch(EventLog(), snapshot=rig.now))["Entries"], list_records(rig.now)
+        assert (timeline[: len(earlier[0])], audit[: len(earlier[1])]) == earlier
+
+    for number in range(1, 14):
+        state = {1: DeploymentState.SUCCESSFUL, 2: DeploymentState.FAILED}.get(number)
+        rig.deploy(spec("web", f"app:{number}"), text=str(number), state=DeploymentState.RUNNING)
+        await check_that_they_only_grow()
+        if state:
+            deployment = rig.now.deployments[f"shop/{number}"]
+            rig.apply(
+                Put(object=replace(deployment, state=state, message="it crashed"), base=deployment.version)
+            )
+            await check_that_they_only_grow()
+    assert "shop/2" not in rig.now.revisions
+    rig.apply(Remove(kind=Kind.STACK, id="shop"))
+    await check_that_they_only_grow()
+
+    assert [(entry["Text"], entry["Reason"]) for entry in timeline[:6]] == [
+        ("Revision 1 of shop was deployed", "created shop_web"),
+        ("Revision 1 of shop succeeded", ""),
+        ("Revision 2 of shop was deployed", "updated shop_web (app:2)"),
+        ("Revision 2 of shop failed", "it crashed"),
+        ("Revision 3 of shop was deployed", "updated shop_web (app:3)"),
+        ("Revision 3 of shop was superseded", ""),
+    ]
+    assert {record.deployment.number for record in audit if record.deployment.services == ["shop_web"]} == {
+        *range(1, 14)
+    }
