@@ -23,6 +23,7 @@ from shoal_common.api.services.exit_reasons import (
     HOST_SHUTDOWN,
     MAIN_TASK_EXITED,
     NODE_DISCONNECTED,
+    SIGKILL_EXIT_CODE,
     SIGNAL_EXIT_CODES,
     UNHEALTHY,
 )
@@ -72,13 +73,13 @@ from worker.tasks.status_messages import (
     EXTERNAL_STOP_ERROR,
     PROCESS_EXITED_ERROR,
     RESULT_UNKNOWN_ERROR,
+    ended_out_of_memory,
     format_exit_error,
     format_late_exit,
     format_missing_files_error,
     format_unhealthy_error,
 )
 
-SIGKILL_EXIT_CODE = 137
 _INTERRUPTED_EXIT_CODE = 255
 """Replaces the exit code of an interrupted task if it is 0 or unknown, so that no client reports success."""
 _POWER_LOSS_EXIT_CODES = (255, -1, SIGKILL_EXIT_CODE)
@@ -412,7 +413,9 @@ def _was_stopped_by_engine(
 
 def _was_interrupted(task: AssignedTask, record: TaskRecord, container: ContainerState | None) -> bool:
     """Return True if an unobserved engine restart explains an exit: by a signal, or of a server."""
-    if container is None or not container.may_be_interrupted or container.oom_killed or record.end_cause:
+    if container is None or not container.may_be_interrupted or record.end_cause:
+        return False
+    if ended_out_of_memory(container, record.status):
         return False
     policy, status = task.spec.restart_policy, record.status
     runs_once = (
@@ -428,7 +431,7 @@ def _may_be_killed_by_probe(task: AssignedTask, record: TaskRecord, container: C
     Without a signal's exit code, the process may have finished its work, so only its policy can restart it.
     """
     code, policy = container.exit_code, task.spec.restart_policy
-    if record.end_cause or container.oom_killed:
+    if record.end_cause or ended_out_of_memory(container, record.status):
         return False
     if code in SIGNAL_EXIT_CODES:
         return True
@@ -525,7 +528,7 @@ def _build_exit_report(task: AssignedTask, record: TaskRecord, container: Contai
                 end_cause=ENDED_UNKNOWN,
             )
         return Report(state=TaskState.COMPLETE, message="finished")
-    err = format_exit_error(container, task.spec.resources)
+    err = format_exit_error(container, record.status, task.spec.resources)
     return Report(state=TaskState.FAILED, message=record.status.message, err=err, exit_code=code)
 
 
@@ -608,7 +611,7 @@ def _next_cleanup_action(
 
     # The engine has recovered, so report the exit code that was previously unknown.
     if record.status.err == EXIT_CODE_UNKNOWN_ERROR and container is not None:
-        err = format_late_exit(container, task.spec.resources)
+        err = format_late_exit(container, record.status, task.spec.resources)
         message, code = record.status.message, container.exit_code
         return Report(state=record.state, message=message, err=err, exit_code=code)
 

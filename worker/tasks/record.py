@@ -24,6 +24,7 @@ from shoal_common.api.storage.volumes import TASK_RECORD_LOST
 from shoal_common.api.values import Value
 from worker.interfaces import ContainerState, Process
 from worker.tasks.actions import Report
+from worker.tasks.status_messages import ended_out_of_memory
 
 
 class StopStage(enum.IntEnum):
@@ -214,7 +215,7 @@ def _get_end_cause(report: Report, record: TaskRecord, container: ContainerState
     if report.state is TaskState.REJECTED:
         return ENDED_UNSTARTED
     if report.state is TaskState.FAILED and container is not None:
-        if container.oom_killed:
+        if ended_out_of_memory(container, record.status):
             return ENDED_OUT_OF_MEMORY
         is_unexplained = record.final_status is None and not container.reports_signals
         if is_unexplained and report.exit_code in SIGNAL_EXIT_CODES:

@@ -11,6 +11,7 @@ from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.exit_reasons import (
     OUT_OF_MEMORY,
     PROCESS_EXITED,
+    SIGKILL_EXIT_CODE,
     START_FAILED,
     UNHEALTHY,
 )
@@ -54,19 +55,27 @@ _IDS_AND_NUMBERS = re.compile(r"\b[0-9a-z]{25}\b|\b[0-9a-f]{12,64}\b|\d{3,}")
 _FAILURE_VERBS = {TaskState.FAILED: "failed", TaskState.REJECTED: "was rejected"}
 
 
-def format_exit_error(container: ContainerState, resources: Resources | None) -> str:
+def ended_out_of_memory(container: ContainerState, status: TaskStatus) -> bool:
+    """Return True if a kill for memory explains the container's exit.
+
+    The engine's flag also stays set after the kill of a child process, which a running task has reported.
+    """
+    return container.oom_killed and (not status.oom_kills or container.exit_code == SIGKILL_EXIT_CODE)
+
+
+def format_exit_error(container: ContainerState, status: TaskStatus, resources: Resources | None) -> str:
     """Return `task: non-zero exit (CODE)`, followed by the cause if the engine reports one."""
     text = f"task: non-zero exit ({container.exit_code})"
-    cause = container.error
-    if container.oom_killed:
-        cause = OUT_OF_MEMORY + _format_memory_limit(resources)
-    return f"{text}: {cause}" if cause else text
+    if ended_out_of_memory(container, status):
+        return f"{text}: {OUT_OF_MEMORY}{_format_memory_limit(resources)}"
+    earlier = "one of its processes was killed earlier for lack of memory" if status.oom_kills else ""
+    return f"{text}: {cause}" if (cause := container.error or earlier) else text
 
 
-def format_late_exit(container: ContainerState, resources: Resources | None) -> str:
+def format_late_exit(container: ContainerState, status: TaskStatus, resources: Resources | None) -> str:
     """Return the message for an exit code that the engine reported only after the task was replaced."""
     if container.exit_code or container.error:
-        return format_exit_error(container, resources)
+        return format_exit_error(container, status, resources)
     return "task: exited with code 0 while the node's engine was unresponsive"
 
 
