@@ -514,11 +514,10 @@ def test_raising_the_memory_limit_ends_the_crashes(manager):
     assert "32MiB" in manager.shoal("service", "stats", "parent")
 
 
-def test_sidecar_debugs_an_image_without_a_shell(manager):
+def test_another_image_debugs_an_image_without_a_shell(manager):
     manager.shoal(*_CREATE, "--name=bare", IMAGE, "sleep", "999")
     manager.wait_running("bare", 1)
-    assert "sidecar" not in error_of(manager, "exec", "bare.1", "sh", "-c", "mv /bin/sh /tmp/moved; exit 127")
-    command = recommended(error_of(manager, "exec", "bare.1", "sh"), "service create --name dbg --sidecar-of")
-    command = command.replace("SERVICE", "bare").replace("busybox", f"--no-resolve-image {IMAGE}")
-    manager.shoal(*shlex.split(command)[1:])
-    assert "moved" in manager.shoal("exec", "dbg.1", "ls", "/proc/1/root/tmp")
+    assert "--image" not in error_of(manager, "exec", "bare.1", "sh", "-c", "mv /bin/sh /tmp/moved; exit 127")
+    command = recommended(error_of(manager, "exec", "bare.1", "sh"), "exec --image")
+    command = command.replace("TASK", "bare.1").replace("busybox", IMAGE)
+    assert "moved" in manager.shoal(*shlex.split(command)[1:], "ls", "/proc/1/root/tmp")

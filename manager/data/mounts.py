@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from manager.data.claims import ONLY_REPLICA, format_claim_id, get_claim, get_owner, is_automatic
 from manager.data.replicas import get_project_id, get_replica_mounts, has_replica_volumes
 from manager.store.memo import cache_latest
+from manager.store.one_offs import find_run_source
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
 from shoal_common.api.cluster_spec import STICKY_VOLUMES_LABEL
@@ -236,7 +237,7 @@ class _Replica:
             return Reason.TASK_NAME
         if storage is Storage.REMOTE:
             return Reason.REMOTE
-        if not self._slot:
+        if not self._slot or self._is_copy_of_global:
             return Reason.GLOBAL
         if get_sticky_label(mount) == "false":
             return Reason.OPTED_OUT
@@ -302,6 +303,12 @@ class _Replica:
             or (options and (options.backup_cmd or options.backup_schedule not in ("", SCHEDULE_OFF)))
             or (volume and volume.replica)
         )
+
+    @property
+    def _is_copy_of_global(self) -> bool:
+        """A global service has a copy on each node, whatever its labels say. So do its one-off commands."""
+        source = find_run_source(self._snapshot, self._template.service_name, self._template.service_labels)
+        return source is not None and service_mode(source.spec) in (Mode.GLOBAL, Mode.GLOBAL_JOB)
 
     @property
     def _is_exempt(self) -> bool:

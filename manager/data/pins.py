@@ -45,6 +45,7 @@ from manager.data.mounts import (
     is_occupied,
 )
 from manager.store.memo import cache_latest
+from manager.store.one_offs import find_run_source
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import InvalidConstraint, matches_constraints, parse_constraints
@@ -80,7 +81,9 @@ def uses_primary_copy(
     if volume.is_blocked and _may_open_primary_copy(snapshot, service_id, slot, volume):
         return True
     service = snapshot.services.get(service_id)
-    if service is not None and service.hook_run is not None and (owner := find_hook_owner(snapshot, service)):
+    if service is not None and (
+        owner := find_hook_owner(snapshot, service) or _find_lender(snapshot, service)
+    ):
         for own in describe_service_data(snapshot, *owner):
             if own.name == data.name:
                 return uses_primary_copy(snapshot, template, owner[0].id, owner[1], own)
@@ -497,6 +500,39 @@ def find_moved_node(snapshot: Snapshot, task: Task, mounts: Sequence[DataMount])
         if copy == PRIMARY_COPY and any(used_at <= stale.since for stale in volume.stale_copies):
             return volume.primary_node
     return ""
+
+
+def _find_lender(snapshot: Snapshot, job: Service) -> tuple[Service, int] | None:
+    """Return the replica whose data a command from `service run` uses."""
+    if (source := find_run_source(snapshot, job.spec.name, job.spec.labels)) is None:
+        return None
+    return source, find_pinned_slot(snapshot, source) or min(list_slots(snapshot, source.id), default=1)
+
+
+def find_source_node(snapshot: Snapshot, task: Task) -> tuple[Id, bool]:
+    """For a command from `service run`, return a node that runs the service, and so has its image.
+
+    Also returns True if the command would see other files on any other node.
+    """
+    job = snapshot.services.get(task.service_id)
+    if job is None or (lender := _find_lender(snapshot, job)) is None:
+        return "", False
+    source, slot = lender
+    running = (
+        other
+        for other in snapshot.tasks_of(source.id).values()
+        if other.state is TaskState.RUNNING and other.is_desired
+    )
+    first = min(running, key=lambda other: (other.slot != slot, other.slot, other.id), default=None)
+    if first is None:
+        return "", False
+    # Any of a global service's nodes is as good as another.
+    has_data = bool(first.slot) and any(
+        data.storage in (Storage.VOLUME, Storage.HOST_PATH)
+        and not (data.declines or data.copies is Copies.TASK or first.status.shares.get(data.source))
+        for data in describe_task_data(snapshot, first)
+    )
+    return first.node_id, has_data
 
 
 def find_borrowed_node(snapshot: Snapshot, task: Task, mounts: Sequence[DataMount]) -> Id:

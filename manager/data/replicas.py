@@ -268,8 +268,7 @@ def get_compose_name(snapshot: Snapshot, task: Task) -> str:
     if project := get_project_id(snapshot, template):
         replica = format_replica_name(snapshot, slot_of(task))
         return compose_container_name(project, template.service_name, replica)
-    if RUN_OF in template.service_labels:
-        stack = template.service_labels.get(STACK_LABEL, "")
+    if RUN_OF in template.service_labels and (stack := template.service_labels.get(STACK_LABEL)):
         return f"{stack}-{template.service_name.removeprefix(f'{stack}_')}"
     return ""
 

@@ -20,6 +20,7 @@ from manager.data.pins import (
     find_owner,
     find_partner_node,
     find_partnerless_nodes,
+    find_source_node,
     list_kept_data,
     suggest_opt_out,
 )
@@ -67,6 +68,7 @@ from shoal_common.api.changes import Change, Expect, TaskChange
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Task, Template
 from shoal_common.api.reports import TaskStatus
+from shoal_common.api.services.sidecars import get_debugged_task_id
 from shoal_common.api.specs import NamedResource
 from shoal_common.api.states import Kind, TaskState
 from shoal_common.api.storage.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
@@ -404,7 +406,12 @@ class _SchedulingPass:
         """
         if avoided := {*self._directories.find_occupied(task), *find_partnerless_nodes(self._snapshot, task)}:
             affinity = replace(affinity, avoided=affinity.avoided | avoided)
-        planned = affinity.planned_node or self._host_affinities.resolve(task)
+        source_node, has_data = find_source_node(self._snapshot, task)
+        if has_data and (failed := self._check_node(source_node, task, requirements)) is not None:
+            where = f"the service's data is on {self._snapshot.get_node_name(source_node)}"
+            self._mark_unschedulable(task, f"no suitable node ({where}; {failed.format_reason(1)})")
+            return
+        planned = source_node or affinity.planned_node or self._host_affinities.resolve(task)
         silent = self._node_set.feasibility_cache.silent
         if not planned and (node_id := _find_restored_image(self._snapshot, task)) not in affinity.avoided:
             planned = "" if node_id in silent or node_id in self._isolated else node_id
@@ -609,7 +616,9 @@ class _SchedulingPass:
             return
         is_primary = is_awaiting_volume_move(self._snapshot, main_task)
         failed_filter = self._check_node(main_task.node_id, task, requirements, is_primary=is_primary)
-        if failed_filter is not None:
+        # A task can also be debugged on a node that is paused or draining.
+        is_debugging = get_debugged_task_id(self._snapshot.template_of(task).service_labels)
+        if failed_filter is not None and not (is_debugging and failed_filter is Filter.READY):
             if not self._take_reserved_room(task, requirements, main_task.node_id):
                 self._mark_unschedulable(task, format_scheduling_error({failed_filter: 1}))
             return

@@ -10,7 +10,8 @@ from enum import StrEnum, auto
 
 from shoal_common.api.images.image_gc import normalize_image_name
 from shoal_common.api.objects import Service
-from shoal_common.api.services.replicas import CONTAINER_NAME_LABEL, compose_container_name
+from shoal_common.api.services.replicas import AUTO_REMOVE, CONTAINER_NAME_LABEL, compose_container_name
+from shoal_common.api.services.sidecars import is_one_off
 from shoal_common.api.specs import STACK_LABEL, ServiceSpec
 from shoal_common.api.storage.system_paths import is_engine_socket
 
@@ -46,6 +47,8 @@ class ServiceKey(StrEnum):
     """A team member has modified it."""
     MOUNTS = auto()
     """Has a mount."""
+    AUTO_REMOVE = auto()
+    """Is a one-off job that is removed once it has exited."""
 
 
 def get_compose_stem(service: Service) -> str:
@@ -103,6 +106,8 @@ def iter_service_keys(service: Service) -> Iterator[tuple[ServiceKey, str]]:
     )
     if has_settings and _is_set_up_like_traefik(service.spec):
         yield ServiceKey.LABEL_PROXY, ""
+    if AUTO_REMOVE in service.spec.labels and is_one_off(service.spec):
+        yield ServiceKey.AUTO_REMOVE, ""
     for reference in options.network_ip:
         yield ServiceKey.STATIC_ADDRESS, reference
     if options.stateful or options.primary is not None:

@@ -11,7 +11,7 @@ from manager.store.indexes import Slot
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Task, Template
-from shoal_common.api.services.sidecars import is_one_off, parse_main_service
+from shoal_common.api.services.sidecars import get_debugged_task_id, is_one_off, parse_main_service
 from shoal_common.api.specs import replica_count
 from shoal_common.api.states import Kind, TaskState
 
@@ -41,10 +41,13 @@ def find_main_service(snapshot: Snapshot, template: Template) -> Service | None:
 
 
 def find_main_tasks(snapshot: Snapshot, template: Template, slot: Slot) -> list[Task]:
-    """Return the main service's active tasks in the sidecar's slot."""
+    """Return the main service's active tasks in the sidecar's slot, or the task that it debugs."""
     service = find_main_service(snapshot, template)
     if service is None:
         return []
+    if task_id := get_debugged_task_id(template.service_labels):
+        task = snapshot.tasks_of(service.id).get(task_id)
+        return [task] if task is not None and can_host_sidecars(snapshot, task) else []
     _, number, node_id = slot
     return [
         task

@@ -75,7 +75,6 @@ class NameCache:
 
 
 NO_SHELL_HINT = (
-    "To debug an image without a shell, run `<service create --name dbg --sidecar-of "
-    "SERVICE:network,pid busybox sleep 600>`, open a shell in dbg and look in /proc/1/root. "
-    "Or copy a static busybox into the task"
+    "To debug an image without a shell, an administrator can run `<exec --image busybox TASK>` and look in "
+    "/proc/1/root"
 )

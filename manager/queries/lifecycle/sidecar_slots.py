@@ -15,7 +15,7 @@ from manager.store.sidecars import find_main_service, find_main_slots, find_main
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service, Task, Template
 from shoal_common.api.services.exit_reasons import WAITING_FOR_SERVICE
-from shoal_common.api.services.sidecars import is_one_off, parse_main_service
+from shoal_common.api.services.sidecars import get_debugged_task_id, is_one_off, parse_main_service
 from shoal_common.api.specs import Mode, replica_count, service_mode
 from shoal_common.api.states import NodeState, TaskState
 
@@ -39,7 +39,8 @@ def find_main_task(snapshot: Snapshot, sidecar: Template, slot: Slot) -> Task | 
         if task.state < TaskState.ASSIGNED or node is None or node.status.state is not NodeState.READY:
             continue
         # A task that stays on a draining node until its volumes move still needs its sidecars.
-        if is_node_schedulable(node) or is_awaiting_volume_move(snapshot, task):
+        is_debugged = bool(get_debugged_task_id(sidecar.service_labels))
+        if is_debugged or is_node_schedulable(node) or is_awaiting_volume_move(snapshot, task):
             candidates.append(task)
     return max(candidates, key=lambda task: (task.state, task.id), default=None)
 

@@ -35,7 +35,9 @@ from node_agent.docker_api.passthrough.engine_compat import (
     should_parse_body,
 )
 from node_agent.docker_api.passthrough.engine_request import EngineRequest
+from shoal_common.aio.supervise import run_shielded
 from shoal_common.api.errors import ShoalError
+from shoal_common.api.services.start_on_attach import KILL_ON_DISCONNECT
 from shoal_common.http.connection import AsyncConnection, PeerDisconnected
 from shoal_common.http.protocol import FixedLength, Headers, RemoteProtocolError, encode_head
 from shoal_common.http.relay import SPLICE_THRESHOLD
@@ -51,6 +53,7 @@ STREAMING_PATH_SUFFIXES = (*HIJACK_PATH_SUFFIXES, "/archive", "/export", "/get",
 """Suffixes of the paths that may hijack the connection or stream files, images or logs."""
 _EXEC_START_PATH = re.compile("/exec/[^/]+/start")
 _RELEASE_PATH = re.compile("/containers/([^/]+)/release")
+_WAIT_PATH = re.compile("/containers/([^/]+)/wait")
 OVERRIDDEN_HEADERS = frozenset({"server", "api-version", "docker-experimental", "ostype"})
 """Headers that Shoal sets on every response. The engine's values are dropped."""
 
@@ -121,9 +124,19 @@ class EngineProxy:
                 response = await passthrough.transform_response(prepared)
             _respond(exchange, response)
             return
-        redirect = await self._relay(exchange, prepared, passthrough, client)
+        try:
+            redirect = await self._relay(exchange, prepared, passthrough, client)
+        finally:
+            if passthrough.engine is None and request.query.get_bool(KILL_ON_DISCONNECT):
+                await run_shielded(self._kill_awaited_container(prepared.request))
         if redirect is not None:
             await self.forward(exchange, request, redirect)
+
+    async def _kill_awaited_container(self, request: EngineRequest) -> None:
+        """The engine ignores this if the container has exited, or is on another node."""
+        if request.method == "POST" and (wait := _WAIT_PATH.fullmatch(request.path)):
+            with contextlib.suppress(ShoalError):
+                await self._client.request("POST", f"/containers/{wait[1]}/kill")
 
     async def _wait_before_exec_start(self, request: ApiRequest, freeze_tracker: FreezeTracker) -> None:
         """Delay an exec start while its container is frozen, because the engine would reject it."""

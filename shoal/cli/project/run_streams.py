@@ -1,4 +1,4 @@
-"""Standard stream attachment for `project run` containers on any node.
+"""Standard stream attachment for one-off containers on any node.
 
 The node creates the container but holds it at a start gate (`worker.tasks.start_gate`). The client attaches
 and then releases it, so no input or output is lost.
@@ -6,6 +6,7 @@ and then releases it, so no input or output is lost.
 
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import partial
 
 from shoal.cli.containers import attach
@@ -15,6 +16,7 @@ from shoal.client.connection.client import get_or_none
 from shoal.client.errors import ApiError, CliError
 from shoal.client.waiting import Pace, Waiter
 from shoal.deploy.deployed import TERMINAL_STATES, ProjectTask
+from shoal_common.api.services.start_on_attach import KILL_ON_DISCONNECT
 from shoal_common.text.escape import escape_control_chars
 
 _EXIT_NOT_RUN = 125
@@ -27,10 +29,19 @@ _FORWARDED_SIGNALS = ("SIGINT", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 """SIGHUP and SIGTERM are not forwarded. They terminate the client, which stops the container."""
 
 
-def run_attached(session: Session, service_id: str, *, tty: bool, interactive: bool, quiet: bool) -> int:
+def run_attached(
+    session: Session,
+    service_id: str,
+    *,
+    tty: bool,
+    interactive: bool,
+    quiet: bool,
+    kill_on_disconnect: bool = False,
+) -> int:
     """Attach to the job's container until it exits, and return its exit code.
 
-    `quiet` suppresses "Waiting" messages.
+    `quiet` suppresses "Waiting" messages. With `kill_on_disconnect`, the node kills the container if this
+    process dies.
     """
     streams = AttachOptions(
         ("stdin", "stdout", "stderr"), tty, signals=_FORWARDED_SIGNALS, forward_stdin=interactive
@@ -39,9 +50,10 @@ def run_attached(session: Session, service_id: str, *, tty: bool, interactive: b
     while True:
         task = next(tasks)
         if task.container and task.state == "starting":
-            release = partial(_release, session, task.container)
             try:
-                return attach.attach_and_wait(session, task.container, streams, start=release)
+                with ExitStack() as stack:
+                    start = partial(_release, session, task.container, stack if kill_on_disconnect else None)
+                    return attach.attach_and_wait(session, task.container, streams, start=start)
             except ApiError as error:
                 if error.status not in _NOT_HELD_STATUSES:
                     raise
@@ -100,14 +112,20 @@ def _fetch_pending_reason(session: Session, service_id: str) -> str:
     return escape_control_chars("; ".join(explanation.get("Reasons") or ()))
 
 
-def _release(session: Session, container: str) -> None:
-    """Start a container whose start the node delayed until the client attached."""
+def _release(session: Session, container: str, lifetime: ExitStack | None) -> None:
+    """Start a container whose start the node delayed until the client attached.
+
+    The node kills it when `lifetime` is closed.
+    """
     try:
         session.client.post(f"/containers/{container}/release")
     except ApiError as error:
         if error.status in _NOT_HELD_STATUSES:
             raise
         raise CliError(error.message, code=exit_code_for_start_error(error.daemon_message)) from error
+    if lifetime is not None:
+        query = {KILL_ON_DISCONNECT: True}
+        lifetime.callback(session.client.stream(f"/containers/{container}/wait", query, method="POST").close)
 
 
 def _fetch_container_status(session: Session, container: str) -> str:

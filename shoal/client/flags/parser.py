@@ -11,7 +11,7 @@ shell completion and the console share the same tables.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from shoal.client.errors import TypographicDash, UsageError
 from shoal.client.flags import values
@@ -135,6 +135,9 @@ class Flags:
         return self._values.get(name, default)
 
 
+type Interspersed = bool | Literal["after-first"]
+
+
 class ParsedArguments(NamedTuple):
     """A command line parsed into flags and positional arguments."""
 
@@ -144,13 +147,17 @@ class ParsedArguments(NamedTuple):
 
 # -- parsing -------------------------------------------------------------------------------------------------
 def parse_args(
-    argv: Sequence[str], flags: Iterable[Flag], *, interspersed: bool = True, is_lenient: bool = False
+    argv: Sequence[str],
+    flags: Iterable[Flag],
+    *,
+    interspersed: Interspersed = True,
+    is_lenient: bool = False,
 ) -> ParsedArguments:
     """Parse `argv` into flags and positional arguments. Raises UsageError for an unknown flag or invalid
     value.
 
-    Flag parsing stops at `--`, or at the first positional argument if `interspersed` is False.
-    `is_lenient` skips the flags that would raise.
+    Flag parsing stops at `--`, or at the first positional argument if `interspersed` is False, or at the
+    second if it is "after-first". `is_lenient` skips the flags that would raise.
     """
     by_name, by_short = _index_flags(flags)
     flag_values: dict[str, Any] = {}
@@ -171,7 +178,7 @@ def parse_args(
             # This includes a lone dash, which usually means stdin.
             _reject_typographic_dash(arg)
             args.append(arg)
-            if not interspersed:
+            if not interspersed or (interspersed == "after-first" and len(args) > 1):
                 args += remaining_args
                 break
     return ParsedArguments(Flags(flag_values), tuple(args))

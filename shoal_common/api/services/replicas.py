@@ -22,7 +22,19 @@ NO_RESTART_LABEL = "shoal.no-restart"
 """Service label: the Compose file asks for the restart condition `none`, which is also the default."""
 COMPOSE_PROJECT_LABEL = "com.docker.compose.project"
 RUN_OF = "shoal.run-of"
-"""Service label of a one-off container from `project run`: the service that it was copied from."""
+"""Service label of a one-off job: the service that it was copied from, without the stack prefix."""
+RUN_SOURCE = "shoal.run-source"
+"""Service label from `service run`: the ID of the service whose data, secrets and login the copy uses."""
+DEBUG_OF = "shoal.debug-of"
+"""Service label from `exec --image`: the ID of the task that the one-off sidecar joins."""
+AUTO_REMOVE = "shoal.auto-remove"
+"""Service label of a one-off container that the leader removes once it has exited."""
+_MAX_PREFIX_LENGTH = 50
+
+
+def format_one_off_prefix(service_name: str) -> str:
+    """Return the start of the name of a service's one-off job. It leaves room for eight characters."""
+    return f"{service_name[:_MAX_PREFIX_LENGTH]}-run-"
 
 
 def anonymous_volume_name(service_name: str, replica: str, target: str) -> str:

@@ -4,9 +4,10 @@ Each sidecar task is paired with the main task in the same slot. It runs on the 
 namespaces with the main task's container, for example the network of a VPN client.
 """
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
-from shoal_common.api.services.replicas import RUN_OF
+from shoal_common.api.services.replicas import DEBUG_OF, RUN_OF
 from shoal_common.api.specs import ServiceSpec
 
 NETWORK, PID, IPC = "network", "pid", "ipc"
@@ -31,8 +32,14 @@ def parse_main_service(text: str) -> MainService:
 
 
 def is_one_off(spec: ServiceSpec) -> bool:
-    """Return True for the job of a `project run`, the only kind of job that can be a sidecar.
+    """Return True for the job of a one-off container, the only kind of job that can be a sidecar.
 
-    It joins the first replica of its main service, and has no effect on that service's placement or updates.
+    It joins the first replica of its main service, or the task that it debugs. It has no effect on that
+    service's placement or updates.
     """
     return RUN_OF in spec.labels and spec.mode.replicated_job is not None
+
+
+def get_debugged_task_id(labels: Mapping[str, str]) -> str:
+    """Return the task that a job from `exec --image` joins, given its service labels, or ""."""
+    return labels.get(DEBUG_OF, "") if RUN_OF in labels else ""

@@ -5,3 +5,5 @@ START_ON_ATTACH = "shoal.start-on-attach"
 
 The container's stdin stays open until the client closes its input.
 """
+KILL_ON_DISCONNECT = "killOnDisconnect"
+"""Parameter of `POST /containers/ID/wait`: the node kills the container if the request ends first."""

@@ -10,7 +10,7 @@ from shoal.cli.containers import attach, terminal
 from shoal.cli.containers.detach_keys import DetachKeyFilter, parse_key_sequence
 from shoal.cli.containers.exec_result import fetch_finished_exec
 from shoal.cli.containers.resolve_target import resolve_container
-from shoal.cli.framework.command import Command, Names
+from shoal.cli.framework.command import Arity, Command, Names
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import SilentExit
@@ -18,6 +18,7 @@ from shoal.client.flags.parser import LIST, SWITCH, TEXT, Flag, Flags, ParsedArg
 from shoal.client.tasks import NO_SHELL_HINT
 from shoal.client.util.files import read_file
 from shoal_common.text.suggestion import fill_template
+lazy from shoal.cli.containers.debug import debug_task
 lazy from shoal.client.services.create_spec import build_environment
 
 FLAGS = (
@@ -31,6 +32,12 @@ FLAGS = (
     ),
     Flag("env", LIST, "Set environment variables", short="e"),
     Flag("env-file", LIST, "Files to read environment variables from", complete="file"),
+    Flag(
+        "image",
+        TEXT,
+        "Run the command from this image, in the task's network and process namespaces",
+        complete="image",
+    ),
     Flag("interactive", SWITCH, "Attach standard input to the command", short="i"),
     Flag("privileged", SWITCH, "Run the command with all capabilities"),
     Flag("slot", TEXT, "Task slot, or node for a global service"),
@@ -47,14 +54,15 @@ def _exec(session: Session, parsed: ParsedArguments) -> None:
     stdout.
     """
     flags, (target, *command) = parsed.flags, parsed.args
+    request = build_exec_request(flags, command, read=read_file, env=session.env)
+    if "image" in flags:
+        debug_task(session, flags, target, command, request["Env"])
+        return
     stdin_fd = session.stdin.fileno()
     if flags.is_enabled("interactive") and not flags.is_enabled("detach"):
         attach.check_tty_input(session, attach.AttachOptions(("stdin",), flags.is_enabled("tty")))
     container = resolve_container(session.client, target, slot=flags.text("slot"))
-    exec_id = session.client.post(
-        f"/containers/{container}/exec",
-        build_exec_request(flags, command, read=read_file, env=session.env),
-    )["Id"]
+    exec_id = session.client.post(f"/containers/{container}/exec", request)["Id"]
     if flags.is_enabled("detach"):
         session.client.post(f"/exec/{exec_id}/start", {"Detach": True, "Tty": flags.is_enabled("tty")})
         return
@@ -120,6 +128,7 @@ exec_command = Command(
     _exec,
     help="Run a command in a container or task on any node",
     arguments="TASK|SERVICE[.SLOT]|CONTAINER COMMAND [ARG...]",
+    arity=Arity(2, None, replaced_by="image"),
     flags=FLAGS,
     interspersed=False,
     complete="service",

@@ -107,6 +107,7 @@ def test_a_run_has_the_service_s_container_and_none_of_its_traffic() -> None:
     assert (container["CapabilityAdd"], container["CapabilityDrop"]) == (["NET_ADMIN"], [])
     assert container["Labels"] == {
         "a": "b",
+        "shoal.start-on-attach": "true",
         "com.docker.compose.project": "shop",
         "com.docker.compose.service": "web",
         "com.docker.compose.oneoff": "True",
@@ -165,3 +166,10 @@ def test_a_run_without_dependencies_does_not_wait_for_them() -> None:
     dependent = replace(request(), extensions={"depends_on": {"db": {"condition": "service_healthy"}}})
     assert "depends_on" in make_one_off_transform(Flags({}), [], tty=False)(dependent).extensions
     assert not make_one_off_transform(Flags({"no-deps": True}), [], tty=False)(dependent).extensions
+
+
+def test_one_off_container_inherits_options_from_labels():
+    service = request()
+    service.body["Labels"] |= {"io.shoal.keep-logs": "off", "io.shoal.web.routes": "a.example=80"}
+    labels = make_one_off_transform(Flags({}), [], tty=False)(service).body["Labels"]
+    assert [label for label in labels if label.startswith("io.shoal.")] == ["io.shoal.keep-logs"]
