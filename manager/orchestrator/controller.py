@@ -12,6 +12,7 @@ from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
 from manager.orchestrator.context import FeasibilityCheck, HeartbeatCheck, ReconcileKey
 from manager.orchestrator.plan import find_affected_keys, list_service_keys, plan
 from manager.orchestrator.releases.state import ReleaseState
+from manager.orchestrator.resync import Resync
 from manager.orchestrator.volatile_state import ClockReading, VolatileState
 from manager.queries.lifecycle.drift import is_node_schedulable
 from manager.store.snapshot import Snapshot
@@ -51,6 +52,9 @@ class Orchestrator:
         self._backlog: deque[Steps[None]] = deque()
         """Unfinished updates of the volatile state, oldest first. Planning waits for them."""
         self._queue = WorkQueue[ReconcileKey]()
+        self._resync = Resync()
+        self._is_resyncing = False
+        """True if only a resync asked for the keys of the current pass."""
         self._timers: list[tuple[float, int, ReconcileKey]] = []
         """Min-heap of (deadline, sequence number, key). The sequence number keeps ties in FIFO order."""
         self._timer_sequence = 0
@@ -70,6 +74,7 @@ class Orchestrator:
         self._backlog.append(self._observe(snapshot, delta, timestamp))
         self._advance_backlog()
         if delta is None:
+            self.enqueue(list_service_keys(snapshot))
             return
         keys = find_affected_keys(snapshot, delta.before, delta.changes)
         self._debounce_removals(
@@ -114,8 +119,9 @@ class Orchestrator:
     def resync(self, snapshot: Snapshot) -> None:
         self._volatile.prune(snapshot)
         self._releases.prune(snapshot)
-        self._volatile.tables.resync()
-        self.enqueue(list_service_keys(snapshot))
+        services = self._resync.select_services(snapshot)
+        self._volatile.tables.resync(services)
+        self._resync.queue.add(services)
 
     def enqueue(self, keys: Iterable[ReconcileKey]) -> None:
         self._queue.add(keys)
@@ -124,7 +130,19 @@ class Orchestrator:
         if self._backlog:
             return []
         self._enqueue_expired()
-        return self._queue.pop_batch(limit)
+        keys = self._queue.pop_batch(limit)
+        self._is_resyncing = False
+        return keys or self._dequeue_resync(limit)
+
+    def _dequeue_resync(self, limit: int) -> list[ReconcileKey]:
+        """A service with a timer may be polling. What a resync finds before the next poll wasn't missed."""
+        if not (keys := self._resync.queue.pop_batch(limit)):
+            return []
+        waiting = {key if isinstance(key, str) else key[0] for key in (*self._deadlines, *self._removed)}
+        self.enqueue(key for key in keys if key in waiting)
+        unprompted = [key for key in keys if key not in waiting]
+        self._is_resyncing = bool(unprompted)
+        return unprompted or self._queue.pop_batch(limit)
 
     def plan(self, snapshot: Snapshot, keys: Sequence[ReconcileKey]) -> Proposal:
         result = plan(
@@ -139,7 +157,10 @@ class Orchestrator:
         )
         for deadline, key in result.timers:
             self._set_timer(deadline, key)
-        self.enqueue(result.deferred)
+        if self._is_resyncing and result.changes:
+            self._resync.report(len(result.changes))
+        is_unprompted = self._is_resyncing and not result.changes
+        (self._resync.queue if is_unprompted else self._queue).add(result.deferred)
         finished = [key for key in keys if isinstance(key, str) and key not in result.deferred]
         # Wait for the commit, because a rejected proposal is replanned with the same keys.
         return Proposal(result.changes, on_commit=lambda: self._volatile.mark_reconciled(finished))

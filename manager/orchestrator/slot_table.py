@@ -166,9 +166,9 @@ class SlotTables:
             for service_id in readers[source]:
                 self.by_service[service_id].dirty[service_id, number, node_id] = None
 
-    def resync(self) -> None:
-        """Verify the unsteady slots, and the next batch of the others."""
-        for table in self.by_service.values():
+    def resync(self, services: Iterable[Id]) -> None:
+        """Verify the unsteady slots of the services, and the next batch of the others."""
+        for table in filter(None, map(self.by_service.get, services)):
             table.surroundings = None
             batch = [*islice(table.classes, MAX_RESYNCED_SLOTS)]
             table.mark_unverified(batch)

@@ -121,6 +121,13 @@ MUTANTS = {
         "no-needless-restart",
         "only_blips",
     ),
+    "orchestrator-ignores-nodes": Mutant(
+        "manager.orchestrator.plan:find_affected_keys",
+        "(*changes.nodes, *isolated)",
+        "isolated",
+        "no-missed-work",
+        "set_availability",
+    ),
     # Deployments.
     "restart-without-record": Mutant(
         "manager.controlapi.deployment_actions:AdmittedActions.restart",

@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 from msgspec import Struct
 
+from manager.orchestrator import resync
 from manager.raft.bootstrap import bootstrap
 from manager.raft.core.configuration import Member, MemberId
 from shoal_common.api.access.root_ca import JoinTokens
@@ -294,7 +295,7 @@ class World:
 
 
 class _LogHandler(logging.Handler):
-    """Fails the run when a daemon logs a traceback, and copies the daemons' logs to the trace."""
+    """Fails the run when a daemon logs a traceback or a resync finds work, and copies the daemons' logs to the trace."""
 
     def __init__(self, world):
         super().__init__()
@@ -308,6 +309,8 @@ class _LogHandler(logging.Handler):
             violation = Violation("no-traceback", f"{daemon.host.name} logged: {record.getMessage()}")
             violation.__cause__ = record.exc_info[1]
             self._world.fail(violation)
+        if record.name == resync.__name__:
+            self._world.fail(Violation("no-missed-work", f"{daemon.host.name} logged: {record.getMessage()}"))
 
 
 @contextmanager
