@@ -200,12 +200,13 @@ class Rig:
         spec: ContainerSpec | None = None,
         serve: bool = True,
         replaces: Task | None = None,
+        egress: tuple[str, ...] | None = None,
     ) -> Task:
         """Run a new task of the service as a worker would: prepare, create, start, attach.
 
         With `replaces`, it takes over that task's addresses, as a stateful replica does.
         """
-        running = await self.start(name, node, spec=spec, replaces=replaces)
+        running = await self.start(name, node, spec=spec, replaces=replaces, egress=egress)
         await node.plane.attach(running.assigned, running.container)
         if serve:
             await self.serve(running)
@@ -214,18 +215,24 @@ class Rig:
         return running
 
     async def start(
-        self, name: str, node: Node, *, spec: ContainerSpec | None = None, replaces: Task | None = None
+        self,
+        name: str,
+        node: Node,
+        *,
+        spec: ContainerSpec | None = None,
+        replaces: Task | None = None,
+        egress: tuple[str, ...] | None = None,
     ) -> Task:
         """Start a task's container without attaching it to the data plane."""
-        task = self.assign(name, node, spec=spec)
+        task = self.assign(name, node, spec=spec, replaces=replaces, egress=egress)
         if replaces is not None:
-            task = msgspec.structs.replace(task, attachments=replaces.assigned.attachments)
             service = self.services[name]
             others = tuple(backend for backend in service.backends if backend.task_id != replaces.id)
             self.services[name] = msgspec.structs.replace(service, backends=others)
         self._set_backend(name, task, node, ready=False)
         await self.tell()
         plan = await node.plane.prepare(task, [self.networks[a.network_id] for a in task.attachments])
+        assert not await node.plane.enforce_egress(task.id)
         if self.containers:
             container = await asyncio.to_thread(start_container, node.engine, task, plan)
         else:
@@ -233,7 +240,15 @@ class Rig:
         self.tasks[task.id] = Task(node, task, container, plan)
         return self.tasks[task.id]
 
-    def assign(self, name: str, node: Node, *, spec: ContainerSpec | None = None) -> AssignedTask:
+    def assign(
+        self,
+        name: str,
+        node: Node,
+        *,
+        spec: ContainerSpec | None = None,
+        replaces: Task | None = None,
+        egress: tuple[str, ...] | None = None,
+    ) -> AssignedTask:
         service = self.services[name]
         self._count += 1
         attachments = tuple(
@@ -257,7 +272,8 @@ class Rig:
                 ),
             ),
             desired_state=TaskState.RUNNING,
-            attachments=attachments,
+            attachments=attachments if replaces is None else replaces.assigned.attachments,
+            egress=egress,
             has_ingress_ports=bool(service.ports),
         )
 

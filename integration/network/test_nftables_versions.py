@@ -28,6 +28,7 @@ from worker.data_plane.kernel.elements import NFNL_SUBSYS_NFTABLES
 from worker.data_plane.kernel.nft import open_ruleset
 from worker.data_plane.kernel.probes import build_sample_node_table, build_sample_sandbox_table
 from worker.data_plane.kernel.rulesets import diff_tables
+from worker.data_plane.plan import egress
 from worker.data_plane.plan.balancing import index_key
 from worker.data_plane.plan.desired import EMPTY_KERNEL_PLAN, NodeRules, build_kernel_plan
 from worker.data_plane.plan.isolation import (
@@ -359,3 +360,40 @@ def test_an_open_ruleset_keeps_no_cache_between_commands() -> None:
             ruleset.run(script)
             assert TABLE in ruleset.run("list tables")
         assert read_anonymous_kib() - before < count * 200
+
+
+def test_egress_rules_are_updated_in_place_and_saved_with_what_they_have_recorded(nft: str) -> None:
+    entries = ("192.0.2.0/24", "192.0.2.7", "0.0.0.0/0:443", "[2001:db8::/32]:25", "::/0", "api.example.com")
+    tasks = {
+        egress.format_chain_name(key * 25): egress.TaskEgress(
+            task_id=key * 25,
+            macs=(egress.derive_gateway_mac(key), f"02:42:0a:00:00:0{key}"),
+            entries=entries if key == "1" else ("none",),
+            subnets=("10.0.0.0/24", IPV6),
+            name_servers=("10.0.0.1",),
+        )
+        for key in "12"
+    }
+    first, second = tasks
+    learned = [(address, port) for address in ("198.51.100.1", "2001:db8::1") for port in (0, 443)]
+    blocked = f"add element {egress.TABLE_REF} {first}_deny_ip {{ 198.51.100.2 . tcp . 80 }}\n"
+
+    def read_loaded() -> dict[str, list[str]]:
+        return egress.parse_task_map(run(nft, "list", "map", *egress.TABLE_REF.split(), egress.TASK_MAP))
+
+    with enter_new_netns():
+        load = egress.render_base() + egress.render_changes({}, tasks, tasks)
+        run(nft, "-f", "-", told=load + egress.render_learned(first, learned) + blocked)
+        assert f"table {egress.TABLE_REF} {{" in run(nft, "list", "chains").splitlines()
+        run(nft, "-j", "list", "ruleset")
+        run(nft, "-f", "-", told=f"flush ruleset\n{run(nft, 'list', 'ruleset')}")
+        assert {key: set(macs) for key, macs in read_loaded().items()} == {
+            key: set(task.macs) for key, task in tasks.items()
+        }
+        del tasks[second]
+        run(nft, "-f", "-", told=egress.render_base() + egress.render_changes(read_loaded(), tasks, tasks))
+        listing = run(nft, "list", "ruleset")
+    assert second not in listing
+    assert "2001:db8::1 . 443" in listing
+    assert "198.51.100.2 . tcp . 80" in listing
+    assert listing.count("reject with tcp reset") == 1

@@ -94,6 +94,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     devices: tuple[Device, ...] = ()
     device_requests: tuple[DeviceRequest, ...] = ()
     run: RunOptions | None = None
+    egress: tuple[str, ...] | None = None
+    """See `Extensions.egress`."""
     resources: tuple[NamedResource, ...] = ()
     """Named generic resources allocated to this task."""
     on_disconnect: str = ""

@@ -402,6 +402,7 @@ class Template(Value, frozen=True, kw_only=True):
     companion_of: str = ""
     sticky_paths: tuple[str, ...] = ()
     stateful: bool = False
+    egress: tuple[str, ...] | None = None
 
 
 class Attachment(Value, frozen=True, kw_only=True):

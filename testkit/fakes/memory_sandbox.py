@@ -24,6 +24,7 @@ class MemorySandbox:
         self.attached: dict[Id, int] = {}
         """Container PID by task ID."""
         self.conflicts: dict[Id, str] = {}
+        self.egress_errors: dict[Id, str] = {}
         self.hosts_files: dict[Id, str] = {}
         self.proxy_connections: dict[Id, int] = {}
         """How many of a task's `connections` come from HTTP ingress."""
@@ -54,6 +55,11 @@ class MemorySandbox:
 
     async def find_address_conflict(self, task_id: Id) -> str:
         return self.conflicts.get(task_id, "")
+
+    async def enforce_egress(self, task_id: Id) -> str:
+        if task_id in self.egress_errors:
+            raise SandboxError(self.egress_errors[task_id])
+        return ""
 
     async def repair(self) -> None:
         self.calls.append("repair")

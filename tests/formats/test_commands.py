@@ -10,6 +10,7 @@ from tests.formats.commands import members
 (RECORD,) = Path(__file__).parent.glob("*/commands.txt")
 PREVIOUS = {name: set(known) for name, *known in map(str.split, RECORD.read_text().splitlines())}
 ADDED: dict[str, str] = {
+    "Extensions egress": "neither admitted nor forwarded below level 20",
     "Extensions web_http2": "rejected below level 20; an older leader drops it, and its proxy offers HTTP/2",
     "Extensions web_visit": "rejected below level 20; an older leader drops it, and visits no site",
     "command-32 no_undo": "an older leader keeps the replaced data where it can, which is safe",

@@ -129,6 +129,7 @@ SAMPLES_BY_SYNTAX = {
     ValueSyntax.TEST_TCP: ("80",),
     ValueSyntax.AUTOSCALE: ("min=1,max=4,cpu=50%,up-after=5s,down-after=10s", "min=2,max=3,connections=50"),
     ValueSyntax.HEADERS: ("X-Frame-Options=DENY",),
+    ValueSyntax.DESTINATIONS: ("none", "api.example.org:443,192.0.2.0/24"),
     ValueSyntax.NETWORKS: ("10.0.0.0/8",),
     ValueSyntax.ADDRESSES: ("{port}/tcp=127.0.0.1",),
 }

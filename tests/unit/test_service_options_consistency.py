@@ -383,6 +383,7 @@ EXAMPLES = {
     ValueSyntax.COMMAND: "true",
     ValueSyntax.STEPS: "true",
     ValueSyntax.ENTRIES: "a",
+    ValueSyntax.DESTINATIONS: "api.example.org:443",
     ValueSyntax.PAIRS: "a=b",
 }
 """For options without an entry in SAME, which is for those with several spellings."""

@@ -31,6 +31,8 @@ class ReconcileResult(Value, frozen=True, kw_only=True):
     """Why each listed network is unusable on this node."""
     task_errors: Mapping[Id, str] = msgspec.field(default={}, name="Tasks")
     """Why each listed task's namespace could not be programmed."""
+    egress_error: str = ""
+    """Why the tasks' egress lists may not be in force."""
     other_errors: tuple[str, ...] = msgspec.field(default=(), name="Problems")
     """Failures that are only logged. The next pass retries."""
     host_problems: tuple[str, ...] = msgspec.field(default=(), name="Trouble")
@@ -100,6 +102,9 @@ class Datapath(HostInterfaces, Protocol):
         """Return the bytes relayed between other nodes, keyed by their (source, destination) WireGuard
         addresses.
         """
+
+    async def list_blocked(self, task_id: Id) -> list[str]:
+        """Return the names and addresses that a task's egress list has recently refused."""
 
     async def find_clients(self, address: str, ports: Collection[int]) -> list[TaskClient] | None:
         """Return the connections to a local task through these ports, if known."""

@@ -36,6 +36,7 @@ from worker.data_plane.kernel.port_reservations import PortReservations
 from worker.data_plane.kernel.reconcile import NODES_UNKNOWN, KernelReconciler, KernelResult
 from worker.data_plane.plan.desired import EMPTY_KERNEL_PLAN, KernelPlan, build_kernel_plan
 from worker.data_plane.plan.dns_names import build_zone
+from worker.data_plane.plan.egress import plan_egress
 from worker.data_plane.plan.full_check import FullCheckSchedule, list_differences
 from worker.data_plane.plan.host_firewall import find_restriction
 from worker.data_plane.plan.node_state import NodeNetworkState
@@ -130,6 +131,7 @@ class KernelDatapath:
         self._address_grace = address_grace
         self._address_missing_since = inf
         self._proxy_user = 0
+        self._egress_error = ""
         self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="data-plane")
         """All kernel calls run on this thread, because they block and switch network namespaces."""
         self._kernel: KernelReconciler | None = None
@@ -256,6 +258,10 @@ class KernelDatapath:
     async def get_relayed_bytes(self) -> Mapping[tuple[str, str], int]:
         return await self._run_in_worker(KernelReconciler.read_relayed_bytes)
 
+    async def list_blocked(self, task_id: Id) -> list[str]:
+        addresses = await self._run_in_worker(lambda kernel: kernel.list_blocked(task_id))
+        return [*await self._dns.list_blocked(task_id), *addresses]
+
     async def find_clients(self, address: str, ports: Collection[int]) -> list[TaskClient] | None:
         # A dump can be slow, and must not hold up the worker thread.
         return await asyncio.to_thread(find_clients, self._namespace, address, ports)
@@ -320,6 +326,7 @@ class KernelDatapath:
                     self._ipv6_problem,
                     self._ipv6_relay.problem,
                     result.forwarding_error,
+                    self._egress_error,
                 ),
             )
         )
@@ -328,6 +335,8 @@ class KernelDatapath:
             complete=result.is_complete and not encryption_errors,
             network_errors={**result.tunnel_errors, **encryption_errors},
             task_errors=result.sandbox_errors,
+            egress_error=self._egress_error
+            or next((text for text in dns_problems if text.startswith(DNS_UNAVAILABLE_PREFIX)), ""),
             other_errors=(result.node_error,) if result.node_error not in ("", NODES_UNKNOWN) else (),
             host_problems=(
                 *host_problems,
@@ -439,6 +448,9 @@ class KernelDatapath:
         self._desired = plan
         task_namespaces = {task.task_id: (task.pid, task.namespace) for task in state.tasks.values()}
         result = kernel.apply(plan, task_namespaces, recheck=recheck)
+        if error := kernel.apply_egress(plan_egress(state)):
+            error = f"cannot enforce egress lists on this node: {error}"
+        self._egress_error = error
         if is_reserving:
             self._ports.listen()
             self._ipv6_ports = self._ports.list_ipv6_ports()

@@ -12,6 +12,7 @@ import msgspec
 from shoal_common.api.ids import Id
 from shoal_common.api.network.endpoint import ServiceEndpoint, sort_backends
 from shoal_common.kernel.netns import get_netns_path, read_netns_inode
+from worker.data_plane import learned_addresses
 from worker.data_plane.plan.node_state import LocalTask, NodeNetworkState
 from worker.data_plane.plan.service_changes import diff_services
 from worker.data_plane.plan.state_records import LENGTH, Record, RecordLayout
@@ -217,7 +218,7 @@ def write_task_file(directory: Path, name: str, text: str) -> Path:
 
 
 def remove_task_files(directory: Path) -> None:
-    for name in (RESOLV_CONF, HOSTS):
+    for name in (RESOLV_CONF, HOSTS, learned_addresses.FILE):
         (directory / name).unlink(missing_ok=True)
     if directory.is_dir() and not any(directory.iterdir()):
         directory.rmdir()

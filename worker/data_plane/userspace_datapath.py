@@ -160,6 +160,9 @@ class UserspaceDatapath:
         """Return no counters: WireGuard requires the kernel datapath."""
         return {}
 
+    async def list_blocked(self, task_id: Id) -> list[str]:  # noqa: ARG002 - no task has an egress list
+        return []
+
     async def find_clients(self, address: str, ports: Collection[int]) -> None:
         """Return None: only the helper process knows its clients."""
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from shoal_common.api.assignment import AssignedConfig, AssignedSecret, AssignedTask
 from shoal_common.api.ids import Id
+from shoal_common.api.network.egress import find_bypass
 from shoal_common.api.network.hostnames import hostname_length_error
 from shoal_common.api.secret_references import ConfigReference, FileTarget
 from shoal_common.api.services.extensions import DeviceRequest
@@ -19,11 +20,18 @@ from shoal_common.api.services.templates import (
     expand_container,
     expand_template,
 )
-from shoal_common.api.specs import ContainerSpec, Mount, VolumeOptions
+from shoal_common.api.specs import ContainerSpec, DNSConfig, Mount, VolumeOptions
 from shoal_common.api.storage.system_paths import clean_path, is_engine_socket
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.api.values import Value
-from worker.interfaces import CLUSTER_LABEL, NODE_LABEL, TASK_LABEL, ContainerPlan, SandboxPlan
+from worker.interfaces import (
+    CLUSTER_LABEL,
+    CONTAINER_MODE_PREFIX,
+    NODE_LABEL,
+    TASK_LABEL,
+    ContainerPlan,
+    SandboxPlan,
+)
 
 DEFAULT_FILE_MODE = 0o444
 GPU_RESOURCE_KIND = "gpu"
@@ -116,6 +124,21 @@ def without_replaced_files(plan: ContainerPlan) -> ContainerPlan:
     targets = collect_mount_targets(plan)
     binds = tuple((source, target) for source, target in plan.sandbox.binds if target not in targets)
     return replace(plan, sandbox=replace(plan.sandbox, binds=binds))
+
+
+def with_egress_limits(plan: ContainerPlan) -> ContainerPlan:
+    """Take away a container's ways around the egress list of its network. Raises InvalidTaskError."""
+    nameserver, spec = plan.sandbox.egress_nameserver, plan.spec
+    if not nameserver:
+        return plan
+    if bypass := find_bypass(spec, plan.run):
+        raise InvalidTaskError(f"cannot use {bypass[0]}: the task's network has an egress list")
+    # A raw socket can send packets under any MAC address.
+    spec = replace(spec, capability_drop=(*spec.capability_drop, "NET_RAW"))
+    if not plan.sandbox.networks[0].name.startswith(CONTAINER_MODE_PREFIX):
+        # Docker's resolver in the container would forward any name from the host's namespace.
+        spec = replace(spec, dns_config=replace(spec.dns_config or DNSConfig(), nameservers=(nameserver,)))
+    return replace(plan, spec=spec)
 
 
 def build_resource_env(task: AssignedTask) -> tuple[str, ...]:

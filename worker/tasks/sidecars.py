@@ -33,7 +33,7 @@ class MainTask(Value, frozen=True, kw_only=True):
 def with_shared_namespaces(plan: ContainerPlan, main: MainTask, namespaces: tuple[str, ...]) -> ContainerPlan:
     """Return the plan modified to share the given namespaces with the main task's container.
 
-    Sharing the network namespace also shares the main task's DNS configuration.
+    Sharing the network namespace also shares the main task's DNS configuration and egress list.
     """
     container_mode = CONTAINER_MODE_PREFIX + main.container_id
     run_options = plan.run or RunOptions()
@@ -46,5 +46,5 @@ def with_shared_namespaces(plan: ContainerPlan, main: MainTask, namespaces: tupl
     if NETWORK in namespaces:
         # Engines reject additional networks on a container that shares a network namespace.
         network = EngineNetwork(name=container_mode)
-        plan = replace(plan, sandbox=SandboxPlan(networks=(network,), binds=main.sandbox.binds))
+        plan = replace(plan, sandbox=replace(main.sandbox, networks=(network,)))
     return plan

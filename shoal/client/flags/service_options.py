@@ -25,6 +25,7 @@ _FLAG_TYPES: Mapping[ValueSyntax, FlagType] = {
             ValueSyntax.DEVICES,
             ValueSyntax.ROUTES,
             ValueSyntax.NETWORKS,
+            ValueSyntax.DESTINATIONS,
         ),
         LIST,
     ),

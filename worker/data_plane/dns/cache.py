@@ -7,6 +7,7 @@ replayed unchanged except that their TTLs are reduced by the entry's age.
 
 import struct
 from collections import OrderedDict
+from socket import AF_INET, AF_INET6, inet_ntop
 
 import msgspec
 
@@ -24,6 +25,7 @@ _EMPTY_OPT_SIZE = 11
 """Size of an OPT record without options. Options such as cookies make a response client-specific."""
 _KEY_FLAGS = 0x0130
 """Query flags that can affect the response: RD, AD and CD."""
+_ADDRESS_FAMILIES = {(wire.A, 4): AF_INET, (wire.AAAA, 16): AF_INET6}
 
 CacheKey = tuple[bytes, int, bytes, str, bool]
 
@@ -31,6 +33,7 @@ CacheKey = tuple[bytes, int, bytes, str, bool]
 class Record(Value, frozen=True, kw_only=True):
     """A resource record in a response."""
 
+    name_offset: int
     kind: int
     ttl: int
     ttl_offset: int = msgspec.field(name="At")
@@ -135,6 +138,45 @@ def _compute_cache_ttl(
     return min([*lifetimes, *negative_ttls, MAX_TTL])
 
 
+def list_answer_addresses(response: bytes) -> list[str]:
+    """Return the addresses of the question's name, or of the name at the end of its CNAME chain."""
+    sections = _parse_sections(response)
+    if sections is None:
+        return []
+    answers = [(_read_name(response, record.name_offset), record) for record in sections[0]]
+    # The data follows the TTL and its own length.
+    aliases = {
+        owner: _read_name(response, record.ttl_offset + 6)
+        for owner, record in answers
+        if record.kind == wire.CNAME
+    }
+    name = _read_name(response, 12)
+    while name in aliases:
+        name = aliases.pop(name)
+    return [
+        inet_ntop(family, record.rdata)
+        for owner, record in answers
+        if name and owner == name and (family := _ADDRESS_FAMILIES.get((record.kind, len(record.rdata))))
+    ]
+
+
+def _read_name(packet: bytes, offset: int) -> bytes:
+    """Return a possibly compressed name in lowercase wire format, or empty bytes if it is malformed."""
+    name = b""
+    for _ in range(256):  # Pointers can form a loop.
+        if offset >= len(packet):
+            break
+        length = packet[offset]
+        if length == 0:
+            return name.lower() + b"\0"
+        if length >= 0xC0:
+            offset = int.from_bytes(packet[offset : offset + 2]) & 0x3FFF
+        else:
+            name += packet[offset : offset + length + 1]
+            offset += length + 1
+    return b""
+
+
 def _parse_sections(packet: bytes) -> tuple[list[Record], list[Record], list[Record]] | None:
     """Return the answer, authority and additional sections.
 
@@ -151,7 +193,7 @@ def _parse_sections(packet: bytes) -> tuple[list[Record], list[Record], list[Rec
     sections: tuple[list[Record], list[Record], list[Record]] = ([], [], [])
     for section, count in zip(sections, counts, strict=True):
         for _ in range(count):
-            start = _skip_name(packet, offset)
+            name_offset, start = offset, _skip_name(packet, offset)
             if not start or start + 10 > len(packet):
                 return None
             kind, _, ttl, length = struct.unpack_from("!HHIH", packet, start)
@@ -162,7 +204,13 @@ def _parse_sections(packet: bytes) -> tuple[list[Record], list[Record], list[Rec
             if ttl >= 1 << 31:  # RFC 2181, section 8
                 ttl = 0
             section.append(
-                Record(kind=kind, ttl=ttl, ttl_offset=start + 4, rdata=packet[rdata_offset:offset])
+                Record(
+                    name_offset=name_offset,
+                    kind=kind,
+                    ttl=ttl,
+                    ttl_offset=start + 4,
+                    rdata=packet[rdata_offset:offset],
+                )
             )
     return sections
 

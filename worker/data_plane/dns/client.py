@@ -5,10 +5,11 @@ from pathlib import Path
 
 import msgspec
 
-from shoal_common.aio.helper_process import HelperProcess
+from shoal_common.aio.helper_process import HelperProcess, HelperUnavailable
+from shoal_common.api.ids import Id
 from shoal_common.kernel.netns import build_nsenter_prefix
 from shoal_common.system.replaced_code import fingerprint_packages
-from worker.data_plane.dns.zone_update import PROTOCOL, ZoneApplied, ZoneUpdate, diff_zones
+from worker.data_plane.dns.zone_update import PROTOCOL, ListBlocked, ZoneApplied, ZoneUpdate, diff_zones
 from worker.data_plane.plan.zone import DNS_SERVER_PORTS, Zone
 
 
@@ -55,6 +56,20 @@ class DnsServerClient:
             self._bind_errors, self.port = applied.errors, applied.port or self.port
             self._applied_zone = zone
         return self._bind_errors
+
+    async def list_blocked(self, task_id: Id) -> list[str]:
+        """Return the names that a task's egress list has refused, or none if the server is unavailable."""
+
+        async def request() -> list[str]:
+            if await self._process.connect():
+                self._applied_zone = None
+            response = await self._process.exchange(msgspec.msgpack.encode(ListBlocked(task_id=task_id)))
+            return msgspec.msgpack.decode(response, type=list[str])
+
+        try:
+            return await self._process.call_with_retry(request)
+        except HelperUnavailable:
+            return []
 
     async def stop(self) -> None:
         """Stop the process if it is running."""

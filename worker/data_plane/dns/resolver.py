@@ -1,7 +1,7 @@
 """Resolves DNS queries against the zone, based on the client's networks and stack. Performs no I/O."""
 
 from collections.abc import Hashable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from ipaddress import IPv4Address, IPv4Network
 from random import Random
 from socket import AF_INET6, inet_aton, inet_pton
@@ -14,6 +14,7 @@ from shoal_common.api.network.addresses import extract_ipv4, ipv6_prefix_bytes
 from shoal_common.api.values import Value
 from worker.data_plane.dns import wire
 from worker.data_plane.dns.zone_update import diff_by_value
+from worker.data_plane.plan.object_names import GATEWAY_BRIDGE
 from worker.data_plane.plan.zone import (
     DnsClient,
     EngineResolver,
@@ -31,6 +32,8 @@ class Answer(Value, frozen=True, kw_only=True):
 
     records: tuple[bytes, ...] = ()
     code: int = wire.NOERROR
+    limited_task: Id = ""
+    """If set, the name is refused because this task's egress list lacks it."""
 
 
 class Defer(Value, frozen=True):
@@ -41,6 +44,9 @@ class Forward(Value, frozen=True, kw_only=True):
     """Forward an external name to these servers or, if there are none, to the host's."""
 
     upstreams: tuple[str, ...] = ()
+    limited_task: Id = ""
+    """If set, this task's egress list has the name, so it may reach the answer's addresses on `ports`."""
+    ports: frozenset[int] = frozenset()
 
 
 class ForwardToEngine(Value, frozen=True, kw_only=True):
@@ -254,6 +260,24 @@ class Resolver:
         self.networks: Mapping[Id, _NetworkIndex] = networks
         self._clients = {address: client for client in zone.clients for address in client.addresses}
         self._by_gateway = {network.gateway: key for key, network in zone.networks.items() if network.gateway}
+        limited = [(client, client.egress) for client in zone.clients if client.egress is not None]
+        self.limited_tasks = frozenset(egress.task_id for _, egress in limited)
+        self._by_mac = {egress.gateway_mac: client for client, egress in limited if egress.gateway_mac}
+        self._clients |= self._by_mac
+
+    def needs_mac(self, gateway: str) -> bool:
+        """Return True if a source address may not suffice to identify the clients of this gateway."""
+        return bool(self._by_mac) and self._by_gateway.get(gateway) == GATEWAY_BRIDGE
+
+    def identify(self, source: str, mac: str) -> str:
+        """Return the `source` under which to resolve a query from the gateway bridge.
+
+        The engine gives a new task its address as it starts, and may reuse that of a task that just exited.
+        """
+        if mac in self._by_mac:
+            return mac
+        client = self._clients.get(source)
+        return "" if mac and client is not None and client.egress is not None else source
 
     @property
     def gateways(self) -> frozenset[str]:
@@ -303,11 +327,32 @@ class Resolver:
             pointer = _answer_ptr_query(query, networks)
             if pointer is not None:
                 return pointer
+        if client.egress is not None:
+            task_id = client.egress.task_id
+            if ports := _find_listed_ports(client.egress.names, query.name):
+                return Forward(upstreams=client.upstreams, limited_task=task_id, ports=ports)
+            # Forwarding the query would let the task send data to the owner of any domain.
+            return Answer(code=wire.NXDOMAIN, limited_task="" if query.qtype == wire.PTR else task_id)
         if client.resolver is not None:
             return ForwardToEngine(resolver=client.resolver)
         if client.has_egress:
             return Forward(upstreams=client.upstreams)
         return Answer(code=wire.NXDOMAIN)
+
+
+def _find_listed_ports(names: tuple[tuple[str, int], ...], name: bytes) -> frozenset[int]:
+    """Return the ports of the entries that match a name. A wildcard matches subdomains at any depth."""
+    index = _index_names(names)
+    wildcards = (b"\x01*" + name[offset:] for offset in wire.iter_parent_offsets(name))
+    return frozenset(port for key in (name, *wildcards) for port in index.get(key, ()))
+
+
+@lru_cache(maxsize=1024)
+def _index_names(names: tuple[tuple[str, int], ...]) -> Mapping[bytes, Sequence[int]]:
+    index: dict[bytes, list[int]] = {}
+    for name, port in names:
+        index.setdefault(wire.encode_name(name), []).append(port)
+    return index
 
 
 def _answer_address_query(

@@ -5,7 +5,7 @@ library. Other messages go to `slow_path`.
 """
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from socket import AF_INET6, inet_ntop
 from string import hexdigits
@@ -14,7 +14,7 @@ import msgspec
 
 from shoal_common.api.values import Value
 
-A, PTR, AAAA, OPT, ANY = 1, 12, 28, 41, 255
+A, CNAME, PTR, AAAA, OPT, ANY = 1, 5, 12, 28, 41, 255
 IN = 1
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED = 0, 1, 2, 3, 4, 5
 TTL = 1
@@ -119,6 +119,14 @@ def decode_name(name: bytes) -> str:
         labels.append(name[offset + 1 : offset + 1 + name[offset]].decode("ascii", "replace"))
         offset += name[offset] + 1
     return ".".join(labels)
+
+
+def iter_parent_offsets(name: bytes) -> Iterator[int]:
+    """Yield the offset at which each parent domain begins, apart from the root."""
+    offset = name[0] + 1
+    while offset < len(name) - 1:
+        yield offset
+        offset += name[offset] + 1
 
 
 def parse_reverse_name(name: bytes) -> str:

@@ -37,6 +37,12 @@ class ZoneApplied(msgspec.Struct, frozen=True, kw_only=True, tag="taken"):
     """The port that the DNS server listens on at every gateway."""
 
 
+class ListBlocked(msgspec.Struct, frozen=True, kw_only=True, tag="blocked"):
+    """Asks for the names that a task's egress list has refused. The response is a list of strings."""
+
+    task_id: Id
+
+
 # -- Applying and computing updates --------------------------------------------------------------------------
 def apply_zone_update(zone: Zone, update: ZoneUpdate) -> Zone:
     """Return a copy of the zone with the update applied."""

@@ -31,6 +31,7 @@ from worker.data_plane.plan.marks import node_number_for_table
 from worker.data_plane.plan.object_names import (
     ANCHOR_TABLE,
     BRIDGE_PREFIX,
+    EGRESS_TABLE,
     ENCRYPTED_PREFIX,
     GATEWAY_BRIDGE,
     ROUTING_MESH_DEVICE,
@@ -47,7 +48,7 @@ _SO_RCVBUFFORCE, _RECEIVE_BUFFER_SIZE = 33, 4 << 20
 _NFT_MSG_NEWGEN = 0x0A0F  # Includes the nf_tables subsystem ID.
 # NFT_MSG_NEWTABLE, DELTABLE, NEWCHAIN, DELCHAIN
 _TABLE_AND_CHAIN_EVENTS = frozenset({0x0A00, 0x0A02, 0x0A03, 0x0A05})
-_NFT_MSG_NEWCHAIN = 0x0A03
+_NFT_MSG_NEWCHAIN, _NFT_MSG_NEWSETELEM = 0x0A03, 0x0A0C
 _RULE_EVENTS, _ELEMENT_EVENTS = (0x0A06, 0x0A08), (0x0A0C, 0x0A0E)
 _ATTR_TABLE, _ATTR_CHAIN_OR_SET, _ATTR_HOOK, _ATTR_EXPRESSIONS = 1, 2, 4, 4
 _SOURCE_ADDRESSES = ((1, 12), (1, 8))
@@ -56,7 +57,7 @@ _MAX_IGNORED_CHANGES = 500
 """A larger transaction counts as relevant, so that the event loop need not parse the rest."""
 _SMALL_FIREWALL, _BYTES_PER_SECOND, _MAX_BAN_DELAY = 100_000, 10_000, 300.0
 """After a ban, a listing of more than the first size is read again at this average rate."""
-_OWN_TABLES = frozenset({TABLE, SHADOW_TABLE, ANCHOR_TABLE})
+_OWN_TABLES = frozenset({TABLE, SHADOW_TABLE, ANCHOR_TABLE, EGRESS_TABLE})
 _ATTR_GENERATION, _UNKNOWN_GENERATION = 1, 0
 _LINK_GROUP, _NEIGHBOR_GROUP, _RULE_GROUP, _IPV6_RULE_GROUP = 1, 3, 8, 19
 _ADDRESS_GROUPS = 5, 9
@@ -106,7 +107,14 @@ def _is_urgent(kind: int, family: int, attrs: Mapping[int, bytes]) -> bool:
     """Return True if an nftables event may call for a repair."""
     table = _get_string_attribute(attrs, _ATTR_TABLE)
     name = "" if kind in _TABLE_AND_CHAIN_EVENTS else _get_string_attribute(attrs, _ATTR_CHAIN_OR_SET)
-    return is_relevant_change(family, table, name) and (table in _OWN_TABLES or not _is_ban(kind, attrs))
+    return is_relevant_change(family, table, name) and (
+        _is_own_change(kind, table) or not _is_ban(kind, attrs)
+    )
+
+
+def _is_own_change(kind: int, table: str) -> bool:
+    """Return True if the event concerns Shoal's tables, unless the DNS server has allowed an address."""
+    return table in _OWN_TABLES and (kind, table) != (_NFT_MSG_NEWSETELEM, EGRESS_TABLE)
 
 
 def _is_ban(kind: int, attrs: Mapping[int, bytes]) -> bool:
@@ -264,7 +272,9 @@ class TableWatch:
                 # The newest of two base chains with one priority runs first, and Shoal's must precede
                 # Docker's.
                 is_new_hook = kind == _NFT_MSG_NEWCHAIN and _ATTR_HOOK in attrs
-                self._is_harmful = is_new_hook or _get_string_attribute(attrs, _ATTR_TABLE) in _OWN_TABLES
+                self._is_harmful = is_new_hook or _is_own_change(
+                    kind, _get_string_attribute(attrs, _ATTR_TABLE)
+                )
 
     def close(self) -> None:
         self._socket.close()

@@ -201,11 +201,16 @@ def _encode_filter(query: FlowQuery, family: int) -> bytes:
 
 def read_address_set(netlink: Netlink, table: str, name: str, family: int = socket.AF_INET) -> frozenset[str]:
     """Return the elements of an nftables address set."""
-    addresses = set()
+    return frozenset(map(_to_ipv4, read_set_keys(netlink, table, name, family)))
+
+
+def read_set_keys(netlink: Netlink, table: str, name: str, family: int) -> list[bytes]:
+    """Return the keys of an nftables set, as the kernel stores them."""
+    keys = []
+    header = struct.pack("=BBH", family, 0, 0)
     for body in netlink.dump(
-        _GET_ELEMENTS, _NFGENMSG[family] + pack_string(_SET_TABLE, table) + pack_string(_SET_NAME, name)
+        _GET_ELEMENTS, header + pack_string(_SET_TABLE, table) + pack_string(_SET_NAME, name)
     ):
         for element in iter_attribute_payloads(parse_attributes(body, 4).get(_SET_ELEMENTS, b"")):
-            key = parse_attributes(parse_attributes(element)[_ELEMENT_KEY])
-            addresses.add(_to_ipv4(key[_VALUE]))
-    return frozenset(addresses)
+            keys.append(parse_attributes(parse_attributes(element)[_ELEMENT_KEY])[_VALUE])
+    return keys

@@ -18,6 +18,7 @@ _NEW_ELEMENTS, _DELETE_ELEMENTS = NFNL_SUBSYS_NFTABLES << 8 | 12, NFNL_SUBSYS_NF
 _NFGENMSG = {
     "ip": struct.pack("=BBH", socket.AF_INET, 0, 0),
     "ip6": struct.pack("=BBH", socket.AF_INET6, 0, 0),
+    "inet": struct.pack("=BBH", 1, 0, 0),
 }
 _TABLE, _SET, _ELEMENTS = 1, 2, 3
 _ELEMENT, _KEY, _DATA = 1, 1, 2

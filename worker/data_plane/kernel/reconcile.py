@@ -28,10 +28,12 @@ from shoal_common.kernel.rtnetlink import (
     list_routes,
     read_routing_digest,
 )
+from worker.data_plane import learned_addresses
 from worker.data_plane.kernel.bridge_repair import VethReattacher, create_bridge, find_missing_bridges
 from worker.data_plane.kernel.change_monitor import NeighborWatch
 from worker.data_plane.kernel.connection_resets import ConnectionResets
 from worker.data_plane.kernel.conntrack import delete_flows, dump_flows
+from worker.data_plane.kernel.egress import EgressTable
 from worker.data_plane.kernel.host_firewall import HostFirewall
 from worker.data_plane.kernel.interfaces import ContainerInterfaces
 from worker.data_plane.kernel.nft import NftError
@@ -59,6 +61,7 @@ from worker.data_plane.kernel.rulesets import (
 )
 from worker.data_plane.kernel.table_fingerprints import FINGERPRINTS_FILE
 from worker.data_plane.plan.desired import KernelPlan
+from worker.data_plane.plan.egress import TaskEgress
 from worker.data_plane.plan.flows import ServedPort, build_flow_queries, is_stale_flow
 from worker.data_plane.plan.host_firewall import HostTraffic, TaskBridge
 from worker.data_plane.plan.isolation import RELAY_COUNTERS, parse_relayed_bytes
@@ -116,6 +119,16 @@ class KernelReconciler:
             None if namespace is None else str(namespace), history_size=1000, is_shared=True
         )
         self._sandboxes = SandboxTables(runtime and runtime / FINGERPRINTS_FILE)
+        self._egress = EgressTable(
+            self._node_table,
+            lambda task_id: (
+                learned_addresses.read(runtime / learned_addresses.TASKS_DIRECTORY / task_id)
+                if runtime
+                else ()
+            ),
+        )
+        self._is_node_table_intact = False
+        """False if the last pass found that another program may have changed Shoal's tables."""
         self._resets = ConnectionResets(namespace)
         self._interfaces = ContainerInterfaces()
         self._replica_ports = ReplicaPorts(self._netlink)
@@ -145,6 +158,7 @@ class KernelReconciler:
         self, plan: KernelPlan, namespaces: Mapping[Id, tuple[int, int]], *, recheck: bool
     ) -> KernelResult:
         """Run one reconcile pass. `namespaces` maps each task to its PID and network namespace inode."""
+        self._is_node_table_intact = False
         if plan.node_table is None:
             return KernelResult(node_error=NODES_UNKNOWN)
         has_new_tasks = bool(namespaces.items() - self._namespaces.items())
@@ -170,6 +184,17 @@ class KernelReconciler:
             forwarding_error=self._forwarding_error,
             traffic=self._traffic,
         )
+
+    def apply_egress(self, desired: Mapping[str, TaskEgress]) -> str:
+        """Reconcile the egress table, after `apply`. Return an error message, or ""."""
+        try:
+            self._egress.apply(desired, may_have_drifted=not self._is_node_table_intact)
+        except NftError as error:
+            return " ".join(str(error).splitlines()[:1])
+        return ""
+
+    def list_blocked(self, task_id: Id) -> list[str]:
+        return self._egress.list_blocked(task_id)
 
     def _apply_devices(self, plan: KernelPlan, *, recheck: bool) -> dict[str, str]:
         """Reconcile devices and routing rules. Return errors by tunnel key."""
@@ -210,6 +235,7 @@ class KernelReconciler:
             table_change = self._node_table.apply(plan.node_table, recheck=recheck)
         except NftError as error:
             return str(error)
+        self._is_node_table_intact = table_change is TableChange.INCREMENTAL
         before, self._served_ports = self._served_ports, plan.served_ports
         self._delete_stale_flows(None if table_change is TableChange.CREATED else before, plan.served_ports)
         return ""
@@ -356,6 +382,7 @@ class KernelReconciler:
         if f"table ip6 {TABLE}" in self._node_table.run("list tables"):
             self._ipv6_firewall.clear(mark_base)
         try:
+            self._egress.apply({}, may_have_drifted=True)
             remove_tables(self._node_table.ruleset)
         except NftError as error:
             raise OSError(errno.EBUSY, str(error)) from error

@@ -12,7 +12,7 @@ import msgspec
 
 from shoal_common.api.values import Value
 from worker.data_plane.plan.iptables_rules import NON_TERMINATING_TARGETS
-from worker.data_plane.plan.object_names import ANCHOR_TABLE, SHADOW_TABLE, TABLE
+from worker.data_plane.plan.object_names import ANCHOR_TABLE, EGRESS_TABLE, SHADOW_TABLE, TABLE
 from worker.data_plane.plan.packet_filter import (
     ACCEPT,
     DROP,
@@ -41,7 +41,7 @@ _META = {
 }
 _CT = {"state": "state", "status": "state", "mark": "mark", "proto-dst": "asked", "direction": "direction"}
 _FIB = {"daddr": "target type", "saddr": "source type"}
-_MANAGED_TABLES = frozenset({TABLE, SHADOW_TABLE, ANCHOR_TABLE})
+_MANAGED_TABLES = frozenset({TABLE, SHADOW_TABLE, ANCHOR_TABLE, EGRESS_TABLE})
 _IPTABLES_TABLES = frozenset({"filter", "nat", "mangle", "raw", "security"})
 _STATEFUL_MATCHES = frozenset({"limit", "quota", "ct count"})
 """Matches that depend on earlier packets, and so apply to only some of a series of identical packets."""

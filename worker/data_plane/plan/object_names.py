@@ -35,6 +35,8 @@ ANCHOR_TABLE = "shoal_anchor"
 """A table of empty NAT chains, which keeps NAT active for live connections while `TABLE` is replaced."""
 SHADOW_TABLE = "shoal_next"
 """A temporary copy of `TABLE` that filters packets while `TABLE` is replaced."""
+EGRESS_TABLE = "shoal_egress"
+"""An `inet` table in the node's namespace, while a task with an egress list runs there."""
 
 
 _ID_LENGTH = 12

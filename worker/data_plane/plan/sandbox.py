@@ -18,11 +18,11 @@ def find_predefined_network(task: AssignedTask) -> str:
     """Return the predefined engine network that the task requests, or "".
 
     The data plane does not manage such tasks. It cannot forward ports to the engine's `bridge`, so a task
-    that publishes any gets the gateway bridge instead.
+    that publishes any gets the gateway bridge instead. So does one with an egress list.
     """
     attached = {attachment.network_id for attachment in task.attachments}
     for network in task.spec.networks:
-        if network.target == "bridge" and task.has_ingress_ports:
+        if network.target == "bridge" and (task.has_ingress_ports or task.egress is not None):
             continue
         if network.target in PREDEFINED_NETWORKS and network.target not in attached:
             return network.target
@@ -30,7 +30,11 @@ def find_predefined_network(task: AssignedTask) -> str:
 
 
 def build_engine_networks(
-    addresses: Mapping[Id, str], *, uses_gateway: bool, networks: Mapping[Id, OverlayNetwork]
+    addresses: Mapping[Id, str],
+    *,
+    uses_gateway: bool,
+    networks: Mapping[Id, OverlayNetwork],
+    gateway_mac: str = "",
 ) -> tuple[EngineNetwork, ...]:
     """Return the engine networks to connect the container to.
 
@@ -46,7 +50,7 @@ def build_engine_networks(
         )
         for key, address in overlays
     )
-    gateway = (EngineNetwork(name=GATEWAY_BRIDGE),) if uses_gateway else ()
+    gateway = (EngineNetwork(name=GATEWAY_BRIDGE, mac=gateway_mac),) if uses_gateway else ()
     return gateway + overlay_networks
 
 

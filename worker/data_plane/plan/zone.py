@@ -89,6 +89,16 @@ class EngineResolver(Value, frozen=True, kw_only=True):
     """Inode of the network namespace, which guards against PID reuse."""
 
 
+class EgressNames(Value, frozen=True, kw_only=True):
+    """The only outside names that a task may resolve."""
+
+    task_id: Id
+    names: tuple[tuple[str, int], ...] = ()
+    """Each name or wildcard of its list, with the entry's port."""
+    gateway_mac: str = ""
+    """Identifies the task on the gateway bridge, where its IP address is known only after it has started."""
+
+
 class DnsClient(Value, frozen=True, kw_only=True):
     """A local task, identified by the source address of its queries."""
 
@@ -106,6 +116,7 @@ class DnsClient(Value, frozen=True, kw_only=True):
     """The task's upstream nameservers. If empty, the host's are used."""
     resolver: EngineResolver | None = None
     """If set, queried instead of the upstream servers."""
+    egress: EgressNames | None = None
 
 
 class Zone(Value, frozen=True, kw_only=True):

@@ -54,6 +54,7 @@ VALUES = {
     **{f"{check}.{name}": value for check in ("readiness", "primary") for name, value in CHECK.items()},
     "devices": "/dev/kvm",
     "gpus": 1,
+    "egress": [],
     "on-disconnect": "stop",
     "endpoint-affinity": "client-ip",
     "network-ip": "lan=10.9.0.9",

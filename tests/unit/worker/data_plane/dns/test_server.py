@@ -10,6 +10,7 @@ import dns.message
 
 from shoal_common.aio.clock import SystemClock
 from testkit.ports import free_manager_address
+from worker.data_plane.dns.egress import EgressRecorder
 from worker.data_plane.dns.forward import Forwarder, HostNameservers
 from worker.data_plane.dns.server import DnsServer
 from worker.data_plane.plan.zone import NetworkZone, Zone
@@ -33,7 +34,11 @@ async def test_it_moves_to_a_port_that_is_free_at_all_gateways_and_says_where_it
     host = HostNameservers(tmp_path / "resolv.conf")
     with ExitStack() as others:
         async with DnsServer(
-            host_nameservers=host, forwarder=Forwarder(rng, SystemClock()), rng=rng, ports=(first, second)
+            host_nameservers=host,
+            forwarder=Forwarder(rng, SystemClock()),
+            egress=EgressRecorder(tmp_path),
+            rng=rng,
+            ports=(first, second),
         ) as server:
             assert (await server.apply(zone(GATEWAYS[0])), server.port) == ({}, first)
             others.enter_context(socket.create_server((GATEWAYS[1], first)))
@@ -63,6 +68,7 @@ async def test_query_queued_on_an_inherited_socket_is_answered_and_unused_socket
         async with DnsServer(
             host_nameservers=HostNameservers(tmp_path / "resolv.conf"),
             forwarder=Forwarder(rng, SystemClock()),
+            egress=EgressRecorder(tmp_path),
             rng=rng,
             ports=(address[1],),
             inherited_sockets=(udp, tcp, unused),
