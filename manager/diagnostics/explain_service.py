@@ -65,6 +65,7 @@ from manager.web import auth_checks
 from manager.web.certificates.messages import describe_issuance_status
 from manager.web.certificates.plan import find_managed_names
 from manager.web.certificates.selection import find_certificate_fault, iter_host_certificates
+from manager.web.open_ports import explain_bypass, list_bypasses
 from manager.web.routes import (
     find_blocked_routes,
     find_ingress_port_conflict,
@@ -408,8 +409,8 @@ def _explain_ingress(snapshot: Snapshot, service: Service) -> Iterator[Cause]:
             f"`{Suggestion('service why', name)}`"
         )
         yield Cause("forward_auth_not_ready", "forward auth", message)
-    for bypass in auth_checks.warn_auth_bypass(snapshot, service):
-        yield Cause("forward_auth_bypass", "forward auth", bypass)
+    for bypass in list_bypasses(snapshot, service, get_requested_web(snapshot, service)):
+        yield Cause("forward_auth_bypass", "published port", explain_bypass(snapshot, service, bypass))
     port_conflict = find_ingress_port_conflict(snapshot)
     if port_conflict:
         yield Cause("ingress_port_conflict", "hostname", f"HTTP ingress is disabled while {port_conflict}")

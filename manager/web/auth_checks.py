@@ -139,21 +139,6 @@ def _get_public_site(service: Service) -> WebSite | None:
     return None if service.web_secrets[0] else get_allocated_site(service)
 
 
-def warn_auth_bypass(snapshot: Snapshot, service: Service) -> Iterator[str]:
-    """Yield a warning for each published port that bypasses a route's access control."""
-    web = get_requested_web(snapshot, service)
-    if web is None or service.spec.endpoint_spec is None:
-        return
-    protected_ports = {route.port for route in web.routes if _is_protected(service, route)}
-    for port in service.spec.endpoint_spec.ports:
-        if port.target_port in protected_ports:
-            published = port.published_port or f"for {port.target_port}"
-            yield (
-                f"published port {published} bypasses the ingress access rules. Unpublish it with "
-                f"`{Suggestion('service update --publish-rm', port.target_port, service.spec.name)}`"
-            )
-
-
 def warn_exposed_routes(snapshot: Snapshot, before: Service, after: Service | None = None) -> Iterator[str]:
     """Yield a warning for each protected route that a service update or removal makes public.
 

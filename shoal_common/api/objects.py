@@ -194,6 +194,8 @@ class Endpoint(Value, frozen=True, kw_only=True):
     """Network ID -> slot -> the address of the slot's tasks, with prefix length. Only for a stateful service,
     or on a LAN network.
     """
+    closed_ports: tuple[int, ...] = ()
+    """See `Exposure.closed_ports`."""
 
     @property
     def all_ports(self) -> tuple[PortConfig, ...]:
@@ -219,6 +221,8 @@ class Exposure(Value, frozen=True, kw_only=True):
 
     web: Web | None = None
     ports: tuple[PortConfig, ...] = ()
+    closed_ports: tuple[int, ...] = ()
+    """The container ports whose host-mode ports only the task's own host may reach."""
 
 
 class UpdateStatus(Value, frozen=True, kw_only=True):

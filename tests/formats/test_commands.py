@@ -13,6 +13,7 @@ ADDED: dict[str, str] = {
     "Extensions egress": "neither admitted nor forwarded below level 20",
     "Extensions web_http2": "rejected below level 20; an older leader drops it, and its proxy offers HTTP/2",
     "Extensions web_visit": "rejected below level 20; an older leader drops it, and visits no site",
+    "Extensions web_open_port": "an older leader drops it, and neither rejects nor closes a port",
     "command-32 no_undo": "an older leader keeps the replaced data where it can, which is safe",
     "command-70 no_undo": "as for command-32",
 }

@@ -54,6 +54,7 @@ from worker.data_plane.web.driver import lookup_proxy_user
 from worker.interfaces import BridgeNetwork
 
 log = logging.getLogger(__name__)
+_HAS_IPV6_STACK = Path("/proc/net/if_inet6").exists()
 ADDRESS_GRACE = 8.0
 """Seconds before a missing address is reported, which moves tasks. It may return, or be replaced."""
 EXTERNAL_CHANGE_INTERVAL = 1.0
@@ -435,6 +436,7 @@ class KernelDatapath:
             proxy_uid=self._proxy_user,
             dns_port=self._dns.port,
             ipv6_relayed_ports=self._relayed_ports(state),
+            has_ipv6_stack=_HAS_IPV6_STACK,
         )
         plan = build_plan(services, previous=self._desired)
         if self._full_checks.claim(state, self._clock.monotonic(), recheck=recheck):

@@ -5,8 +5,7 @@ Only new hostnames and networks are rejected, so that a service that already has
 
 from manager.queries.nodes.plaintext import find_bypasses, get_mesh_port, is_mesh_in_use, list_members
 from manager.store.snapshot import Snapshot
-from manager.web.routes import get_service_middlewares, should_use_traefik_labels
-from manager.web.traefik.labels import has_traefik_routers, translate_labels
+from manager.web.routes import translate_service
 from shoal_common.api.errors import FailedPrecondition
 from shoal_common.api.ingress.web import WebRoute
 from shoal_common.api.objects import Service
@@ -34,7 +33,5 @@ def check_web_encryption(snapshot: Snapshot, after: Service, before: Service | N
 
 def _list_routes(snapshot: Snapshot, service: Service) -> tuple[WebRoute, ...]:
     """Return the routes that a service asks for. It need not be in the snapshot."""
-    web, labels = service.extensions.web, service.spec.labels
-    if web is None and has_traefik_routers(labels) and should_use_traefik_labels(snapshot):
-        web = translate_labels(labels, get_service_middlewares(snapshot, service)).web
+    web = service.extensions.web or translate_service(snapshot, service, service.spec.labels)
     return () if web is None else web.routes

@@ -30,6 +30,7 @@ from manager.diagnostics.checks.ingress.requests import check_requests
 from manager.diagnostics.checks.ingress.web import (
     check_forward_auth,
     check_ingress_nodes,
+    check_open_ports,
     check_traefik_labels,
 )
 from manager.diagnostics.checks.services.autoscaling import check_autoscaling
@@ -156,6 +157,7 @@ def build_cluster_status(
         *unless_partial(check_subnets(snapshot)),
         *check_ingress_nodes(snapshot),
         *check_forward_auth(full_snapshot or snapshot, services),
+        *check_open_ports(full_snapshot or snapshot, services),
         *check_traefik_labels(snapshot),
         *check_manager_count(snapshot),
         *grouped(lambda some: check_host_access(snapshot, some)),

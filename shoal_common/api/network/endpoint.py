@@ -234,6 +234,8 @@ class ServiceEndpoint(Value, frozen=True, kw_only=True):
     """False if no backend can have `protocols` or `rewrites`, which spares nodes the search."""
     expects_task: bool = False
     """True unless the service is stopped or keeps crashing, so clients may wait for a task."""
+    closed_ports: tuple[int, ...] = ()
+    """The container ports whose host-mode ports only the task's own host may reach."""
 
     @property
     def all_ports(self) -> tuple[PortConfig, ...]:

@@ -116,6 +116,8 @@ class Extensions(Value, frozen=True, kw_only=True):
     """`off` if Shoal must not request the service's routes to check a deployment."""
     web_http2: bool = False
     """Offer HTTP/2 for the service's hostnames, even if HAProxy then hides that a response was cut off."""
+    web_open_port: bool = False
+    """Accept published ports that bypass the routes' access rules, including those from Traefik labels."""
     schedule: Schedule | None = None
     """Schedule on which a job runs."""
     files_in_place: tuple[str, ...] = ()

@@ -78,7 +78,7 @@ class ConnectionResets:
 
     def apply(self, plan: KernelPlan, namespaces: Mapping[Id, tuple[int, int]]) -> None:
         """Call after the rules are programmed, so that clients reconnect to another task."""
-        has_ipv6 = plan.node_table is not None and plan.node_table.ipv6 is not None
+        has_ipv6 = plan.forwards_ipv6
         self._check_vips(plan, namespaces)
         self._check_ports(plan, namespaces, has_ipv6=has_ipv6)
         self._reset_lost(plan.lost, namespaces, has_ipv6=has_ipv6)

@@ -198,7 +198,7 @@ class KernelReconciler:
 
     def _apply_devices(self, plan: KernelPlan, *, recheck: bool) -> dict[str, str]:
         """Reconcile devices and routing rules. Return errors by tunnel key."""
-        has_ipv6 = plan.node_table is not None and plan.node_table.ipv6 is not None
+        has_ipv6 = plan.forwards_ipv6
         device_names = (frozenset(plan.tunnels), plan.bridges)
         has_new_devices = (device_names, has_ipv6) != (self._device_names, self._has_ipv6)
         self._device_names, self._has_ipv6 = device_names, has_ipv6

@@ -16,6 +16,7 @@ from shoal_common.api.network.addresses import MIN_IPV6_MTU
 from shoal_common.api.network.endpoint import OverlayNetwork, Peer
 from shoal_common.api.values import Value
 from worker.data_plane.plan.balancing import DRAW_MAP, build_draw_chains, build_draw_map, select_draw_sizes
+from worker.data_plane.plan.closed_ports import list_closed_ports, with_closed_ports
 from worker.data_plane.plan.encryption import (
     ENCRYPTED_OVERHEAD,
     CryptNode,
@@ -131,6 +132,11 @@ class KernelPlan(Value, frozen=True, kw_only=True):
     def has_http_ingress(self) -> bool:
         return self.node_table is not None and "web" in self.node_table.sets
 
+    @property
+    def forwards_ipv6(self) -> bool:
+        ipv6 = self.node_table and self.node_table.ipv6
+        return ipv6 is not None and "published6" in ipv6.sets
+
 
 EMPTY_KERNEL_PLAN = KernelPlan()
 
@@ -173,6 +179,8 @@ class NodeRules(Value, frozen=True, kw_only=True):
     """Ports whose IPv6 clients the daemon proxies. None means all ports, because this host must not forward
     IPv6 or no service needs it.
     """
+    closed_ports: frozenset[int] = frozenset()
+    has_ipv6_stack: bool = True
 
     @property
     def port_settings(self) -> PortSettings:
@@ -216,6 +224,7 @@ class NodeRules(Value, frozen=True, kw_only=True):
         if self.ipv6_relayed_ports is not None:
             ipv6 = build_ipv6_table(ports, self.topology, bridges=self.bridges, mark_base=self.mark_base)
         table = Table(family="ip", name=TABLE, chains=chains, sets=sets, ipv6=ipv6)
+        table = with_closed_ports(table, self.closed_ports, has_ipv6=self.has_ipv6_stack)
         return _with_draws(table, sizes).with_groups(groups)
 
     def adapt_table(self, table: Table, old: NodeRules) -> Table | None:
@@ -254,6 +263,8 @@ class _LayoutInputs(Value, frozen=True, kw_only=True):
     proxy_uid: int
     dns_port: int
     ipv6_relayed_ports: frozenset[Port] | None
+    closed_ports: frozenset[int]
+    has_ipv6_stack: bool
 
 
 def build_kernel_plan(
@@ -268,6 +279,7 @@ def build_kernel_plan(
     proxy_uid: int = 0,
     dns_port: int = DNS_SERVER_PORTS[0],
     ipv6_relayed_ports: frozenset[Port] | None = None,
+    has_ipv6_stack: bool = True,
     previous: KernelPlan = EMPTY_KERNEL_PLAN,
 ) -> KernelPlan:
     """Compute the desired kernel state.
@@ -277,6 +289,7 @@ def build_kernel_plan(
     - `conflicts`: published ports that other processes use.
     - `proxy_uid`, `dns_port`: the HTTP ingress proxy's user ID and the DNS server's port.
     - `ipv6_relayed_ports`: see `NodeRules`.
+    - `has_ipv6_stack`: False if the kernel has no IPv6 at all.
     - `previous`: the last result, whose parts are reused if their inputs are unchanged.
     """
     view = state.view
@@ -299,6 +312,8 @@ def build_kernel_plan(
         proxy_uid=proxy_uid,
         dns_port=dns_port,
         ipv6_relayed_ports=ipv6_relayed_ports,
+        closed_ports=list_closed_ports(state),
+        has_ipv6_stack=has_ipv6_stack,
     )
     plan = previous if layout == previous.layout else _build_layout(layout)
     assert plan.node is not None
@@ -403,6 +418,8 @@ def _build_layout(inputs: _LayoutInputs) -> KernelPlan:
         has_wireguard=view.wireguard is not None,
         requires_wireguard=view.requires_wireguard,
         ipv6_relayed_ports=inputs.ipv6_relayed_ports,
+        closed_ports=inputs.closed_ports,
+        has_ipv6_stack=inputs.has_ipv6_stack,
     )
     return KernelPlan(
         tunnels={tunnel.device: tunnel for tunnel in tunnels},

@@ -1,4 +1,4 @@
-"""Diagnostic checks for HTTP ingress: failing ingress nodes, forward auth and ignored Traefik routers."""
+"""Diagnostic checks for HTTP ingress: failing nodes, forward auth, open ports and ignored Traefik routers."""
 
 from collections.abc import Iterator, Sequence
 
@@ -8,9 +8,11 @@ from manager.queries.services.sites import get_allocated_routes
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.auth_checks import find_auth_errors
+from manager.web.open_ports import describe_bypass, is_closed, list_bypasses
 from manager.web.routes import (
     find_ingress_port_conflict,
     get_console_hostname,
+    get_requested_web,
     get_traefik_routes,
     group_failed_ingress_nodes,
     list_ingress_nodes,
@@ -100,6 +102,32 @@ def check_forward_auth(cluster_snapshot: Snapshot, services: Sequence[Service]) 
                     details={"services": [service.spec.name]},
                 ),
                 details={"service": service.spec.name},
+            )
+
+
+def check_open_ports(cluster_snapshot: Snapshot, services: Sequence[Service]) -> Iterator[Problem]:
+    """Yield a problem for each port that bypasses a route's access rules, or a note if it is closed."""
+    for service in services:
+        name = service.spec.name
+        web = get_requested_web(cluster_snapshot, service)
+        for bypass in list_bypasses(cluster_snapshot, service, web):
+            port, is_note = bypass.port, is_closed(cluster_snapshot, bypass)
+            type_name = "port-closed" if is_note else "port-bypass"
+            yield Problem(
+                type_key=f"{type_name} {port.published_port}:{port.target_port}",
+                kind=Kind.SERVICE,
+                ids=(service.id,),
+                title=f"A published port of {name} {'is closed' if is_note else 'bypasses its access rules'}",
+                reason=describe_bypass(cluster_snapshot, service, bypass),
+                remediation=Remediation(
+                    code="unpublish_port",
+                    text="Unpublish the port, also in the service's file. To let everyone use it, set "
+                    "--web-open-port instead",
+                    command=Suggestion("service update --publish-rm", port.target_port, name),
+                    details={"service": name},
+                ),
+                is_note=is_note,
+                details={"service": name},
             )
 
 

@@ -33,7 +33,7 @@ CHECK = {
     "retries": 5,
 }
 SAMPLES = {
-    "true": "update-reserve update-no-reserve "
+    "true": "update-reserve update-no-reserve web-open-port "
     "endpoint-prefer-local files-in-place stateful ordered-start web.sticky web.compress web.plain "
     "web.strip-prefix web-http2 oom-kill-disable privileged",
     "off": "web-visit",

@@ -12,7 +12,7 @@ from shoal_common.api.commands import ChangeTeams, CreateService, RemoveService,
 from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.ingress.web import WebLogin, WebProxyConfig, WebRoute, WebSite
 from shoal_common.api.objects import Config
-from shoal_common.api.specs import ConfigSpec, PortConfig
+from shoal_common.api.specs import ConfigSpec
 from testkit.assertions import GoldenTable, mentions, raises_code
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.web.test_routes import SWARM, create, done, endpoint, put, told, update
@@ -103,16 +103,6 @@ def test_nobody_gets_in_by_a_service_that_not_everybody_can_ask(asked: dict[str,
     assert any(
         one.code == "forward_auth_unavailable" and mentions(one.title, "name-wiki") for one in problems
     )
-
-
-def test_a_published_port_that_leads_past_the_sign_on_is_named() -> None:
-    port = PortConfig(target_port=80, published_port=8080)
-    snapshot = done(SWARM, create("auth", SIGN_ON))
-    command = create("wiki", WIKI, login=FREE, ports=(port,))
-    assert any(mentions(warning, 8080) for warning in admit(snapshot, command).warnings)
-    snapshot = done(snapshot, command)
-    assert "service update --publish-rm 80 name-wiki" in reasons(snapshot)[0]
-    assert not admit(snapshot, update(snapshot.services["wiki"], WIKI, login=FREE, sticky=True)).warnings
 
 
 @pytest.mark.parametrize(
