@@ -4,6 +4,7 @@ each client.
 
 import shlex
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
@@ -35,7 +36,7 @@ class Visitor:
     """Someone outside who asks every node for a name."""
 
     def __init__(self, host: Host, cluster: Cluster) -> None:
-        self._host = host
+        self.host = host
         self._cluster = cluster
 
     def can_view(self, address: str) -> set[str]:
@@ -44,13 +45,13 @@ class Visitor:
         found = set()
         for node in self._cluster.daemons.values():
             flags = curl_flags("-s", "--compressed", "-m", "5", "-w", "%{http_code}", "-H", f"Host: {name}")
-            said = self._host.run("sh", "-c", f"curl {shlex.join(flags)} {node.address}/{path}; true")
+            said = self.host.run("sh", "-c", f"curl {shlex.join(flags)} {node.address}/{path}; true")
             text, status = said[:-3].strip(), said[-3:]
             found.add(text if status == "200" else status)
         return found
 
     def fetch_headers(self, node: Daemon, name: str, path: str) -> str:
-        return self._host.run("curl", "-sfI", "-H", f"Host: {name}", f"{node.address}{path}").lower()
+        return self.host.run("curl", "-sfI", "-H", f"Host: {name}", f"{node.address}{path}").lower()
 
     def wait_for(self, address: str, answer: str) -> None:
         wait_until(
@@ -127,6 +128,83 @@ def test_labels_for_traefik_are_served_until_it_runs(manager: Daemon, visitor: V
     visitor.wait_for("old.example", "old")
     manager.shoal("swarm", "update", "--traefik-labels=false")
     visitor.wait_for("old.example", "000")
+    manager.remove_services()
+
+
+def test_replacing_traefik_leaves_no_way_past_its_password(cluster, manager, visitor):
+    """Every kind of published port is tried from another host, another node, a container and its own node."""
+    create = ("service", "create", "--detach", "--no-resolve-image", "--stop-grace-period=100ms")
+    ports = ("-p=8000:3000", "-p=mode=host,published=8001,target=3000", "-p=mode=host,target=3000")
+
+    def route(name):
+        labels = (
+            f"routers.{name}.rule=Host(`{name}.example`)",
+            f"services.{name}.loadbalancer.server.port=3000",
+        )
+        return [f"--name={name}", *(f"--label=traefik.http.{label}" for label in labels)]
+
+    with fails_with(8000, "wiki.example", "web_open_port"):
+        manager.docker(
+            *(*create, ports[0], "--label=io.shoal.web=wiki.example=3000"),
+            *("--label=io.shoal.web.allow=192.0.2.1", *serving("wiki")),
+        )
+    manager.docker(
+        *(*create, "--name=proxy", "--replicas=1", "--constraint=node.labels.none==true"),
+        "--label=traefik.http.middlewares.staff.basicauth.users=ann:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=",
+        *("localhost/traefik:v3", "--entrypoints.web.http.middlewares=staff@swarm"),
+        "--providers.swarm.exposedByDefault=false",
+    )
+    manager.docker(*create, *route("hidden"), *serving("hidden"))
+    manager.shoal(
+        *(*create, *route("wiki"), "--label=traefik.enable=true", "--constraint=node.role==manager"),
+        *(*ports, f"-p={manager.address}:8002:3000", *serving("wiki")),
+    )
+    (task,) = manager.wait_running("wiki", 1)
+    (dynamic,) = {port["PublishedPort"] for port in task["Status"]["PortStatus"]["Ports"]} - {8001}
+    worker = next(daemon for daemon in cluster.daemons.values() if daemon is not manager)
+    for host, address in ((manager.host, "fd00:d00::1"), (visitor.host, "fd00:d00::2")):
+        host.run("ip", "address", "add", f"{address}/64", "dev", "eth0", "nodad")
+    container = task["Status"]["ContainerStatus"]["ContainerID"]
+    origins = {
+        "host": (visitor.host.run, manager.address),
+        "host through another node": (visitor.host.run, worker.address),
+        "host over IPv6": (visitor.host.run, "[fd00:d00::1]"),
+        "other node": (worker.host.run, manager.address),
+        "container": (partial(manager.engine, "exec", container), manager.address),
+        "own node": (manager.host.run, "127.0.0.1"),
+    }
+
+    def list_open_ports():
+        found = {}
+        for origin, (run, address) in origins.items():
+            request = (
+                f"busybox timeout 2 busybox wget -qO- http://{address}:$port/ | grep -q wiki && echo $port"
+            )
+            script = f"for port in 8000 8001 8002 {dynamic}; do ({request}) 2>&- & done; wait"
+            found[origin] = set(map(int, run("sh", "-c", script).split()))
+        return found
+
+    everywhere = {8000, 8001, dynamic}
+    opened = dict.fromkeys(("host", "other node", "container"), everywhere | {8002})
+    opened |= {"host through another node": {8000}, "host over IPv6": everywhere, "own node": everywhere}
+    closed = {origin: ports & {8002} for origin, ports in opened.items()} | {"own node": everywhere}
+
+    manager.shoal("swarm", "update", "--traefik-labels")
+    manager.docker("service", "rm", "proxy")
+    visitor.wait_for("wiki.example", "401")
+    assert visitor.can_view("hidden.example") == {"404"}
+    credentials = ("-u", "ann:password", "-H", "Host: wiki.example")
+    assert visitor.host.run("curl", "-s", *credentials, worker.address).strip() == "wiki"
+    assert list_open_ports() == closed
+
+    manager.shoal("service", "update", "--detach", "--web-open-port", "wiki")
+    wait_until(lambda: list_open_ports() == opened, what="the option has opened the ports")
+    assert [own["ID"] for own in manager.tasks("wiki")] == [task["ID"]]
+    # A Traefik without these settings replaces them.
+    manager.docker(*create, "--name=proxy", "--constraint=node.labels.none==true", "localhost/traefik:v3")
+    manager.docker("service", "rm", "proxy")
+    visitor.wait_for("hidden.example", "hidden")
+    manager.shoal("swarm", "update", "--traefik-labels=false")
     manager.remove_services()
 
 

@@ -73,11 +73,18 @@ def has_backup_options(service: Service) -> bool:
     return bool(options.backup_schedule or options.backup_keep or options.backup_cmd or options.restore_cmd)
 
 
-def _is_set_up_like_traefik(spec: ServiceSpec) -> bool:
+def mentions_traefik_settings(spec: ServiceSpec) -> bool:
     container = spec.task_template.container
     files = [mount.target for mount in container.mounts]
     files += (config.file.name for config in container.configs if config.file is not None)
-    if _TRAEFIK_SETTING.search("\n".join((*container.command, *container.args, *container.env, *files))):
+    return bool(
+        _TRAEFIK_SETTING.search("\n".join((*container.command, *container.args, *container.env, *files)))
+    )
+
+
+def _is_set_up_like_traefik(spec: ServiceSpec) -> bool:
+    container = spec.task_template.container
+    if mentions_traefik_settings(spec):
         return True
     # The settings may be part of the image.
     ports = () if spec.endpoint_spec is None else spec.endpoint_spec.ports

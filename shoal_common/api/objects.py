@@ -16,6 +16,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.images.image_updates import ImageUpdateState
 from shoal_common.api.ingress.certificates import AcmeAccount, ChallengeRecord, IssuanceAttempt
 from shoal_common.api.ingress.dns_failover import DnsState
+from shoal_common.api.ingress.traefik import TraefikSettings
 from shoal_common.api.ingress.traffic import ErrorCheck
 from shoal_common.api.ingress.web import Web, WebSite
 from shoal_common.api.network.addresses import derive_ipv6
@@ -887,6 +888,8 @@ class Cluster(Value, frozen=True, kw_only=True, tag="cluster", tag_field="t"):
     predecessors: Mapping[Id, int] = {}
     """The clusters that this one was restored from, each with the time of the restored state, or 0."""
     dns: DnsState | None = None
+    traefik: TraefikSettings | None = None
+    """The settings of the Traefik that was last removed or stopped. Read them with `get_traefik_settings`."""
 
 
 # Each class has a tag that identifies its type in the Raft log and in snapshots.

@@ -467,6 +467,7 @@ def _redact_cluster(cluster: Cluster) -> Cluster:
         feature_level=cluster.feature_level,
         spec=ClusterSpec(labels=labels),
         root_ca=RootCA(cert=cluster.root_ca.cert),
+        traefik=cluster.traefik,  # no view shows it, but the routes of the team's services depend on it
     )
 
 

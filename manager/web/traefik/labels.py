@@ -112,7 +112,11 @@ def has_traefik_routers(labels: Mapping[str, str]) -> bool:
     has_routers = any(
         name.lower().startswith((ROUTER_PREFIX, _TCP_ROUTER_PREFIX, _V1_RULE_LABEL)) for name in labels
     )
-    return has_routers and _get_label(labels, "traefik.enable").lower() in ("", *_TRUE_VALUES)
+    return has_routers and get_label(labels, "traefik.enable").lower() in ("", *_TRUE_VALUES)
+
+
+def is_true(value: str) -> bool:
+    return value.lower() in _TRUE_VALUES
 
 
 def translate_labels(
@@ -146,7 +150,7 @@ def file_routers_to_labels(routers: Mapping[str, Mapping[str, str]]) -> Options:
 
 
 # -- per-service parsing -------------------------------------------------------------------------------------
-def _get_label(labels: Mapping[str, str], name: str) -> str:
+def get_label(labels: Mapping[str, str], name: str) -> str:
     """Return a label's value. Traefik label names are case-insensitive."""
     return next((value.strip() for label, value in labels.items() if label.lower() == name), "")
 
@@ -376,7 +380,7 @@ def translate_services(
     results = {}
     for key, labels in services.items():
         unsupported = []
-        if has_traefik_routers(labels) and _get_label(labels, _V1_RULE_LABEL):
+        if has_traefik_routers(labels) and get_label(labels, _V1_RULE_LABEL):
             unsupported.append(f"{_V1_RULE_LABEL}: Traefik v1 rules are not supported")
         in_use, access_control_labels = list[Router](), list[str]()
         for router in [claim.router for claim in claims if claim.service == key]:

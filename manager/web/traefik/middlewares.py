@@ -100,13 +100,13 @@ def find_referenced_middlewares(
 ) -> dict[str, Options]:
     """Return the definitions of the named middlewares, following chains."""
     middlewares: dict[str, Options] = {}
-    pending = [_canonical_name(name) for name in names]
+    pending = [canonical_name(name) for name in names]
     while pending:
         name = pending.pop()
         if name in definitions and name not in middlewares:
             middlewares[name] = definitions[name]
             chained = split_comma_list(definitions[name].get("chain.middlewares", ""))
-            pending += [_canonical_name(other, name) for other in chained]
+            pending += [canonical_name(other, name) for other in chained]
     return middlewares
 
 
@@ -118,22 +118,29 @@ class TraefikFile(NamedTuple):
     """Not served, but their scopes are reserved."""
 
 
+def load_yaml(data: bytes) -> object:
+    """Raise ValueError for a file that is invalid or too large."""
+    try:
+        _check_expanded_size(data)
+        return yaml.load(data, yaml.CSafeLoader)
+    except yaml.YAMLError as error:
+        raise ValueError(f"invalid YAML: {' '.join(str(error).split())[:200]}") from error
+
+
 @lru_cache(maxsize=16)
 def parse_traefik_file(data: bytes) -> TraefikFile:
     """Parse a YAML configuration file. Raises ValueError."""
-    try:
-        _check_expanded_size(data)
-        content = yaml.load(data, yaml.CSafeLoader)
-    except yaml.YAMLError as error:
-        raise ValueError(f"invalid YAML: {' '.join(str(error).split())[:200]}") from error
-    http = content.get("http") if isinstance(content, dict) else None
+    content = load_yaml(data)
+    if not isinstance(content, dict):
+        content = {}
+    http = content.get("http")
     if not isinstance(http, dict):
         http = {}
     middlewares, routers = http.get("middlewares"), http.get("routers")
     if not isinstance(middlewares, dict) and not isinstance(routers, dict):
         raise ValueError("missing `http.middlewares` or `http.routers` section")
     # The default TLS options apply to every router that does not select others.
-    if any(name.startswith("options.default.clientauth") for name, _ in _flatten(content.get("tls"))):
+    if any(name.startswith("options.default.clientauth") for name, _ in flatten_options(content.get("tls"))):
         raise ValueError("client certificate authentication in tls.options.default is not supported")
     return TraefikFile(_flatten_section(middlewares), _flatten_section(routers))
 
@@ -168,14 +175,14 @@ def _flatten_section(section: object) -> dict[str, Options]:
     """Return the flattened options of each middleware or router, keyed by `NAME@file`."""
     if not isinstance(section, dict):
         return {}
-    return {f"{name}@{FILE_PROVIDER}": dict(_flatten(options)) for name, options in section.items()}
+    return {f"{name}@{FILE_PROVIDER}": dict(flatten_options(options)) for name, options in section.items()}
 
 
-def _flatten(value: object, path: str = "") -> Iterator[tuple[str, str]]:
+def flatten_options(value: object, path: str = "") -> Iterator[tuple[str, str]]:
     """Yield nested options as label-style (dotted key, value) pairs."""
     if isinstance(value, dict) and value:
         for key, child in value.items():
-            yield from _flatten(child, f"{path}.{key}".lower().removeprefix("."))
+            yield from flatten_options(child, f"{path}.{key}".lower().removeprefix("."))
     elif isinstance(value, list):
         yield path, ",".join(map(str, value))
     else:
@@ -187,7 +194,7 @@ def split_comma_list(text: str) -> list[str]:
     return [entry.strip() for entry in text.split(",") if entry.strip()]
 
 
-def _canonical_name(name: str, chain: str = "") -> str:
+def canonical_name(name: str, chain: str = "") -> str:
     """Return the key under which a middleware is defined.
 
     In a chain from a file, unqualified names refer to the file provider.
@@ -218,7 +225,7 @@ def _walk_chains(
     if depth > _MAX_CHAIN_DEPTH:
         raise UnsupportedMiddleware(f"chain {chain} contains a circular reference")
     for name in names:
-        key = _canonical_name(name, chain)
+        key = canonical_name(name, chain)
         raw_options = definitions.get(key)
         if not raw_options:
             raise UnsupportedMiddleware(f"{key} {_explain_undefined(key)}")
