@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from integration.faults.rig import IMAGE, running
+from shoal.client.upgrade_steps import list_upgrade_steps
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import run
@@ -35,6 +36,13 @@ services:
     ports: ["8000:80"]
     deploy: {{placement: {{constraints: [node.role==worker]}}}}
     x-shoal: {{web: [{HOST_NAME}=80]}}
+  wiki:
+    image: {IMAGE}
+    init: true
+    command: sh -c 'echo wiki >/tmp/index.html; exec httpd -f -h /tmp'
+    ports: ["8001:80", {{mode: host, target: 80, published: 8002}}]
+    deploy: {{placement: {{constraints: [node.role==worker]}}}}
+    x-shoal: {{web: {{routes: [wiki.test=80], allow: [192.0.2.1]}}}}
 secrets: {{page: {{file: page}}}}
 """
 
@@ -63,12 +71,19 @@ def test_upgrade_fails_no_request_and_restarts_no_container(cluster, tmp_path):
         request = ("curl", "-fsm", "10", "-H", f"Host: {HOST_NAME}", *addresses)
         wait_until(lambda: run(visitor.command(*request)) == text * 2, what=f"both nodes serve {text}")
 
+    def count_open_ports():
+        urls = " ".join(f"{worker.address}:{port}" for port in (8001, 8002))
+        return visitor.run("sh", "-c", f"curl -sm 1 {urls}; true").count("wiki")
+
     (tmp_path / "compose.yaml").write_text(COMPOSE_FILE)
     (tmp_path / "page").write_text("one")
     shoal(previous, "up", "-d")
     wait_for_page("one")
     containers = running(cluster)
     assert level(manager) < FEATURE_LEVEL
+    wait_until(lambda: count_open_ports() == 2, what="both ports bypass the address restriction")
+    (step,) = list_upgrade_steps(manager.get("/services"))
+    assert step.lines == ("shop_wiki: port 8001 (wiki.test)", "shop_wiki: port 8002 (wiki.test)")
 
     load = {"target": "/", "keep_alive_clients": 0, "one_shot_clients": 1, "pause": 0.2, "timeout": 30}
     with (
@@ -86,6 +101,7 @@ def test_upgrade_fails_no_request_and_restarts_no_container(cluster, tmp_path):
         assert traffic.failures == []
         assert {sample.via for sample in traffic.samples} == set(addresses)
     assert running(cluster) == containers
+    wait_until(lambda: count_open_ports() == 0, what="the upgrade has closed both ports")
 
     (tmp_path / "page").write_text("two")
     shoal(REPOSITORY, "up", "-d")

@@ -17,8 +17,9 @@ from manager.web.routes import translate_service
 from shoal_common.api.changes import Put
 from shoal_common.api.errors import FeatureLevelTooLow, InvalidArgument
 from shoal_common.api.features import LEVEL_3_0
-from shoal_common.api.ingress.bypasses import OPEN_PORTS_LABEL, Bypass, find_bypasses
+from shoal_common.api.ingress.bypasses import Bypass, find_bypasses
 from shoal_common.api.ingress.web import Web
+from shoal_common.api.labels import OPEN_PORTS_LABEL
 from shoal_common.api.objects import LOOPBACK, Service
 from shoal_common.text.suggestion import Suggestion
 

@@ -9,10 +9,10 @@ hide which one that is, and each of these settings only restricts access.
 
 import re
 import shlex
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from posixpath import join, normpath
+lazy import tomllib
 
 from manager.store.indexes import get_published_ports
 from manager.web.traefik import labels as traefik

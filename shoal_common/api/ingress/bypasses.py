@@ -9,12 +9,6 @@ from typing import NamedTuple
 from shoal_common.api.ingress.web import Web, WebRoute, WebRules
 from shoal_common.api.specs import PortConfig
 
-OPEN_PORTS_LABEL = "io.shoal.upgrade-open-ports"
-"""Cluster label with the IDs of the services that get `web_open_port` when the upgrade from 2.0.0 ends.
-
-The managers of 2.0.0 can't store the option itself.
-"""
-
 
 class Bypass(NamedTuple):
     """A TCP port that is published on all addresses, and leads to a protected route's container port."""

@@ -267,7 +267,7 @@ async def test_new_exempt_path_and_new_port_wait_for_the_new_tasks(rig):
     old, new = (WebLogin(service="sso", port=80, free=free) for free in (("/a/b", "/c"), ("/a", "/d")))
     spec, extensions = site("slow", login=new)
     spec = replace(spec, endpoint_spec=EndpointSpec(ports=(replace(PORT.ports[0], target_port=80),)))
-    await deploy_all(rig, site("v1", login=old), (spec, extensions))
+    await deploy_all(rig, site("v1", login=old), (spec, replace(extensions, web_open_port=True)))
     for expected in ((("/a/b",), "127.0.0.1"), (new.free, "")):
         assert (
             get_site(rig).routes[0].rules.login.free,

@@ -16,8 +16,8 @@ from shoal_common.api.cluster_spec import TRAEFIK_LABELS
 from shoal_common.api.commands import UpdateService
 from shoal_common.api.errors import FeatureLevelTooLow, InvalidArgument
 from shoal_common.api.features import LEVEL_3_0
-from shoal_common.api.ingress.bypasses import OPEN_PORTS_LABEL
 from shoal_common.api.ingress.web import Web, WebLogin, WebRoute
+from shoal_common.api.labels import OPEN_PORTS_LABEL
 from shoal_common.api.objects import Service
 from shoal_common.api.services.service_options import SUBOPTIONS, Effect
 from shoal_common.api.specs import PortConfig
