@@ -19,8 +19,9 @@ from node_agent.config import Config
 from node_agent.host.addresses import read_ipv6_addresses, read_routed_networks
 from node_agent.host.disks import stat_disks
 from node_agent.host.reboot import find_reboot_obstacle
+from node_agent.state.copies import UPGRADE_DIR
 from node_agent.state.quarantine import read_summaries
-from node_agent.upgrade.installation import UPGRADE_DIR, detect_host_updates, inspect_installation
+from node_agent.upgrade.installation import detect_host_updates, inspect_installation
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.watched_value import WatchedValue
 from shoal_common.api.access.host_paths import host_access_for_volume

@@ -647,7 +647,14 @@ def local_state(daemon: Daemon) -> str:
 
 def test_locked_managers_need_the_key_and_their_containers_do_not(cluster: Cluster) -> None:
     m1, m2, m3 = three(cluster)
+    snapshots = [daemon.folder / "data/upgrade/before-upgrade-20270101T000000Z.snap" for daemon in (m1, m3)]
+    for path in snapshots:
+        path.parent.mkdir(exist_ok=True)
+        m1.shoal("cluster", "snapshot", "save", str(path))
+    saved = [path.read_bytes() for path in snapshots]
+    assert b"PRIVATE KEY" in saved[0]
     m1.docker("swarm", "update", "--autolock")
+    assert [b"PRIVATE KEY" in path.read_bytes() for path in snapshots[0].parent.iterdir()] == [False]
     first = m1.docker("swarm", "unlock-key", "-q")
     assert first.startswith("SWMKEY-1-")
     assert are_locked_with(first, m1)
@@ -672,6 +679,7 @@ def test_locked_managers_need_the_key_and_their_containers_do_not(cluster: Clust
     assert (refused.status, refused.message) == (409, "swarm is not locked")
     m2.docker("swarm", "update", "--autolock=false")
     wait_until(lambda: are_locked_with("", m1, m2, m3), what="every manager unseals its keys")
+    assert [path.read_bytes() for path in snapshots] == saved
     m3.kill()
     m3.start()
     assert local_state(m3) in {"active", "pending"}

@@ -22,6 +22,7 @@ from node_agent.membership.pending_join import PendingJoin
 from node_agent.membership.worker_component import WorkerSide
 from node_agent.network_attachments.controller import NetworkAttachments
 from node_agent.process import system
+from node_agent.state.copies import list_upgrade_snapshots
 from node_agent.state.keylock import format_unlock_key
 from node_agent.state.quarantine import list_quarantined_logs
 from shoal_common.aio.byte_stream import ByteStream
@@ -442,12 +443,22 @@ class SwarmBackend:
         finally:
             self._is_joining = False
 
-    async def leave(self, *, force: bool) -> None:
+    async def leave(self, *, force: bool) -> Sequence[str]:
+        root = self._lifecycle.state.root
+        snapshots = list_upgrade_snapshots(root)
         async with self._membership_lock:
             if self.pending_join.is_active:
                 self.pending_join.cancel()
             else:
                 await leave_cluster(self._lifecycle, force=force)
+        return [
+            *(f"deleted {path}, the snapshot for a downgrade" for path in snapshots if not path.exists()),
+            *(
+                f"the quarantined Raft log in {path} contains the swarm's secrets. It stays until you run "
+                "`shoald quarantine rm`"
+                for path in list_quarantined_logs(root)
+            ),
+        ]
 
     async def unlock(self, key: str) -> None:
         """Unlock the manager and wait briefly for it to become active.

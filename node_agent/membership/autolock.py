@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
+from node_agent.state.copies import seal_copies, unseal_copies
 from node_agent.state.key_files import KeyFiles
 from shoal_common.aio.clock import Clock
 from shoal_common.api.errors import ShoalError
@@ -25,7 +26,7 @@ def desired_unlock_key(snapshot: Snapshot) -> str | None:
 
 
 class AutolockController:
-    """Applies the autolock setting to the local key files. Runs on every manager.
+    """Applies the autolock setting to the local key files and copies of the state. Runs on every manager.
 
     The controller first waits for a quorum `read`. Log replay passes through old unlock keys, and encrypting
     with one of those would lock the manager out.
@@ -75,11 +76,15 @@ class AutolockController:
         return True
 
     def _apply(self, key: str) -> None:
-        if self._keys.is_locked_with(key):
-            return
+        keys = self._keys
+        is_applied = keys.is_locked_with(key)
         if key:
-            self._keys.lock(key)
-            log.info("manager keys encrypted: the swarm unlock key is required after a restart")
-        else:
-            self._keys.remove_lock()
+            if not is_applied:
+                keys.lock(key)
+                log.info("manager keys encrypted: the swarm unlock key is required after a restart")
+            # Even if the keys were locked, because a crash or 2.0.0 may have left readable copies.
+            seal_copies(keys.state_root, keys, key)
+        elif not is_applied:
+            unseal_copies(keys.state_root, keys)
+            keys.remove_lock()
             log.info("manager keys decrypted: the swarm unlock key is no longer required")

@@ -14,6 +14,7 @@ from typing import assert_never
 
 from node_agent.membership.retry import RetryTracker
 from node_agent.membership.swarm_node import Enrollment, ExitReason, MemberRole, SwarmNode
+from node_agent.state.copies import remove_upgrade_snapshots
 from node_agent.state.damage import CorruptFileError
 from node_agent.state.directory import StateDirectory
 from node_agent.state.key_files import SwarmLocked
@@ -127,6 +128,8 @@ class NodeLifecycle:
     # -- membership operations -------------------------------------------------------------------------------
     def start(self, enrollment: Enrollment) -> None:
         """Start running with this enrollment, which must already be persisted."""
+        if parse_certificate(enrollment.identity.certificate).role is Role.WORKER:
+            remove_upgrade_snapshots(self.state.root)
         self._started_at = self._clock.monotonic()
         self._enrollment.set(enrollment)
 
@@ -147,6 +150,7 @@ class NodeLifecycle:
 
     async def remove_cluster_state(self, cluster_id: Id) -> None:
         """Remove the cluster's state and containers from this host."""
+        remove_upgrade_snapshots(self.state.root)
         self.state.remove_swarm_state()
         self._retries.reset()
         try:

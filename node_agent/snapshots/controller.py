@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Protocol
 
 from manager.store.frames import encode as snapshot_frames
@@ -22,7 +23,11 @@ from shoal_common.api.access.root_ca import RootCA, RootRotation
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.ids import Id
 from shoal_common.api.storage.snapshot_archive import encode_archive
-from shoal_common.api.storage.snapshot_settings import SnapshotSettings, snapshot_settings_from_labels
+from shoal_common.api.storage.snapshot_settings import (
+    SNAPSHOT_INTERVAL_LABEL,
+    SnapshotSettings,
+    snapshot_settings_from_labels,
+)
 from shoal_common.version import VERSION
 
 log = logging.getLogger(__name__)
@@ -42,6 +47,16 @@ def get_snapshot_settings(snapshot: Snapshot) -> SnapshotSettings | None:
         return snapshot_settings_from_labels(snapshot.settings)
     except ValueError as error:
         log.warning("automatic snapshots are disabled: %s", error)
+        return None
+
+
+def get_locked_settings(snapshot: Snapshot) -> SnapshotSettings | None:
+    """With autolock, return the settings even if the schedule is disabled, because its files remain."""
+    if snapshot.cluster is None or not snapshot.cluster.spec.encryption_config.auto_lock_managers:
+        return None
+    try:
+        return snapshot_settings_from_labels({**snapshot.settings, SNAPSHOT_INTERVAL_LABEL: "1h"})
+    except ValueError:
         return None
 
 
@@ -112,7 +127,8 @@ class SnapshotController:
         self._node_id = node_id
         self._state = state
         self._status = status
-        self._report = report
+        self._on_problem = report
+        self._save_problem = self._autolock_problem = ""
         self._clock = clock
         self._make_runner = runner
         self._runner = runner(clock)
@@ -126,7 +142,8 @@ class SnapshotController:
         snapshot = self._state.local_snapshot()
         # Start from the current values, so that a restart does not trigger a snapshot.
         roots, primaries = get_root_cas(snapshot), get_volume_primaries(snapshot)
-        due = 0.0
+        due = autolock_due = 0.0
+        locked_settings: SnapshotSettings | None = None
         try:
             while True:
                 snapshot = self._state.local_snapshot()
@@ -148,10 +165,40 @@ class SnapshotController:
                     is_saved = await self._save_snapshot(settings)
                     delay = settings.every if is_saved else min(RETRY_INTERVAL, settings.every)
                     due = self._clock.monotonic() + delay
+
+                previous_locked, locked_settings = locked_settings, get_locked_settings(snapshot)
+                if locked_settings != previous_locked or self._clock.monotonic() >= autolock_due:
+                    await self._apply_autolock(locked_settings, snapshot)
+                    autolock_due = self._clock.monotonic() + RETRY_INTERVAL if self._autolock_problem else inf
                 await self._clock.sleep(align_interval(self._clock.monotonic(), POLL_INTERVAL))
         finally:
             # Clear the reported problem and the age metric.
+            self._autolock_problem = ""
             await self._apply_settings(None)
+
+    def _report(self, save_problem: str) -> None:
+        self._save_problem = save_problem
+        self._on_problem(save_problem or self._autolock_problem)
+
+    async def _apply_autolock(self, settings: SnapshotSettings | None, snapshot: Snapshot) -> None:
+        """Encrypt this manager's earlier snapshots, or report them if there is no key.
+
+        The unlock key isn't used, because these snapshots are the way back if it is lost.
+        """
+        problem = ""
+        if settings is not None:
+            directory = self._snapshot_directory(settings, snapshot)
+            try:
+                if await self._runner.run(partial(directory.encrypt_existing, settings.key)):
+                    problem = (
+                        f"the unencrypted swarm snapshots in {settings.directory} reveal the secrets that "
+                        "autolock protects. Encrypt them with `shoal swarm update --snapshot-key KEY`"
+                    )
+            except (OSError, ValueError) as error:
+                problem = f"cannot encrypt the swarm snapshots in {settings.directory}: {error}"
+        if problem != self._autolock_problem:
+            self._autolock_problem = problem
+            self._report(self._save_problem)
 
     async def _apply_settings(self, settings: SnapshotSettings | None) -> float:
         """Apply new settings, and return the seconds until the next snapshot.

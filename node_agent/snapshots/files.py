@@ -3,7 +3,9 @@
 import datetime
 import os
 import re
+import sys
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,6 +44,19 @@ class SnapshotDirectory(NamedTuple):
 
     def find_latest_time(self) -> float | None:
         return next(iter(self.list_snapshots().values()), None)
+
+    def encrypt_existing(self, key: str) -> list[str]:
+        """Encrypt the plain snapshots if there is a key, and return those that remain. Raises like `add`."""
+        plain = {name: at for name, at in self.list_snapshots().items() if name.endswith(".snap")}
+        if not key:
+            return list(plain)
+        settings = SnapshotSettings(every=0, keep=sys.maxsize, key=key)
+        for name, at in plain.items():
+            with (self.path / name).open("rb") as file:
+                chunks = iter(partial(file.read, 1 << 20), b"")
+                self.add(chunks, settings, at=datetime.datetime.fromtimestamp(at, datetime.UTC))
+            (self.path / name).unlink()
+        return []
 
     def add(self, chunks: Iterable[bytes], settings: SnapshotSettings, *, at: datetime.datetime) -> Path:
         """Write a snapshot with mode 0600, then prune the oldest ones.

@@ -177,6 +177,30 @@ class KeyFiles:
     def _list_key_files(self) -> Sequence[Path]:
         return [path for path in (self._directory / NODE_KEY, self._directory / LOG_KEY) if path.exists()]
 
+    def encrypt(self, content: bytes, name: str) -> bytes:
+        """Encrypt another file with the local key. Autolock must be enabled."""
+        assert self._local_key is not None
+        return keylock.encrypt(content, self._local_key, name, random_bytes=os.urandom(28))
+
+    def decrypt(self, content: bytes, name: str) -> bytes:
+        """Raise WrongUnlockKey unless the local key has encrypted the file."""
+        return keylock.decrypt(content, self._local_key or b"", name)
+
+    def open_copy(self, directory: Path) -> KeyFiles | None:
+        """Return the key files of a quarantined log, or None if they are encrypted with another local key."""
+        copy = KeyFiles(directory)
+        copy._local_key = self._local_key
+        try:
+            for path in copy._list_key_files():
+                copy.read(path.name)
+        except SwarmLocked, keylock.WrongUnlockKey:
+            return None
+        return copy
+
+    @property
+    def state_root(self) -> Path:
+        return self._directory.parent
+
     def clear_local_key(self) -> None:
         """Drop the cached local key after the directory was removed or replaced."""
         self._local_key = None

@@ -11,7 +11,6 @@ from shoal_common.api.operations.upgrades import Installation, InstallationState
 from shoal_common.system.replaced_code import list_replaced_libraries
 from shoal_common.version import VERSION
 
-UPGRADE_DIR = "upgrade"
 """In the state directory."""
 DEBIAN_PREFIX = Path("/usr/lib/shoal")
 PROGRAM_LINK = Path("/usr/local/bin/shoald")

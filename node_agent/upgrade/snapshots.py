@@ -7,6 +7,7 @@ from manager.store.frames import encode as snapshot_frames
 from manager.store.manifest import build_manifest
 from manager.store.snapshot import Snapshot
 from node_agent.snapshots.files import SnapshotDirectory
+from node_agent.state.copies import UPGRADE_SNAPSHOT_PREFIX
 from node_agent.upgrade.storage import UpgradeStorage
 from shoal_common.api.errors import Internal
 from shoal_common.api.storage.snapshot_archive import encode_archive
@@ -28,7 +29,7 @@ class ManagerUpgradeStorage(UpgradeStorage):
         settings = SnapshotSettings(
             every=0, keep=KEPT_SNAPSHOTS, key=snapshot.settings.get(SNAPSHOT_KEY_LABEL, "")
         )
-        files = SnapshotDirectory(self.directory, "before-upgrade-")
+        files = SnapshotDirectory(self.directory, UPGRADE_SNAPSHOT_PREFIX)
         chunks = encode_archive(manifest, snapshot_frames(snapshot))
         try:
             return str(await asyncio.to_thread(files.add, chunks, settings, at=at))

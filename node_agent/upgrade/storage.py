@@ -9,8 +9,8 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
+from node_agent.state.copies import UPGRADE_DIR
 from node_agent.state.durable import write_file
-from node_agent.upgrade.installation import UPGRADE_DIR
 from shoal_common.aio.clock import Clock
 from shoal_common.api.contracts import Caller, PackageChunk, PackageRequest
 from shoal_common.api.errors import Internal, NotFound, ShoalError, Unavailable

@@ -48,15 +48,22 @@ def update(snapshot: Snapshot, command: UpdateNode) -> Admission:
     _check_public_address(node, command.spec.labels)
     check_wireguard_port(node, command.spec.labels)
     preconditions: tuple[Expect, ...] = ()
+    warnings: list[str] = []
     if command.spec.role is Role.MANAGER:
         _check_feature_level(snapshot, node)
     elif node.spec.role is Role.MANAGER:
         preconditions = _check_demotion_quorum(snapshot, node)
+        if snapshot.cluster and snapshot.cluster.maintenance and snapshot.cluster.maintenance.upgrade:
+            warnings.append(
+                f"{node.called} deletes any snapshot that it saved before an upgrade. A downgrade needs one"
+            )
     spec = command.spec
     if spec.availability is not Availability.DRAIN and DRAIN_FORCE in spec.labels:
         # Docker clients send all labels back, which would also force the next drain.
         spec = replace(spec, labels={key: value for key, value in spec.labels.items() if key != DRAIN_FORCE})
-    return admit_update(node, replace(node, spec=spec), command.request_id, preconditions=preconditions)
+    return admit_update(
+        node, replace(node, spec=spec), command.request_id, preconditions=preconditions, warnings=warnings
+    )
 
 
 def _check_public_address(node: Node, labels: Mapping[str, str]) -> None:

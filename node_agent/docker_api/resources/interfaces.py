@@ -128,7 +128,9 @@ class AdminSwarm(Swarm, Protocol):
         """Join a swarm, and return warnings. With `keep_trying`, a join that times out stays pending."""
         ...
 
-    async def leave(self, *, force: bool) -> None: ...
+    async def leave(self, *, force: bool) -> Sequence[str]:
+        """Leave the cluster, and return warnings about the copies of its state on this host."""
+        ...
 
     async def unlock(self, key: str) -> None:
         """Unlock this manager. Raises Conflict if it is not locked, or WrongUnlockKey (401)."""

@@ -52,8 +52,8 @@ class MembershipHandlers:
     async def leave(self, request: ApiRequest) -> ApiResponse:
         """Leave the cluster. Managers require `force`, because leaving can break quorum."""
         log_membership_request(request, "leave the swarm")
-        await self._swarm.leave(force=request.query.get_bool("force"))
-        return ApiResponse(status=200)
+        warnings = await self._swarm.leave(force=request.query.get_bool("force"))
+        return json_response({"Warnings": list(warnings)}) if warnings else ApiResponse(status=200)
 
     async def unlock(self, request: ApiRequest) -> ApiResponse:
         body = convert_json(await request.json(dict[str, Any]), _UnlockBody)

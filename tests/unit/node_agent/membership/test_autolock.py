@@ -5,12 +5,15 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from node_agent.membership.autolock import AutolockController
+from node_agent.state.copies import has_readable_copies
 from node_agent.state.directory import StateDirectory
+from node_agent.state.key_files import KeyFiles
 from node_agent.state.keylock import format_unlock_key
 from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.supervise import background
@@ -102,4 +105,31 @@ async def test_without_a_leader_it_waits(tmp_path: Path) -> None:
     keeper = AutolockController(stage.state.keys, stage.store, read=read, clock=Hasty())
     async with background(keeper.run):
         await stage.wait_locked_with(ONE)
+    stage.state.close()
+
+
+@pytest.mark.parametrize("was_locked", [False, True])
+async def test_copies_of_the_state_follow_the_keys(tmp_path, was_locked):
+    stage = Stage(tmp_path)
+    stage.caught_up.set()
+    stage.state.raft_dir.mkdir()
+    quarantined = stage.state.quarantine_raft_log(now=1)
+    stage.state.keys.ensure_log_key(b"e" * 32)
+    snapshot = tmp_path / "upgrade" / "before-upgrade-20270101T000000Z.snap"
+    snapshot.parent.mkdir()
+    for path in (snapshot, snapshot.with_name(f".{snapshot.name}.part")):
+        path.write_bytes(b"the secret")
+    if was_locked:  # by a release that left the copies alone
+        stage.state.keys.lock(ONE)
+    async with stage.keeping(), asyncio.timeout(WAIT_TIMEOUT):
+        for key in (ONE, TWO):
+            stage.say(key)
+            while has_readable_copies(tmp_path) or not KeyFiles(quarantined).is_locked_with(key):  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
+            stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+            assert (b"the secret" in stored, b"d" * 32 in stored) == (False, False)
+        stage.say("")
+        await stage.wait_locked_with("")
+    assert [path.read_bytes() for path in snapshot.parent.iterdir()] == [b"the secret"]
+    assert KeyFiles(quarantined).read_log_key() == b"d" * 32
     stage.state.close()

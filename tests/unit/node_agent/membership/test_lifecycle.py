@@ -151,6 +151,29 @@ async def test_a_demoted_manager_runs_anew_as_a_worker_without_its_log(manager: 
     assert list_quarantined_logs(manager.state.root) == (), "the other managers have all that it had"
 
 
+@pytest.mark.parametrize(
+    ("reason", "role", "is_kept"),
+    [
+        (ExitReason.ROLE_CHANGED, Role.WORKER, False),
+        (ExitReason.REMOVED, Role.MANAGER, False),
+        (ExitReason.STEPPED_DOWN, Role.MANAGER, True),
+    ],
+)
+async def test_the_snapshots_of_upgrades_end_with_the_manager_role(manager, reason, role, is_kept):
+    directory = manager.state.root / "upgrade"
+    directory.mkdir()
+    for name in (
+        "before-upgrade-1.snap",
+        "before-upgrade-2.snap.sealed",
+        ".before-upgrade-3.snap.part",
+        "a.tar",
+    ):
+        (directory / name).touch()
+    manager.state.save_identity(certified(role))
+    await manager.ends(reason)
+    assert len([*directory.iterdir()]) == (4 if is_kept else 1)
+
+
 async def test_a_fenced_manager_keeps_its_log_aside_and_begins_with_none(manager: Host) -> None:
     await manager.ends(ExitReason.FENCED)
     assert len(manager.runs) == 2

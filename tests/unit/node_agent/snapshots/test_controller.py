@@ -6,9 +6,11 @@ from collections.abc import Callable
 from math import inf
 from pathlib import Path
 
+import pyrage
 import pytest
 from msgspec.structs import replace
 
+from manager.controlapi.cluster.clusters import check_cluster_spec
 from manager.store.snapshot import Snapshot
 from node_agent.host_tools.recovery.restore import read_archive
 from node_agent.snapshots.controller import SnapshotController, get_snapshot_settings, next_snapshot_delay
@@ -18,10 +20,14 @@ from shoal_common.aio.clock import Clock, ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.access.root_ca import RootCA
 from shoal_common.api.changes import Put
-from shoal_common.api.cluster_spec import ClusterSpec
-from shoal_common.api.errors import NoLeader
+from shoal_common.api.cluster_spec import ClusterSpec, EncryptionConfig
+from shoal_common.api.errors import ConflictingFields, NoLeader
 from shoal_common.api.objects import Volume
-from shoal_common.api.storage.snapshot_settings import SNAPSHOT_DIR_LABEL, SNAPSHOT_INTERVAL_LABEL
+from shoal_common.api.storage.snapshot_settings import (
+    SNAPSHOT_DIR_LABEL,
+    SNAPSHOT_INTERVAL_LABEL,
+    SNAPSHOT_KEY_LABEL,
+)
 from testkit.assertions import mentions
 from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 
@@ -164,3 +170,23 @@ async def test_without_a_leader_nothing_is_written(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("newest", "wait"), [(None, 0), (1000, 50), (500, 0), (9999, 100)])
 def test_a_clock_that_was_ahead_delays_by_one_turn_at_most(newest: float | None, wait: float) -> None:
     assert next_snapshot_delay(newest, interval=100, at=1050) == wait
+
+
+async def test_autolock_leaves_no_plain_snapshot_unreported(tmp_path):
+    swarm, clock, identity = Swarm(tmp_path), ManualClock(), pyrage.x25519.Identity.generate()
+    async with background(swarm.keeper(clock).run):
+        await clock.advance(10)
+        (plain,) = swarm.files
+        content, cluster = plain.read_bytes(), swarm.now.cluster
+        locked = replace(cluster.spec, encryption_config=EncryptionConfig(auto_lock_managers=True))
+        with pytest.raises(ConflictingFields):
+            check_cluster_spec(cluster.spec, locked)
+
+        swarm.now = apply_changes(swarm.now, Put(object=replace(cluster, spec=locked), base=cluster.version))
+        swarm.label(**{SNAPSHOT_INTERVAL_LABEL: "off"})
+        await clock.advance(10)
+        assert mentions(swarm.said[-1], str(tmp_path), "--snapshot-key")
+        swarm.label(**{SNAPSHOT_KEY_LABEL: str(identity.to_public())})
+        await clock.advance(10)
+        assert swarm.said[-1] == ""
+    assert [pyrage.decrypt(path.read_bytes(), [identity]) for path in plain.parent.iterdir()] == [content]
