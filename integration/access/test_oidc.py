@@ -4,10 +4,12 @@ from pathlib import Path
 
 import pytest
 
+from manager.access.accounts.groups import expire_group_memberships
+from manager.access.teams.scope import get_teams
 from shoal_common.api.access.oidc_settings import OIDC_PROVIDER_LABEL
 from shoal_common.api.access.teams import TeamRole
 from shoal_common.api.objects import Secret
-from shoal_common.api.specs import Labels, SecretSpec
+from shoal_common.api.specs import SECOND, Labels, SecretSpec
 from testkit.console.sign_in_rig import CONSOLE_NAME, SignInRig, sign_in_rig
 from testkit.servers.identity_provider import CLIENT, PASSWORD, IdentityProvider, identity_provider
 
@@ -81,6 +83,15 @@ async def test_groups_of_the_company_lead_to_teams(tmp_path: Path, monkeypatch: 
             assert await visit(rig, company, "ann") == (200, "ann")
             assert (role("bob@example.org"), role("ann")) == ("deploy", "deploy")
             assert (await visit(rig, company, "cid"))[0] == 403
+
+            # Each sign-in counts for 12 hours, for the session and for the groups.
+            hour, start = 3600 * SECOND, rig.clock.wall()
+            rig.clock.set_wall(start + 11 * hour)
+            assert await visit(rig, company, "ann") == (200, "ann")
+            (change,) = expire_group_memberships(rig.swarm.local_snapshot(), start + 12 * hour)
+            teams = get_teams(change.object)
+            assert (teams.get_roles("bob@example.org"), teams.get_roles("ann")) == ({}, {"shop": "deploy"})
+            assert [one.user for one in teams.sessions if one.is_valid(start + 12 * hour)] == ["eve", "ann"]
 
             # Anything but a list of names gives nothing, and takes away what came from groups.
             company.set_groups(ann={"/dev": True}, bob=["ops"])

@@ -12,15 +12,17 @@ import pytest
 from aiohttp import web
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from msgspec.structs import replace
 from playwright.async_api import Page, async_playwright
 
 from shoal.console.auth.hosted import HostedAuthenticator
 from shoal.console.auth.session import WebSocketRegistry
 from shoal.console.server import Console
 from shoal_common.api.access.oidc_settings import OIDC_PROVIDER_LABEL
-from shoal_common.api.access.teams import TeamRole
+from shoal_common.api.access.teams import PutToken, TeamRole
+from shoal_common.api.commands import ChangeTeams
 from shoal_common.api.objects import Secret
-from shoal_common.api.specs import SecretSpec
+from shoal_common.api.specs import SECOND, SecretSpec
 from testkit.certificates import self_signed
 from testkit.console.sign_in_rig import CONSOLE_NAME, SignInRig, sign_in_rig
 from testkit.console_rig import BROWSER_FLAGS, CHROMIUM
@@ -129,3 +131,18 @@ async def test_a_browser_signs_in_without_a_password(tmp_path: Path, monkeypatch
             await page.get_by_role("button", name="Continue").click()
             await page.wait_for_url(wanted)
             assert [session.user for session in rig.teams.sessions] == ["ann", "ann", "bob"]
+
+            # The provider checks the real time, so the session is expired instead of moving the clock.
+            session = rig.teams.sessions[-1]
+            assert session.expires_at - session.created_at == 12 * 3600 * SECOND
+            expired = PutToken(token=replace(session, expires_at=rig.clock.wall()))
+            await rig.swarm.execute(ChangeTeams(request_id="expire", change=expired))
+            for has_cookie in (True, False):
+                if not has_cookie:
+                    await page.context.clear_cookies(name="__Host-shoal")
+                async with page.expect_request(lambda request: request.url.startswith(company.issuer)):
+                    await page.goto(f"{SITE}/account")
+                await page.get_by_text("Signed in as").wait_for()
+
+            await page.get_by_role("button", name="Sign out").first.click()
+            await page.get_by_role("link", name="Sign in with Company").wait_for()

@@ -219,3 +219,35 @@ def test_invitation_creates_its_team_only_for_a_valid_name(open_page: Callable[[
     eve.get_by_label("Username").fill("bob")
     eve.keyboard.press("Enter")
     expect(table_entries(eve, "Users").first).to_contain_text("view in blog")
+
+
+def test_role_changes_and_signing_out_say_what_happens(open_page):
+    eve = open_page()
+    sign_in_as(eve, "eve")
+    eve.get_by_role("button", name="Invite user").wait_for()
+    send = """([method, path, body]) => fetch(`/api/shoal${path}`, {
+        method, body: body && JSON.stringify(body), headers: { "Content-Type": "application/json" },
+    }).then(response => response.text())"""
+    eve.evaluate(send, ["POST", "/teams/create", {"Name": "wiki", "Stacks": ["wiki"]}])
+    for team in ("shop", "wiki"):
+        eve.evaluate(send, ["PUT", f"/teams/{team}/members/max?role=admin"])
+    eve.reload()
+
+    eve.get_by_role("button", name="Change role, max").click()
+    eve.get_by_role("combobox", name="Role").select_option("view")
+    expect(eve.locator(".asked:visible")).to_contain_text("max remains an administrator")
+    eve.get_by_role("button", name="Cancel").click()
+    assert "remains an administrator" in eve.evaluate(send, ["PUT", "/teams/shop/members/max?role=view"])
+    eve.get_by_role("button", name="Remove, eve").click()
+    expect(eve.locator(".asked:visible")).to_contain_text("No other administrator has signed in yet (max)")
+
+    sign_out = eve.get_by_role("button", name="Sign out")
+    eve.route("**/api/sign-out", lambda route: route.abort())
+    sign_out.click()
+    expect(eve.get_by_text("you may still be signed in")).to_be_visible()
+    eve.unroute("**/api/sign-out")
+    # Removing the user revokes the session.
+    assert "has signed in yet (max)" in eve.evaluate(send, ["DELETE", "/users/eve"])
+    sign_out.click()
+    expect(eve.get_by_label("Username")).to_be_visible()
+    assert eve.context.cookies() == []

@@ -33,8 +33,8 @@ _RPC_PREFIX = re.compile(r"rpc error: code = \w+ desc = ")
 class DaemonError(Exception):
     """An error response from the daemon."""
 
-    def __init__(self, status: int, message: str) -> None:
-        self.status, self.message = status, _RPC_PREFIX.sub("", message)
+    def __init__(self, status: int, message: str, code: str = "") -> None:
+        self.status, self.message, self.code = status, _RPC_PREFIX.sub("", message), code
         super().__init__(self.message)
 
 
@@ -151,7 +151,8 @@ class DaemonClient:
             error_body = await response.read_all()
         finally:
             response.close()
-        raise DaemonError(head.status, parse_error_message(error_body) or f"HTTP {head.status} {head.reason}")
+        message = parse_error_message(error_body) or f"HTTP {head.status} {head.reason}"
+        raise DaemonError(head.status, message, _parse_error_code(error_body))
 
     async def request_json(self, method: str, target: str, body: Any = None) -> Any:
         """Send a request and return the decoded JSON response, or None if the body is empty.
@@ -208,6 +209,13 @@ class DaemonClient:
 def _close_dialed_socket(dial_future: asyncio.Future[socket.socket]) -> None:
     if dial_future.exception() is None:
         dial_future.result().close()
+
+
+def _parse_error_code(body: bytes) -> str:
+    try:
+        return str(json.loads(body)["code"])
+    except ValueError, KeyError, TypeError:
+        return ""
 
 
 def parse_error_message(body: bytes) -> str:

@@ -1,7 +1,7 @@
 """OIDC groups as team members. Pure.
 
 An administrator can add `group:developers` to a team. Users get the group's role if the identity provider
-lists them in that group at login. Membership lasts until the next OIDC login, but at most 30 days: former
+lists them in that group at login. Membership lasts until the next OIDC login, but at most 12 hours: former
 employees never log in at the provider again, yet may still hold a passkey or certificate.
 """
 
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from manager.access.teams.scope import get_teams
 from manager.store.snapshot import Snapshot
-from shoal_common.api.access.accounts import DAY, MAX_SESSION_LIFETIME, Identity
+from shoal_common.api.access.accounts import SSO_LIFETIME
 from shoal_common.api.access.teams import GROUP_PREFIX, PutMember, Team, TeamRole, Teams, is_group
 from shoal_common.api.changes import Put
 
@@ -38,11 +38,6 @@ def plan_group_sync(teams: Teams, user: str, groups: Collection[str]) -> Sequenc
     return (*removals, *additions)
 
 
-def should_record_login(identity: Identity, now: int) -> bool:
-    """Return True if the login time should be persisted, which happens at most once a day."""
-    return now - identity.created_at >= DAY
-
-
 def expire_group_memberships(snapshot: Snapshot, wall_time: int) -> Sequence[Put]:
     """Return the changes that remove group memberships not recently confirmed by an OIDC login."""
     teams = get_teams(snapshot.cluster)
@@ -51,12 +46,32 @@ def expire_group_memberships(snapshot: Snapshot, wall_time: int) -> Sequence[Put
     confirmed = {
         identity.user
         for identity in teams.accounts.identities
-        if wall_time - identity.created_at < MAX_SESSION_LIFETIME
+        if wall_time - identity.created_at < SSO_LIFETIME
     }
     if all(confirmed.issuperset(team.members) for team in teams.teams if is_group(team.name)):
         return ()
     updated = replace(teams, teams=tuple(_filter_group_members(team, confirmed) for team in teams.teams))
     return (Put(object=replace(snapshot.cluster, teams=updated), base=snapshot.cluster.version),)
+
+
+def shorten_sso_sessions(snapshot: Snapshot) -> Sequence[Put]:
+    """Return the change that limits the SSO sessions to which 2.0.0 gave 30 days."""
+    teams = get_teams(snapshot.cluster)
+    identities = {identity.id for identity in teams.accounts.identities}
+    if snapshot.cluster is None or not identities:
+        return ()
+    tokens = tuple(
+        replace(token, expires_at=token.created_at + SSO_LIFETIME)
+        if token.session
+        and token.session.by in identities
+        and token.expires_at > token.created_at + SSO_LIFETIME
+        else token
+        for token in teams.tokens
+    )
+    if tokens == teams.tokens:
+        return ()
+    updated = replace(snapshot.cluster, teams=replace(teams, tokens=tokens))
+    return (Put(object=updated, base=snapshot.cluster.version),)
 
 
 def _filter_group_members(team: Team, users: Collection[str]) -> Team:

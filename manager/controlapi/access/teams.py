@@ -21,6 +21,7 @@ from manager.controlapi.access import credentials
 from manager.controlapi.admission import Admission, admit_update
 from manager.controlapi.specs.validate_service import check_resources
 from manager.store.snapshot import Snapshot
+from shoal_common.api.access.accounts import Invitation
 from shoal_common.api.access.teams import (
     GROUP_PREFIX,
     CredentialChange,
@@ -51,6 +52,7 @@ from shoal_common.api.commands import ChangeTeams, RecordFailedLogins
 from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, InvalidValue, NotFound
 from shoal_common.api.operations.notifications import parse_receivers
 from shoal_common.api.specs import Limits, Resources
+from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion, repeat_flag
 
 MAX_TEAMS, MAX_TEAM_MEMBERS = 500, 1_000
@@ -159,6 +161,29 @@ def check_lockout(snapshot: Snapshot, change: TeamChange, user: str) -> None:
             code="last_admin",
             user=user,
         )
+
+
+def warn_role_change(snapshot: Snapshot, change: TeamChange, user: str) -> Iterator[str]:
+    """Warn if a former administrator of one team stays one, or if `user` leaves nobody who can sign in."""
+    before = get_teams(snapshot.cluster)
+    if not isinstance(change, RemoveUser | RemoveTeam | PutMember):
+        return
+    after = _sync_groups(apply_team_change(before, change))
+    if isinstance(change, PutMember) and change.role is not TeamRole.ADMIN:
+        names = [name for name, role in after.get_roles(change.user).items() if role is TeamRole.ADMIN]
+        if names:
+            yield (
+                f"{change.user} remains an administrator of the whole cluster, through the admin role in "
+                f"{join_names(names)}"
+            )
+    if _is_administrator(before, user) and not _is_administrator(after, user):
+        others = sorted(other for other in after.users if _is_administrator(after, other))
+        active = {one.user for one in after.credentials if not isinstance(one, Invitation)}
+        if others and active.isdisjoint(others):
+            yield (
+                f"no remaining administrator has signed in yet ({join_names(others)}). If none can, only "
+                "root on a manager can add another"
+            )
 
 
 def _is_administrator(teams: Teams, user: str) -> bool:

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from manager.access.accounts.groups import has_groups, plan_group_sync, should_record_login
+from manager.access.accounts.groups import has_groups, plan_group_sync
 from manager.access.accounts.login_methods import create_oidc_client
 from manager.access.accounts.oidc import OIDCLoginState, OIDCUser, no_team_error, resolve_oidc_user
 from manager.access.teams.scope import get_teams
@@ -23,7 +23,7 @@ from node_agent.docker_api.resources.requests import decode_body
 from node_agent.docker_api.teams.reauthentication import require_recent_session
 from node_agent.docker_api.teams.sessions import ClientInfo, SessionManager
 from shoal_common.aio.clock import Clock
-from shoal_common.api.access.accounts import Identity
+from shoal_common.api.access.accounts import SSO_LIFETIME, Identity
 from shoal_common.api.access.oidc_settings import OidcSettings
 from shoal_common.api.access.teams import PutIdentity, TeamChange, Teams
 from shoal_common.api.commands import ChangeTeams
@@ -83,7 +83,7 @@ class OidcSignInHandlers:
         if has_groups(teams):
             await self._sync_groups(teams, user, provider, claims)
         return await self._sessions.sign_in(
-            user, ClientInfo(body.browser, body.address), credential_id=identity.id
+            user, ClientInfo(body.browser, body.address), credential_id=identity.id, lifetime=SSO_LIFETIME
         )
 
     async def _store_identity(
@@ -94,7 +94,7 @@ class OidcSignInHandlers:
         existing = [identity for identity in teams.accounts.identities if identity.user == user]
         if existing and (existing[0].issuer, existing[0].subject) == account:
             # Group memberships are valid only for a limited time after sign-in.
-            if not (has_groups(teams) and should_record_login(existing[0], wall)):
+            if not has_groups(teams):
                 return existing[0]
             identity = replace(existing[0], created_at=wall)
         else:

@@ -56,7 +56,9 @@ class SessionManager:
         self._swarm, self._clock = swarm, clock
         self._active_ids: set[str] = set()
 
-    def create(self, user: str, client: ClientInfo, *, credential_id: str) -> NewSession:
+    def create(
+        self, user: str, client: ClientInfo, *, credential_id: str, lifetime: int = MAX_SESSION_LIFETIME
+    ) -> NewSession:
         """Create an unstored session for an authenticated user.
 
         `credential_id` identifies the password, passkey or identity used. Revoking it also revokes the
@@ -71,14 +73,16 @@ class SessionManager:
             user=user,
             digest=hash_token(secret),
             created_at=now,
-            expires_at=now + MAX_SESSION_LIFETIME,
+            expires_at=now + lifetime,
             session=session,
         )
         return NewSession(token, secret)
 
-    async def sign_in(self, user: str, client: ClientInfo, *, credential_id: str) -> ApiResponse:
+    async def sign_in(
+        self, user: str, client: ClientInfo, *, credential_id: str, lifetime: int = MAX_SESSION_LIFETIME
+    ) -> ApiResponse:
         """Create and store a session, and return the response that carries its token."""
-        session = self.create(user, client, credential_id=credential_id)
+        session = self.create(user, client, credential_id=credential_id, lifetime=lifetime)
         # The request was unauthenticated until now.
         AUDIT_ACTOR.set(format_actor(user, client.address))
         change = PutToken(token=session.token)

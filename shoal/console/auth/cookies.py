@@ -13,6 +13,8 @@ from shoal.console.responses import build_security_headers
 
 SESSION_COOKIE = "__Host-shoal"
 """Holds the signed-in user's session token."""
+SSO_COOKIE = "__Host-shoal-sso"
+"""Marks a browser whose session came from SSO, and that returns to the provider when the session expires."""
 
 RELOAD_PAGE = '<!doctype html><title>Shoal</title><meta http-equiv="refresh" content="0">'
 """Self-reloading page served after a cross-site navigation.
@@ -45,6 +47,7 @@ def build_login_redirect(session: Mapping[str, Any], location: str) -> web.Respo
     response = web.Response(status=303, headers={**build_security_headers(), "Location": location})
     expires = datetime.fromisoformat(session["ExpiresAt"]).strftime("%a, %d %b %Y %H:%M:%S GMT")
     set_session_cookie(response, session["Token"], expires=expires)
+    set_lax_cookie(response, SSO_COOKIE, "")
     return response
 
 

@@ -16,13 +16,21 @@ from shoal.console.auth import forward_auth
 from shoal.console.auth.cookies import (
     RELOAD_PAGE,
     SESSION_COOKIE,
+    SSO_COOKIE,
     build_login_redirect,
     is_cross_site_navigation,
     read_cookies,
+    set_lax_cookie,
     set_session_cookie,
 )
 from shoal.console.auth.forward_auth import ForwardAuthHandler
-from shoal.console.auth.login import LoginHandler, get_client_address, render_login_page, render_no_team_page
+from shoal.console.auth.login import (
+    LoginHandler,
+    get_client_address,
+    render_login_page,
+    render_no_team_page,
+    renew_session,
+)
 from shoal.console.auth.session import BrowserSession, WebSocketRegistry
 from shoal.console.guards import check_origin
 from shoal.console.responses import build_security_headers, error_response, json_response
@@ -80,27 +88,28 @@ class HostedAuthenticator:
             return response
 
         token = read_cookies(request).get(SESSION_COOKIE, "")
+        if (request.method, request.path) == ("POST", "/api/sign-out"):
+            return await self._sign_out(request, token)
         if not token:
             if is_page and is_cross_site_navigation(request):
                 return web.Response(
                     text=RELOAD_PAGE, content_type="text/html", headers=build_security_headers()
                 )
             if is_page:
-                return render_login_page(request)
+                return renew_session(request)
             return error_response(401, "You are not signed in.")
-        if (request.method, request.path) == ("POST", "/api/sign-out"):
-            return await self._sign_out(request, token)
+        is_expired = False
         try:
             # Refresh permissions on page load for the UI. The daemon authorizes other requests anyway.
             return await self._load_session(token, get_client_address(request), refresh=is_page)
         except DaemonError as error:
-            status, problem = error.status, error.message
+            status, problem, is_expired = error.status, error.message, error.code == "session_expired"
         except (CliError, OSError) as gone:
             status, problem = 503, f"The manager is not responding: {gone}"
         if status == web.HTTPUnauthorized.status_code:
             self._evict_sessions(token)
             if is_page:
-                return render_login_page(request, problem)
+                return (renew_session if is_expired else render_login_page)(request, problem)
         if is_page and status == web.HTTPForbidden.status_code:
             return render_no_team_page(request)
         if is_page:
@@ -164,9 +173,11 @@ class HostedAuthenticator:
         browser_session = self._create_session(token, get_client_address(request))
         try:
             # Revoke first: if that fails, the session is still valid and the browser keeps its cookie.
-            await browser_session.daemon.request_json("DELETE", "/shoal/session")
+            if token:
+                await browser_session.daemon.request_json("DELETE", "/shoal/session")
         except DaemonError as error:
-            return error_response(error.status, error.message)
+            if error.status != web.HTTPUnauthorized.status_code:  # otherwise, it has already ended
+                return error_response(error.status, error.message)
         except (CliError, OSError) as gone:
             return error_response(502, str(gone))
         finally:
@@ -175,6 +186,7 @@ class HostedAuthenticator:
         await self._sockets.close_sockets(token)
         response = json_response({})
         set_session_cookie(response, "", expires=_EXPIRED_DATE)
+        set_lax_cookie(response, SSO_COOKIE, "")
         return response
 
     async def _change_password(self, request: web.Request) -> web.Response:

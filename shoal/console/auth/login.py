@@ -16,7 +16,7 @@ from shoal.client.connection.endpoint import parse_endpoint
 from shoal.client.errors import CliError
 from shoal.console.api_client import DaemonClient, DaemonError
 from shoal.console.auth import passwordless
-from shoal.console.auth.cookies import build_login_redirect
+from shoal.console.auth.cookies import SSO_COOKIE, build_login_redirect, read_cookies, set_lax_cookie
 from shoal.console.auth.forward_auth import parse_application_host
 from shoal.console.auth.passwordless import PasswordlessHandler
 from shoal.console.guards import build_content_security_policy
@@ -117,6 +117,16 @@ class LoginHandler:
 def render_login_page(request: web.Request, error_message: str = "") -> web.Response:
     """Return the login page, which redirects to the requested URL on success."""
     return _render_page(request, "enter", {}, error_message, status=401)
+
+
+def renew_session(request: web.Request, error_message: str = "") -> web.Response:
+    """Send a browser whose SSO session has expired through the provider, and others to the login page."""
+    if SSO_COOKIE not in read_cookies(request):
+        return render_login_page(request, error_message)
+    location = f"{passwordless.SSO_PATH}?to={quote(_get_return_path(request), safe='/')}"
+    response = web.Response(status=303, headers={**build_security_headers(), "Location": location})
+    set_lax_cookie(response, SSO_COOKIE, "")  # if the provider refuses, other methods must stay reachable
+    return response
 
 
 def render_no_team_page(request: web.Request) -> web.Response:

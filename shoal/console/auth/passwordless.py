@@ -14,12 +14,15 @@ from shoal.console.api_client import DaemonClient, DaemonError
 from shoal.console.auth.cookies import (
     RELOAD_PAGE,
     SESSION_COOKIE,
+    SSO_COOKIE,
     build_login_redirect,
     is_cross_site_navigation,
     read_cookies,
     set_lax_cookie,
 )
 from shoal.console.responses import build_security_headers, json_response
+from shoal_common.api.access.accounts import MAX_SESSION_LIFETIME
+from shoal_common.api.specs import SECOND
 
 METHODS_PATH, PASSKEY_PATH, PASSKEY_BEGIN_PATH = "/enter/ways", "/enter/passkey", "/enter/passkey/begin"
 SSO_PATH, SSO_CALLBACK_PATH = "/enter/company", "/enter/company/back"
@@ -129,6 +132,7 @@ class PasswordlessHandler:
         # Other sites cannot set this cookie, so the return path does not need revalidation.
         response = build_login_redirect(session, state.return_path)
         set_lax_cookie(response, SSO_STATE_COOKIE, "")
+        set_lax_cookie(response, SSO_COOKIE, "1", max_age=MAX_SESSION_LIFETIME // SECOND)
         return response
 
 

@@ -18,6 +18,8 @@ SESSION_IDLE_TIMEOUT = 7 * DAY
 """Idle time after which a session expires, in nanoseconds."""
 MAX_SESSION_LIFETIME = 30 * DAY
 """Absolute session lifetime, in nanoseconds."""
+SSO_LIFETIME = 12 * 3600 * SECOND
+"""How long the provider's word counts: for a session, and for the user's groups."""
 
 
 class Password(Value, frozen=True, kw_only=True):
@@ -57,6 +59,7 @@ class Identity(Value, frozen=True, kw_only=True):
     subject: str
     """The provider's stable user ID. Names and email addresses can be reassigned."""
     created_at: int = msgspec.field(default=0, name="MadeAt")
+    """Renewed by each sign-in that confirms the user's groups."""
 
 
 class Invitation(Value, frozen=True, kw_only=True):

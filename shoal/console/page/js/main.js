@@ -214,9 +214,20 @@ document
     element("button", { class: "find", onclick: findAnything }, "Search", element("kbd", {}, "Ctrl K")),
     ...aside,
     isOfSwarm
-      ? element("button", { class: "plain sign-out", onclick: () => signOut(api) }, "Sign out")
+      ? element("button", { class: "plain sign-out", onclick: signOutOrReport }, "Sign out")
       : element("span", { class: "who", title: "Current user" }, element("bdi", {}, plain(whoText()))),
   );
+
+/** The header has no room for an error, so it appears at the foot of the page. */
+function signOutOrReport() {
+  document.querySelector("#gone .failed-sign-out")?.remove();
+  signOut(api).catch((error) => {
+    const dismiss = element("button", { onclick: () => line.remove() }, "Dismiss");
+    const text = element("span", { class: "failed" }, plain(error.message));
+    const line = element("p", { class: "failed-sign-out" }, text, dismiss);
+    document.querySelector("#gone").append(line);
+  });
+}
 
 /** Show all pages on a phone, or only the first ones. */
 function openPages(isOpen) {

@@ -3,10 +3,11 @@
 import { path } from "./api.js";
 import { element } from "./dom.js";
 import { textInput } from "./forms/fields.js";
-import { seesAll } from "./rights.js";
-import { plain } from "./words.js";
+import { ownName, seesAll } from "./rights.js";
+import { plain, series } from "./words.js";
 
 /** @typedef {{Name: string, Members: Record<string, string>}} Team */
+/** @typedef {{Name: string, Teams: Record<string, string>} & Record<string, any>} User */
 
 export const ROLES = [
   ["view", "View: read team stacks, including logs and passwords in variables"],
@@ -37,12 +38,39 @@ export function listMembers(teams) {
 export const roleOf = (team, name) =>
   team?.Members && Object.hasOwn(team.Members, name) ? team.Members[name] : "";
 
+const CREDENTIALS = ["Passwords", "Passkeys", "Identities", "Tokens", "Certificates"];
+
+/**
+ * Return what users should know before `name` loses the admin role in `team`, or in all teams. Pure.
+ * @param {User[]} users
+ * @param {string} name
+ * @param {string} [team]
+ */
+export function warnAboutAdmins(users, name, team) {
+  const listAdminTeams = (/** @type {User} */ user) =>
+    Object.keys(user.Teams).filter((one) => user.Teams[one] === "admin");
+  const admins = users.filter((user) => listAdminTeams(user).length > 0);
+  const own = admins.find((user) => user.Name === name);
+  if (!own) return "";
+  const kept = team === undefined ? [] : listAdminTeams(own).filter((one) => one !== team);
+  if (kept.length > 0) {
+    return ` ${name} remains an administrator of the whole cluster, through the admin role in ${series(kept)}.`;
+  }
+  const others = admins.filter((user) => user !== own);
+  const isActive = (/** @type {User} */ user) => CREDENTIALS.some((kind) => user[kind]?.length > 0);
+  if (name !== ownName || others.length === 0 || others.some(isActive)) return "";
+  return (
+    ` No other administrator has signed in yet (${series(others.map((user) => user.Name))}). ` +
+    "If none can, only root on a manager can add another."
+  );
+}
+
 /**
  * Return the form that sets a user's role in one team. Without `known`, it asks for the name.
- * @param {{api: any, getTeams: () => Team[], onChange: () => void}} context
+ * @param {{api: any, getTeams: () => Team[], getUsers: () => User[], onChange: () => void}} context
  * @param {string} [known]
  */
-export function createRoleForm({ api, getTeams, onChange }, known) {
+export function createRoleForm({ api, getTeams, getUsers, onChange }, known) {
   const option = (/** @type {string[]} */ [value, text]) => element("option", { value }, plain(text));
   const name = textInput({ required: true });
   const getUser = () => known ?? name.value.trim();
@@ -73,10 +101,11 @@ export function createRoleForm({ api, getTeams, onChange }, known) {
         ),
       };
     }
+    const warning = role.value === "admin" ? "" : warnAboutAdmins(getUsers(), user, team.value);
     if (!role.value) {
       return {
         will: plain(
-          `${user} will lose access to the stacks of ${team.value}. Their credentials and other teams stay.`,
+          `${user} will lose their role in ${team.value}. Their credentials and other teams stay.${warning}`,
         ),
         name: `Remove ${user} from ${team.value}`,
         danger: true,
@@ -84,10 +113,10 @@ export function createRoleForm({ api, getTeams, onChange }, known) {
     }
     return {
       will: plain(
-        `${user} will have the ${role.value} role in ${team.value}${before && `, instead of ${before}`}.`,
+        `${user} will have the ${role.value} role in ${team.value}${before && `, instead of ${before}`}.${warning}`,
       ),
       name: before ? `Change role to ${role.value}` : `Add ${user} to ${team.value}`,
-      danger: role.value === "admin",
+      danger: role.value === "admin" || Boolean(warning),
     };
   }
 

@@ -5,9 +5,14 @@ import { ownName } from "./rights.js";
 /** Milliseconds between two looks whether somebody has signed in again. */
 const EVERY = 5000;
 
-/** Sign out, and open the page for signing in. */
+/** Sign out, and open the page for signing in. Throws an error that says so if the session may remain. */
 export async function signOut(api) {
-  await api.post("/sign-out");
+  try {
+    await api.post("/sign-out");
+  } catch (error) {
+    const reason = error.status === 0 ? "Cannot reach the cluster." : error.message;
+    throw new Error(`Sign-out failed, so you may still be signed in. ${reason}`, { cause: error });
+  }
   location.assign("/");
 }
 

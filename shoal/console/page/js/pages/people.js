@@ -4,7 +4,7 @@
 import { path } from "../api.js";
 import { deeds } from "../deeds.js";
 import { element } from "../dom.js";
-import { ROLES, createRoleForm, listMembers, roleOf } from "../members.js";
+import { ROLES, createRoleForm, listMembers, roleOf, warnAboutAdmins } from "../members.js";
 import { createAsking } from "../nodes/asking.js";
 import { ledTeams, matcher, seesAll } from "../rights.js";
 import { LABEL } from "../stacks/stacks.js";
@@ -99,7 +99,7 @@ export function show(root, { api, model }) {
     parameter: "sort",
     actions: actionsOf,
   });
-  const roles = { api, getTeams: () => teams, onChange: () => asking.again() };
+  const roles = { api, getTeams: () => teams, getUsers: () => people, onChange: () => asking.again() };
   const inviting = deeds(
     [
       seesAll
@@ -245,7 +245,8 @@ export function show(root, { api, model }) {
           will:
             `${plain(name)} will be removed from all teams, and their passwords, tokens and ` +
             "certificates will be revoked. Their stacks are not affected." +
-            (hasSso ? " They can sign in again with SSO until you also remove them at the provider." : ""),
+            (hasSso ? " They can sign in again with SSO until you also remove them at the provider." : "") +
+            plain(warnAboutAdmins(people, name)),
           name: `Remove ${name}`,
           danger: true,
         }),

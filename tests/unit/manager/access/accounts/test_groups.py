@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from manager.access.accounts.groups import expire_group_memberships, plan_group_sync
+from manager.access.accounts.groups import expire_group_memberships, plan_group_sync, shorten_sso_sessions
 from manager.access.teams.scope import get_teams, get_user_scope
 from manager.controlapi.control import admit
 from manager.store.snapshot import Snapshot
-from shoal_common.api.access.accounts import DAY, MAX_SESSION_LIFETIME, Accounts, Identity
+from shoal_common.api.access.accounts import DAY, SSO_LIFETIME, Accounts, Identity, Session
 from shoal_common.api.access.teams import (
     PutMember,
     PutTeam,
@@ -80,7 +80,7 @@ def test_nobody_comes_as_a_group() -> None:
             after(PutMember(team="shop", user=name, role=TeamRole.VIEW))
 
 
-def test_a_group_counts_for_30_days_after_a_sign_in_at_the_provider() -> None:
+def test_a_group_counts_for_12_hours_after_a_sign_in_at_the_provider() -> None:
     snapshot = entered("bob", "dev", snapshot=entered("ann", "dev"))
     assert snapshot.cluster is not None
     accounts = Accounts(
@@ -92,7 +92,19 @@ def test_a_group_counts_for_30_days_after_a_sign_in_at_the_provider() -> None:
     known = snapshot_with(
         replace(snapshot.cluster, teams=replace(get_teams(snapshot.cluster), accounts=accounts))
     )
-    assert expire_group_memberships(known, MAX_SESSION_LIFETIME - 1) == ()
-    later = apply_changes(known, *expire_group_memberships(known, MAX_SESSION_LIFETIME))
+    assert expire_group_memberships(known, SSO_LIFETIME - 1) == ()
+    later = apply_changes(known, *expire_group_memberships(known, SSO_LIFETIME))
     assert get_teams(later.cluster).get_roles("ann") == {"shop": "view"}
     assert get_teams(later.cluster).get_roles("bob") == {"bank": "view", "shop": "deploy"}
+
+
+def test_only_sso_sessions_of_the_previous_release_are_shortened():
+    tokens = tuple(
+        Token(id=method, user="ann", created_at=DAY, expires_at=31 * DAY, session=Session(by=method))
+        for method in ("sso", "password")
+    )
+    accounts = Accounts(identities=(Identity(id="sso", user="ann", issuer="https://id", subject="ann"),))
+    snapshot = snapshot_with(new_cluster(teams=Teams(tokens=tokens, accounts=accounts)))
+    snapshot = apply_changes(snapshot, *shorten_sso_sessions(snapshot))
+    assert [token.expires_at for token in snapshot.cluster.teams.tokens] == [DAY + SSO_LIFETIME, 31 * DAY]
+    assert shorten_sso_sessions(snapshot) == ()
