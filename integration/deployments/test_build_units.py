@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from integration.deployments.docker_stack import DockerStack, relay
 from testkit.api_client import filtered
 from testkit.assertions import fails_with, mentions
 from testkit.waits import wait_until
@@ -25,7 +26,11 @@ def state(manager, archive, tmp_path):
     (state := tmp_path / "state").mkdir()
     (state / "log").touch()
     yield state
-    manager.shoal("stack", "rm", "unit")
+    remove_stack(manager, "unit", state)
+
+
+def remove_stack(manager, name, state):
+    manager.shoal("stack", "rm", name)
     if any(volume["Name"] == str(state) for volume in manager.get("/shoal/volumes")):
         manager.shoal("volume", "forget", str(state))
 
@@ -87,3 +92,20 @@ def test_build_waits_for_its_migration_and_goes_back_whole(manager, state, comma
     assert read_log().count("worker-2") == 1
     [problem] = [item for item in manager.problems("update_rolled_back") if "unit_api" in json.dumps(item)]
     assert mentions(json.dumps(problem), "unit_report")
+
+
+def test_dockers_cli_deploys_a_build_as_one_revision(manager, archive, tmp_path, request):
+    request.addfinalizer(lambda: remove_stack(manager, "whole", tmp_path / "state"))
+    stack, flags = DockerStack("whole", tmp_path, manager, archive), ("--resolve-image", "never")
+    stack.deploy(manager.url, 1, *flags)
+    wait_until(lambda: {"api", "worker"} <= {*stack.read_log(1)}, what="the stack runs")
+    with relay(manager, manager.folder / "relay.sock") as (url, _):
+        with fails_with("paused"):
+            stack.deploy(url, 2, "--detach=false", *flags, code=1, action="pause")
+        stack.check_kept(manager, 1, instead_of=2)
+    stack.deploy(manager.url, 2, *flags, action="pause")
+    manager.shoal("stack", "status", "--wait", "whole")
+    stack.check_released(2)
+    history = manager.get("/shoal/stacks/whole/deployments")
+    assert [row["Source"] for row in history] == ["docker"] * 3
+    assert [row["State"] for row in history[:2]] == ["successful", "failed"]

@@ -1,6 +1,6 @@
 """The work that a deploy leaves to the controller: services to watch and dependents to restart. Pure."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
@@ -49,13 +49,7 @@ def plan_rollout(
         for service in services.values()
         if _is_changed(before, after, service) and (options.rollback_to or not _is_idle_job(before, service))
     ]
-    unfinished = [
-        service
-        for name, service in services.items()
-        if previous is not None
-        and name in previous.services
-        and (previous.state is DeploymentState.RUNNING or is_updating(service))
-    ]
+    unfinished = _list_unfinished(after, stack, previous)
     recreated = {service.spec.name for service in changed if _is_recreated(before, after, service)}
 
     triggers = (
@@ -73,6 +67,28 @@ def plan_rollout(
         if name in services and name not in restarted and can_restart(after, services[name])
     )
     return Rollout(with_sidecars(after, (*changed, *unfinished)), pending)
+
+
+def inherit_rollout(
+    snapshot: Snapshot, stack: str, changed: Sequence[Service], previous: Deployment | None
+) -> Rollout:
+    """Return the rollout of a deploy whose changes are already stored. It adds no restarts of its own."""
+    names = {service.spec.name for service in changed}
+    pending = (
+        tuple(item for item in previous.pending_restarts if item.service not in names) if previous else ()
+    )
+    return Rollout(with_sidecars(snapshot, (*changed, *_list_unfinished(snapshot, stack, previous))), pending)
+
+
+def _list_unfinished(snapshot: Snapshot, stack: str, previous: Deployment | None) -> list[Service]:
+    return [
+        service
+        for service in snapshot.services_of_stack(stack).values()
+        if previous is not None
+        and is_revisioned(service)
+        and service.spec.name in previous.services
+        and (previous.state is DeploymentState.RUNNING or is_updating(service))
+    ]
 
 
 def get_restart_triggers(service: Service) -> set[str]:

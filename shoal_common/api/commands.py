@@ -24,6 +24,7 @@ from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ConfigSpec, NetworkSpec, NodeSpec, SecretSpec, ServiceSpec, StackSpec
 from shoal_common.api.stacks.deployments import DeploymentOptions, DeploymentSource
 from shoal_common.api.stacks.gitops import GitOpsState
+from shoal_common.api.stacks.runs import RunRef
 from shoal_common.api.stacks.value_changes import ValueChange
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.cluster_backups import RepositoryAccess
@@ -77,6 +78,7 @@ class CreateService(_Command, frozen=True, kw_only=True, tag=1):
     """For a stack rollback: use the secret and config versions in `spec` instead of the latest ones."""
     cleared_backup_options: tuple[str, ...] = ()
     """See `UpdateService`."""
+    run: RunRef | None = None
 
     def audit_args(self) -> AuditArgs:
         return "service create", self.spec
@@ -104,6 +106,8 @@ class UpdateService(_Command, frozen=True, kw_only=True, tag=2):
     """For a stack rollback: with `rollback`, restore `spec` and `extensions` instead of the previous spec."""
     cleared_backup_options: tuple[str, ...] = ()
     """API fields of the backup options that the request turns off. Volumes keep those that it only omits."""
+    run: RunRef | None = None
+    """The `docker stack deploy` that the command is a part of."""
 
     def audit_args(self) -> AuditArgs:
         verb = "rollback" if self.rollback else "update"
@@ -114,6 +118,7 @@ class RemoveService(_Command, frozen=True, kw_only=True, tag=3):
     id: Id
     request_id: Id = ""
     """Distinguishes a retry from a request for an object that another client removed."""
+    run: RunRef | None = None
 
     def audit_args(self) -> AuditArgs:
         return "service rm", ObjectRef(Kind.SERVICE, self.id)
@@ -669,6 +674,16 @@ class DeployStack(_Command, frozen=True, kw_only=True, tag=21):
         return action, ObjectRef(Kind.STACK, self.spec.name)
 
 
+class RenewStackRun(_Command, frozen=True, kw_only=True, tag=90):
+    """Extend or end a run of `docker stack deploy`. A node sends it, and the run has its author's rights."""
+
+    run: RunRef
+    is_finished: bool = False
+
+    def audit_args(self) -> AuditArgs:
+        return "stack deploy", ObjectRef(Kind.STACK, self.run.stack)
+
+
 class RollbackStack(_Command, frozen=True, kw_only=True, tag=41):
     """Deploy an earlier revision of a stack as a new revision."""
 
@@ -854,6 +869,7 @@ AdministratorCommand = (
     | ReplicateVolume
     | DisableVolumeReplication
     | RecordFailedLogins
+    | RenewStackRun
 )
 """Commands restricted to administrators and nodes."""
 

@@ -61,6 +61,7 @@ from shoal_common.api.specs import (
 )
 from shoal_common.api.stacks.deployments import Deployment, Revision
 from shoal_common.api.stacks.gitops import GitOpsState
+from shoal_common.api.stacks.runs import RunChange, StackRun
 from shoal_common.api.stacks.value_changes import ValueChange
 from shoal_common.api.stacks.variables import Environment
 from shoal_common.api.states import (
@@ -286,7 +287,10 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
     spec_version: int = 0
     """Index of the last entry that modified `spec`. Client updates must supply it."""
     changed_version: int = field(default=0, name="Since")
-    """Index of the last entry that modified `spec` or `extensions`; 0 if a build before 1.0 wrote it."""
+    """Index of the last entry that modified `spec` or `extensions`; 0 if a build before 1.0 wrote it.
+
+    A change sets -1 to make its own entry count as that.
+    """
     template_version: int = 0
     """Index at which the current template was first stored. Tasks with equal templates share this version."""
     previous_spec: ServiceSpec | None = None
@@ -348,6 +352,9 @@ class Service(Value, frozen=True, kw_only=True, tag="service", tag_field="t"):
     """Which versions work. Only the judge writes it. Read it with `manager.queries.services.verdicts`."""
     hooks_edited_at: int = 0
     """The `force_update` count that an edit of the pre-start hooks has set. Read `hook_generation`."""
+    run_change: RunChange | None = None
+    omitted_build: str = ""
+    """The build that it shared with a hook's service, which its last `docker stack deploy` left out."""
 
     @property
     def web_secrets(self) -> tuple[str, str]:
@@ -688,6 +695,7 @@ class Stack(Value, frozen=True, kw_only=True, tag="stack", tag_field="t"):
     sync_logins: Mapping[str, str] = {}
     """The logins of the user who set up the sync, by registry, until a deploy saves them in the services."""
     values: Mapping[str, ValueChange] = {}
+    run: StackRun | None = None
 
 
 class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):

@@ -31,6 +31,7 @@ from tests.sim.workload import ConfigClient
 
 EXEMPT_COMMANDS = {
     api.SetStackRepository: "the Git poller runs outside the manager, in a subprocess",
+    api.RenewStackRun: "the API server sends it, and is not simulated; see deployments/test_docker_runs.py",
     api.RecordFailedLogins: "only appends to the audit log",
     api.UpgradeCluster: "nodes install packages and re-execute the daemon, which is not simulated",
     api.CancelUpgrade: "no upgrade is ever in progress",

@@ -53,7 +53,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.objects import Config, Secret
 from shoal_common.api.services.secret_versions import DataVersions
 from shoal_common.api.specs import ConfigSpec, DriverConfig, SecretSpec
-from shoal_common.api.stacks.deployments import PROTECT_REVISIONS_LABEL
+from shoal_common.api.stacks.deployments import PROTECT_REVISIONS_LABEL, DeploymentSource
 from shoal_common.api.states import Kind
 from shoal_common.text.suggestion import Suggestion
 
@@ -187,8 +187,10 @@ def _check_not_in_revisions(snapshot: Snapshot, kind: Kind, file: Secret | Confi
         snapshot.revisions.values(), key=lambda revision: (revision.stack, -revision.number)
     ):
         # A stack without services is being removed.
-        if any(used.id == file.id for used in revision.files) and list_stack_services(
-            snapshot, revision.stack
+        if (
+            any(used.id == file.id for used in revision.files)
+            and list_stack_services(snapshot, revision.stack)
+            and not _is_deployed_only_by_docker(snapshot, revision.stack)
         ):
             raise FailedPrecondition(
                 f"cannot remove {kind} '{name}': a rollback of stack {revision.stack} to revision "
@@ -198,6 +200,12 @@ def _check_not_in_revisions(snapshot: Snapshot, kind: Kind, file: Secret | Confi
                 kind=kind,
                 name=name,
             )
+
+
+def _is_deployed_only_by_docker(snapshot: Snapshot, stack: str) -> bool:
+    """Docker's users remove a secret once they have replaced it, and its CLI can't force that."""
+    sources = {revision.options.source for revision in snapshot.revisions_of(stack)}
+    return sources <= {DeploymentSource.DOCKER, DeploymentSource.DRIFT}
 
 
 def _find_secret_consumers(snapshot: Snapshot, kind: Kind, name: str) -> Iterator[SecretConsumer]:

@@ -25,6 +25,7 @@ from manager.queries.lifecycle.dependencies import (
     find_blocking_dependency,
     get_pre_start_job,
     has_pending_hooks,
+    is_held_by_run,
 )
 from manager.queries.lifecycle.policies import UNSTARTED, is_paused
 from manager.queries.services.stopped import is_stopped
@@ -59,6 +60,8 @@ def plan(service: Service, context: ReconcileContext, judge: UpdateJudge) -> Ste
     if is_rolling_back(service):
         return _cancel_hook(service, context)
     if not service.extensions.pre_start or is_stopped(service.spec):
+        return []
+    if is_held_by_run(context.snapshot, service):
         return []
     if is_paused(service) or not has_pending_hooks(context.snapshot, service):
         return []

@@ -18,6 +18,9 @@ so a new version also waits for the hooks of its dependencies, and of the servic
 same new build. That wait outlasts the rollback of such a service, because the migration is still missing.
 Once a hook has failed, new replicas and scheduled runs use the previous version instead of waiting.
 
+A `docker stack deploy` holds the versions that it has changed until it ends. If it never sends a hook's
+service, the services that left that one's build wait as if its hook had failed.
+
 Admission rejects dependency cycles. If concurrent requests still create one, its services do not block each
 other.
 """
@@ -64,7 +67,7 @@ HEALTHY, COMPLETED = "service_healthy", "service_completed_successfully"
 
 
 class Blocker(NamedTuple):
-    """A service that blocks another from starting. It may not exist yet."""
+    """A service that blocks another from starting. It may not exist yet. The hold of a run has no name."""
 
     name: str
     reason: str
@@ -75,13 +78,24 @@ class Blocker(NamedTuple):
 
 
 def can_be_blocked(snapshot: Snapshot, service: Service) -> bool:
-    """Return True if the service has dependencies or hooks, or is in a stack that has hooks."""
+    """Return True if the service has dependencies or hooks, is held, or is in a stack that has hooks."""
     options, stack = service.extensions, service.spec.labels.get(STACK_LABEL, "")
-    return bool(options.depends_on or options.pre_start or snapshot.hook_owners_of(stack))
+    return bool(
+        options.depends_on or options.pre_start or service.run_change or snapshot.hook_owners_of(stack)
+    )
+
+
+def is_held_by_run(snapshot: Snapshot, service: Service) -> bool:
+    """Return True until the `docker stack deploy` that brought this version has ended."""
+    if service.run_change is None or not service.run_change.is_held:
+        return False
+    return service.template_version == snapshot.services.get(service.id, service).template_version
 
 
 def find_blocker(snapshot: Snapshot, service: Service) -> Blocker | None:
     """Return the dependency or hook that blocks the service's tasks, or None if they may start."""
+    if is_held_by_run(snapshot, service):
+        return Blocker("", "waiting for Docker's CLI to send the rest of the stack")
     return (
         find_blocking_dependency(snapshot, service)
         or _find_blocking_hook(snapshot, service)
@@ -162,7 +176,9 @@ def is_behind_failed_hook(snapshot: Snapshot, service: Service) -> bool:
 def awaits_migration(snapshot: Snapshot, service: Service) -> bool:
     """Return True if the service's version has yet to pass its own pre-start hooks, or those of others."""
     return can_be_blocked(snapshot, service) and (
-        _is_migrating(snapshot, service) or bool(list_awaited_hook_owners(snapshot, service))
+        is_held_by_run(snapshot, service)
+        or _is_migrating(snapshot, service)
+        or bool(list_awaited_hook_owners(snapshot, service))
     )
 
 
@@ -423,6 +439,8 @@ def _find_build_blocker(snapshot: Snapshot, service: Service) -> Blocker | None:
         return _find_blocking_hook(snapshot, owner)
     name = owner.spec.name
     reason = f"service {name} was rolled back before its pre-start hook succeeded with this image"
+    if service.omitted_build and not has_gone_back_without(owner, service):
+        reason = f"the deployment left out service {name}, whose pre-start hook has not run with this image"
     return Blocker(name, f"waiting for a service update because {reason}", needs_update=True)
 
 
@@ -434,6 +452,11 @@ def _list_build_owners(snapshot: Snapshot, service: Service) -> list[Service]:
     def has_yet_to_migrate(owner: Service) -> bool:
         if has_same_build(owner, service):
             return _is_migrating(snapshot, owner)
+        if service.omitted_build not in ("", build) and (
+            _is_migrating(snapshot, owner)
+            or (owner.extensions.pre_start and get_build(owner.spec) == service.omitted_build)
+        ):
+            return True
         # The next release can reach the owner first, and must not let the failed one start.
         is_superseded = has_skipped_build(owner, build) and _is_migrating(snapshot, owner)
         return (is_superseded or has_gone_back_without(owner, service)) and any(
@@ -462,7 +485,8 @@ def _is_in_release(snapshot: Snapshot, service: Service, owner: Service) -> bool
     if not is_revisioned(service):
         return False
     revision = snapshot.current_revision(service.spec.labels.get(STACK_LABEL, ""))
-    return bool(service.history or owner.history or (revision is not None and revision.summary.updated))
+    has_history = service.history or owner.history or service.omitted_build
+    return bool(has_history or (revision is not None and revision.summary.updated))
 
 
 def _has_run_build(snapshot: Snapshot, service: Service, build: str) -> bool:

@@ -16,6 +16,8 @@ import msgspec
 from node_agent.docker_api.http.filters import Filters
 from shoal_common.aio.byte_stream import ByteStream
 from shoal_common.api.errors import InvalidArgument, InvalidValue, ShoalError, TooLarge
+from shoal_common.api.ids import Id
+from shoal_common.api.stacks.runs import RunRef
 from shoal_common.http.protocol import Headers
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.responses import EngineResponse
@@ -23,6 +25,8 @@ from worker.engines.docker.versions import ApiVersion
 
 Json = Mapping[str, Any]
 """An untyped JSON object."""
+Renew = Callable[[RunRef, bool], Awaitable[object]]
+"""Extends a run of `docker stack deploy` on the leader or, if the second argument is true, ends it."""
 
 SHOAL_CLIENTS = ("shoal", "shoal-console")
 """The User-Agent headers of Shoal's own clients."""
@@ -152,6 +156,8 @@ class ApiRequest:
     """Decoded path parameters of the matched route."""
     engine: EngineClient | None = None
     """The engine that the request was forwarded to, which may be another node's."""
+    join_run: Callable[[Callable[[], Id], Renew], RunRef] | None = None
+    """Set for a request of `docker stack deploy` that changes a service. See `stack_runs`."""
 
     async def read(self, *, max_bytes: int = MAX_BODY_BYTES) -> bytes:
         """Return the raw body."""

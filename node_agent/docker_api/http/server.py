@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing, closing, suppress
 from functools import partial
 from typing import Protocol, assert_never
 
@@ -32,6 +32,8 @@ from node_agent.docker_api.http.messages import (
 )
 from node_agent.docker_api.http.origin_guard import OriginGuard
 from node_agent.docker_api.http.routing import Route, Router
+from node_agent.docker_api.http.stack_runs import StackRunTracker
+from shoal_common.aio.clock import SystemClock
 from shoal_common.aio.log_throttle import LogThrottle, format_repeat_suffix
 from shoal_common.api.errors import (
     Conflict,
@@ -181,6 +183,11 @@ class ApiServer:
 
     async def serve_connection(self, connection: AsyncConnection) -> None:
         """Handle requests on one connection until it closes."""
+        async with asyncio.TaskGroup() as group:
+            with closing(StackRunTracker(group, SystemClock())) as runs:
+                await self._serve_requests(connection, runs)
+
+    async def _serve_requests(self, connection: AsyncConnection, runs: StackRunTracker) -> None:
         try:
             peer = identify_peer(connection)
             while (head := await self._read_head(connection)) is not None:
@@ -191,7 +198,8 @@ class ApiServer:
                     certificate := connection.peer_certificate
                 ):  # the TLS handshake is complete
                     peer = peer._replace(certificate=certificate)
-                await self._handle_request(exchange, peer)
+                await self._handle_request(exchange, peer, runs)
+                runs.end_request()
                 if log.isEnabledFor(logging.DEBUG):
                     log.debug("%s %s", head.method, _redact_target(head.target))
                 if not await exchange.drain_request():
@@ -258,10 +266,10 @@ class ApiServer:
         await self._fair_queue.wait(len(connection.buffer), connection)
         return consume_head(connection.buffer, scanned=scanned)
 
-    async def _handle_request(self, exchange: Exchange, peer: Peer) -> None:
+    async def _handle_request(self, exchange: Exchange, peer: Peer, runs: StackRunTracker) -> None:
         """Handle one request, converting exceptions to error responses."""
         try:
-            await self._check_and_dispatch(exchange, peer)
+            await self._check_and_dispatch(exchange, peer, runs)
         except PeerDisconnected:
             exchange.connection.abort()
             raise
@@ -279,7 +287,7 @@ class ApiServer:
             log.exception("%s %s failed", exchange.head.method, _redact_target(exchange.head.target))
             _send_error_or_abort(exchange, 500, Internal("internal error. See the shoald log for details"))
 
-    async def _check_and_dispatch(self, exchange: Exchange, peer: Peer) -> None:
+    async def _check_and_dispatch(self, exchange: Exchange, peer: Peer, runs: StackRunTracker) -> None:
         """Check the request's origin, build the `ApiRequest` and dispatch it."""
         head = exchange.head
         if self._origin_guard is not None:
@@ -299,6 +307,7 @@ class ApiServer:
             peer=peer,
             body=exchange.body,
         )
+        await runs.begin_request(request)
         AUDIT_ACTOR.set(format_peer_name(peer))
         with addressing(_parse_reader(head.headers.get(SELECTION_HEADER) or "")):
             if self.token_gateway is not None and is_team_token(

@@ -22,7 +22,7 @@ _COMMANDS: dict[Kind, Callable[..., Command]] = {
 }
 
 
-async def remove_object(swarm: Swarm, kind: Kind, reference: str, **options: bool) -> tuple[str, ...]:
+async def remove_object(swarm: Swarm, kind: Kind, reference: str, **options: object) -> tuple[str, ...]:
     """Remove an object and return the warnings. Raises NotFound or the leader's error."""
     make_command = partial(_COMMANDS[kind], request_id=swarm.generate_id(), **options)
     object_id = _find_local_id(swarm, kind, reference)

@@ -42,6 +42,8 @@ class DeploymentSource(enum.StrEnum):
     API = "api"
     CLI = "cli"
     CONSOLE = "console"
+    DOCKER = "docker"
+    """A run of `docker stack deploy`. See `shoal_common.api.stacks.runs`."""
     GIT = "git"
     ROLLBACK = "rollback"
     DRIFT = "drift"

@@ -77,6 +77,13 @@ def annotate_blocked_services(
             restart = f"Restart {node.called}"
             text = f"{restart}, or remove the node if it is permanently lost"
             remediation = suggest_removal(snapshot, node, text, fallback=restart)
+        if dependency.needs_update and any(service.omitted_build for service in services):
+            remediation = Remediation(
+                code="deploy_whole_stack",
+                text=f"Deploy the stack again with {dependency.name}. To do without its hook, force an "
+                f"update of {format_name_list(names)}",
+                details={"service": dependency.name},
+            )
         if not exists:
             reason = f"service {dependency.name} does not exist"
             remediation = Remediation(
@@ -105,7 +112,9 @@ def _group_by_root_dependency(
     blocked: dict[str, tuple[Blocker, str]] = {}
     for service in services:
         dependency = _find_missing_main_service(snapshot, service) or find_blocker(snapshot, service)
-        if dependency is None or get_failed_pre_start_job(snapshot, service) is not None:
+        if dependency is None or not dependency.name:
+            continue
+        if get_failed_pre_start_job(snapshot, service) is not None:
             continue  # reported as a paused update
         dependency_service = snapshot.get_by_name(Kind.SERVICE, dependency.name)
         if dependency_service is None:

@@ -8,7 +8,9 @@ import msgspec
 from manager.allocator.capacity import get_address_usage
 from manager.diagnostics.explain_service import describe_update_status
 from manager.orchestrator import dry_run
+from manager.queries.lifecycle.dependencies import awaits_migration, can_be_blocked, find_blocker
 from manager.queries.lifecycle.drift import is_task_unreachable, list_equivalent_versions
+from manager.queries.lifecycle.policies import is_paused
 from manager.queries.services.builds import describe_build_commit
 from manager.queries.services.rollback_decisions import get_hold
 from manager.store.snapshot import Snapshot
@@ -196,6 +198,10 @@ def service_to_json(
         )
         if get_hold(service):
             result["UpdateStatus"]["Details"]["Held"] = True
+    if user_agent not in SHOAL_CLIENTS and (outcome := _derive_update_status(service, snapshot)):
+        result["UpdateStatus"] = _update_status_to_json(
+            outcome, outcome.code or outcome.state, outcome.message
+        )
     # `JobStatus` and `ServiceStatus` were added in API 1.41.
     if service.job_status is not None and version >= (1, 41):
         result["JobStatus"] = {
@@ -208,6 +214,33 @@ def service_to_json(
     if extension_fields := _service_extension_fields(service, snapshot):
         result["Shoal"] = extension_fields
     return result
+
+
+def _derive_update_status(service: Service, snapshot: Snapshot) -> UpdateStatus | None:
+    """Return a status in place of one with which Docker's CLI would wait forever, or not long enough.
+
+    It ends on `paused` and `completed`, and otherwise waits for tasks. Shoal's clients ask for progress.
+    """
+    if is_paused(service):
+        return None
+    status = service.update_status
+    changed_at = service.history[0].at if service.history else service.created_at
+    blocker = find_blocker(snapshot, service) if can_be_blocked(snapshot, service) else None
+    if blocker is not None and blocker.needs_update:
+        message = f"update paused, {blocker.reason}"
+        return UpdateStatus(state=UpdateState.PAUSED, started_at=changed_at, message=message)
+    if blocker is not None and (not blocker.name or awaits_migration(snapshot, service)):
+        is_stale = status is not None and status.state is UpdateState.COMPLETED
+        return UpdateStatus(started_at=changed_at, message=blocker.reason) if is_stale else None
+    if service.runs is None or service.runs.schedule is None:
+        return None
+    # The client waits for a run that its own update has started.
+    if any(run.iteration and not run.due and run.started == changed_at for run in service.runs.recent):
+        return None
+    message = "the job runs on its schedule" if status is None else status.message
+    return UpdateStatus(
+        state=UpdateState.COMPLETED, started_at=changed_at, completed_at=changed_at, message=message
+    )
 
 
 def _image_fields(service: Service, snapshot: Snapshot) -> Json:

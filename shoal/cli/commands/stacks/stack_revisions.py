@@ -1,6 +1,6 @@
 """Revision commands: `stack history`, `stack status` and `stack rollback`.
 
-They work for any stack that Shoal deployed: from a stack file, a Compose project or a Git repository.
+They work for any stack: from a stack file, a Compose project, a Git repository or Docker's CLI.
 """
 
 from collections.abc import Iterable
@@ -22,6 +22,7 @@ from shoal.cli.prompts import YES
 from shoal.cli.services.convergence import wait_for_convergence
 from shoal.cli.services.deployment_progress import build_service_table, format_headline, watch_deployment
 from shoal.cli.services.outages import send_rollback
+from shoal.cli.services.unrecorded_changes import wait_for_unrecorded_changes
 from shoal.cli.services.verdict import check_not_degraded, wait_for_verdict
 from shoal.cli.services.wrapping import print_wrapped
 from shoal.cli.session import Session
@@ -139,7 +140,7 @@ def print_history(session: Session, stack: str, flags: Flags) -> None:
         if missing := revision.get("Unavailable"):
             session.warn(f"WARNING: {missing['Message']}")
     if not revisions:
-        session.warn(f"Stack {stack} has no revisions. Its history starts with its next deployment by Shoal.")
+        session.warn(f"Stack {stack} has no revisions. Its history starts with its next deployment.")
 
 
 def _print_revision(session: Session, revision: Json, diff: Json) -> None:
@@ -206,6 +207,8 @@ def _status(session: Session, parsed: ParsedArguments) -> None:
     is_json, should_wait = is_json_format(flags), flags.is_enabled("wait")
     if "wait-timeout" in flags and not should_wait:
         raise CliError("--wait-timeout requires --wait")
+    if should_wait and not wait_for_unrecorded_changes(session, stack, is_json=is_json):
+        return
     statuses: list[Json] = []
     try:
         if not should_wait:

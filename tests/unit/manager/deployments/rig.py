@@ -8,6 +8,7 @@ Any other task runs.
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from itertools import count
 
 from msgspec.structs import replace
@@ -15,9 +16,11 @@ from msgspec.structs import replace
 from manager.allocator.controller import Allocator
 from manager.controlapi.control import Control
 from manager.controlapi.deployment_actions import AdmittedActions
+from manager.controlapi.stacks.runs import expire_runs
 from manager.deployments.controller import DeploymentController
 from manager.deployments.progress import get_service_progress
 from manager.loops.leader_loop import LeaderLoop
+from manager.loops.reconcilers import Reconciler, ReconcilerLoop
 from manager.orchestrator.controller import Orchestrator
 from manager.orchestrator.releases.state import ReleaseState
 from manager.orchestrator.secret_versions.controller import SecretVersionController
@@ -241,8 +244,13 @@ class Rig:
             loops = [
                 LeaderLoop(controller, self.store, self.proposer, clock).run for controller in controllers
             ]
+            expiry = Reconciler(partial(self._expire_runs, leader_since=clock.wall()))
+            loops.append(ReconcilerLoop([expiry], self.store, self.proposer, clock).run)
             async with background(self.controller.run, *loops):
                 await self._term_ended.wait()
+
+    def _expire_runs(self, snapshot, leader_since):
+        return expire_runs(snapshot, self.clock.wall(), leader_since)
 
     def _has_heartbeat(self, node_id, _since):
         return node_id not in self.silent

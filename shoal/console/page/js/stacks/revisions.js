@@ -49,6 +49,7 @@ const SOURCES = {
   api: "API",
   cli: "CLI",
   console: "Console",
+  docker: "Docker CLI",
   git: "Git",
   rollback: "Rollback",
   drift: "Manual changes",
