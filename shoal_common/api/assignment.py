@@ -101,6 +101,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     on_disconnect: str = ""
     image_from: str = ""
     """Image source, as defined in `shoal_common.api.images.images`. Empty means registry only."""
+    secret_env: Mapping[str, str] = {}
+    """The name of the secret for each variable, and never its value."""
     files_version: int = 0
     """If this differs from the version in the task status, the node refreshes the container's secrets and
     configs.

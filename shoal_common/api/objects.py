@@ -411,6 +411,7 @@ class Template(Value, frozen=True, kw_only=True):
     image_from: str = ""
     post_start: tuple[Hook, ...] = ()
     pre_stop: tuple[Hook, ...] = ()
+    secret_env: Mapping[str, str] = {}
     companion_of: str = ""
     sticky_paths: tuple[str, ...] = ()
     stateful: bool = False

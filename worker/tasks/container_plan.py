@@ -13,6 +13,11 @@ from shoal_common.api.network.egress import find_bypass
 from shoal_common.api.network.hostnames import hostname_length_error
 from shoal_common.api.secret_references import ConfigReference, FileTarget
 from shoal_common.api.services.extensions import DeviceRequest
+from shoal_common.api.services.secret_variables import (
+    SECRET_VARIABLES_LABEL,
+    decode_variable,
+    find_variable_secret,
+)
 from shoal_common.api.services.templates import (
     TemplateContext,
     TemplateValue,
@@ -265,6 +270,52 @@ def render_task_files(
         target = config.file or FileTarget(name=config.config_name, mode=DEFAULT_FILE_MODE)
         files.append(_make_task_file(_render_payload(configs[config.config_id], context), target, "/"))
     return tuple(files)
+
+
+def render_secret_variables(
+    task: AssignedTask,
+    host: HostInfo,
+    secrets: Mapping[Id, AssignedSecret],
+    configs: Mapping[Id, AssignedConfig],
+) -> dict[str, str]:
+    """Return the variables that come from secrets. Raises as `render_task_files` does.
+
+    The spec has a variable of the same name only if a hook or a one-off command overrides the secret.
+    """
+    if not task.secret_env:
+        return {}
+    spec = expand_container_spec(task, host)
+    context = _build_payload_context(task, host, spec, secrets, configs)
+    overridden, variables = {entry.partition("=")[0] for entry in spec.env}, {}
+    for variable, name in task.secret_env.items():
+        if variable in overridden:
+            continue
+        if (reference := find_variable_secret(spec.secrets, name)) is None:
+            raise InvalidTaskError(f"variable {variable} names a secret that the task does not have")
+        try:
+            variables[variable] = decode_variable(
+                variable, _render_payload(secrets[reference.secret_id], context)
+            )
+        except ValueError as error:
+            raise InvalidTaskError(f"invalid secret {reference.secret_name}: {error}") from None
+    return variables
+
+
+def with_secret_variables(plan: ContainerPlan, variables: Mapping[str, str]) -> ContainerPlan:
+    """Add the variables and the label that masks them. Log drivers must not copy them into each line."""
+    if not variables:
+        return plan
+    env = (*plan.spec.env, *(f"{name}={value}" for name, value in variables.items()))
+    driver = plan.log_driver
+    if driver is not None:
+        options = {name: value for name, value in driver.options.items() if name not in ("env", "env-regex")}
+        if public := [
+            name for name in driver.options.get("env", "").split(",") if name and name not in variables
+        ]:
+            options["env"] = ",".join(public)
+        driver = replace(driver, options=options)
+    labels = {**plan.labels, SECRET_VARIABLES_LABEL: ",".join(variables)}
+    return replace(plan, spec=replace(plan.spec, env=env), labels=labels, log_driver=driver)
 
 
 def _render_payload(source: AssignedSecret | AssignedConfig, context: TemplateContext) -> bytes:

@@ -30,6 +30,7 @@ from worker.tasks.container_plan import (
     InvalidTaskError,
     TaskFile,
     find_missing_files,
+    render_secret_variables,
     render_task_files,
 )
 
@@ -104,6 +105,10 @@ class TaskFileManager:
             _write_file(path, file)
             binds.append((str(path), file.target, True))
         return tuple(binds)
+
+    def render_variables(self, task: AssignedTask, host: HostInfo) -> Mapping[str, str]:
+        """Return the task's variables that come from secrets. Raises InvalidTaskError or TemplateError."""
+        return render_secret_variables(task, host, self._secrets, self._configs)
 
     def _render_files(self, task: AssignedTask, host: HostInfo) -> Sequence[TaskFile]:
         """Render the task's files, with owners mapped to host IDs."""

@@ -20,6 +20,7 @@ from manager.controlapi.admission import (
     check_secret_or_config_name,
 )
 from manager.controlapi.references import check_not_needed_for_rollback
+from manager.controlapi.services.secret_variables import check_variable_users
 from manager.controlapi.specs.validate_extensions import check_hot_reload
 from manager.controlapi.specs.validate_web import check_middlewares
 from manager.controlapi.stacks.revisions import list_stack_services
@@ -108,6 +109,8 @@ def update(snapshot: Snapshot, kind: Kind, command: UpdateSecret | UpdateConfigO
         _check_size(kind, after.spec.data)
         if after is not before:
             validate_secret_data(_find_secret_consumers(snapshot, kind, name), after.spec.data)
+            if isinstance(after, Secret):
+                check_variable_users(snapshot, after)
             if _is_middleware_config(snapshot, kind, name):
                 # Invalid middlewares would block the routes that use them.
                 check_middlewares(name, after.spec.data)

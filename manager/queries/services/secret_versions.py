@@ -168,4 +168,6 @@ def check_no_old_secrets(snapshot: Snapshot, targets: Iterable[ServiceSpec]) -> 
 
 def get_hot_reload_option(service: Service) -> tuple[str, ...]:
     """Return the service's hot reload option. Empty means that new data replaces the tasks."""
+    if service.extensions.secret_env:
+        return ()  # a variable can't change in a running process, and a template can put any file into one
     return service.extensions.files_in_place or service.files_in_place

@@ -35,6 +35,11 @@ from node_agent.docker_api.passthrough.engine_compat import (
     should_parse_body,
 )
 from node_agent.docker_api.passthrough.engine_request import EngineRequest
+from node_agent.docker_api.passthrough.secret_masks import (
+    check_process_listing,
+    is_inspection,
+    mask_inspection,
+)
 from shoal_common.aio.supervise import run_shielded
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.services.start_on_attach import KILL_ON_DISCONNECT
@@ -166,6 +171,8 @@ class EngineProxy:
             path=request.path if passthrough.path is None else passthrough.path,
             query=request.query if passthrough.query is None else Query(passthrough.query),
         )
+        if passthrough.engine is None:
+            await check_process_listing(translated, client)
         body = request.body.cached if passthrough.body is None else passthrough.body
         # The client's version, clamped to the range that the engine supports.
         version = versions.clamp_version(request.version)
@@ -222,10 +229,11 @@ class EngineProxy:
                         return None
                     if resolved is not None:
                         return resolved
-                if passthrough.transform_response is not None:
-                    _respond(exchange, await passthrough.transform_response(await response.read_all()))
-                elif _may_be_long_error(response, exchange.head.method):
-                    _respond(exchange, to_api_response(await response.read_all()))
+                transform, may_have_secrets = passthrough.transform_response, is_inspection(request)
+                if transform or may_have_secrets or _may_be_long_error(response, exchange.head.method):
+                    reply = await response.read_all()
+                    reply = mask_inspection(reply) if may_have_secrets else reply
+                    _respond(exchange, await transform(reply) if transform else to_api_response(reply))
                 elif not is_hijacked:
                     if request.follow_up is not None and response.head.status < 300:
                         await request.follow_up(client)

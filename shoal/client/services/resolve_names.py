@@ -3,13 +3,32 @@
 Specs reference objects by ID, because a name can be reused.
 """
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any
 
-from shoal.client.connection.client import Client
+from shoal.client.connection.client import Client, Json
 from shoal.client.errors import CliError
+from shoal.client.flags.attachments import parse_secret_flag
 from shoal.client.flags.parser import Flags
 from shoal.client.services.create_spec import ResolvedIds
+from stack_specs.options.option_values import parse_pairs
+
+
+def add_variable_secrets(flags: Flags, current: Sequence[Json] = (), *, suffix: str = "") -> Flags:
+    """Return the flags with each secret of --secret-env added to the service, unless it already has it."""
+    try:
+        names = parse_pairs(flags.get_list("secret-env")).values()
+    except ValueError:
+        return flags  # reported when the options are parsed
+    added, removed = flags.get_list(f"secret{suffix}"), flags.get_list("secret-rm")
+    references = (*added, *(secret for secret in current if secret["SecretName"] not in removed))
+    known = {
+        name.removeprefix("/run/secrets/")
+        for secret in references
+        for name in (secret["SecretName"], (secret.get("File") or {}).get("Name", ""))
+    }
+    missing = [parse_secret_flag(name) for name in dict.fromkeys(names) if name and name not in known]
+    return flags.with_value(f"secret{suffix}", [*added, *missing]) if missing else flags
 
 
 def resolve_flag_ids(client: Client, flags: Flags, *, suffix: str = "") -> ResolvedIds:

@@ -11,7 +11,12 @@ from msgspec.structs import replace
 from shoal.client.connection.client import Json
 from shoal.deploy.manifest import Manifest
 from shoal.deploy.plan import KEEP, OTHER_SERVICES, UPDATE, Confirmation, PlannedService, PlanStep
-from shoal.deploy.planner.steps import RESTART_NOTE, get_desired_task_count, list_rotation_changes
+from shoal.deploy.planner.steps import (
+    RESTART_NOTE,
+    get_desired_task_count,
+    get_reload_action,
+    list_rotation_changes,
+)
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.stacks.deployments import DeploymentSource
 from shoal_common.api.stacks.project_data import is_stopped_json
@@ -44,14 +49,14 @@ def add_reached_services(
             continue
         options = service.get("Shoal") or {}
         if not is_described:
-            is_restarted = data and not options.get("FilesInPlace") and _is_running(service)
+            is_restarted = data and not get_reload_action(options) and _is_running(service)
             step = replace(
                 step, note="", restart_count=get_desired_task_count(service) if is_restarted else 0
             )
         if name not in selected:
             step = replace(step, note="not selected, but shares the files")
             others += [name.removeprefix(f"{manifest.stack}_")] * _is_running(service)
-        is_unnotified = name in files or options.get("FilesInPlace") == ["NONE"]
+        is_unnotified = name in files or get_reload_action(options) == ["NONE"]
         keeps_process = _is_running(service) and not (step.restart_count or options.get("Runs"))
         # A step with a note of its own already says what happens to the tasks.
         if is_unnotified and keeps_process and not (is_described and step.note):

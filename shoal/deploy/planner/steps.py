@@ -335,7 +335,7 @@ def _plan_service_step(
         if any("Job" in mode for mode in after["Mode"]):
             is_rerun = any(change.path == RERUN_PATH for change in differences)
             note = "" if is_rerun else "new data applies from the next task"
-        elif not is_restarted and next_options.get("FilesInPlace"):
+        elif not is_restarted and get_reload_action(next_options):
             note = _describe_in_place(next_options["FilesInPlace"], get_desired_task_count(service))
         else:
             is_restarted = True
@@ -357,6 +357,11 @@ def _plan_service_step(
         stop_count=stops,
         options=(options, next_options) if differences else None,
     )
+
+
+def get_reload_action(options: Json) -> list[str]:
+    """Return how new secrets and configs reach running tasks. Tasks with secret variables are replaced."""
+    return [] if options.get("SecretEnv") else [*(options.get("FilesInPlace") or ())]
 
 
 def _describe_in_place(action: Sequence[str], task_count: int) -> str:

@@ -124,6 +124,8 @@ class Extensions(Value, frozen=True, kw_only=True):
     """How to notify a running task when its secrets or configs are hot reloaded: `NONE`, `SIGNAL` and a name
     such as `SIGHUP`, or a command in health check syntax. If empty, the tasks are replaced instead.
     """
+    secret_env: Mapping[str, str] = {}
+    """The secret for each variable. See `shoal_common.api.services.secret_variables`."""
     autoscale: Autoscale | None = None
     web: Web | None = None
     """HTTP ingress configuration."""

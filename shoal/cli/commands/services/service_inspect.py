@@ -127,6 +127,7 @@ _CUSTOM_LINES: Mapping[str, tuple[str, Callable[[Any], object]]] = {
     "UpdateNoReserve": ("Update No Reserve", _format_value),
     "ImageFrom": ("Image From", lambda source: _IMAGE_SOURCE_LABELS.get(source, source)),
     "FilesInPlace": ("Files In Place", hot_reload.format_reload_action),
+    "SecretEnv": ("Secret Variables", lambda secrets: " ".join(map("=".join, secrets.items()))),
     "BackupSchedule": ("Backup Schedule", str),
     "BackupKeep": ("Backups Kept", str),
     "VolumeMoveCmd": ("Volume Move Command", _format_command),

@@ -63,6 +63,7 @@ VALUES = {
     "image-from": "nodes",
     "auto-update": "digest",
     "keep-logs": "2d",
+    "secret-env": "USERS=users",
     "sticky-paths": "/srv/app",
     "backup-keep": "7d",
     "pre-start": [{"image": "exit", "command": "migrate"}],

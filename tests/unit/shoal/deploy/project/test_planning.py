@@ -153,7 +153,7 @@ def test_one_off_container_inherits_only_applicable_options(separator):
     run = make_one_off_transform(Flags({}), [], tty=False)(replace(request(), extensions=options))
     assert {key.replace("_", "-") for key in run.extensions} == {
         *("companion-of", "depends-on", "devices", "drain-timeout", "gpus", "image-from", "keep-logs"),
-        *("egress", "on-disconnect", "post-start", "pre-stop", "privileged", "sticky-paths"),
+        *("egress", "on-disconnect", "post-start", "pre-stop", "privileged", "secret-env", "sticky-paths"),
     }
 
 

@@ -1,0 +1,55 @@
+"""Keeps the secrets in a container's configuration out of the engine's responses.
+
+The container's own node applies this, so it covers every client, role and manager. Labels say what to hide,
+so it also works for a task that the node no longer knows.
+"""
+
+import re
+from dataclasses import replace
+from urllib.parse import unquote
+
+import msgspec
+
+from node_agent.docker_api.passthrough.engine_request import EngineRequest
+from shoal_common.api.errors import Forbidden
+from shoal_common.api.services.secret_variables import SECRET_VARIABLES_LABEL
+from shoal_common.api.stacks.variables import HIDDEN_VALUE
+from worker.engines.docker.client import EngineClient
+from worker.engines.docker.responses import EngineResponse
+
+_INSPECT_PATH = re.compile(r"/containers/.+/json$")
+_TOP_PATH = re.compile(r".*/containers/.+/top")
+_SAFE_PS_ARGS = ("", "-ef", "-efww", "aux", "auxww")
+
+
+def is_inspection(request: EngineRequest) -> bool:
+    return request.method == "GET" and _INSPECT_PATH.search(unquote(request.path)) is not None
+
+
+def mask_inspection(reply: EngineResponse) -> EngineResponse:
+    if not reply.ok or SECRET_VARIABLES_LABEL.encode() not in reply.body:
+        return reply
+    details = reply.json()
+    config = details.get("Config") or {}
+    labels = config.get("Labels") or {}
+    if names := labels.get(SECRET_VARIABLES_LABEL):
+        secret = set(names.split(","))
+        config["Env"] = [
+            f"{name}={HIDDEN_VALUE}" if (name := entry.partition("=")[0]) in secret else entry
+            for entry in config.get("Env") or ()
+        ]
+    return replace(reply, body=msgspec.json.encode(details))
+
+
+async def check_process_listing(request: EngineRequest, client: EngineClient) -> None:
+    """Raise Forbidden for options of `top` with which ps might print secret variables, as `e` does."""
+    top = _TOP_PATH.fullmatch(unquote(request.path)) if "ps_args" in unquote(request.query.text) else None
+    if top is None or all(value in _SAFE_PS_ARGS for name, value in request.query.pairs if name == "ps_args"):
+        return
+    reply = await client.request("GET", f"{request.path.rpartition('/')[0]}/json")
+    if reply.ok and SECRET_VARIABLES_LABEL in (reply.json()["Config"].get("Labels") or {}):
+        raise Forbidden(
+            "these ps options could show the container's secret variables. Use -ef or aux",
+            code="restricted_option",
+            reason="secret_variables",
+        )
