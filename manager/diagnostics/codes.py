@@ -12,6 +12,7 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
         ("crash_loop", "A service's tasks keep failing.", "failing"),
         ("task_failed", "A task has failed, and won't be restarted.", "failed"),
         ("task_not_ready", "A task is running, but is unhealthy or not ready for traffic.", "not-ready"),
+        ("logs_not_shipped", "Tasks couldn't start with the default log driver.", "local-logs"),
         ("readiness_check_failed", "A new readiness check fails, so it isn't in effect.", "check-failed"),
         ("task_slow_start", "A task is still starting after several minutes.", "slow"),
         ("task_pending", "Tasks are waiting for a node that can run them.", "waiting"),

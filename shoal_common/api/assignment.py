@@ -15,7 +15,7 @@ from shoal_common.api.services.extensions import Device, DeviceRequest, Readines
 from shoal_common.api.services.hooks import Hook
 from shoal_common.api.services.log_retention import LogOrigin
 from shoal_common.api.services.run_options import RunOptions
-from shoal_common.api.specs import Labels, NamedResource, PortConfig, TaskSpec
+from shoal_common.api.specs import Labels, LogDriver, NamedResource, PortConfig, TaskSpec
 from shoal_common.api.states import Role, TaskState
 from shoal_common.api.values import Value
 
@@ -132,6 +132,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """
     shared_namespaces: tuple[str, ...] = msgspec.field(default=(), name="Shares")
     """Namespaces shared with the main task. See `shoal_common.api.services.sidecars`."""
+    default_log_driver: LogDriver | None = None
+    """The cluster's, if it applies to the task. Its options can hold credentials."""
     keep_logs: str = ""
     """Per-service log retention limits. See `Extensions.keep_logs`."""
     in_project: bool = False

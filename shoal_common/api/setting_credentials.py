@@ -16,6 +16,7 @@ from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.errors import InvalidValue, NotFound
 from shoal_common.api.objects import Cluster
 from shoal_common.api.operations.notifications import NOTIFY_LABEL
+from shoal_common.api.services.default_logs import PUBLIC_LOG_OPTIONS
 from shoal_common.text.receiver_entries import MASK_PREFIX, REMOVE_RECEIVERS_LABEL, split_receiver_entry
 
 _URL_SETTINGS = (NOTIFY_LABEL, LABELS["acme-server"])
@@ -28,7 +29,6 @@ _URL_CREDENTIALS = re.compile(
     r"|(?<=://)(?P<plain>[^\s/:@?]*:(?!/|\d+[/,])[^\s?]*)"  # no @ follows, so don't look for one again
 )
 _RECEIVER_URL = re.compile(r"(?P<scheme>[^:/]+://)(?P<user>[^/?#]*@)?(?P<host>[^/?#]*)(?P<rest>.*)")
-_PUBLIC_LOG_OPTIONS = frozenset({"compress", "max-buffer-size", "max-file", "max-size", "mode", "tag"})
 
 _Conceal = Callable[[str], str]
 """Returns the text that stands for a credential."""
@@ -135,9 +135,7 @@ def _map_values(spec: ClusterSpec, *, url: _Conceal, option: _Conceal, receiver:
         options = log_driver.options.items()
         log_driver = replace(
             log_driver,
-            options={
-                name: value if name in _PUBLIC_LOG_OPTIONS else option(value) for name, value in options
-            },
+            options={name: value if name in PUBLIC_LOG_OPTIONS else option(value) for name, value in options},
         )
     return replace(
         spec,

@@ -130,8 +130,10 @@ class Journal:
 
     # -- writing ---------------------------------------------------------------------------------------------
     def put_assignment(self, task: AssignedTask) -> None:
-        """Persist an assignment without its registry credentials, which the next session resends."""
-        self._put(("task", task.id), TaskAssigned(task=replace(task, registry_auth="")))
+        """Persist an assignment without its credentials, which the next session resends."""
+        self._put(
+            ("task", task.id), TaskAssigned(task=replace(task, registry_auth="", default_log_driver=None))
+        )
 
     def put_record(self, record: TaskRecord) -> None:
         self._put(("known", record.task_id), TaskRecordUpdated(record=record))

@@ -12,11 +12,13 @@ import msgspec
 
 from node_agent.docker_api.passthrough.engine_request import EngineRequest
 from shoal_common.api.errors import Forbidden
+from shoal_common.api.services.default_logs import DEFAULT_DRIVER_LABEL, PUBLIC_LOG_OPTIONS
 from shoal_common.api.services.secret_variables import SECRET_VARIABLES_LABEL
 from shoal_common.api.stacks.variables import HIDDEN_VALUE
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.responses import EngineResponse
 
+_MASKING_LABELS = (SECRET_VARIABLES_LABEL, DEFAULT_DRIVER_LABEL)
 _INSPECT_PATH = re.compile(r"/containers/.+/json$")
 _TOP_PATH = re.compile(r".*/containers/.+/top")
 _SAFE_PS_ARGS = ("", "-ef", "-efww", "aux", "auxww")
@@ -27,7 +29,7 @@ def is_inspection(request: EngineRequest) -> bool:
 
 
 def mask_inspection(reply: EngineResponse) -> EngineResponse:
-    if not reply.ok or SECRET_VARIABLES_LABEL.encode() not in reply.body:
+    if not reply.ok or not any(label.encode() in reply.body for label in _MASKING_LABELS):
         return reply
     details = reply.json()
     config = details.get("Config") or {}
@@ -38,6 +40,9 @@ def mask_inspection(reply: EngineResponse) -> EngineResponse:
             f"{name}={HIDDEN_VALUE}" if (name := entry.partition("=")[0]) in secret else entry
             for entry in config.get("Env") or ()
         ]
+    if DEFAULT_DRIVER_LABEL in labels:
+        options = ((details.get("HostConfig") or {}).get("LogConfig") or {}).get("Config") or {}
+        options.update(dict.fromkeys(options.keys() - PUBLIC_LOG_OPTIONS, HIDDEN_VALUE))
     return replace(reply, body=msgspec.json.encode(details))
 
 

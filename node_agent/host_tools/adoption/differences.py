@@ -157,14 +157,6 @@ def check_heartbeat(context: PlanContext) -> Iterator[PlanEntry]:
 
 def check_ignored_options(context: PlanContext) -> Iterator[PlanEntry]:
     """Report settings that Shoal stores and displays but ignores."""
-    defaults = context.old.swarm["Spec"].get("TaskDefaults") or {}
-    driver = (defaults.get("LogDriver") or {}).get("Name")
-    if driver:
-        message = (
-            f"{driver} is stored but ignored. New tasks use the default log driver of their node's engine"
-        )
-        remediation = "set `--log-driver` on the services that need it"
-        yield PlanEntry(kind="default log driver", names=(), text=message, remediation=remediation)
     services = []
     for name, spec in context.specs.items():
         if any(attachment.driver_opts for attachment in spec.task_template.networks):

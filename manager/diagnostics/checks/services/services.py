@@ -56,6 +56,7 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.constraints import Constraint
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Network, Service, Task, UpdateStatus
+from shoal_common.api.services.default_logs import LOCAL_LOGS_WARNING
 from shoal_common.api.services.exit_reasons import format_task_error
 from shoal_common.api.specs import SECOND, STACK_LABEL, Mode, ServiceSpec, replica_count
 from shoal_common.api.stacks.deployments import DeploymentSource, format_rollback_command
@@ -131,8 +132,11 @@ def _check_other_tasks(snapshot: Snapshot, service: Service, issues: TaskIssues)
         )
     for task in issues.with_empty_volumes:
         yield from _check_empty_volumes(snapshot, service, task)
-    if issues.with_warnings:
-        yield _volume_options_problem(snapshot, service, issues.with_warnings)
+    warned = issues.with_warnings
+    if tasks := [task for task in warned if not task.status.warning.startswith(LOCAL_LOGS_WARNING)]:
+        yield _volume_options_problem(snapshot, service, tasks)
+    if tasks := [task for task in warned if LOCAL_LOGS_WARNING in task.status.warning]:
+        yield from _check_local_logs(snapshot, service, tasks)
 
 
 # -- networks ------------------------------------------------------------------------------------------------
@@ -458,6 +462,26 @@ def _suggest_choosing_volume(service: Service, data_node: str) -> Remediation:
         text=f"{keep}. Otherwise, move the task back to {data_node}",
         command=Suggestion("service update --constraint-add", f"node.hostname=={data_node}", name),
         details={"service": name, "node": data_node},
+    )
+
+
+def _check_local_logs(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) -> Iterator[Problem]:
+    """Yield the problem for tasks that couldn't use the default log driver, if the cluster still has one."""
+    if snapshot.cluster is None or snapshot.cluster.spec.task_defaults.log_driver is None:
+        return
+    name = service.spec.name
+    yield _make_problem(
+        service,
+        "local-logs",
+        _format_title(snapshot, service, tasks, "does not ship its logs", "do not ship their logs"),
+        LOCAL_LOGS_WARNING + min(tasks, key=creation_order).status.warning.partition(LOCAL_LOGS_WARNING)[2],
+        remediation=Remediation(
+            code="restart_service",
+            text="Once the log driver works, replace the tasks",
+            command=Suggestion("service update --force", name),
+            details={"service": name},
+        ),
+        **_describe_affected_tasks(snapshot, service, tasks),
     )
 
 

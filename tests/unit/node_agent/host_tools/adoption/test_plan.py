@@ -93,7 +93,6 @@ def said(old: OldSwarm, section: str, looks: Mapping[str, HostReport | ShoalErro
         ("services/shop_db/Spec/TaskTemplate/Networks", [{"Target": TOOLS, "DriverOpts": {"a": "b"}}]),
         ("services/shop_db/Spec/TaskTemplate/Networks", [{"Target": TOOLS, "Aliases": ["web"]}]),
         ("services/proxy/Spec/TaskTemplate/Networks", [{"Target": SHOP, "Aliases": ["api"]}]),
-        ("swarm/Spec/TaskDefaults", {"LogDriver": {"Name": "syslog"}}),
         ("swarm/Spec/EncryptionConfig/AutoLockManagers", True),
         ("nodes/beta/Spec/Availability", "pause"),
         ("services/shop_db/UpdateStatus", {"State": "paused"}),
