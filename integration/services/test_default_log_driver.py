@@ -1,7 +1,6 @@
 """The cluster's default log driver ships a task's output, and never keeps a task from starting."""
 
 import json
-import shlex
 import socket
 from contextlib import ExitStack
 
@@ -28,7 +27,7 @@ def node(cluster):
 
 
 def create(manager, name, *flags):
-    fixed = "-d --no-resolve-image --stop-grace-period 0s --update-monitor 1ms --constraint node.hostname==w1"
+    fixed = "-d --no-resolve-image --stop-grace-period 0s --drain-timeout 0s --constraint node.hostname==w1"
     command = ("sh", "-c", f"echo hello from {name}; exec sleep 1d")
     manager.shoal("service", "create", "--name", name, *fixed.split(), *flags, "shoal-lab", *command)
     manager.wait_running(name, 1)
@@ -58,15 +57,12 @@ def test_logs_stay_local_until_the_collector_is_up(manager, node):
     assert len(manager.shoal("service", "ps", "-q", "shipped").split()) == 1
     wait_for_logs(manager, "shipped")
     (problem,) = manager.problems("logs_not_shipped")
-    assert "shipped" in json.dumps(problem)
-    assert "service update --force shipped" in manager.shoal("service", "why", "shipped") + json.dumps(
-        problem
-    )
+    assert "service update --force shipped" in json.dumps(problem)
     if is_containerd():
         return  # it has no remote drivers
 
     with listen(node, backlog=8) as collector:
-        manager.shoal(*shlex.split("service update --force shipped"))
+        manager.shoal("service", "update", "--detach", "--force", "shipped")
         collector.settimeout(30)
         received = b""
         while b"hello from shipped" not in received:  # the node's own test of the address sends nothing
@@ -77,7 +73,7 @@ def test_logs_stay_local_until_the_collector_is_up(manager, node):
         container = get_container(manager, "shipped")
         assert manager.docker("logs", container) == "hello from shipped"
         assert manager.shoal("service", "logs", "shipped").count("hello from shipped") == 2
-    assert not manager.problems("logs_not_shipped")
+    wait_until(lambda: not manager.problems("logs_not_shipped"), what="the problem is gone")
     assert "LogDriver" not in manager.get("/services/shipped")["Spec"]["TaskTemplate"]
     assert ADDRESS in node.engine("inspect", container)
     assert ADDRESS not in manager.docker("inspect", container)

@@ -61,7 +61,6 @@ def admin(cluster, tmp_path_factory):
     yield manager
     manager.shoal("stack", "rm", "once")
     manager.remove_services()
-    manager.shoal("user", "rm", "once-ci")
     manager.shoal("team", "rm", "once")
     for node in cluster.daemons.values():
         if names := node.engine("volume", "ls", "-q", "-f", "name=once_").split():
@@ -72,7 +71,8 @@ def admin(cluster, tmp_path_factory):
 def member(admin):
     """The command line of a team member with the deploy role."""
     token = admin.shoal("user", "token", "once-ci", "--team", "once", "--role", "deploy")
-    return ("env", f"SHOAL_TOKEN={token}", *build_command(admin))
+    yield ("env", f"SHOAL_TOKEN={token}", *build_command(admin))
+    admin.shoal("user", "rm", "once-ci")
 
 
 def build_command(manager):

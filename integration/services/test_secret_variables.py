@@ -39,7 +39,6 @@ def admin(cluster, tmp_path_factory):
     yield manager
     manager.shoal("stack", "rm", "vault")
     manager.remove_services()
-    manager.shoal("user", "rm", "vault-view", "vault-deploy")
     manager.shoal("team", "rm", "vault")
 
 
@@ -59,6 +58,7 @@ def test_only_the_task_and_the_engine_have_the_value(cluster, admin):
         token = admin.shoal("user", "token", f"vault-{role}", "--team", "vault", "--role", role)
         client = ("env", f"SHOAL_TOKEN={token}", sys.executable, "-m", "shoal.cli.main", "-H", admin.url)
         inspections.append(run((*client, "container", "inspect", container)))
+        admin.shoal("user", "rm", f"vault-{role}")
     assert all("PASSWORD=(hidden)" in text and FIRST not in text for text in inspections)
     assert "PLAIN=visible" in inspections[0]
     with pytest.raises(CommandFailed, match="secret variables"):
@@ -69,9 +69,9 @@ def test_only_the_task_and_the_engine_have_the_value(cluster, admin):
     assert "PLAIN=visible" in logs
     assert "PASSWORD" not in logs
     records = [json.dumps(admin.get(path)) for path in ("/services", "/tasks", "/shoal/status")]
-    commands = ("audit", "stack export vault", "stack history vault", "events --since 10m --until 0s")
+    commands = ("audit", "service history vault_api", "stack history vault", "events --since 10m --until 0s")
     records += (admin.shoal(*command.split()) for command in commands)
-    assert not any("7f3a" in text and "first-" in text for text in records)
+    assert not any(FIRST in text for text in records)
     files = [path for path in node.folder.rglob("*journal*") if path.is_file()]
     assert any(task["ID"].encode() in path.read_bytes() for path in files)
     assert not any(FIRST.encode() in path.read_bytes() for path in (*files, node.log, admin.log))
