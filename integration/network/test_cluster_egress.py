@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from testkit.cluster_rig import Cluster
+from testkit.commands import CommandFailed
 from testkit.netlab import IMAGE
 from testkit.servers.name_server import run_name_server
 from testkit.waits import wait_until
@@ -131,3 +132,23 @@ def test_label_limits_a_service_without_a_network_from_its_first_packet(cluster,
     refused, answer, _, capabilities = manager.shoal("service", "logs", "--raw", "job").split()
     assert (refused, answer) == ("refused", FIRST)
     assert not int(capabilities, 16) & 1 << 13  # CAP_NET_RAW
+
+
+def test_one_off_commands_and_debuggers_have_the_list_of_their_service(cluster, world, upstream):
+    manager, sleep = cluster.daemons["m1"], ("--stop-grace-period", "0s", IMAGE, "sleep", "1d")
+    create = ("service", "create", "--detach", "--no-resolve-image", "--name")
+    manager.shoal(*create, "idle", "--dns", world.address, "--egress", "api.example.com", *sleep)
+    manager.shoal(*create, "side", "--sidecar-of", "idle", *sleep)
+    manager.wait_running("side", 1)
+    script = (
+        f"exec 2>/dev/null; for host in {UNRELATED} api.example.com; do wget -qO- http://$host || echo refused; "
+        "echo; done; grep CapBnd /proc/self/status"
+    )
+    debug = ("exec", "--image", IMAGE)
+    for command in (("service", "run", "idle"), (*debug, "idle"), (*debug, "side")):
+        refused, answer, _, capabilities = manager.shoal(*command, "sh", "-c", script).split()
+        assert (refused, answer) == ("refused", FIRST), command
+        assert not int(capabilities, 16) & 1 << 13, command  # CAP_NET_RAW
+    with pytest.raises(CommandFailed, match="egress"):
+        manager.shoal(*debug, "--privileged", "idle", "true")
+    manager.shoal("service", "rm", "idle", "side")

@@ -11,6 +11,7 @@ from tests.formats.commands import members
 PREVIOUS = {name: set(known) for name, *known in map(str.split, RECORD.read_text().splitlines())}
 ADDED: dict[str, str] = {
     "Extensions egress": "neither admitted nor forwarded below level 20",
+    "Extensions secret_env": "neither admitted nor forwarded below level 20",
     "Extensions web_http2": "rejected below level 20; an older leader drops it, and its proxy offers HTTP/2",
     "Extensions web_visit": "rejected below level 20; an older leader drops it, and visits no site",
     "Extensions web_open_port": "an older leader drops it, and neither rejects nor closes a port",

@@ -132,6 +132,9 @@ def render(name, mode, options):
     requests = stack_manifest(msgspec.json.encode(file).decode()).objects
     (request,) = requests.services
     request.body["TaskTemplate"]["ContainerSpec"]["Image"] = web["image"]  # without the default tag
+    if name == "secret-env":
+        secret = {"SecretID": "secret", "SecretName": "users", "File": {"Name": "users"}}
+        request.body["TaskTemplate"]["ContainerSpec"]["Secrets"] = [secret]
     if "networks" not in web:
         del request.body["TaskTemplate"]["Networks"]
     return replace(requests, networks=(), services=(replace(request, extensions=nested),))
@@ -158,6 +161,8 @@ async def create_dependencies(rig, name):
     elif name in ("web.auth", "web.cert"):
         data = b"ann:secret" if name == "web.auth" else self_signed("a.test", "a.test")
         await rig.execute(CreateSecret(id="secret", spec=SecretSpec(name=VALUES[name], data=data)))
+    elif name == "secret-env":
+        await rig.execute(CreateSecret(id="secret", spec=SecretSpec(name="users", data=b"ann")))
     elif name in ("autoscale", "gpus"):
         gpus = (GenericResource(discrete_resource_spec=DiscreteResource(kind="gpu", value=2)),)
         for node in rig.snapshot.nodes.values():
