@@ -169,7 +169,7 @@ def test_fixes_are_the_same_on_every_page_and_reach_the_file(
         )
 
     follow(page, "/audit?find=fix_web")
-    expect(page.get_by_role("row", name="stack deploy fix").first).to_contain_text("Changed fix_web")
+    expect(page.get_by_role("row", name="stack deploy fix").first).to_contain_text("updated fix_web")
 
     set_availability(manager, "drain", "w1")
     create(manager, "low", "-d", "--constraint=node.role==worker")

@@ -92,9 +92,10 @@ def test_a_stack_comes_back_with_its_network(
     expect(page.locator("#gone")).to_have_text("whole was restored.")
     after = network(first)
     assert after["Id"] != before["Id"]
-    assert [after[key] for key in ("IPAM", "Attachable", "Labels")] == [
-        before[key] for key in ("IPAM", "Attachable", "Labels")
+    assert [after[key] for key in ("Attachable", "Labels")] == [
+        before[key] for key in ("Attachable", "Labels")
     ]
+    assert after["Shoal"].get("RequestedIPAM") == before["Shoal"].get("RequestedIPAM")
     assert first.shoal("stack", "config", "--deployed", "whole") == STACK.strip()
     changed = first.get("/shoal/stacks/whole/file")["Differences"]
     assert [(one["Service"], one["Line"], one["After"]) for one in changed] == [("whole_web", 2, "2")]

@@ -37,7 +37,7 @@ export function test_what_was_changed_by_hand_is_said_in_words() {
       "memory limit: not set → 512 MiB",
       "mount /data Source: a → b",
       "Init: not set → True",
-      "was removed manually; deploying will recreate it",
+      "was removed since the deployment; deploying will recreate it",
       "was added manually",
     ],
   );
@@ -75,7 +75,7 @@ export function test_each_change_that_the_file_can_say_can_be_kept() {
       "environment variable LOG: info → not set | Keep unset",
       "CPU limit: not set → 0.5 | Keep 0.5",
       "backup schedule: not set → 0 3 * * * | Keep 0 3 * * *",
-      "was removed manually; deploying will recreate it | Remove from file",
+      "was removed since the deployment; deploying will recreate it | Remove from file",
       "was added manually | Add to file",
       "Groups: not set → 1 (not supported in stack files) | ",
     ],

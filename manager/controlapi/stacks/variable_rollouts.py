@@ -46,7 +46,7 @@ from shoal_common.api.objects import Config, Secret, Service, Template
 from shoal_common.api.specs import ReplicatedMode, ServiceSpec, StackSpec
 from shoal_common.api.stacks.deployments import DeploymentOptions
 from shoal_common.api.stacks.variables import Environment, ServiceChange, describe_unreviewed
-from shoal_common.api.states import Kind
+from shoal_common.api.states import Kind, TaskState
 from shoal_common.text.humanize import format_names
 from shoal_common.text.suggestion import Suggestion
 
@@ -100,7 +100,10 @@ def _iter_obstacles(snapshot: Snapshot, stored: Environment, update: Update) -> 
     elif not _has_no_replicas(service.spec):
         if has_variables and service.extensions.pre_start:
             yield f"the pre-start hooks of {name} would run again"
-        if not tasks and snapshot.sample_tasks(service.id):
+        ended = () if tasks else snapshot.tasks_of(service.id).values()
+        last = max(ended, key=lambda task: task.created_at, default=None)
+        # New values may be the fix for a failure.
+        if last is not None and last.state not in (TaskState.FAILED, TaskState.REJECTED):
             yield f"{name} has exited, and would start again"
         names = {use.name for use in update.values.settings if use.kind == "env"}
         release = _without_variables(snapshot.templates[service.id, service.template_version], names)

@@ -52,8 +52,13 @@ def _iter_encoded(data: bytes) -> Iterator[tuple[str, bytes]]:
                 raise ValueError(f"line {number}: the exported value is damaged; export it again") from None
 
 
-def parse_import(context: ClientContext, label: str, data: bytes, *, project: str = "") -> dict[str, bytes]:
-    """Raises CliError, also if `project` is given and the file names another one."""
+def parse_import(
+    context: ClientContext, label: str, data: bytes, *, project: str = "", hint: str = ""
+) -> dict[str, bytes]:
+    """Raises CliError, also if `project` is given and the file names another one.
+
+    `hint` ends the error for a file without variables.
+    """
     referenced = set[str]()
 
     def reject(name: str, _missing: str) -> None:
@@ -71,7 +76,7 @@ def parse_import(context: ClientContext, label: str, data: bytes, *, project: st
     if project and (named := variables.get("COMPOSE_PROJECT_NAME") or project) != project:
         raise CliError(f"{label} is for project {named}, but this directory is {project}. Choose one with -p")
     if (variables.keys() <= LOCAL_VARIABLES and not encoded) or _PADDED_BASE64.fullmatch(data.strip()):
-        raise CliError(f"{label} has no variables. To import another kind of file, add --as PATH")
+        raise CliError(f"{label} has no variables{hint}")
     for name in sorted(variables.keys() & LOCAL_VARIABLES):
         context.warn(f"{name} is not stored, because it selects the project or its env files")
     if referenced - variables.keys():

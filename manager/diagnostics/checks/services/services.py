@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from manager.allocator.context import list_swarm_attachments
 from manager.data.copies import find_stranded_data
-from manager.data.volumes import format_node_name
+from manager.data.pins import find_own_copies
+from manager.data.volumes import format_node_name, get_pinned_volumes
 from manager.deployments.assessment import assess_replicas, is_failure
 from manager.diagnostics.checks.services.autoscaling import suggest_lower_max_replicas
 from manager.diagnostics.checks.services.placement import (
@@ -539,7 +540,7 @@ def _check_pending_tasks(
         elif tasks and any(
             suggest_volume_recovery(snapshot, tasks[0])
         ):  # pinned to a volume, so capacity would not help
-            remediation = _suggest_service_why("View recovery options", *names, goal="recover_volume")
+            remediation = _suggest_recovery_options(snapshot, tasks[0], *names)
         elif tasks:
             remediation = suggest_node_labels(snapshot, first_service, "a node") or _suggest_capacity_fix(
                 snapshot, tasks[0], *names
@@ -619,7 +620,7 @@ def _unschedulable_problem(
             "waiting",
             title,
             reason,
-            remediation=_suggest_service_why("View recovery options", name, goal="recover_volume"),
+            remediation=_suggest_recovery_options(snapshot, tasks[0], name),
             **_describe_affected_tasks(snapshot, service, tasks),
         )
 
@@ -938,6 +939,15 @@ def _make_problem(
         remediation=remediation,
         details={"service": service.spec.name, **details},
     )
+
+
+def _suggest_recovery_options(snapshot: Snapshot, task: Task, *names: str) -> Remediation:
+    """The details name the volumes that the task waits for, and their node, for the console's buttons."""
+    pinned = filter(None, map(snapshot.volumes.get, get_pinned_volumes(snapshot, task)))
+    nodes = {volume.id: volume.primary_node for volume in pinned} | find_own_copies(snapshot, task)
+    remediation = _suggest_service_why("View recovery options", *names, goal="recover_volume")
+    details = {"volumes": [*nodes], "node": snapshot.hostname_of(next(iter(nodes.values()), ""))}
+    return replace(remediation, details={**remediation.details, **details})
 
 
 def _suggest_service_why(text: str, *names: str, goal: str | None = None) -> Remediation:

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from manager.controlapi.storage.backup_repository import get_backup_settings
 from manager.data.claims import as_anonymous, as_stateful, get_owner
 from manager.data.copies import list_copies
 from manager.data.listing import ListedVolume, list_volumes
@@ -193,6 +194,9 @@ def _backup_state_to_json(snapshot: Snapshot, volume: Volume) -> Json:
     view: dict[str, Any] = {}
     if volume.backup is not None:
         view["Backup"] = backup_to_json(volume.backup, volume)
+        settings = get_backup_settings(snapshot)
+        if settings is not None and volume.backup.repository not in ("", settings.repository):
+            view["Backup"]["InOtherRepository"] = True
     policy = get_backup_policy(snapshot, volume.id)
     if policy.schedule or policy.keep:
         view["BackupPolicy"] = {"Schedule": policy.schedule, "Keep": policy.keep}

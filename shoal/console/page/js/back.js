@@ -43,8 +43,18 @@ export function serviceAgain({ Spec, Endpoint, Shoal = {} }, networks = new Map(
   return [spec, { "X-Shoal-Extensions": btoa(String.fromCharCode(...new TextEncoder().encode(options))) }];
 }
 
-/** Return the body for creating a network again, with its subnet. Pure. */
-export function networkAgain({ Name, Driver, Labels, Internal, Attachable, EnableIPv6, IPAM, Options }) {
+/** Return the body for creating a network again, with the addresses that were requested for it. Pure. */
+export function networkAgain({
+  Name,
+  Driver,
+  Labels,
+  Internal,
+  Attachable,
+  EnableIPv6,
+  IPAM,
+  Options,
+  Shoal,
+}) {
   return {
     Name,
     Driver,
@@ -53,7 +63,7 @@ export function networkAgain({ Name, Driver, Labels, Internal, Attachable, Enabl
     Internal,
     Attachable,
     EnableIPv6,
-    IPAM,
+    IPAM: { ...IPAM, Config: Shoal?.RequestedIPAM ?? [] },
     Options: Object.fromEntries(Object.entries(Options ?? {}).filter(([name]) => name !== VNI)),
   };
 }

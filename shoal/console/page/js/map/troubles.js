@@ -37,6 +37,7 @@ export function troublesOf(status, model, tiles, nodePrefix = "View tasks on") {
       why,
       actions: [
         ...cureOf(trouble.Cure, trouble, model),
+        ...pauseActionsOf(trouble, model),
         ...trouble.IDs.filter(
           (id) => trouble.Code === "rollback_withheld" && model.services.get(id)?.UpdateStatus?.Details?.Held,
         ).map((id) => ({ label: "Resume", fix: "endHold", id })),
@@ -77,6 +78,43 @@ function markOf({ IDs: ids }, tiles, nodes) {
     tiles.filter((tile) => about.has(tile.service) || about.has(tile.node)).map((tile) => tile.state),
   );
   return MARKS.find((state) => found.has(state)) ?? "unready";
+}
+
+/** Return the ways out of a paused update that its remedy does not have. */
+function pauseActionsOf(
+  { Code: code, IDs: [id], Cure: cure, Reason: reason = "", Meanwhile: text = "" },
+  model,
+) {
+  const service = model.services.get(id);
+  if (code !== "update_paused" || !service) return [];
+  const offersImage = lacksImage(reason);
+  const hasWayBack = cure?.Code === "roll_back_service" ? offersImage : text.includes("service rollback");
+  const request = { method: "POST", path: path`/shoal/services/${id}/continue` };
+  return [
+    hasWayBack && service.PreviousSpec && { label: "Roll back", fix: "rollBack", id },
+    (RESUME.test(text) || (offersImage && cure?.Code === "continue_update")) && {
+      label: "Resume",
+      fix: "request",
+      request,
+    },
+  ].filter(Boolean);
+}
+
+/** Return the actions for a task that waits for its volumes: on their node, or on their page. */
+function recoveryOf({ Volumes: volumes = [] }, node) {
+  return [
+    node &&
+      node.Spec.Availability !== "active" && {
+        label: `Activate ${shortened(nameOf(node), LABEL)}`,
+        main: true,
+        fix: "activate",
+        id: node.ID,
+      },
+    ...volumes.slice(0, NAMED).map((name) => ({
+      label: `${node ? "Move" : "Restore"} ${shortened(name, LABEL)}`,
+      go: `/volumes?find=${encodeURIComponent(name)}`,
+    })),
+  ].filter(Boolean);
 }
 
 function cureOf(cure, { IDs: ids, Reason: reason = "" }, model) {
@@ -134,7 +172,6 @@ function cureOf(cure, { IDs: ids, Reason: reason = "" }, model) {
       },
     ];
   }
-  const shows = code === "view_logs" || code === "explain_service";
   const service = services.get(ids[0]);
   if (code === "pin_to_node" && service) return eitherVolume(service, details.Node, nodes);
   if (code === "roll_back_service" && service?.PreviousSpec) {
@@ -153,8 +190,18 @@ function cureOf(cure, { IDs: ids, Reason: reason = "" }, model) {
     const query = code === "view_logs" ? "show=log" : "show=log&task=requests";
     return [{ label: cure.Text, go: `/services/${encodeURIComponent(service.Spec.Name)}?${query}` }];
   }
-  // The service's page shows the reasons.
-  if (!cure.Request) return [{ label: cure.Text, command: shows && service ? "" : cure.Command }];
+  if (code === "explain_service" && service) {
+    const target = encodeURIComponent(details.Services?.[0] ?? details.Service ?? service.Spec.Name);
+    const recovery = details.Goal === "recover_volume" ? recoveryOf(details, named) : [];
+    const go = `/services/${target}?show=why`;
+    return /^(View|List) /.test(cure.Text)
+      ? [...recovery, { label: cure.Text, go }]
+      : [
+          { label: cure.Text, command: "" },
+          { label: "View diagnostics", go },
+        ];
+  }
+  if (!cure.Request) return [{ label: cure.Text, command: cure.Command }];
   const { Method: method, Path: target, Body: body } = cure.Request;
   const request = { method, path: target, body };
   if (code === "restart_service") {

@@ -120,11 +120,11 @@ function add(api, id, model, renew) {
       if (name.includes("="))
         return { will: "A key cannot contain “=”. Enter what follows it as the value." };
       const is = before === undefined ? "" : `Current value: ${before || "(empty)"}. `;
-      return planChange(id, [["label", `${name}=${value.value}`]], {
-        name: `Set ${value.value ? `${name}=${value.value}` : name}`,
-        before: is + requiredBy(askedFor(model.now.services, name, value.value)),
+      return planChange(id, [["label", `${name}=${value.value.trim()}`]], {
+        name: `Set ${value.value.trim() ? `${name}=${value.value.trim()}` : name}`,
+        before: is + requiredBy(askedFor(model.now.services, name, value.value.trim())),
       });
     },
-    act: () => setLabels(api, id, [[key.value.trim(), value.value]]),
+    act: () => setLabels(api, id, [[key.value.trim(), value.value.trim()]]),
   };
 }

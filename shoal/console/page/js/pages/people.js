@@ -169,7 +169,10 @@ export function show(root, { api, model }) {
               " The current password and sessions keep working until it is used. Passkeys and tokens are not " +
                 "affected. To lock someone out, remove the user.",
           ],
-          name: who() && (isAdmin() || known || team.value) && `Invite ${who()}`,
+          name:
+            who() &&
+            (isAdmin() || known || team.value) &&
+            (known && canSignIn ? `Create a reset link for ${who()}` : `Invite ${who()}`),
         };
       },
       async act() {

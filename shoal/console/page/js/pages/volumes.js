@@ -132,6 +132,10 @@ export function rowsOf(known, found, { nodes, services }, now) {
         isHome && volume?.Backup
           ? `Last backup ${when(Date.parse(volume.Backup.At), now)}.`
           : isHome && home && "No backups.",
+        isHome &&
+          volume?.Backup?.InOtherRepository &&
+          "It is in the previous repository. Back up again to have one that can be restored here.",
+        isHome && volume?.Backup?.Doubt && `It may be unusable: ${volume.Backup.Doubt}`,
         isHome && volume?.BackupError && `Last backup failed: ${volume.BackupError}`,
       ]
         .filter(Boolean)
@@ -165,6 +169,7 @@ function statusOf({ volume, id, isHome, job, missing, isUsed }) {
     return isUsed ? ["success", "In use"] : ["neutral", "Separate copy"];
   }
   if (volume?.Backup?.Damaged) return ["warning", "Backup damaged"];
+  if (volume?.Backup?.InOtherRepository) return ["warning", "Backup elsewhere"];
   if (volume?.Backup?.Doubt) return ["warning", "Backup suspect"];
   if (volume?.BackupError) return ["warning", "Backup failed"];
   return isUsed ? ["success", "In use"] : ["neutral", "Unused"];

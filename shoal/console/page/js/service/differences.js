@@ -20,7 +20,7 @@ export function differences(before, after) {
 const shown = (what, text = "") =>
   text && looksSecret(/^(environment variable|(container )?label)\b/.test(what) ? what : "", text)
     ? "(hidden)"
-    : text;
+    : text.replaceAll('{{"{{"}}', "{{");
 
 /** Return a difference in one text: "image: nginx:1.26 → nginx:1.27" or "port 8080/tcp removed". */
 export function sentence({ what, before, after }) {

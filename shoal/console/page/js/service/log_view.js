@@ -370,8 +370,22 @@ export function createLogView({ live, service, services, name, nameOf, lives, ch
     list.toEnd();
   }
 
-  /** Download the lines on the page that match the search. */
+  /** Download the lines that match the search. Older ones are read first, as far as the page can hold them. */
   function download() {
+    const until = older.edge;
+    if (older.isReading) return;
+    if (until && !jump && !lines.forgotten) {
+      say("Loading older logs…");
+      const over = ({ status: code, message }) => {
+        if (code !== 200) say(message);
+        else if (older.edge === until) saveLines();
+        else download();
+      };
+      older.read({ of: source(), until, belongs, changed() {}, over });
+    } else saveLines();
+  }
+
+  function saveLines() {
     const rows = matching().map(
       (line) => `${line.at} ${line.task ? nameOf(line.task, line.node) : "-"} ${line.text}\n`,
     );
@@ -380,6 +394,8 @@ export function createLogView({ live, service, services, name, nameOf, lives, ch
     const file = title.replace(/[^\w.-]+/g, "_");
     element("a", { href: address, download: `${file}.log` }).click();
     setTimeout(() => URL.revokeObjectURL(address), 1000);
+    const isPartial = older.isCut || jump;
+    say(`Downloaded ${count(rows.length, "line")}${isPartial ? ", which are not the whole log" : ""}`);
   }
 
   return {

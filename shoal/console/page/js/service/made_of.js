@@ -537,6 +537,7 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
     said.textContent = "";
     asked.hidden = !changes().length;
     renew(buttons, false, () => []);
+    if (asked.hidden) inFile = undefined; // its checkbox applies to one change
     if (asked.hidden) will.replaceChildren();
     else timer = setTimeout(plan, PAUSE);
   }
@@ -583,7 +584,7 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
     const lookup = createLookup(api, () => mine === question && offerIt());
     const image = edited.find(({ option }) => option === "image")?.text;
     if (image) lookup.look(image);
-    inFile = createInFile({ api, id });
+    inFile ??= createInFile({ api, id });
     inFile.propose(found);
     will.replaceChildren(
       ...summary(all).map((line) => element("div", {}, plain(line))),
@@ -618,7 +619,7 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
 
   /** Apply the changes to the service as it is now. */
   async function act() {
-    const edited = planned;
+    const [edited, file] = [planned, inFile];
     const service = await api.get(path`/services/${id}`);
     const { refusal, Spec: spec, headers } = await translate(service, edited);
     const messages = [];
@@ -639,7 +640,7 @@ function createEffect({ api, id, model, tasks, edits, names, ask, list, said, dr
       spec,
       headers,
     );
-    messages.push(...(answer?.Warnings ?? []), await inFile.write(service));
+    messages.push(...(answer?.Warnings ?? []), await file.write(service));
     edits.clear();
     drawAll();
     change();

@@ -74,8 +74,8 @@ function markOf(edit) {
     return after === null
       ? {
           ...mark,
-          says: "was removed manually; deploying will recreate it",
-          hint: "removed manually",
+          says: "was removed since the deployment; deploying will recreate it",
+          hint: "removed",
           keep: "Remove from file",
         }
       : { ...mark, says: "was added manually", keep: "Add to file" };
@@ -127,8 +127,8 @@ function withoutKey({
     return {
       service,
       line: line ?? undefined,
-      says: "was removed manually; deploying will recreate it",
-      hint: "removed manually",
+      says: "was removed since the deployment; deploying will recreate it",
+      hint: "removed",
     };
   }
   if (change === "added") return { service, says: "was added manually" };

@@ -3,6 +3,13 @@
 import { element } from "../dom.js";
 import { base64 } from "./dropped.js";
 
+/** Bytes, as the managers check them. */
+const LIMITS = { secret: 500 * 1024, config: 1000 * 1024 };
+
+/** Return why the content is too large, or an empty string. */
+export const sizeErrorOf = (kind, chosen) =>
+  chosen?.size >= LIMITS[kind] ? `A ${kind} must be smaller than ${LIMITS[kind] / 1024} KiB.` : "";
+
 /**
  * Return {fields, chosen(), encoded()}. `chosen()`: the file or text, undefined without any. `encoded()`: a
  * promise of its base64.

@@ -467,6 +467,7 @@ function createPlanning(page) {
     const confirmations = createConfirmations(answer.confirmations, draft.repository);
     const refused = refusal || steps.some((step) => step.action === "refused");
     const changes = steps.some((step) => step.action !== "keep");
+    const isReplacing = !draft.opened && isDeployed(model.now, draft.stack);
     const button = deeds([
       {
         name: `${changes ? "Deploy" : "Redeploy"} ${draft.stack}`,
@@ -493,6 +494,12 @@ function createPlanning(page) {
     page.tell(
       [
         typeof notice === "string" && element("p", { class: "callout", role: "alert" }, notice),
+        isReplacing &&
+          element(
+            "p",
+            { class: "callout" },
+            plain(`The stack ${draft.stack} already exists. Deploying replaces its file with this one.`),
+          ),
         steps.length > 0 &&
           element("h2", {}, refused ? "This file cannot be deployed." : `${summaryOf(steps)}.`),
         unwanted && element("label", {}, prune, " Prune services that are not in the file"),
@@ -528,6 +535,7 @@ function createPlanning(page) {
 
     function drawDeploy() {
       const isSafe =
+        !isReplacing &&
         !draft.newer &&
         !draft.marks.length &&
         !answer.sharedVolumes &&

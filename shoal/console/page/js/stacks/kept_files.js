@@ -7,7 +7,7 @@ import { createAsking } from "../nodes/asking.js";
 import { mayChange } from "../rights.js";
 import { paceOf } from "../service/acts.js";
 import { bytes, count, plain, series, when } from "../words.js";
-import { createContent } from "./content.js";
+import { createContent, sizeErrorOf } from "./content.js";
 import { USED_BY_COLUMN, showEntries, usersOf } from "./entries.js";
 import { note, timeColumn, timeOf } from "../ui/cells.js";
 
@@ -107,6 +107,7 @@ export function makeKeptFile(api, kind, named) {
     plan() {
       const wanted = name.value.trim();
       const chosen = content.chosen();
+      if (sizeErrorOf(kind, chosen)) return { will: sizeErrorOf(kind, chosen) };
       if (!wanted || !chosen) return { will: `${WORDS[kind]} The console does not display stored content.` };
       return {
         will: `The content (${bytes(chosen.size)}) will be stored unmodified. ${WORDS[kind]}`,
@@ -203,6 +204,7 @@ function renewal(api, model, kind, { id, name, settings }, renew) {
     fields: [...content.fields, choice],
     plan() {
       const chosen = content.chosen();
+      if (sizeErrorOf(kind, chosen)) return { will: sizeErrorOf(kind, chosen) };
       const lines = takingOf(takers(), readers()).map((line) => element("div", {}, plain(line)));
       if (chosen && earlier.value)
         return { will: "Provide new content or select a previous version, not both." };

@@ -83,7 +83,16 @@ export function showStack(root, context) {
         stack?.text ??
         (known
           ? `No services${follows ? " yet" : ""}.`
-          : [was ? "Stack removed. " : "Stack not found. ", element("a", { href: "/stacks" }, "All stacks")]),
+          : [
+              was ? "Stack removed. " : "Stack not found. ",
+              element("a", { href: "/stacks" }, "All stacks"),
+              ", or ",
+              element(
+                "a",
+                { href: `/volumes?find=${encodeURIComponent(`${name}_`)}` },
+                "volumes that it has left",
+              ),
+            ]),
     );
     renew(buttons, [was, ran], () => [
       was &&

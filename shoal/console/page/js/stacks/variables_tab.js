@@ -53,8 +53,9 @@ export function createVariablesTab(api, stack) {
   function draw(answer) {
     if (!answer) return;
     const listing = answer instanceof Error || answer.IsStackFile ? undefined : answer;
-    const reason = answer instanceof Error ? answer.message : "only a Compose project uses stored variables";
-    renew(problem, listing ? "" : reason, () => !listing && plain(sentence(reason)));
+    const reason = answer instanceof Error ? answer.message : "this stack's variables are part of its file";
+    const editor = element("a", { href: path`/stacks?deploy=${stack}` }, "Edit the file and its variables");
+    renew(problem, listing ? "" : reason, () => !listing && [plain(sentence(reason)), " ", editor]);
     problem.hidden = Boolean(listing);
     variables.draw(stack, listing);
     changeId = listing?.ChangeID ?? "";

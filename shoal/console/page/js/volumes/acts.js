@@ -76,10 +76,13 @@ const choiceOf = (nodes) =>
 const removing = (row, api, gone) => ({
   plan: () => ({
     will:
-      "This volume is not in use. " +
-      `Its data${row().size > 0 ? ` (${bytes(row().size)})` : ""} will be permanently deleted. ` +
-      `${row().volume?.Backup ? "Backups are kept." : "There are no backups."}`,
-    name: `Remove ${row().name}`,
+      (row().isHome
+        ? "This volume is not in use. "
+        : `This is the copy on ${plain(row().place)}, which no task uses. The data on ` +
+          `${plain(row().volume.Home.Node)} is kept. `) +
+      `${row().isHome ? "Its" : "This copy's"} data${row().size > 0 ? ` (${bytes(row().size)})` : ""} ` +
+      `will be permanently deleted. ${row().volume?.Backup ? "Backups are kept." : "There are no backups."}`,
+    name: row().isHome ? `Remove ${row().name}` : `Remove the copy on ${row().place}`,
     danger: true,
   }),
   act: () => api.remove(path`/shoal/nodes/${row().node}/volumes/${row().name}`).then(gone),
