@@ -200,9 +200,17 @@ def test_replacing_traefik_leaves_no_way_past_its_password(cluster, manager, vis
     manager.shoal("service", "update", "--detach", "--web-open-port", "wiki")
     wait_until(lambda: list_open_ports() == opened, what="the option has opened the ports")
     assert [own["ID"] for own in manager.tasks("wiki")] == [task["ID"]]
-    # A Traefik without these settings replaces them.
-    manager.docker(*create, "--name=proxy", "--constraint=node.labels.none==true", "localhost/traefik:v3")
+
+    # Another Traefik replaces those settings, with some that can't be read.
+    manager.shoal("swarm", "update", "--traefik-labels=false")
+    manager.docker(
+        *(*create, "--name=proxy", "--constraint=node.labels.none==true"),
+        *("localhost/traefik:v3", "--configFile=/static.yml"),
+    )
     manager.docker("service", "rm", "proxy")
+    with fails_with("/static.yml", "--yes"):
+        manager.shoal("swarm", "update", "--traefik-labels")
+    manager.shoal("swarm", "update", "--traefik-labels", "--yes")
     visitor.wait_for("hidden.example", "hidden")
     manager.shoal("swarm", "update", "--traefik-labels=false")
     manager.remove_services()

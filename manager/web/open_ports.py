@@ -15,7 +15,7 @@ from manager.store.indexes import get_published_ports
 from manager.store.snapshot import Snapshot
 from manager.web.routes import translate_service
 from shoal_common.api.changes import Put
-from shoal_common.api.errors import FeatureLevelTooLow, InvalidArgument
+from shoal_common.api.errors import InvalidArgument
 from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.ingress.bypasses import Bypass, find_bypasses
 from shoal_common.api.ingress.web import Web
@@ -52,14 +52,8 @@ def explain_bypass(snapshot: Snapshot, service: Service, bypass: Bypass) -> str:
 
 # -- admission -----------------------------------------------------------------------------------------------
 def check_open_ports(snapshot: Snapshot, after: Service, before: Service | None = None) -> None:
-    """Raise InvalidArgument if the service gains a bypass, or FeatureLevelTooLow if it can't accept one."""
+    """Raise InvalidArgument if the service gains a bypass."""
     name = after.spec.name
-    if after.extensions.web_open_port and snapshot.feature_level < LEVEL_3_0:
-        raise FeatureLevelTooLow(
-            f"cannot set web-open-port on {name} until all managers run Shoal 3.0. Finish the upgrade first",
-            level=snapshot.feature_level,
-            required_level=LEVEL_3_0,
-        )
     for bypass in _find_new_bypasses(snapshot, after, before):
         port = bypass.port
         local = f"{LOOPBACK}:{port.published_port or ''}:{port.target_port}"

@@ -14,11 +14,11 @@ ADDED: dict[str, str] = {
     "Extensions secret_env": "neither admitted nor forwarded below level 20",
     "Extensions web_http2": "rejected below level 20; an older leader drops it, and its proxy offers HTTP/2",
     "Extensions web_visit": "rejected below level 20; an older leader drops it, and visits no site",
-    "Extensions web_open_port": "an older leader drops it, and neither rejects nor closes a port",
     "command-1 run": "sent only at LEVEL_3_0",
     "command-2 run": "as for command-1",
     "command-3 run": "as for command-1",
     "command-90": "sent only for a run that one of these has begun",
+    "Extensions web_open_port": "neither admitted nor forwarded below level 20",
     "command-32 no_undo": "an older leader keeps the replaced data where it can, which is safe",
     "command-70 no_undo": "as for command-32",
 }
