@@ -82,13 +82,17 @@ def mentions_traefik_settings(spec: ServiceSpec) -> bool:
     )
 
 
+def mounts_engine_socket(spec: ServiceSpec) -> bool:
+    return any(is_engine_socket(mount.source) for mount in spec.task_template.container.mounts)
+
+
 def _is_set_up_like_traefik(spec: ServiceSpec) -> bool:
     container = spec.task_template.container
     if mentions_traefik_settings(spec):
         return True
     # The settings may be part of the image.
     ports = () if spec.endpoint_spec is None else spec.endpoint_spec.ports
-    return any(is_engine_socket(mount.source) for mount in container.mounts) and (
+    return mounts_engine_socket(spec) and (
         TRAEFIK_IMAGE_NAME in f"{spec.name} {container.image}"
         or any(port.target_port in (80, 443) for port in ports)
     )

@@ -15,6 +15,7 @@ from posixpath import join, normpath
 lazy import tomllib
 
 from manager.store.indexes import get_published_ports
+from manager.store.service_keys import mounts_engine_socket
 from manager.web.traefik import labels as traefik
 from manager.web.traefik.constraints import matches_constraints
 from manager.web.traefik.middlewares import (
@@ -30,7 +31,6 @@ from shoal_common.api.ingress.traefik import TraefikSettings
 from shoal_common.api.ingress.web import is_subpath
 from shoal_common.api.objects import Config
 from shoal_common.api.specs import ContainerSpec, Labels, ServiceSpec
-from shoal_common.api.storage.system_paths import is_engine_socket
 
 _KEPT_OPTION = re.compile(
     r"providers\.(docker|swarm)\.(exposedbydefault|constraints)"
@@ -56,7 +56,7 @@ def read_settings(
     from_file, unread = _read_file(container, configs, options.get("configfile", ""))
     options |= from_file
     has_providers = any(name.startswith("providers") for name in options)
-    if not (unread or has_providers) and any(is_engine_socket(mount.source) for mount in container.mounts):
+    if not (unread or has_providers) and mounts_engine_socket(spec):
         unread = "its image"
     options = {name: value for name, value in options.items() if _KEPT_OPTION.fullmatch(name)}
     ports = get_published_ports(spec)

@@ -37,9 +37,9 @@ def find_bypasses(web: Web | None, ports: Iterable[PortConfig]) -> list[Bypass]:
         if web.has_access_control or (route.rules and route.rules.has_access_control):
             guarded.setdefault(route.port, route)
     return [
-        Bypass(port, route.host if route.host in whole_hosts else route.address, route.host in whole_hosts)
+        Bypass(port, own.host if own.host in whole_hosts else own.address, own.host in whole_hosts)
         for port in exposed
-        if (route := guarded.get(port.target_port)) is not None
+        if (own := guarded.get(port.target_port)) is not None
     ]
 
 
