@@ -146,6 +146,9 @@ class ImageLedger:
     def has_pulled_with_login(self, reference: str) -> bool:
         return get_full_repository(reference) in self.history.logins
 
+    def is_from_registry(self, image_id: str) -> bool:
+        return self.history.images.get(image_id, ImageRecord()).is_from_registry
+
     async def reserve(self, reference: str) -> None:
         """Protect an image for as long as a new upload, and wait for a removal that is already decided."""
         self._reserved_at = {**self.get_reservations(), reference: self._clock.wall()}

@@ -213,7 +213,10 @@ def apply_team_change(teams: Teams, change: TeamChange) -> Teams:
         case RemoveTeam(name=name):
             # Raises NotFound for an unknown team.
             _require_team(teams, name)
-            return replace(teams, teams=tuple(team for team in teams.teams if team.name != name))
+            images = {team: kept for team, kept in teams.images.items() if team != name}
+            return replace(
+                teams, teams=tuple(team for team in teams.teams if team.name != name), images=images
+            )
         case PutMember(team=name, user=user, role=role):
             return _put_member(teams, _require_team(teams, name), user, role)
         case PutReceivers(team=name, notify=notify):

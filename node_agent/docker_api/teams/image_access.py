@@ -3,12 +3,22 @@
 import asyncio
 from collections.abc import Iterable
 
-from manager.access.teams.images import Claim, ImageUse, check_reference, explain_denial, find_claims
+from manager.access.teams.images import (
+    Claim,
+    ImageUse,
+    check_reference,
+    explain_denial,
+    find_claims,
+    is_among,
+    list_team_images,
+)
 from manager.access.teams.scope import Scope
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.resources.images.shared_images import SharedImages
 from shoal_common.aio.supervise import wait_all
+from shoal_common.api.images.images import ImageOffer
 from shoal_common.api.registry_logins import get_registry
+from shoal_common.text.images import strip_digest
 
 MAX_CONCURRENT_CHECKS = 8
 
@@ -23,12 +33,19 @@ async def check_image_access(
 ) -> None:
     """Raise Forbidden unless the user may use all of the images. A build sees only this node's images."""
     slots = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
+    own = list_team_images(snapshot, scope)
+
+    async def locate(image: str) -> list[ImageOffer]:
+        return [location.image for location in await images.locate(image, everywhere=everywhere)]
 
     async def check(use: ImageUse) -> None:
         check_reference(use)
         async with slots:
-            copies = [location.image for location in await images.locate(use.image, everywhere=everywhere)]
-            claims = find_claims(snapshot, scope, use, copies)
+            # The team may run by name what is now pinned. Only the nodes can tell that it is the same image.
+            name = strip_digest(use.image)
+            named = await locate(name) if name not in ("", use.image) and is_among(name, own) else []
+            known = own | {copy.id for copy in named}
+            claims = find_claims(snapshot, scope, use, await locate(use.image), known)
             await wait_all(_check_claim(images, use, claim) for claim in claims)
 
     await wait_all(map(check, sorted(uses)))

@@ -44,6 +44,8 @@ class ImageOrigin(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=Tru
     """The project for which Docker Compose built the image. Many public images have one."""
     repo_digests: tuple[str, ...] = ()
     """REPOSITORY@DIGEST for each pull or push. The containerd image store lists one for every name."""
+    is_pulled: bool = False
+    """True if the node knows that a registry has had the image. `repo_digests` alone is no proof."""
     has_login: bool = False
     """True if the node has pulled from one of the image's repositories with a login."""
 
