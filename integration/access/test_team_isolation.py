@@ -11,6 +11,7 @@ from testkit.forked_cli import shoal
 from testkit.git_server import Repository, serve_repository
 from testkit.images import saved_image
 from testkit.registry import REGISTRY, log_in, push, serve_registry
+from testkit.team_images import share_image
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak, pytest.mark.timeout(600)]
@@ -75,6 +76,7 @@ def site(archive, tmp_path_factory):
         cluster.join(worker, manager, "worker")
         manager.shoal("team", "create", "shop", "--stack", "shop", "--stack", "shop-*", "--stack", "notify-*")
         manager.shoal("team", "create", "bank", "--stack", "bank")
+        share_image(manager, "shop")
         token = manager.shoal("user", "token", "ann", "--team", "shop", "--role", "deploy").strip()
         manager.shoal("network", "create", "--driver", "overlay", "shop_net")
         site = Site(manager, [manager.host, worker.host], token, directory)

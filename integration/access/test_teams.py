@@ -37,6 +37,7 @@ from testkit.forked_cli import shoal
 from testkit.git_server import Repository, serve_repository
 from testkit.inventory.team_routes import REQUIRED_ROLES
 from testkit.restic_repository import make_repository
+from testkit.team_images import share_image
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -102,6 +103,7 @@ def world(archive: Path) -> Iterator[World]:
         )
         for team in ("shop", "bank"):
             manager.shoal("team", "create", team, "--stack", team)
+        share_image(manager, "shop", "bank")
         people = {}
         for name, team, role in (
             ("ann", "shop", "deploy"),
@@ -488,6 +490,7 @@ def test_a_member_pipes_data_through_project_run_over_tls(world: World, tmp_path
 def test_member_cannot_take_over_a_container_name(world: World, tmp_path: Path) -> None:
     manager, member = world.manager, world.people["ann"]
     manager.shoal("team", "create", "cafe", "--stack", "cafe")
+    share_image(manager, "cafe")
     manager.shoal("team", "add", "cafe", "ann", "--role", "deploy")
 
     def define(project: str, name: str) -> tuple[str, ...]:
@@ -520,6 +523,7 @@ def test_member_cannot_take_over_a_container_name(world: World, tmp_path: Path) 
 def test_removal_commands_wait_for_a_members_tasks(world: World, tmp_path: Path) -> None:
     manager, file = world.manager, tmp_path / "compose.yaml"
     manager.shoal("team", "create", "wiki", "--stack", "wiki")
+    share_image(manager, "wiki")
     token = manager.shoal("user", "token", "wes", "--team", "wiki", "--role", "deploy").strip()
     (tmp_path / "config.json").write_text(json.dumps({"HttpHeaders": {"Authorization": f"Bearer {token}"}}))
     member = Person(world.people["ann"].socket, tmp_path, token)
@@ -710,6 +714,7 @@ def blog(world: World, tmp_path_factory: pytest.TempPathFactory) -> Blog:
     manager.shoal("secret", "create", "keys", "-", stdin=b"RESTIC_PASSWORD=night")
     manager.shoal("swarm", "update", "--backup-repository", str(repository), "--backup-keys", "keys")
     manager.shoal("team", "create", "blog", "--stack", "blog")
+    share_image(manager, "blog")
     member = add_member(world, directory, "bea", "blog", "deploy")
     own, foreign = write_project(directory, "blog", "pg_data"), write_project(directory, "blog_eu", "db")
     member.shoal("up", "-d", "-f", own)
@@ -811,6 +816,7 @@ def test_member_mounts_an_allowed_host_path_with_up(world: World, tmp_path: Path
         directory.mkdir()
     (share / "file").write_text("shared")
     manager.shoal("team", "create", "paths", "--stack", "paths")
+    share_image(manager, "paths")
     token = manager.shoal("user", "token", "pat", "--team", "paths", "--role", "deploy").strip()
     (tmp_path / "config.json").write_text(json.dumps({"HttpHeaders": {"Authorization": f"Bearer {token}"}}))
     member = Person(world.people["ann"].socket, tmp_path, token)
@@ -895,3 +901,80 @@ def test_member_deploys_source_and_reaches_no_other_image(
     update = ("service", "update", "--detach", "--no-resolve-image", "--image", image, "bank_web")
     assert "another stack" in world.people["bob"].refused(*update)
     world.manager.shoal("service", "rm", "atlas_app")
+
+
+def test_existing_stack_is_handed_to_a_team(world: World, tmp_path: Path, archive: Path) -> None:
+    """The stack has an external secret, a log address, and an image that no registry offers."""
+    manager, file, neighbor = world.manager, tmp_path / "prod.yml", world.people["bob"]
+    manager.import_image("localhost/payroll:1", archive, "ENV PATH=/bin BAKED=swordfish")
+    manager.shoal("secret", "create", "db_password", "-", stdin=b"granted")
+    db = {
+        "image": "localhost/payroll:1",
+        "command": "sh -c 'cat /run/secrets/db_password; echo; exec sleep 1000'",
+        "environment": {"DSN": "swordfish"},
+        "secrets": ["db_password"],
+        "stop_grace_period": "0s",
+        "deploy": {"update_config": {"monitor": "1ms"}},
+        "x-shoal": {"post_start": [{"command": "true", "environment": {"SEED": "swordfish"}}]},
+    }
+    logging = {"driver": "syslog", "options": {"syslog-address": "udp://127.0.0.1:5514"}}
+    services = {"db": db, "api": {**db, "logging": logging, "deploy": {"replicas": 0}}}
+    deploy = ("stack", "deploy", "--detach=false", "-c", str(file), "prod")
+
+    def write(**environment: str) -> None:
+        for service in services.values():
+            service["environment"] = {**db["environment"], **environment}
+        file.write_text(json.dumps({"services": services, "secrets": {"db_password": {"external": True}}}))
+
+    write()
+    manager.shoal(*deploy)
+    (task,) = manager.wait_running("prod_db", 1)
+    warnings = shoal("-H", manager.url, "team", "create", "owners", "--stack", "prod").stderr.decode()
+    assert mentions(
+        warnings, "prod_api", "prod_db", "db_password", "127.0.0.1:5514", "team grant owners prod"
+    )
+    for name in ("deploy", "view"):
+        (tmp_path / name).mkdir()
+    ci, viewer = (add_member(world, tmp_path / name, name, "owners", name) for name in ("deploy", "view"))
+    with fails_with("db_password", "team grant"):
+        ci.shoal(*deploy)
+    with fails_with("administrator"):
+        viewer.shoal("service", "logs", "prod_db")
+
+    assert {"db_password", "syslog@127.0.0.1:5514"} <= {
+        *manager.shoal("team", "grant", "owners", "prod").split()
+    }
+    ci.shoal(*deploy)
+    assert [item["ID"] for item in manager.tasks("prod_db")] == [task["ID"]]
+    assert "granted" in viewer.shoal("service", "logs", "prod_db")
+
+    container = task["Status"]["ContainerStatus"]["ContainerID"]
+    for words in (("service", "inspect", "prod_db"), ("inspect", task["ID"]), ("inspect", container)):
+        assert "DSN=swordfish" in ci.docker(*words)
+        assert ("DSN=(hidden)" in (text := viewer.docker(*words)), "swordfish" in text) == (True, False)
+    text = viewer.shoal("stack", "config", "--deployed", "prod")
+    assert ("DSN" in text, "swordfish" in text) == (True, False)
+    assert "sleep" in viewer.docker("top", container)
+    assert "swordfish" not in viewer.refused("top", container, "axeww")
+
+    write(VERSION="2")
+    ci.shoal(*deploy)
+    assert ci.shoal("exec", "prod_db.1", "sh", "-c", "echo $VERSION").strip() == "2"
+    create = (
+        "service",
+        "create",
+        "-d",
+        "--replicas",
+        "0",
+        "--network",
+        "bank_default",
+        "--name",
+        "bank_copy",
+    )
+    assert "administrator" in neighbor.refused(*create, "localhost/payroll:1")
+
+    ci.shoal("stack", "rm", "prod")
+    ci.docker(*(word.replace("=false", "=true") for word in deploy))
+    manager.shoal("team", "update", "--grant-rm", "db_password", "owners")
+    assert "db_password" not in ci.docker("secret", "ls")
+    manager.shoal("stack", "rm", "prod")

@@ -14,6 +14,7 @@ from shoal.client.connection.contexts import Context, ContextStore
 from testkit.cluster_rig import Cluster
 from testkit.forked_cli import shoal
 from testkit.restic_repository import make_repository
+from testkit.team_images import share_image
 from tests.remedies.commands import commands_in
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -201,6 +202,7 @@ def test_member_can_follow_the_leaders_advice_although_a_hidden_name_occurs_in_i
     for name in ("overlay", "staging"):
         staging.shoal("network", "create", "--driver", "overlay", name)
     staging.shoal("team", "create", "blog", "--stack", "blog")
+    share_image(staging, "blog")
     token = (
         f"SHOAL_TOKEN={staging.shoal('user', 'token', 'ann', '--team', 'blog', '--role', 'deploy').strip()}"
     )

@@ -20,6 +20,7 @@ from testkit.cluster_rig import Cluster, Daemon
 from testkit.console_rig import FakeSwarmConsole, console, fake_swarm_console
 from testkit.images import busybox_archive
 from testkit.netlab import engine_skip_reason
+from testkit.team_images import share_image
 from testkit.traffic import Traffic
 from testkit.waits import wait_until
 
@@ -168,6 +169,7 @@ def team_cluster() -> Iterator[Daemon]:
         daemon.shoal(
             "team", "create", "shop", "--stack", "shop-*", "--limit-cpu", "1", "--limit-memory", "4G"
         )
+        share_image(daemon, "shop-base", image=IMAGE)
         for name in ("shop-old_key", "bank_key"):
             daemon.shoal("secret", "create", name, "-", stdin=name.encode())
         yield daemon

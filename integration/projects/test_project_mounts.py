@@ -22,6 +22,7 @@ from testkit.releases import (
 )
 from testkit.remote_checkout import SERVICE, Checkout, RemoteCluster, start_remote_cluster
 from testkit.restic_repository import make_repository
+from testkit.team_images import share_image
 from testkit.waits import wait_until
 from tests.unit.worker.project_files.rig import git
 
@@ -234,6 +235,7 @@ def test_concurrent_first_deployments_fill_one_volume(remote):
 def test_team_member_uploads_only_to_their_own_stack(remote, tmp_path):
     manager, socket = remote.manager, remote.manager.folder / "teams.sock"
     manager.shoal("team", "create", "docs", "--stack", "docs")
+    share_image(manager, "docs")
     token = manager.shoal("user", "token", "fay", "--team", "docs", "--role", "deploy").strip()
     headers = {"Authorization": f"Bearer {token}"}
     (tmp_path / "config.json").write_text(json.dumps({"HttpHeaders": headers}))

@@ -61,6 +61,8 @@ def test_upgrade_exempts_only_the_syncs_that_exceed_the_restrictions(archive, tm
         manager.import_image("shoal-lab", archive, "ENV PATH=/bin")
         manager.enter_by_api("init", AdvertiseAddr=manager.address)
         manager.shoal("team", "create", "shop", "--stack", "shop-*")
+        # The builds start from an image that no registry offers, so the team must already have it.
+        manager.shoal("service", "create", "-d", "--replicas", "0", "--name", "shop-base_image", "shoal-lab")
         stack.enter_context(serve_repository(repository, host=manager.host))
         stack.enter_context(serve_registry([manager.host], directory / "registry"))
         push(manager.host, saved_image(directory, "any", {"Env": ["PATH=/bin"]}), "private/base:1")

@@ -27,6 +27,7 @@ from manager.data.volume_stacks import get_volume_stacks
 from manager.store.snapshot import Snapshot
 from shoal_common.api.access.accounts import Session
 from shoal_common.api.access.teams import (
+    ChangeGrants,
     CredentialChange,
     PutCertificate,
     PutIdentity,
@@ -150,6 +151,11 @@ def _describe_team_change(snapshot: Snapshot, change: TeamChange) -> str:
             return f"team add --role {role} {team} {user}"
         case PutReceivers(team=team, notify=notify):
             return f"team update --notify {team} notify={describe_receivers(notify)}"
+        case ChangeGrants(team=team, added=added, removed=removed):
+            names = [*(f"{grant.kind}={grant.name}" for grant in added), *removed]
+            return " ".join(
+                ("team grant" if added else "team update --grant-rm", team, *dict.fromkeys(names))
+            )
         case RemoveUser(user=user):
             return f"user rm {user}"
         case PutUserCA():

@@ -112,15 +112,21 @@ class StackRequests(msgspec.Struct, frozen=True, kw_only=True, rename=wire_name)
 class MissingReferenceError(StackError):
     """A service references a secret or config that does not exist."""
 
-    def __init__(self, service: ServiceRequest, kind: str, name: str) -> None:
+    def __init__(self, service: ServiceRequest, kind: str, name: str, *, hidden_in: str = "") -> None:
+        """`hidden_in` is a stack that already uses the object, which therefore exists outside the team."""
+        problem = f"{kind} not found: {name}"
+        remedy = f"create it first with `{Suggestion(f'{kind} create', name, 'FILE')}`"
+        if hidden_in:
+            problem = f"{kind} {name} is not in your stacks"
+            remedy = f"have it granted to your team with `{Suggestion('team grant TEAM', hidden_in)}`"
         super().__init__(
             file=service.file,
             line=service.line,
             path=("services", service.stack_name),
-            problem=f"{kind} not found: {name}",
-            remedy=f"create it first with `{Suggestion(f'{kind} create', name, 'FILE')}`",
+            problem=problem,
+            remedy=remedy,
         )
-        self.kind, self.name = kind, name
+        self.service, self.kind, self.name = service, kind, name
 
 
 def bind_ids(

@@ -12,6 +12,8 @@ PREVIOUS = {name: set(known) for name, *known in map(str.split, RECORD.read_text
 ADDED: dict[str, str] = {
     "Extensions egress": "neither admitted nor forwarded below level 20",
     "Extensions secret_env": "neither admitted nor forwarded below level 20",
+    "command-grants": "gated by `check_grants_supported`",
+    "Team grants": "empty until that gate opens, and `PutTeam` ignores it",
     "Extensions web_http2": "rejected below level 20; an older leader drops it, and its proxy offers HTTP/2",
     "Extensions web_visit": "rejected below level 20; an older leader drops it, and visits no site",
     "command-1 run": "sent only at LEVEL_3_0",

@@ -76,7 +76,7 @@ class Scope(NamedTuple):
     """Stack patterns that may take precedence over the user's own. See `find_competing_patterns`."""
 
     @property
-    def permissions_key(self) -> tuple[bool, frozenset[str], frozenset[str], frozenset[str], frozenset[str]]:
+    def permissions_key(self) -> tuple[bool, *tuple[frozenset[str], ...]]:
         """Comparison key for the user's effective permissions. Ignores other members and quotas."""
         leads = frozenset(team.name for team in self.lead_teams)
         return (
@@ -85,6 +85,8 @@ class Scope(NamedTuple):
             _collect_patterns(self.deploy_teams),
             leads,
             self.competing_patterns,
+            _collect_grants(self.view_teams),
+            _collect_grants(self.deploy_teams),
         )
 
     @property
@@ -97,6 +99,17 @@ class Scope(NamedTuple):
 
     def can_modify(self, stack: str) -> bool:
         return any(is_stack_owner(team, self.competing_patterns, stack) for team in self.deploy_teams)
+
+    def can_use(self, grant_id: str) -> bool:
+        """Return True if a grant lets the user's services have this secret, config or log destination."""
+        return grant_id in _collect_grants(self.deploy_teams)
+
+    def can_read(self, grant_id: str) -> bool:
+        return grant_id in _collect_grants(self.view_teams)
+
+
+def _collect_grants(teams: Iterable[Team]) -> frozenset[str]:
+    return frozenset(grant.id for team in teams for grant in team.grants)
 
 
 def _collect_patterns(teams: Iterable[Team]) -> frozenset[str]:
@@ -229,6 +242,17 @@ def get_object_stack(cluster: Cluster | None, item: StackObject) -> str:
     return resolve_stack(cluster, item.spec.name, item.spec.labels)
 
 
+def can_view_file(cluster: Cluster | None, scope: Scope, file: Secret | Config) -> bool:
+    """Return True if a secret or config is in the user's stacks, or granted. A setting's is neither."""
+    stack = get_object_stack(cluster, file)
+    return bool(stack) and (scope.can_view(stack) or scope.can_read(file.id))
+
+
+def can_mount_file(cluster: Cluster | None, scope: Scope, file: Secret | Config) -> bool:
+    stack = get_object_stack(cluster, file)
+    return bool(stack) and (scope.can_modify(stack) or scope.can_use(file.id))
+
+
 def get_secret_record_stack(cluster: Cluster | None, name: str, stack: str) -> str:
     """Return the stack whose team may read an audit entry or event about a secret in `stack`, or "".
 
@@ -294,11 +318,14 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
             item.id: item for item in table.values() if scope.can_view(match_object_stack(patterns, item))
         }
 
+    granted = _collect_grants(scope.view_teams)
     configs, services = filter_table(snapshot.configs), filter_table(snapshot.services)
+    configs |= {key: snapshot.configs[key] for key in granted if key in snapshot.configs}
     secrets = {
         secret.id: secret
         for secret in snapshot.secrets.values()
-        if scope.can_view(get_object_stack(snapshot.cluster, secret))
+        if (stack := get_object_stack(snapshot.cluster, secret))
+        and (secret.id in granted or scope.can_view(stack))
     }
     networks = {network.id: network for network in snapshot.networks.values() if is_shared_network(network)}
     for network in filter_table(snapshot.networks).values():

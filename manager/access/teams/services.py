@@ -6,11 +6,13 @@ controller. Options are therefore denied unless allowlisted: Shoal's in
 administrators by default.
 """
 
+import hashlib
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, filterfalse
 
+import msgspec
 from msgspec.structs import replace
 
 from manager.access.host_access import find_access_outside_allowlist
@@ -23,7 +25,8 @@ from manager.access.teams.names import (
 )
 from manager.access.teams.scope import (
     Scope,
-    StackObject,
+    can_mount_file,
+    can_view_file,
     can_view_volume,
     get_literal_prefix,
     get_object_stack,
@@ -63,6 +66,7 @@ from shoal_common.api.services.templates import (
 from shoal_common.api.specs import (
     STACK_LABEL,
     ContainerSpec,
+    LogDriver,
     Mode,
     Mount,
     Privileges,
@@ -186,17 +190,8 @@ def check_service_policy(
 
     `before` is the existing service, if any.
     """
-    if before is not None and {*extensions.sticky_paths} <= {*before.extensions.sticky_paths}:
-        extensions = replace(extensions, sticky_paths=())  # an administrator has pinned these paths
-    violations = chain(
-        _find_privilege_violations(snapshot, scope, spec, extensions),
-        find_foreign_aliases(snapshot, scope, spec),
-        find_shadowing_names(snapshot, scope, spec, before),
-        _find_option_violations(snapshot, scope, spec, extensions),
-        _find_shared_volume_violations(snapshot, scope, spec, before),
-    )
     # The generators are lazy, so checking stops at the first violation.
-    for reason, message in violations:
+    for reason, message in _find_violations(snapshot, scope, spec, extensions, before):
         raise Forbidden(
             f"service {spec.name}: {message}. Only an administrator can use this setting",
             code="restricted_option",
@@ -216,6 +211,25 @@ def check_service_policy(
             reason=reason,
             service=spec.name,
         )
+
+
+def find_restrictions(snapshot: Snapshot, scope: Scope, service: Service) -> Iterator[Violation]:
+    """Yield every reason for which the user could not deploy the service again as it is."""
+    return _find_violations(snapshot, scope, service.spec, service.extensions, service)
+
+
+def _find_violations(
+    snapshot: Snapshot, scope: Scope, spec: ServiceSpec, extensions: Extensions, before: Service | None
+) -> Iterator[Violation]:
+    if before is not None and {*extensions.sticky_paths} <= {*before.extensions.sticky_paths}:
+        extensions = replace(extensions, sticky_paths=())  # an administrator has pinned these paths
+    return chain(
+        _find_privilege_violations(snapshot, scope, spec, extensions),
+        find_foreign_aliases(snapshot, scope, spec),
+        find_shadowing_names(snapshot, scope, spec, before),
+        _find_option_violations(snapshot, scope, spec, extensions),
+        _find_shared_volume_violations(snapshot, scope, spec, before),
+    )
 
 
 def is_scale_down_only(before: Service | None, spec: ServiceSpec, extensions: Extensions | None) -> bool:
@@ -261,21 +275,36 @@ def check_container_access(snapshot: Snapshot, scope: Scope, task: Task) -> None
 
 
 def check_log_access(snapshot: Snapshot, scope: Scope, source: Service | Task) -> None:
-    """Raise Forbidden if the logs could expose a secret or config outside the user's stacks."""
+    """Raise Forbidden if the logs could expose a secret or config outside the user's stacks.
+
+    For a service, this covers only its current version. Each of its tasks must be checked too.
+    """
     if isinstance(source, Task):
-        templates = [snapshot.template_of(source)]
+        template = snapshot.template_of(source)
+        name, spec = template.service_name, template.spec
     else:
-        templates = _list_templates(snapshot, source)
-    for template in templates:
-        for kind, file_id, name in _iter_secrets_and_configs(template.spec):
-            if not _can_view_file(snapshot, scope, kind, file_id, name):
-                raise Forbidden(
-                    f"service {template.service_name}: it uses a {kind} outside your stacks. Only an "
-                    "administrator can read its logs",
-                    code="logs_access_denied",
-                    service=template.service_name,
-                    kind=kind,
-                )
+        name, spec = source.spec.name, source.spec.task_template
+    if kind := _find_hidden_file(snapshot, scope, spec):
+        raise Forbidden(
+            f"service {name}: it uses a {kind} outside your stacks. Only an administrator can read its logs",
+            code="logs_access_denied",
+            service=name,
+            kind=kind,
+        )
+
+
+def can_read_task_logs(snapshot: Snapshot, scope: Scope, task_id: Id, services: Iterable[Service]) -> bool:
+    """Return True if the user can read a task of these services. An unknown task may have any version."""
+    if (task := snapshot.tasks.get(task_id)) is not None:
+        templates = [snapshot.template_of(task)]
+    else:
+        templates = [template for service in services for template in _list_templates(snapshot, service)]
+    return not any(_find_hidden_file(snapshot, scope, template.spec) for template in templates)
+
+
+def _find_hidden_file(snapshot: Snapshot, scope: Scope, spec: TaskSpec) -> Kind | None:
+    files = _iter_secrets_and_configs(spec)
+    return next((kind for kind, *file in files if not _can_view_file(snapshot, scope, kind, *file)), None)
 
 
 def check_retained_log_access(snapshot: Snapshot, scope: Scope, log_origin: LogOrigin) -> None:
@@ -300,10 +329,12 @@ def check_retained_log_access(snapshot: Snapshot, scope: Scope, log_origin: LogO
 
 
 def _can_view_file(snapshot: Snapshot, scope: Scope, kind: str, file_id: Id, name: str) -> bool:
-    """Return True if a secret or config is in one of the user's stacks, or was until its removal."""
+    """Return True if a secret or config is visible to the user, or was until its removal."""
     file = snapshot.get(Kind(kind), file_id) if kind in (Kind.SECRET, Kind.CONFIG) else None
-    if isinstance(file, StackObject):
-        return scope.can_view(get_object_stack(snapshot.cluster, file))
+    if isinstance(file, Secret | Config):
+        return can_view_file(snapshot.cluster, scope, file)
+    if scope.can_read(file_id):
+        return True
     recorded = (
         stack
         for key, stack in get_teams(snapshot.cluster).removed_files.items()
@@ -468,11 +499,11 @@ def _find_foreign_references(
     for kind, reference in sorted(get_spec_references(spec)):
         # References are not resolved yet, so they may be names or IDs.
         item = snapshot.get(kind, reference) or snapshot.get_by_name(kind, reference)
-        if isinstance(item, Network) and is_shared_network(item):
-            continue
-        if not isinstance(item, StackObject) or not scope.can_modify(
-            get_object_stack(snapshot.cluster, item)
-        ):
+        if isinstance(item, Network):
+            is_allowed = is_shared_network(item) or scope.can_modify(get_object_stack(snapshot.cluster, item))
+        else:
+            is_allowed = isinstance(item, Secret | Config) and can_mount_file(snapshot.cluster, scope, item)
+        if not is_allowed:
             display_name = names.get(reference)
             # Clients send network IDs. Show the name if the user can view the network.
             if isinstance(item, Network) and scope.can_view(get_object_stack(snapshot.cluster, item)):
@@ -508,7 +539,7 @@ def _find_option_violations(
     for image in filter(is_upload_name, (container.image, *(hook.image for hook in extensions.pre_start))):
         if not is_upload_of(resolve_stack(snapshot.cluster, spec.name, spec.labels), image):
             yield Violation("foreign_reference", f"image {strip_digest(image)} belongs to another stack")
-    if task.log_driver is not None:
+    if task.log_driver is not None and not scope.can_use(identify_log_destination(task.log_driver)):
         if task.log_driver.name not in _ALLOWED_LOG_DRIVERS:
             yield Violation("log_driver", f"log driver {task.log_driver.name} is restricted")
         for name in sorted(task.log_driver.options.keys() - _ALLOWED_LOG_OPTIONS):
@@ -516,7 +547,7 @@ def _find_option_violations(
     web = extensions.web or Web()
     for name in filter(None, (web.auth, web.cert)):
         secret = snapshot.get_by_name(Kind.SECRET, name)
-        if not isinstance(secret, Secret) or not scope.can_modify(get_object_stack(snapshot.cluster, secret)):
+        if not isinstance(secret, Secret) or not can_mount_file(snapshot.cluster, scope, secret):
             yield Violation("foreign_reference", f"secret {name} is not in your stacks")
     login = web.login
     if login is not None and not login.accounts and is_other_team_service(snapshot, scope, login.service):
@@ -531,6 +562,14 @@ def _find_option_violations(
                 "volume_driver",
                 f"volume {mount.source or mount.target} uses a custom driver or driver options",
             )
+
+
+def identify_log_destination(driver: LogDriver) -> str:
+    """Return a digest of what members may not choose in a log driver, or "" if there is nothing."""
+    options = sorted(item for item in driver.options.items() if item[0] not in _ALLOWED_LOG_OPTIONS)
+    if driver.name in _ALLOWED_LOG_DRIVERS and not options:
+        return ""
+    return hashlib.sha256(msgspec.json.encode((driver.name, options))).hexdigest()[:32]
 
 
 def _is_gpu(device: DeviceRequest) -> bool:

@@ -10,6 +10,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from manager.access.teams.grants import describe_restrictions, drop_grants_of_lost_stacks
 from manager.access.teams.scope import (
     find_competing_patterns,
     get_teams,
@@ -24,6 +25,7 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.access.accounts import Invitation
 from shoal_common.api.access.teams import (
     GROUP_PREFIX,
+    ChangeGrants,
     CredentialChange,
     PutCertificate,
     PutIdentity,
@@ -49,7 +51,15 @@ from shoal_common.api.access.teams import (
 )
 from shoal_common.api.changes import RecordRequest
 from shoal_common.api.commands import ChangeTeams, RecordFailedLogins
-from shoal_common.api.errors import Conflict, FailedPrecondition, InvalidArgument, InvalidValue, NotFound
+from shoal_common.api.errors import (
+    Conflict,
+    FailedPrecondition,
+    FeatureLevelTooLow,
+    InvalidArgument,
+    InvalidValue,
+    NotFound,
+)
+from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.operations.notifications import parse_receivers
 from shoal_common.api.specs import Limits, Resources
 from shoal_common.text.humanize import join_names
@@ -75,7 +85,11 @@ def change_teams(snapshot: Snapshot, command: ChangeTeams) -> Admission:
     if snapshot.cluster is None:
         raise NotFound("the swarm is not initialized yet", kind="cluster")
     before = snapshot.cluster.teams or Teams(only_administrators=True)
+    if isinstance(command.change, ChangeGrants):
+        check_grants_supported(snapshot)
     after = _sync_groups(apply_team_change(before, command.change))
+    if isinstance(command.change, PutTeam | ChangeGrants):
+        after = drop_grants_of_lost_stacks(snapshot, after)
     if after == before:
         return Admission(id=snapshot.cluster.id)
     warnings: list[str] = []
@@ -86,9 +100,20 @@ def change_teams(snapshot: Snapshot, command: ChangeTeams) -> Admission:
             *_warn_no_stacks(team),
             *_warn_shared_stacks(snapshot, before, after, team),
         ]
+    if isinstance(command.change, PutTeam | RemoveTeam):
+        warnings += _warn_restrictions(snapshot, before, after)
     return admit_update(
         snapshot.cluster, replace(snapshot.cluster, teams=after), command.request_id, warnings=warnings
     )
+
+
+def check_grants_supported(snapshot: Snapshot) -> None:
+    if snapshot.feature_level < LEVEL_3_0:
+        raise FeatureLevelTooLow(
+            "grants require Shoal 3.0 on all managers. Finish the upgrade, then try again",
+            level=snapshot.feature_level,
+            required_level=LEVEL_3_0,
+        )
 
 
 def record_failed_logins(snapshot: Snapshot, command: RecordFailedLogins) -> Admission:
@@ -122,6 +147,16 @@ def _warn_lost_stacks(snapshot: Snapshot, before: Teams, after: Teams) -> Iterat
                 f"team {team} no longer has access to {', '.join(lost)}, so the affected services are hidden "
                 f"from its members. To restore access, run `{Suggestion('team update', *add_flags, team)}`"
             )
+
+
+def _warn_restrictions(snapshot: Snapshot, before: Teams, after: Teams) -> Iterator[str]:
+    """List what is restricted in the running stacks that a team gains."""
+    assert snapshot.cluster is not None
+    old_stacks = _running_stacks_by_team(snapshot, before)
+    assigned = replace(snapshot, cluster=replace(snapshot.cluster, teams=after))
+    for name, stacks in _running_stacks_by_team(snapshot, after).items():
+        if gained := stacks - old_stacks.get(name, frozenset()):
+            yield from describe_restrictions(assigned, _require_team(after, name), gained)
 
 
 def _warn_shared_stacks(snapshot: Snapshot, before: Teams, after: Teams, team: Team) -> Iterator[str]:
@@ -223,6 +258,8 @@ def apply_team_change(teams: Teams, change: TeamChange) -> Teams:
             return _replace_team(
                 teams, replace(_require_team(teams, name), notify=_validate_receivers(notify))
             )
+        case ChangeGrants(team=name):
+            return _replace_team(teams, _change_grants(_require_team(teams, name), change))
         case RemoveUser(user=user, at=at):
             _check_user_exists(teams, user)
             updated_teams = tuple(
@@ -321,7 +358,7 @@ def _put_team(teams: Teams, team: Team, *, is_new: bool) -> Teams:
             limit=MAX_TEAMS,
         )
     existing = Team(name=team.name) if before is None else before
-    team = replace(team, members=existing.members, notify=existing.notify)
+    team = replace(team, members=existing.members, notify=existing.notify, grants=existing.grants)
     other_teams = [other for other in teams.teams if other.name != team.name]
     after = sorted([*other_teams, team], key=attrgetter("name"))
     only_administrators = teams.only_administrators and not team.stacks
@@ -360,6 +397,20 @@ def _put_member(teams: Teams, team: Team, user: str, role: TeamRole | None) -> T
     if role is not None:
         members[user] = role
     return _replace_team(teams, replace(team, members=dict(sorted(members.items()))))
+
+
+def _change_grants(team: Team, change: ChangeGrants) -> Team:
+    names = sorted({grant.name for grant in team.grants})
+    for name in change.removed:
+        if name not in names:
+            raise NotFound(
+                f"team {team.name} has no grant for {name}. Its grants: {', '.join(names) or 'none'}",
+                kind="grant",
+                name=name,
+                team=team.name,
+            )
+    kept = (grant for grant in team.grants if grant.name not in change.removed)
+    return replace(team, grants=tuple(dict.fromkeys((*kept, *change.added))))
 
 
 def _replace_team(teams: Teams, updated: Team) -> Teams:

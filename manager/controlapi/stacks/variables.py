@@ -10,6 +10,7 @@ from manager.access.teams.variables import explain_restriction, get_environment,
 from manager.controlapi.admission import Admission
 from manager.store.apply import apply_change_set
 from manager.store.snapshot import Snapshot
+from shoal_common.api.access.teams import ChangeGrants
 from shoal_common.api.changes import Change, ChangeSet, Put, RecordRequest, Remove
 from shoal_common.api.commands import (
     AsUser,
@@ -121,11 +122,19 @@ def update_access(snapshot: Snapshot, command: UnattributedCommand, admission: A
         if isinstance(command, ChangeTeams):
             updated = _follow_teams(after, stored)
             warnings += _warn_about_owners(snapshot, after, updated)
+            if explain_restriction(snapshot, name) and _is_opened_by_grant(command, after, name):
+                updated = replace(updated, is_restricted=False)
+                warnings.append(f"members can now read and change the stored variables of project {name}")
         else:
             updated = _follow_stack(snapshot, after, command, stored)
         if updated != stored:
             changes.append(Put(object=updated, base=stored.version))
     return replace(admission, changes=tuple(changes), warnings=tuple(warnings))
+
+
+def _is_opened_by_grant(command: ChangeTeams, after: Snapshot, stack: str) -> bool:
+    added = command.change.added if isinstance(command.change, ChangeGrants) else ()
+    return any(grant.stack == stack for grant in added) and not explain_restriction(after, stack)
 
 
 def _is_member_deployment(command: UnattributedCommand, stack: str) -> bool:

@@ -8,7 +8,7 @@ It does not implement the administrator interface. The few administrator queries
 each have a method here.
 """
 
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Mapping, Sequence
 from typing import get_args
 
 from msgspec.structs import replace
@@ -25,6 +25,7 @@ from manager.access.teams.scope import (
     infer_stack,
 )
 from manager.access.teams.services import (
+    can_read_task_logs,
     check_container_access,
     check_log_access,
     check_retained_log_access,
@@ -82,6 +83,7 @@ _SCOPED_EVENT_TYPES = frozenset({"service", "secret", "config", "network"})
 """Event types that members receive for their own objects."""
 _VISIBLE_NODE_ATTRIBUTES = frozenset({"name", "state.old", "state.new", "index"})
 """Node event attributes that members can see, matching what node lists expose."""
+_WITHHELD = "only an administrator can read this task's log: it had a secret or config outside your stacks"
 
 
 class TeamSwarm:
@@ -207,17 +209,43 @@ class TeamSwarm:
     async def _stream_authorized_logs(self, request: LogRequest) -> AsyncGenerator[LogChunk]:
         """Yield log chunks for as long as the user is authorized.
 
-        Authorization is rechecked because following a service includes tasks created later.
+        Authorization is rechecked because following a service includes tasks created later. An earlier task
+        may have had another team's secret. A notice then takes the place of its lines.
         """
         checked_snapshot = self._swarm.local_snapshot()
+        # Judge the existing tasks now, because a task can be deleted while its lines are still in transit.
+        tasks = () if checked_snapshot is None else request.selector.tasks(checked_snapshot)
+        verdicts = {task_id: self._can_read_task(request.selector, task_id) for task_id in tasks}
+        reported = set[Id]()
         async for chunk in self._swarm.logs(request):
-            snapshot = self._swarm.local_snapshot()
+            snapshot, task_id = self._swarm.local_snapshot(), chunk.task_id
             if snapshot is not checked_snapshot:
                 # Raises, and thereby ends the stream, if the user has lost access.
                 self._can_read_logs(request.selector)
                 checked_snapshot = snapshot
-            if chunk.writer is None or self._can_read_retained(chunk.writer):
+            if chunk.writer is not None:
+                if self._can_read_retained(chunk.writer):
+                    yield chunk
+                continue
+            is_output = chunk.formatted and not request.requests_of
+            if is_output and task_id not in verdicts:
+                verdicts[task_id] = self._can_read_task(request.selector, task_id)
+            if not is_output or verdicts[task_id]:
                 yield chunk
+            elif task_id not in reported:
+                reported.add(task_id)
+                yield LogChunk(stream=chunk.stream, task_id=task_id, source=2, error=_WITHHELD, end=True)
+
+    def _can_read_task(self, selector: LogSelector, task_id: Id) -> bool:
+        snapshot = self._swarm.local_snapshot()
+        if snapshot is None:
+            return False
+        services: Iterable[Service] = ()
+        if isinstance(selector, StackSelector):
+            services = selector.services(snapshot)
+        elif isinstance(selector, ServiceSelector):
+            services = filter(None, [snapshot.services.get(selector.service_id)])
+        return can_read_task_logs(snapshot, self._scope, task_id, services)
 
     def _can_read_retained(self, origin: LogOrigin) -> bool:
         """True if the user may read a retained log line of a removed task.

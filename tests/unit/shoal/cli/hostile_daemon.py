@@ -208,6 +208,8 @@ def _of_teams(method: str, parts: list[str]) -> Any:
             "Proof": {"Kind": "token", "ExpiresAt": EVIL},
             "Teams": [team],
         }
+    if parts[-1] == "grants":
+        return {"Grants": [{"Kind": EVIL, "Name": EVIL}], "Warnings": [EVIL]}
     deed = {"At": "2026-01-01T00:00:00Z", "By": EVIL, "What": EVIL, "Index": 1}
     team = {
         **deed,

@@ -280,6 +280,7 @@ LINES: dict[str, tuple[str, ...]] = {
     "task why": ("a",),
     "team add": ("a b",),
     "team create": ("--stack a a",),
+    "team grant": ("a b",),
     "team inspect": ("a", "-f {{.Name}} a"),
     "team ls": ("", "-q", "--format {{.Members}}"),
     "team remove": ("a b",),

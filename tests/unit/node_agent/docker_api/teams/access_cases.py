@@ -545,6 +545,8 @@ CLOSED_ROUTES = """
     POST /shoal/users/{person}/invitation /shoal/users/{person}/password /shoal/users/{person}/token
     POST /shoal/volumes/{name}/copy /shoal/volumes/{name}/home /shoal/volumes/{name}/move /stacks/{name}
     POST /swarm/init /swarm/join /swarm/leave /swarm/unlock /swarm/update /volumes/create /volumes/prune
+    POST /shoal/teams/{name}/grants
+    DELETE /shoal/teams/{name}/grants
     PUT /volumes/{name}
     DELETE /images/{name:*} /nodes/{id} /shoal/account/passkeys/{id} /shoal/cluster/backup
     DELETE /shoal/credentials/{id} /shoal/session /shoal/sessions/{id} /shoal/stacks/{name}/repository

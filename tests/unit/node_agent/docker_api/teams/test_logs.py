@@ -12,9 +12,10 @@ from manager.streams.logs.selection import LogRequest, RemovedSelector, ServiceS
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.assignment import LogChunk
-from shoal_common.api.changes import Put
+from shoal_common.api.changes import Put, Remove
 from shoal_common.api.errors import Forbidden, NotFound
-from shoal_common.api.objects import Secret, Service
+from shoal_common.api.objects import Secret, Service, Task
+from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.secret_references import FileTarget
 from shoal_common.api.services.log_retention import UNKNOWN_FILE, LogOrigin
 from shoal_common.api.specs import (
@@ -25,6 +26,7 @@ from shoal_common.api.specs import (
     ServiceSpec,
     TaskSpec,
 )
+from shoal_common.api.states import Kind, TaskState
 from testkit.assertions import raises_code
 from testkit.snapshots import apply_changes, new_cluster, snapshot_with
 
@@ -127,3 +129,35 @@ async def test_of_removed_tasks_only_those_are_read_that_could_print_nothing_of_
         chunk.content async for chunk in own.logs(LogRequest(selector=RemovedSelector(), retained_id="web"))
     ]
     assert lines == [b"own", b"by label"]
+
+
+class Tasks(Swarm):
+    """Two lines of each task. The task with the secret is deleted while its lines are in transit."""
+
+    async def logs(self, _):
+        self.now = apply_changes(self.now, Remove(kind=Kind.TASK, id="old"))
+        for task_id in ("old", "new") * 2:
+            yield LogChunk(stream="x", task_id=task_id, formatted=True, content=task_id.encode())
+
+
+@pytest.mark.parametrize("selector", [ServiceSelector("s"), StackSelector("shop")])
+async def test_earlier_task_with_a_foreign_secret_withholds_only_its_own_lines(selector):
+    reference = SecretReference(secret_id="x", secret_name="bank_key", file=FileTarget(name="key"))
+    snapshot = snapshot_with(
+        new_cluster(teams=TEAMS), Secret(id="x", spec=SecretSpec(name="bank_key", data=b"1"))
+    )
+    status = TaskStatus(state=TaskState.RUNNING, container=ContainerStatus(container_id="c"))
+    for task_id, secrets in (("old", (reference,)), ("new", ())):
+        template = TaskSpec(container_spec=ContainerSpec(image="x", secrets=secrets))
+        spec = ServiceSpec(name="shop_web", labels={STACK_LABEL: "shop"}, task_template=template)
+        service = replace(snapshot.services.get("s", Service(id="s")), spec=spec)
+        snapshot = apply_changes(snapshot, Put(object=service, base=service.version))
+        version = snapshot.services["s"].template_version
+        task = Task(id=task_id, service_id="s", template_version=version, node_id="n", status=status)
+        snapshot = apply_changes(snapshot, Put(object=task))
+    own = TeamSwarm(Tasks(snapshot), get_user_scope(snapshot.cluster, "eve"))
+    chunks = [chunk async for chunk in own.logs(LogRequest(selector=selector))]
+    assert [(chunk.task_id, chunk.content, bool(chunk.error)) for chunk in chunks] == [
+        ("old", b"", True),
+        *[("new", b"new", False)] * 2,
+    ]
