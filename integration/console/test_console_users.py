@@ -251,3 +251,27 @@ def test_role_changes_and_signing_out_say_what_happens(open_page):
     sign_out.click()
     expect(eve.get_by_label("Username")).to_be_visible()
     assert eve.context.cookies() == []
+
+
+def test_administrator_edits_and_removes_a_team(open_page: Callable[[], Page]) -> None:
+    eve = open_page()
+    sign_in_as(eve, "eve")
+    eve.get_by_role("button", name="Remove team, shop").click()
+    eve.get_by_role("button", name="Remove team shop").click()
+    expect(eve.locator(".deeds > .failed")).to_contain_text("no other administrator")
+    request = {"method": "POST", "headers": {"Content-Type": "application/json"}, "body": '{"Name": "blog"}'}
+    assert (
+        eve.evaluate("init => fetch('/api/shoal/teams/create', init).then(reply => reply.status)", request)
+        == 201
+    )
+    eve.reload()
+
+    eve.get_by_role("button", name="Edit stacks, blog").click()
+    eve.get_by_role("textbox", name="Stacks").fill("blog-*, shop")
+    eve.get_by_role("button", name="Save stacks").click()
+    expect(table_entries(eve, "Teams").first).to_contain_text("blog-*, shop")
+    expect(eve.get_by_text("shared with team shop")).to_be_visible()
+
+    eve.get_by_role("button", name="Remove team, blog").click()
+    eve.get_by_role("button", name="Remove team blog").click()
+    expect(table_entries(eve, "Teams")).to_have_count(1)

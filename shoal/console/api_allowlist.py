@@ -45,12 +45,12 @@ _WRITE_PATHS = {
         r"/shoal/notify-test",
         r"/shoal/stacks/check",  # dry-run validation
         rf"/shoal/users/{_ID}/invitation",
-        r"/shoal/teams/create",
+        rf"/shoal/teams/(create|{_ID}/update)",
         r"/shoal/account/passkeys(/begin)?",
     ),
     "PUT": (rf"/shoal/teams/{_ID}/members/{_ID}",),
     "DELETE": (
-        rf"/shoal/teams/{_ID}/members/{_ID}",
+        rf"/shoal/teams/{_ID}(/members/{_ID})?",
         rf"/(services|nodes|networks|secrets|configs)/{_ID}",
         rf"/shoal/(sessions|users|credentials|account/passkeys)/{_ID}",
         rf"/shoal/stacks/{_ID}/repository",

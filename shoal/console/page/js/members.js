@@ -10,7 +10,7 @@ import { plain, series } from "./words.js";
 /** @typedef {{Name: string, Teams: Record<string, string>} & Record<string, any>} User */
 
 export const ROLES = [
-  ["view", "View: read team stacks, including logs and passwords in variables"],
+  ["view", "View: read team stacks, including logs, but not the values of variables"],
   ["deploy", "Deploy: manage team stacks"],
   ["lead", "Lead: manage team stacks and members"],
   ["admin", "Admin: full access to the cluster"],

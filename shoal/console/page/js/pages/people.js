@@ -8,6 +8,7 @@ import { ROLES, createRoleForm, listMembers, roleOf, warnAboutAdmins } from "../
 import { createAsking } from "../nodes/asking.js";
 import { ledTeams, matcher, seesAll } from "../rights.js";
 import { LABEL } from "../stacks/stacks.js";
+import { createTeamList } from "../team_list.js";
 import { natural, plain, series } from "../words.js";
 import { badge } from "../ui/badge.js";
 import { nameText } from "../ui/cells.js";
@@ -110,7 +111,15 @@ export function show(root, { api, model }) {
   );
   let people = [];
   let teams = [];
+  const teamNotice = element("div", { class: "notice", role: "status" });
+  const teamList = createTeamList(api, showTeamWarnings);
   root.append(header, link, list.element);
+  if (seesAll) root.append(element("h2", {}, "Teams"), teamNotice, teamList.element);
+
+  function showTeamWarnings(warnings) {
+    teamNotice.replaceChildren(...warnings.map((warning) => element("p", {}, plain(warning))));
+    asking.again();
+  }
 
   /** Ask for a name and a team, or only confirm for a person who is in one. */
   function invite(known) {
@@ -183,7 +192,8 @@ export function show(root, { api, model }) {
         // The managers check the name before the team, so a new team is created only for a valid name.
         const { Link: address, Warnings: warnings = [] } = await send().catch(async (error) => {
           if (error.status !== 404 || !member.team || !chosen().isNew) throw error;
-          await api.post("/shoal/teams/create", { Name: chosen().Name, Stacks: chosen().Stacks });
+          const created = await api.post("/shoal/teams/create", { Name: chosen().Name, Stacks: chosen().Stacks });
+          showTeamWarnings(created.Warnings ?? []);
           return send();
         });
         showLink(person, address, warnings);
@@ -221,6 +231,7 @@ export function show(root, { api, model }) {
     [people, teams] = answer;
     if (!inviting.isConnected) header.append(inviting); // it offers the teams
     list.update(people.map(rowOf));
+    teamList.update(teams);
   }
 
   function actionsOf({ name, canSignIn, hasSso, sessions }) {
