@@ -25,6 +25,7 @@ from shoal_common.aio.clock import Clock
 from shoal_common.api.assignment import PORT_CONNECTED, NodeImageRequest, OpenStreamRequest, StreamChunk
 from shoal_common.api.errors import ShoalError
 from shoal_common.api.ids import Id
+from shoal_common.api.network.traffic_checks import TrafficCheck
 from worker.message_stream import MessageStream
 
 MAX_OPEN_STREAMS = 256
@@ -52,6 +53,8 @@ OpenVolume = Callable[[Raw], AbstractAsyncContextManager[ByteStream]]
 """Like `OpenImage`, for an encoded `VolumeRequest`."""
 OpenPort = Callable[[Id, int], AbstractAsyncContextManager[ByteStream]]
 """Connects to a TCP port of a task. Raises ShoalError."""
+OpenCheck = Callable[[TrafficCheck], AbstractAsyncContextManager[ByteStream]]
+"""Opens the stream that gets a check's result."""
 
 
 class StreamRequestHandler:
@@ -67,6 +70,7 @@ class StreamRequestHandler:
         open_port: OpenPort,
         open_stream: OpenStream,
         clock: Clock,
+        open_check: OpenCheck | None = None,
     ) -> None:
         """`find_container` maps a task ID to its container ID, or None."""
         self._find_container = find_container
@@ -74,6 +78,7 @@ class StreamRequestHandler:
         self._open_image = open_image
         self._open_volume = open_volume
         self._open_port = open_port
+        self._open_check = open_check
         self._open_stream = open_stream
         self._clock = clock
         self._requests: asyncio.Queue[OpenStreamRequest] = asyncio.Queue()
@@ -106,6 +111,11 @@ class StreamRequestHandler:
                     await self._proxy_transfer(request, self._open_image(request, request.image), stream)
                 elif request.volume:
                     await self._proxy_transfer(request, self._open_volume(request.volume), stream)
+                elif request.check is not None:
+                    if self._open_check is None:
+                        await self._reject(request, stream, "this node has no data plane")
+                    else:
+                        await self._proxy_transfer(request, self._open_check(request.check), stream)
                 elif request.port:
                     await self._proxy_transfer(
                         request, self._open_port(request.task_id, request.port), stream

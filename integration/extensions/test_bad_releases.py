@@ -1,6 +1,8 @@
 """A release that does not accept connections never replaces one that does, as seen by a client."""
 
+import shlex
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from subprocess import CompletedProcess
@@ -15,6 +17,7 @@ from testkit.forked_cli import shoal
 from testkit.netlab import Host
 from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import wait_until
+from worker.data_plane.traffic_checks import USER_AGENT
 from worker.tasks.port_watch import LISTEN_TIMEOUT
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.usefixtures("tidy")]
@@ -56,7 +59,7 @@ def wait_past_listen_timeout(manager: Daemon) -> None:
     wait_until(lambda: manager.problems("port_not_listening"), what="the closed port is reported")
 
 
-def up(manager: Daemon, directory: Path, script: str, **keys: object) -> CompletedProcess[bytes]:
+def up(manager: Daemon, directory: Path, script: str, *flags: str, **keys: object) -> CompletedProcess[bytes]:
     """Deploy a project whose only service has a hostname and runs the script."""
     options = {"web": {"routes": [f"{HOST_NAME}=80"], "plain": True}}
     web = {
@@ -72,7 +75,7 @@ def up(manager: Daemon, directory: Path, script: str, **keys: object) -> Complet
         "networks": {"default": network, "back": {}},
     }
     (directory / "compose.yaml").write_text(yaml.safe_dump(project))
-    done = shoal("-H", manager.url, "up", "-d", cwd=directory, timeout=300)
+    done = shoal("-H", manager.url, "up", "-d", *flags, cwd=directory, timeout=300)
     print(done.stdout.decode(), done.stderr.decode())
     return done
 
@@ -101,6 +104,58 @@ def test_releases_that_fail_to_start_cause_no_failed_request(
         manager.shoal("stack", "rollback", "releases")
         wait_for_version(traffic, "one")
     assert traffic.failures == []
+
+
+def respond(status: int) -> str:
+    """Return a script that responds to `/` with the status, and logs each visitor's agent."""
+    page = rf"#!/bin/sh\necho $HTTP_USER_AGENT >>/agents\nprintf 'HTTP/1.1 {status} Done\\r\\n\\r\\n'\n"
+    return (
+        f"mkdir -p /www/cgi-bin; cd /www/cgi-bin; printf %b {shlex.quote(page)} >index.cgi; chmod +x index.cgi; "
+        "touch /agents; tail -f /agents & exec httpd -f -p 80 -h /www"
+    )
+
+
+def test_quiet_site_is_visited_before_and_after_a_release(manager: Daemon, project: Path) -> None:
+    assert up(manager, project, respond(404)).returncode == 0
+    with ThreadPoolExecutor() as pool:
+        broken = pool.submit(up, manager, project, respond(500))
+        wait_until(
+            lambda: manager.get("/shoal/stacks/releases/deployments/current")["Code"] == "visit_failed",
+            what="the visit fails",
+        )
+        assert up(manager, project, respond(200)).returncode == 0
+    assert broken.result().returncode == 2
+    assert USER_AGENT in manager.shoal("service", "logs", "releases_web")
+
+
+@pytest.mark.soak
+def test_release_that_breaks_a_quiet_site_is_undone_only_on_request(
+    manager: Daemon, client: Host, project: Path
+) -> None:
+    def fetch_status() -> str:
+        options = (
+            "-s",
+            "-o",
+            "/dev/null",
+            "-w",
+            "%{http_code}",
+            "--noproxy",
+            "*",
+            "-H",
+            f"Host: {HOST_NAME}",
+        )
+        return client.run("curl", *options, f"http://{manager.address}/")
+
+    assert up(manager, project, respond(200)).returncode == 0
+    assert (up(manager, project, respond(500), "--rollback-on-failure").returncode, fetch_status()) == (
+        2,
+        "200",
+    )
+    assert (up(manager, project, respond(501)).returncode, fetch_status()) == (2, "501")
+    assert shoal("-H", manager.url, "stack", "status", "--wait", "releases").returncode == 2
+    assert manager.problems("deployment_failed")
+    manager.shoal("stack", "rollback", "releases")
+    assert fetch_status() == "200"
 
 
 @pytest.mark.soak

@@ -32,9 +32,11 @@ from shoal_common.api.ingress.web import (
     encode_route_fail_closed,
 )
 from shoal_common.api.network.endpoint import ServiceEndpoint
+from shoal_common.api.network.traffic_checks import VisitRoute
 from testkit.certificates import self_signed
 from testkit.netlab import Lab
 from testkit.waits import WAIT_TIMEOUT, wait_until
+from worker.data_plane import traffic_checks
 from worker.data_plane.web import driver
 from worker.data_plane.web.configuration import GRACEFUL_CLOSE_OPTION, render_haproxy_config
 from worker.data_plane.web.metrics import METRICS_TABLE
@@ -405,6 +407,34 @@ async def test_haproxy_2_offers_http2_only_where_it_is_needed_or_asked_for(host,
     await proxy.ensure_running()
     assert list_http2_hosts() == before
     await check([], renewed, [])
+
+
+async def test_own_visit_reads_only_the_headers_and_leaves_no_trace(host, proxy):
+    limited = replace(site(APP, "plain", "secure"), rate_limit=(1, 3600), log="all")
+    monitor = await serve(proxy, tls=["secure"], app=limited, api=site(API, "other"))
+
+    def visit(name, path):
+        with host.inside():
+            result = asyncio.run(
+                traffic_checks.visit(
+                    VisitRoute(host=name, path=path, timeout=1.0 if path == "/hang" else WAIT_TIMEOUT)
+                )
+            )
+        assert not result.error
+        return result.status
+
+    expected = {"/": 200, "/302": 302, "/500": 500, "/crash": 502, "/events": 200, "/hang": 0}
+    for name in ("plain", "secure"):
+        assert {path: await asyncio.to_thread(visit, name, path) for path in expected} == expected
+    assert status(host, "http://other/500") == "500"
+    batch = await monitor.read_requests()
+    metrics = await monitor.fetch_metrics()
+    assert ([*batch.lines], sum(metrics["app"].responses.values()), metrics["app"].abandoned) == (
+        ["api"],
+        0,
+        0,
+    )
+    assert status(host, "https://secure/") == "200"
 
 
 async def test_client_that_half_closes_gets_its_response(host, proxy):

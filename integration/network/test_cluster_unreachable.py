@@ -1,11 +1,15 @@
 """Two nodes that both reach the managers, and not each other."""
 
+import json
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster, Daemon
+from testkit.forked_cli import shoal
 from testkit.netlab import IMAGE, in_namespace_of
 from testkit.waits import scale_for_load, wait_until
 
@@ -59,3 +63,31 @@ def test_tasks_elsewhere_get_the_connections_and_status_names_the_pair(
     assert all_are_served(), "and stay there"
     cluster.lab.heal()
     wait_until(lambda: apart() == [], what="the pair is forgotten", every=1)
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("healed")
+def test_deployment_is_no_success_while_a_node_reaches_none_of_its_tasks(
+    cluster: Cluster, manager: Daemon, tmp_path: Path
+) -> None:
+    def run(*arguments: str) -> int:
+        done = shoal("-H", manager.url, *arguments)
+        print(done.stdout.decode(), done.stderr.decode())
+        return done.returncode
+
+    web = {
+        "image": IMAGE,
+        "command": "httpd -f -p 80",
+        "ports": [f"{PORT}:80"],
+        "deploy": {"placement": {"constraints": ["node.hostname==w1"]}},
+    }
+    (file := tmp_path / "stack.yml").write_text(json.dumps({"services": {"web": web}}))
+    cluster.lab.cut("w1", "w2")
+    flags = ("--detach=false", "--rollback-on-failure", "--resolve-image=never")
+    assert run("stack", "deploy", *flags, "-c", str(file), "apart") == 2
+    assert run("stack", "status", "apart") == run("service", "scale", "apart_web=1") == 2
+    assert mentions(manager.shoal("service", "why", "apart_web"), "w1", "w2")
+    cluster.lab.heal()
+    wait_until(lambda: run("stack", "status", "apart") == 0, what="the stack is healthy", every=1)
+    assert len(manager.tasks("apart_web")) == 1
+    manager.shoal("stack", "rm", "apart")

@@ -14,7 +14,13 @@ from manager.store.snapshot import Snapshot
 from manager.web.access_rules import explain_lost_access
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.objects import Service
-from shoal_common.api.stacks.deployments import REQUESTS_FAILING, Deployment, DeploymentState, Revision
+from shoal_common.api.stacks.deployments import (
+    REQUESTS_FAILING,
+    SITE_DOWN,
+    Deployment,
+    DeploymentState,
+    Revision,
+)
 
 ROLLBACK_FAILED = "rollback_failed"
 """Code of a failed deployment whose automatic rollback was rejected."""
@@ -39,7 +45,8 @@ def find_protected_release(snapshot: Snapshot, deployment: Deployment) -> Revisi
     A release keeps it until it has passed, so that can be an earlier one whose service has failed now.
     """
     revision = snapshot.revisions[deployment.id]
-    if revision.options.rollback_to:
+    is_excused = deployment.state is DeploymentState.FAILED and deployment.code == SITE_DOWN
+    if revision.options.rollback_to or is_excused:
         return None
     if revision.options.rollback_on_failure:
         return revision
@@ -80,7 +87,8 @@ def choose_rollback(snapshot: Snapshot, deployment: Deployment) -> RollbackChoic
             return _check_target(snapshot, deployment, other, release, later)
     for other, candidate in ended:
         # Any other code is that of a failure.
-        if candidate.code in ("superseded", "drift") and not _is_same_release(other, release):
+        is_blameless = candidate.code in ("superseded", "drift") and not candidate.failing_routes
+        if is_blameless and not _is_same_release(other, release):
             return _check_target(snapshot, deployment, other, release, later)
     return RollbackChoice(obstacle="no earlier revision was successful" if earlier else "")
 

@@ -1,4 +1,4 @@
-"""The leader's deployment controller, which stores the decisions of `outcome` and `probation`.
+"""The leader's deployment controller, which stores the decisions of `outcome`, `evidence` and `probation`.
 
 Every action shares a change set with the deployment's new status, and that change set is conditional on the
 deployment's version. A restart or rollback therefore happens exactly once, however often the leader changes.
@@ -10,12 +10,21 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from manager.deployments.auto_rollback import ROLLBACK_FAILED, choose_rollback, mark_commit_rejected
+from manager.deployments.evidence import (
+    VISIT_TIMEOUT,
+    Evidence,
+    Order,
+    awaits_recovery,
+    plan_recovery,
+    require_evidence,
+)
 from manager.deployments.images import uses_node_local_images
 from manager.deployments.outcome import NEVER, RolloutTimers, Step, mark_failed, plan_step
 from manager.deployments.probation import list_discredited, plan_probation
@@ -28,9 +37,11 @@ from manager.store.snapshot import Changes, Snapshot
 from manager.store.store import Store
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.stall_detector import StallDetector
+from shoal_common.aio.supervise import wait_first
 from shoal_common.api.changes import Put
 from shoal_common.api.errors import ShoalError, StaleSnapshot, Unavailable
 from shoal_common.api.ids import Id
+from shoal_common.api.network.traffic_checks import CheckResult, TrafficCheck
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import STACK_LABEL
 from shoal_common.api.stacks.deployments import Deployment, DeploymentState, describe_kept_databases
@@ -48,6 +59,11 @@ MAX_TASKS_ON_LOOP = 5_000
 RETRY_DELAY = 0.2
 """Seconds before a step is planned again after its change set was not committed."""
 RESTART_FAILED = "restart_failed"
+MAX_RUNNING_CHECKS = 128
+"""Each takes one of the manager's streams, which `exec` and transfers need too."""
+
+CheckTraffic = Callable[[Id, TrafficCheck], Awaitable[CheckResult]]
+"""Has a node make a check. Raises ShoalError."""
 
 
 class DeploymentActions(Protocol):
@@ -67,6 +83,8 @@ class _Watch(Struct, kw_only=True):
     revision_version: int
     """Distinguishes a deployment from one of a removed stack that had the same name."""
     timers: RolloutTimers
+    evidence: Evidence = field(default_factory=Evidence)
+    checks: list[asyncio.Task[None]] = []
     due_at: float = 0.0
     not_before: float = 0.0
 
@@ -81,12 +99,17 @@ class DeploymentController:
         actions: DeploymentActions,
         remove_old_images: Callable[[str], Awaitable[None]],
         releases: ReleaseState,
+        check_traffic: CheckTraffic | None = None,
     ) -> None:
-        """`remove_old_images` takes a stack name. It must finish in bounded time and not raise."""
+        """`remove_old_images` takes a stack name. It must finish in bounded time and not raise.
+
+        Without `check_traffic`, healthy tasks are enough for a success.
+        """
         self.stall_detector = StallDetector("deployment controller")
         self._store, self._proposer, self._clock = store, proposer, clock
         self._actions, self._remove_old_images = actions, remove_old_images
-        self._releases = releases
+        self._releases, self._check_traffic = releases, check_traffic
+        self._has_result, self._check_slots = asyncio.Event(), asyncio.Semaphore(MAX_RUNNING_CHECKS)
         self._watches: dict[Id, _Watch] = {}
         self._cleaning: set[Id] = set()
         """Deployments whose image cleanup is in progress."""
@@ -96,25 +119,31 @@ class DeploymentController:
         self._watches.clear()
         self._cleaning.clear()
         self._observe(self._store.snapshot, None)
-        async with asyncio.TaskGroup() as cleanups:
+        async with asyncio.TaskGroup() as group:
             while True:
                 for key in sorted(self._watches):
                     with self.stall_detector.track_pass():
-                        await self._reconcile_if_due(key, cleanups)
+                        await self._reconcile_if_due(key, group)
                 with self.stall_detector.track_pass():
+                    self._has_result.clear()
                     due_at = min((watch.due_at for watch in self._watches.values()), default=NEVER)
                 await self._wait_for_work(due_at)
                 self._observe(self._store.snapshot, self._store.snapshot.changes_since(self._seen))
 
     # -- change tracking -------------------------------------------------------------------------------------
     async def _wait_for_work(self, due_at: float) -> None:
+        async def wait() -> None:
+            for_change = partial(self._store.latest.wait_until, self._has_relevant_change)
+            is_checking = any(watch.checks for watch in self._watches.values())
+            await (wait_first(for_change, self._has_result.wait) if is_checking else for_change())
+
         if due_at == NEVER:
-            await self._store.latest.wait_until(self._has_relevant_change)
+            await wait()
             return
         await self._clock.sleep(0)  # let other tasks run, even if work is due already
         with suppress(TimeoutError):
             async with self._clock.timeout(max(0.0, due_at - self._clock.monotonic())):
-                await self._store.latest.wait_until(self._has_relevant_change)
+                await wait()
 
     def _has_relevant_change(self, snapshot: Snapshot) -> bool:
         """Return True if a watched table changed. Snapshots share unchanged tables by identity."""
@@ -143,16 +172,19 @@ class DeploymentController:
 
     def _update_watch(self, snapshot: Snapshot, key: Id) -> None:
         deployment = snapshot.deployments.get(key)
-        if deployment is None or not _is_unfinished(deployment):
-            self._watches.pop(key, None)
-            return
-        version = snapshot.revisions[key].version
-        if key not in self._watches or self._watches[key].revision_version != version:
+        is_watched = deployment is not None and (
+            _is_unfinished(deployment) or awaits_recovery(snapshot, deployment)
+        )
+        version = snapshot.revisions[key].version if is_watched else None
+        if key in self._watches and self._watches[key].revision_version != version:
+            for task in self._watches.pop(key).checks:
+                task.cancel()
+        if version is not None and key not in self._watches:
             timers = RolloutTimers(last_progress_at=self._clock.monotonic())
             self._watches[key] = _Watch(revision_version=version, timers=timers)
 
     # -- reconciliation --------------------------------------------------------------------------------------
-    async def _reconcile_if_due(self, key: Id, cleanups: asyncio.TaskGroup) -> None:
+    async def _reconcile_if_due(self, key: Id, group: asyncio.TaskGroup) -> None:
         # The store may have changed while an earlier deployment was reconciled.
         snapshot = self._store.snapshot
         self._update_watch(snapshot, key)
@@ -164,7 +196,7 @@ class DeploymentController:
         is_successful = deployment.state is DeploymentState.SUCCESSFUL
         if is_successful and deployment.pending_image_cleanup and key not in self._cleaning:
             self._cleaning.add(key)
-            cleanups.create_task(self._clean_up(deployment))
+            group.create_task(self._clean_up(deployment))
         reading = ClockReading(monotonic=now, wall=self._clock.wall())
         services = {*deployment.services.values(), *deployment.probation}
         tasks = sum(1 + len(snapshot.tasks_of(service_id)) for service_id in services)
@@ -172,10 +204,25 @@ class DeploymentController:
             step = plan_probation(snapshot, deployment, self._releases, now)
         elif is_successful:
             return
+        elif awaits_recovery(snapshot, deployment):
+            step = plan_recovery(snapshot, deployment, watch.evidence, reading)
         elif tasks > MAX_TASKS_ON_LOOP:
             step = await asyncio.to_thread(plan_step, snapshot, deployment, watch.timers, reading)
         else:
             step = plan_step(snapshot, deployment, watch.timers, reading)
+        if deployment.state is DeploymentState.RUNNING and self._check_traffic is not None:
+            step = require_evidence(
+                snapshot,
+                step,
+                watch.evidence,
+                timers=watch.timers,
+                traffic=self._releases.traffic,
+                now=reading,
+            )
+        while watch.evidence.orders:
+            task = group.create_task(self._check(watch, watch.evidence.orders.pop(0)))
+            watch.checks.append(task)
+            task.add_done_callback(watch.checks.remove)
         watch.not_before = now + max(MIN_PASS_INTERVAL, tasks * PASS_INTERVAL_PER_TASK)
         watch.due_at = step.wake_at
         try:
@@ -183,6 +230,17 @@ class DeploymentController:
         except (StaleSnapshot, Unavailable) as error:
             log.debug("deployment %s: commit failed, will retry: %s", key, error)
             watch.due_at = watch.not_before = self._clock.monotonic() + RETRY_DELAY
+
+    async def _check(self, watch: _Watch, order: Order) -> None:
+        assert self._check_traffic is not None
+        try:
+            async with self._check_slots, self._clock.timeout(2 * VISIT_TIMEOUT):
+                result = await self._check_traffic(order.node_id, order.request)
+        except (ShoalError, TimeoutError) as error:
+            result = CheckResult(error=str(error) or "the node did not report a result")
+        order.check.record(result, self._clock.monotonic())
+        watch.due_at = min(watch.due_at, watch.not_before)
+        self._has_result.set()
 
     async def _commit(self, snapshot: Snapshot, before: Deployment, step: Step, watch: _Watch) -> None:
         status = step.deployment

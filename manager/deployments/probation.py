@@ -24,7 +24,7 @@ from manager.orchestrator.releases.requests import rank_failure
 from manager.orchestrator.releases.state import ReleaseState
 from manager.queries.services.rollback_decisions import get_hold, has_followed
 from manager.queries.services.verdicts import compute_version
-from manager.releases.scope import find_origin, list_later_changes, was_modified
+from manager.releases.scope import find_origin, has_left_revision, was_modified
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.ids import Id
@@ -112,13 +112,8 @@ def _review_requests(snapshot: Snapshot, deployment: Deployment, releases: Relea
     failures = (verdict.requests for verdict in verdicts if verdict.requests is not None)
     own = (item for item in failures if item.revision == revision.version and item.code in REQUEST_CODES)
     failure = max(own, key=rank_failure, default=None)
-    if deployment.state is DeploymentState.FAILED:
-        # Only the orchestrator's own rollback clears the previous spec.
-        has_reverted = any(
-            item.previous_spec is None and item.state_version > revision.version for item in services.values()
-        )
-        if has_reverted or list_later_changes(snapshot, revision):
-            return replace(deployment, probation=())
+    if deployment.state is DeploymentState.FAILED and has_left_revision(snapshot, revision):
+        return replace(deployment, probation=())
     if failure is None:
         # A new leader's judge has yet to take over a verdict that was never stored.
         if not is_under_review(deployment) or len(verdicts) < sum(

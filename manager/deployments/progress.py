@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from manager.data.file_deliveries import is_awaiting_files, iter_tree_mounts
 from manager.deployments.assessment import FAILED_STATES, Replica, assess_replicas, is_own_failure
 from manager.deployments.unopened_ports import find_unopened_ports
+from manager.deployments.visits import explain_failed_visits
 from manager.jobs.states import get_active_run, get_effective_mode
 from manager.orchestrator import dry_run
 from manager.orchestrator.releases.new_checks import prepare_rollback
@@ -46,6 +47,7 @@ from manager.queries.services.stopped import is_stopped
 from manager.releases.scope import is_repeating_late_failure
 from manager.store.sidecars import is_orphaned_sidecar
 from manager.store.snapshot import Snapshot
+from manager.web.reachability import explain_unreachable
 from manager.web.version_rules import is_access_deferred
 from shoal_common.api.ids import Id
 from shoal_common.api.network.port_mismatch import FIRST_PORT_TIMEOUT, format_port_list
@@ -54,6 +56,7 @@ from shoal_common.api.services.exit_reasons import format_task_error
 from shoal_common.api.services.progress import STABILITY_PERIOD_AFTER_FAILURE, ProgressCode, ProgressState
 from shoal_common.api.services.schedules import RunState
 from shoal_common.api.specs import STACK_LABEL, Mode
+from shoal_common.api.stacks.deployments import VISIT_FAILED
 from shoal_common.api.states import TaskState, UpdateState
 from shoal_common.api.update_codes import UpdateCode, get_update_failure
 from shoal_common.text.humanize import format_count
@@ -196,6 +199,21 @@ def get_service_progress(
     is_unplaced = get_effective_mode(service) in _GLOBAL_MODES and not any(item.may_fit for item in replicas)
     if is_unplaced and progress.state is not ProgressState.WAITING and not is_stopped(service.spec):
         return replace(progress, code=str(ProgressCode.NO_TASKS))
+    return progress
+
+
+def add_traffic_faults(snapshot: Snapshot, progress: ServiceProgress) -> ServiceProgress:
+    """Return the progress for clients, to which a service isn't healthy unless its traffic is answered.
+
+    Deployments go by the tasks, because neither fault is a reason to keep waiting for them.
+    """
+    if progress.state is not ProgressState.HEALTHY:
+        return progress
+    service, degraded = snapshot.services[progress.id], replace(progress, state=ProgressState.DEGRADED)
+    if reason := explain_unreachable(snapshot, service):
+        return replace(degraded, code=str(ProgressCode.UNREACHABLE), message=f"running, but {reason}")
+    if reason := explain_failed_visits(snapshot, service):
+        return replace(degraded, code=VISIT_FAILED, message=f"running, but {reason}")
     return progress
 
 

@@ -17,6 +17,7 @@ from manager.allocator.capacity import is_nearly_full
 from manager.allocator.context import list_swarm_attachments
 from manager.data.copies import find_stranded_data
 from manager.deployments.assessment import assess_replicas
+from manager.deployments.visits import explain_failed_visits
 from manager.diagnostics.codes import PROBLEM_CODES
 from manager.diagnostics.explain_budget import iter_budget_waits
 from manager.diagnostics.explain_identity import explain_waiting_replicas
@@ -66,6 +67,7 @@ from manager.web.certificates.messages import describe_issuance_status
 from manager.web.certificates.plan import find_managed_names
 from manager.web.certificates.selection import find_certificate_fault, iter_host_certificates
 from manager.web.open_ports import explain_bypass, list_bypasses
+from manager.web.reachability import explain_unreachable
 from manager.web.routes import (
     find_blocked_routes,
     find_ingress_port_conflict,
@@ -326,6 +328,7 @@ def _collect_service_causes(
     if service.pending_reason:
         yield Cause("allocation_failed", "network", service.pending_reason)
     yield from _explain_ingress(snapshot, service)
+    yield from _explain_lost_traffic(snapshot, service)
     if problem := find_role_problem(snapshot, service):
         yield Cause(problem.code, "primary", f"{problem.reason}. {problem.context}")
     if deadlock := explain_discovery_deadlock(snapshot, service, guess=True):
@@ -382,6 +385,14 @@ def _explain_budget_waits(snapshot: Snapshot, service: Service, at: int) -> Iter
     for wait in iter_budget_waits(snapshot, service, find_stop_requests(snapshot), at):
         message = f"{wait.reason}. To continue now and risk an outage, run `{wait.override}`"
         yield Cause(UpdateCode.DISRUPTION_BUDGET, wait.subject, message, wait.details)
+
+
+def _explain_lost_traffic(snapshot: Snapshot, service: Service) -> Iterator[Cause]:
+    if reason := explain_unreachable(snapshot, service):
+        yield Cause("tasks_unreachable", "network", f"{reason}. For the fix, run `{Suggestion('status')}`")
+    if reason := explain_failed_visits(snapshot, service):
+        logs = Suggestion("service logs --tail 20", service.spec.name)
+        yield Cause("visit_failed", "requests", f"{reason}. For the cause, run `{logs}`")
 
 
 def _explain_ingress(snapshot: Snapshot, service: Service) -> Iterator[Cause]:

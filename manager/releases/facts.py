@@ -48,6 +48,8 @@ MIN_SUSPICIOUS_ERRORS = 3
 MIN_SUCCESSES = 10
 SLOW_START_PERIOD = DEFAULT_PROGRESS_DEADLINE / SECOND
 """Seconds that errors must last if the application may still be starting, or upgrading its data."""
+STARTING_STATUSES = (502, 504)
+"""A web server sends these while the application behind it starts."""
 CODE_CACHE_PERIOD = 3.0
 """Seconds for which an application may run old files. PHP checks them every two seconds by default."""
 _VISIT_PERIOD = REPORT_DELAY + SAMPLE_SECONDS
@@ -79,8 +81,7 @@ class Downtime(NamedTuple):
 
     @property
     def is_confirmed(self) -> bool:
-        # A web server sends these while the application behind it starts.
-        may_be_starting = all(path.status in (502, 504) for path in self.counts.known_paths.values())
+        may_be_starting = all(path.status in STARTING_STATUSES for path in self.counts.known_paths.values())
         period = SLOW_START_PERIOD if may_be_starting else CONFIRMATION_PERIOD
         return self.counts.known_errors >= MIN_ERRORS and self.seconds >= period
 

@@ -178,6 +178,16 @@ def list_later_changes(snapshot: Snapshot, revision: Revision) -> list[str]:
     return sorted(changed)
 
 
+def has_left_revision(snapshot: Snapshot, revision: Revision) -> bool:
+    """Return True if a service has been changed since the revision, or has rolled itself back."""
+    services = snapshot.services_of_stack(revision.stack).values()
+    # Only the orchestrator's own rollback clears the previous spec.
+    has_reverted = any(
+        item.previous_spec is None and item.state_version > revision.version for item in services
+    )
+    return has_reverted or bool(list_later_changes(snapshot, revision))
+
+
 def was_modified(service: Service, revision: Revision) -> bool:
     """Return True if the service has changed since the deploy, other than automatically or by scaling."""
     if service.state_version <= revision.version:

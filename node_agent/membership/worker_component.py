@@ -51,6 +51,7 @@ from worker.data_plane.path_mtu import monitor_path_mtu
 from worker.data_plane.peer_monitor import IcmpPinger, PeerMonitor
 from worker.data_plane.plane import DataPlane
 from worker.data_plane.port_forward import TaskPortDialer
+from worker.data_plane.traffic_checks import open_check
 from worker.engine_proxy import StreamRequestHandler
 from worker.engines.cgroups import has_oom_kills
 from worker.engines.processes import is_process_gone, read_boot_id
@@ -478,6 +479,7 @@ def _build_worker_side(
             open_port=TaskPortDialer(deps.engine, worker.get_container_id, deps.clock).open,
             open_stream=make_stream_dialer(pool),
             clock=deps.clock,
+            open_check=partial(open_check, lambda: plane.state, node.node_id),
         ),
         images=images,
         reboots=RebootHandler(

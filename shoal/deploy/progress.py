@@ -197,7 +197,10 @@ class Tracker:
                 return Result(row, is_failed=True)
         else:
             self._unschedulable_since.pop(name, None)
-        if row.state == ProgressState.HEALTHY:
+        is_lost = row.code == ProgressCode.UNREACHABLE
+        if is_lost and not (self._options.stack or self._options.is_restart):
+            return Result(row, is_failed=True)  # a stack's command ends with its own verdict
+        if row.state in (ProgressState.HEALTHY, ProgressState.DEGRADED):
             remaining = self._get_remaining_time(name, row, now, asked_at)
             return Result(row, is_done=not remaining, remaining=remaining)
 

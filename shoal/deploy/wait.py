@@ -24,6 +24,7 @@ from shoal.deploy.progress import (
 )
 from shoal_common.api.services.exit_reasons import WAITING_FOR_SERVICE
 from shoal_common.api.services.progress import MAX_SERVICES_PER_REQUEST, ProgressCode, ProgressState
+from shoal_common.api.stacks.deployments import VISIT_FAILED
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
 
@@ -92,6 +93,7 @@ def wait_for_services(
             if status and status["State"] == "failed":
                 results |= _blame(status, results)
             show(results)
+            _warn_about_visits(context, status)
             if failed := {name: result.progress for name, result in results.items() if result.is_failed}:
                 raise ServicesFailed(failed)
             if status and not is_running and not any(map(_is_undoing_itself, rows.values())):
@@ -247,12 +249,19 @@ def wait_for_deployment(
         while True:
             status = waiter.poll(fetch)
             on_status(status)
+            _warn_about_visits(context, status)
             if status["State"] != "running" or (until_promotion and is_awaiting_promotion(status)):
                 check_outcome(status)
                 return status
             if waiter.is_expired:
                 raise _timeout(status)
             waiter.pause()
+
+
+def _warn_about_visits(context: ClientContext, status: Json) -> None:
+    """Explain a wait that can take minutes, although all services are healthy."""
+    if status and status["State"] == "running" and status.get("Code") == VISIT_FAILED:
+        context.warn_once(f"{status['Message']}. Checking whether it recovers.")
 
 
 def wait_for_outcome(context: ClientContext, options: WaitOptions) -> None:

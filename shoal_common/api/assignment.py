@@ -8,6 +8,7 @@ from msgspec import Struct
 from shoal_common.api.ids import Id
 from shoal_common.api.ingress.traffic import NodeTraffic
 from shoal_common.api.network.endpoint import EndpointUpdate, OverlayNetwork
+from shoal_common.api.network.traffic_checks import TrafficCheck
 from shoal_common.api.operations.upgrades import Package, UpgradeAction
 from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.services.autoscale import MetricsRequest
@@ -363,6 +364,8 @@ class OpenStreamRequest(
     """Like `image`, for a volume stream: an encoded `VolumeRequest`."""
     port: int = 0
     """Set for a TCP connection to this port of the task. The node confirms it in its first chunk."""
+    check: TrafficCheck | None = None
+    """Set for a stream that has only the check's result. Only for a node of 3.0 or later."""
 
 
 class RebootOrder(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=20, tag_field="t"):

@@ -8,11 +8,12 @@ from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, ConvergenceError
 from shoal.client.waiting import RolloutWaiter
 from shoal.deploy.wait import describe_ongoing, fetch_deployment, wait_for_deployment
-from shoal_common.api.services.progress import ProgressState
-from shoal_common.api.stacks.deployments import REQUESTS_FAILING, SITE_DOWN, RevisionHealth
+from shoal_common.api.services.progress import ProgressCode, ProgressState
+from shoal_common.api.stacks.deployments import REQUESTS_FAILING, SITE_DOWN, VISIT_FAILED, RevisionHealth
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.suggestion import Suggestion
 
+_LOST_TRAFFIC = (ProgressCode.UNREACHABLE, VISIT_FAILED)
 _VERDICT_TIMEOUT = 60.0
 """Seconds to wait for a verdict. They start again after an outage, as the leader's probation does."""
 
@@ -45,12 +46,18 @@ def wait_for_verdict(
                 name = health["Service"]
                 session.warn_once(f"Requests to {name} were failing. Checking whether they succeed now.")
             waiter.pause()
+    # A rollback or a restart doesn't check for other faults, but is no success if the traffic is lost.
+    for row in status["Services"] if status else ():
+        is_own = row.get("Code") in _LOST_TRAFFIC and (row["IsChanged"] or not revision)
+        if is_own and (services is None or row["Name"] in services):
+            check_not_degraded(status, [row["Name"]])
     return status
 
 
 def _has_failed(status: Json, *, has_waited: bool) -> bool:
     """Return False if the revision had failed only in services that the command did not select."""
-    is_relevant = has_waited or status["Code"] == REQUESTS_FAILING or status.get("RollbackOnFailure")
+    is_by_requests = status["Code"] in (REQUESTS_FAILING, VISIT_FAILED)
+    is_relevant = has_waited or is_by_requests or status.get("RollbackOnFailure")
     return status["State"] in ("failed", "superseded") and bool(is_relevant)
 
 

@@ -22,7 +22,7 @@ class ProgressState(enum.StrEnum):
     AWAITING_PROMOTION = "awaiting_promotion"
     HEALTHY = "healthy"
     DEGRADED = "degraded"
-    """Ready tasks keep crashing or fail requests. This is only reported, and ends no deployment."""
+    """Ready tasks keep crashing, fail requests or can't be reached. This alone ends no deployment."""
     FAILED = "failed"
 
 
@@ -43,5 +43,7 @@ class ProgressCode(enum.StrEnum):
     """The update grants access, which applies when the old tasks have stopped."""
     AWAITING_CLIENTS = "awaiting_clients"
     """An old task is kept for clients on a node that is restarting or silent."""
+    UNREACHABLE = "tasks_unreachable"
+    """A node that accepts the service's traffic can reach none of its tasks."""
     NO_TASKS = "no_tasks"
     """No node can run a global service or job."""

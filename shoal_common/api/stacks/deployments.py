@@ -23,9 +23,11 @@ DEFAULT_PROGRESS_DEADLINE = 600 * SECOND
 REQUESTS_FAILING = "requests_failing"
 """Code of a deployment after which nearly all requests fail. See `manager.orchestrator.releases.requests`."""
 SITE_DOWN = "site_down"
-"""Code of a successful deployment after which nearly all requests fail or hang, maybe for another reason."""
+"""Code of a deployment after which requests fail or hang, maybe for another reason. It causes no rollback."""
 PATHS_FAILING = "paths_failing"
 """Code of a successful deployment after which only some paths fail."""
+VISIT_FAILED = "visit_failed"
+"""Code of a deployment after which a route that worked fails. See `manager.deployments.evidence`."""
 DOWNTIME_CODES = (REQUESTS_FAILING, SITE_DOWN)
 REQUEST_CODES = (*DOWNTIME_CODES, PATHS_FAILING)
 AUTOMATIC_AUTHOR = "Shoal"
@@ -223,6 +225,10 @@ class Deployment(Value, frozen=True, kw_only=True, tag="deployment", tag_field="
     """
     was_undone: bool = False
     """True if the services' own rollbacks undid all of its changes. Recorded by the next deploy."""
+    working_routes: tuple[str, ...] = ()
+    """The hostnames and paths that answered Shoal's latest visit below 500."""
+    failing_routes: Mapping[str, str] = {}
+    """Those that did so before the rollout and no longer do, with the names of their services."""
 
 
 class DeploymentRecord(Value, frozen=True, kw_only=True):

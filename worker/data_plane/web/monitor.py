@@ -23,7 +23,7 @@ from worker.data_plane.web.metrics import (
     count_task_responses,
     summarize_counters,
 )
-from worker.data_plane.web.request_log import READ_INTERVAL, RequestSampler
+from worker.data_plane.web.request_log import READ_INTERVAL, RequestSampler, drop_own_visits
 from worker.interfaces import RequestBatch
 
 _DISK_SAVE_INTERVAL = 60.0
@@ -140,6 +140,7 @@ class RequestMonitor:
         await self._clock.sleep(READ_INTERVAL)
         await self._proxy.request_pipe.wait()
         content, has_overflowed = self._proxy.request_pipe.read()
+        content = drop_own_visits(content)
         self._paths.observe(content, self._owners)
         self._has_unsaved_paths = True
         batch = self._sampler.sample(

@@ -32,6 +32,8 @@ UPLOAD_CAUSE = "upload"
 """Marks a request whose body may have been incomplete when HAProxy passed it on."""
 SAMPLE_CAUSE = "sample"
 """Marks a success that is logged only for `known_paths`, and never stored."""
+VISITOR_ADDRESS = "127.0.0.83"
+"""The source of Shoal's own visits, which are no evidence that a site has visitors."""
 LINES_PER_SECOND, MAX_BURST_LINES = 100, 1000
 """Limits for each service on a node."""
 MAX_BATCH_LINES = 1000
@@ -42,6 +44,7 @@ _LINE = re.compile(rb"\d+ (-?\d+) (\d+) (-?\d*) \+?(-?\d+) (\S+) (\S+) (\S+) (\S
 _ABANDONED = re.compile(rb"^(\d+) \S+ (\d+) - \+?(\d+) C[CHD] - ", re.MULTILINE)
 """Matches if the client left while HAProxy had the whole request, and was waiting for a task."""
 _SAMPLE = re.compile(rb"^\d+ [23](?:\S+ ){5}%b .*\n?" % SAMPLE_CAUSE.encode(), re.MULTILINE)
+_OWN_VISIT = re.compile(rb"^(?:\S* ){7}%b .*\n?" % re.escape(VISITOR_ADDRESS).encode(), re.MULTILINE)
 _PATH_SUFFIX = re.compile(rb"([?;]|#23).*")
 """Queries, fragments and path parameters such as `;jsessionid=` can hold credentials."""
 _UNESCAPED = "/%:@!$&()*+,"
@@ -84,6 +87,10 @@ def parse_request_line(line: bytes) -> LoggedRequest | None:
         text += f" cause={cause}"
     timestamp = int(microseconds) * 1000
     return LoggedRequest(timestamp, timestamp - int(total) * 1_000_000, status, milliseconds, path, text)
+
+
+def drop_own_visits(content: bytes) -> bytes:
+    return _OWN_VISIT.sub(b"", content) if VISITOR_ADDRESS.encode() in content else content
 
 
 class RequestSampler:

@@ -103,7 +103,8 @@ def _failure_problem(
 def _get_failing_sites(snapshot: Snapshot, failed: Deployment) -> dict[str, Id]:
     """Return the services whose requests failed the deployment and have not recovered."""
     keys = failed.probation if failed.code == REQUESTS_FAILING else ()
-    return {snapshot.services[key].spec.name: key for key in keys if key in snapshot.services}
+    names, services = {*failed.failing_routes.values()}, snapshot.services_of_stack(failed.stack).values()
+    return {item.spec.name: item.id for item in services if item.id in keys or item.spec.name in names}
 
 
 def _list_unhealthy_services(

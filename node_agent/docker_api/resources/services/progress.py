@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 
-from manager.deployments.progress import ServiceProgress, get_service_progress
+from manager.deployments.progress import ServiceProgress, add_traffic_faults, get_service_progress
 from manager.deployments.restart_progress import get_restart_progress
 from manager.diagnostics.checks.stacks.rollbacks import describe_held_services
 from manager.diagnostics.explain_service import describe_update_status
@@ -79,6 +79,7 @@ class ProgressHandlers:
                 progress = get_service_progress(
                     snapshot, service.spec.name, service_id, since=since, follow_run=follow_run, slot=slot
                 )
+            progress = add_traffic_faults(snapshot, progress)
             return progress_to_json(progress) | _describe_rollout(snapshot, service, progress, now)
 
         def assess_all() -> list[Json]:

@@ -95,6 +95,8 @@ class Rig:
         """If set, such as to `crash-2`, every task of an image `v1`, `v2` and so on behaves like that image."""
         self.silent = set()
         """Nodes that send no heartbeats."""
+        self.check_traffic = None
+        """If set, the next leader has nodes check a deployment's traffic with it."""
         self.cleanups = []
         self.cleanup_may_finish = asyncio.Event()
         self.controller = None
@@ -232,6 +234,7 @@ class Rig:
                 actions=actions,
                 remove_old_images=self._remove_old_images,
                 releases=releases,
+                check_traffic=self.check_traffic,
             )
             controllers = (
                 Orchestrator(

@@ -137,6 +137,14 @@ def test_task_that_breaks_before_the_first_report_fails_the_command(wait_for_ver
         wait_for_verdict(live | {"IsVerdictPending": True}, unready, failed, failed, timeout=60)
 
 
+def test_changed_service_that_cannot_be_reached_fails_the_command(wait_for_verdict):
+    row = {"Name": "shop_web", "State": "degraded", "Code": ProgressCode.UNREACHABLE, "Message": "blocked"}
+    live = LIVE | {"Stack": "shop"}
+    wait_for_verdict(live | {"Services": [row | {"IsChanged": False}]}, timeout=60)
+    with pytest.raises(ConvergenceError, match="shop_web"):
+        wait_for_verdict(live | {"Services": [row | {"IsChanged": True}]}, timeout=60)
+
+
 def test_only_the_selected_services_count_as_degraded():
     rows = [
         {"Name": "shop_web", "State": "healthy", "Message": "running"},

@@ -242,3 +242,16 @@ def test_drain_accepts_replicas_without_a_node_only_while_the_service_serves():
     assert wait_for(Script(rows("progressing", Healthy=2, Unplaced=1, **unplaced)), **options) == 0
     with pytest.raises(ServicesFailed):
         wait_for(Script(rows("progressing", Unplaced=3, **unplaced)), **options)
+
+
+@pytest.mark.parametrize(
+    ("options", "fails"),
+    [(WaitOptions(), True), (WaitOptions(stack="shop"), False), (WaitOptions(is_restart=True), False)],
+)
+def test_unreachable_service_ends_the_wait_and_fails_a_command_that_has_no_later_verdict(options, fails):
+    row, tracker = (
+        Progress(state="degraded", code="tasks_unreachable", desired=1, healthy=1),
+        Tracker(options, 0),
+    )
+    (result,) = tracker.observe({"web": row}, 1).values()
+    assert (result.is_failed, result.is_done) == (fails, not fails)
