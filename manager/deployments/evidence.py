@@ -28,7 +28,7 @@ from manager.releases.facts import CONFIRMATION_PERIOD
 from manager.releases.scope import has_left_revision
 from manager.store.snapshot import Snapshot
 from manager.web.reachability import find_serving_nodes, iter_mesh_paths
-from manager.web.traffic import TrafficHistory
+from manager.web.traffic import REPORT_DELAY, TrafficHistory
 from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.ids import Id
 from shoal_common.api.network.traffic_checks import CheckResult, ProbePeers, TrafficCheck, VisitRoute
@@ -261,7 +261,7 @@ class _Review:
                 self.is_waiting, self.wake_at = True, min(self.wake_at, self._now + RETRY_INTERVAL)
             if check.result and route.address in evidence.expected:
                 failing[route.address] = route.site.spec.name
-                self._judge(route, check, check.result)
+                self._judge(route, check, check.result, traffic)
             elif route.address in deployment.failing_routes:
                 failing[route.address] = route.site.spec.name
         self._failing = failing
@@ -280,7 +280,7 @@ class _Review:
             self._evidence.start(check, nodes, request)
         self.wake_at = min(self.wake_at, check.due_at)
 
-    def _judge(self, route: Route, check: Check, result: CheckResult) -> None:
+    def _judge(self, route: Route, check: Check, result: CheckResult, traffic: TrafficHistory) -> None:
         """An excuse delays the verdict by up to a minute, and prevents a rollback if it lasts longer."""
         snapshot, deployment = self._snapshot, self._deployment
         if self._failure_code:
@@ -289,8 +289,12 @@ class _Review:
             check.excused_at = self._now
         self._message = visits.describe_failure(route, result)
         period = visits.get_confirmation_period(snapshot, deployment, route.site, result.status)
-        if check.result_at >= max(check.first_result_at + period, check.excused_at + CONFIRMATION_PERIOD):
-            self._failure_code = VISIT_FAILED
-        elif check.result_at >= check.first_result_at + period + PROBATION_PERIOD:
-            self._failure_code = SITE_DOWN
+        overdue = check.result_at - check.first_result_at - period
+        is_excused = check.result_at < check.excused_at + CONFIRMATION_PERIOD
+        # Visitors that keep getting errors will soon be enough for the judge.
+        is_visited = traffic.count(route.site.id, self._wall - REPORT_DELAY).known_errors > 0
+        if overdue < (PROBATION_PERIOD if is_excused or is_visited else 0):
+            return
+        self._failure_code = SITE_DOWN if is_excused else VISIT_FAILED
+        if is_excused:
             self._message += ". That causes no rollback, because a node or a service that it may need is down"

@@ -23,6 +23,7 @@ from shoal_common.api.services.hooks import Hook
 from shoal_common.api.services.schedules import Schedule
 from shoal_common.api.specs import (
     ContainerSpec,
+    Mount,
     ReplicatedJobMode,
     SecretSpec,
     ServiceMode,
@@ -282,3 +283,19 @@ async def test_docker_users_can_still_remove_a_replaced_secret(rig):
     await deploy(rig, service("web"))
     await rig.execute(RemoveSecret(id="old"))
     assert not rig.snapshot.secrets
+
+
+@with_rig
+async def test_roles_with_volumes_go_back_with_a_worker_that_crashes(rig):
+    def define(version):
+        for name in ("api", "worker", "beat"):
+            mounts = (Mount(type="volume", source=name, target=f"/{name}"),)
+            config = UpdateConfig(failure_action="rollback") if name != "beat" else None
+            container = ContainerSpec(image=version, args=(name,), mounts=mounts)
+            yield service(name, container=container, update_config=config)
+
+    await deploy(rig, *define("v1"), seconds=70)
+    await deploy(rig, *define("v2"), seconds=2)
+    await rig.report("worker")
+    await sleep(20)
+    assert [rig.serving(name) for name in ("api", "worker", "beat")] == [["v1"]] * 3

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from manager.queries.services.verdicts import is_proven
 from node_agent.docker_api.resources.stacks.stack_revisions import deployment_to_json
 from shoal_common.api.errors import FeatureLevelTooLow, InvalidValue, Unavailable
-from shoal_common.api.ingress.traffic import NodeTraffic, RequestCounts
+from shoal_common.api.ingress.traffic import NodeTraffic, PathFailures, RequestCounts
 from shoal_common.api.ingress.web import Web, WebRoute
 from shoal_common.api.network.traffic_checks import CheckResult, ProbePeers
 from shoal_common.api.objects import NodeStatus
@@ -25,6 +25,7 @@ from shoal_common.api.states import NodeState
 from testkit.assertions import mentions
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.deployments.rig import service, with_rig
+from tests.unit.manager.deployments.test_docker_runs import deploy as deploy_with_docker
 from tests.unit.manager.deployments.test_update_errors import start
 
 pytestmark = pytest.mark.slow
@@ -237,6 +238,32 @@ async def test_visitors_that_get_answers_outweigh_one_failing_route(rig):
         rig.traffic.record(report, now=rig.clock.wall() / SECOND)
     await sleep(60)
     assert (rig.serving("app"), rig.states, rig.deployment.code) == (["500"], ["successful"] * 2, "")
+
+
+@pytest.mark.parametrize(
+    "case", [("one visitor", 3, "visit_failed"), ("steady visitors", 30, "requests_failing")], ids=str
+)
+@with_rig
+async def test_failing_visitors_decide_only_if_they_keep_coming(rig, case):
+    _, errors, code = case
+    await launch(rig, site("v1"))
+    worked_at = rig.clock.wall() / SECOND - 1
+    await rig.deploy(site("500"), rollback_on_failure=True)
+    for number in range(16):
+        await sleep(5)
+        failures = PathFailures(2, 500, worked_at, worked_at + 5)
+        counts = {rig.get("app").id: RequestCounts(2, 2, known_paths={1: failures})}
+        is_failing = 2 * number <= errors and rig.serving("app") == ["500"]
+        rig.traffic.record(NodeTraffic(5000, counts if is_failing else {}), now=rig.clock.wall() / SECOND)
+    assert (rig.serving("app"), rig.snapshot.deployments["shop/2"].code) == (["v1"], code)
+
+
+@pytest.mark.parametrize("case", ["start-first", "stop-first"])
+@with_rig
+async def test_run_of_dockers_cli_gets_the_same_verdict(rig, case):
+    await launch(rig, site("v1", order=case))
+    await deploy_with_docker(rig, site("500", order=case), pause=1, seconds=40)
+    assert (rig.states, rig.deployment.code) == (["successful", "failed"], "visit_failed")
 
 
 UNVISITED = {
