@@ -54,11 +54,6 @@ NOT_RUN = (
     ),
     # These repair a failure that the sequence doesn't cause.
     (
-        "back-up-volumes.md",
-        ["project restore"],
-        "Replaces all of a project's data; see storage/test_project_restore.py",
-    ),
-    (
         "repair-managers.md",
         ["swarm join --token", "rejoin --token"],
         "Needs a node that the cluster no longer recognizes; see recovery/test_cluster_recovery.py",

@@ -132,10 +132,10 @@ def test_new_cluster_backup_covers_or_lists_everything(site):
     assert advice == "shoal cluster backup enable REPOSITORY --credentials FILE --recovery-file FILE"
     files = ("--credentials", site.directory / "keys", "--recovery-file", site.file)
     output = attempt(old, "cluster", "backup", "enable", site.repository, *files, "--keep", "1", status=0)
-    assert mentions(output, "sticky", "books_ledger", "books_queue:/spool", "books_agent")
+    assert mentions(output, "books_queue:/spool", "--host-path")
     status = old.get("/shoal/cluster/backup")
-    assert status["Volumes"] == [f"{site.srv}/shop/data", "books_idle", "books_ledger"]
-    site.omitted = [f"{site.srv}/media", f"{site.srv}/shop/settings", "books_agent", "books_queue:/spool"]
+    assert status["Volumes"] == [f"{site.srv}/shop/data", "books_agent@m1", "books_idle", "books_ledger@m1"]
+    site.omitted = [f"{site.srv}/media", f"{site.srv}/shop/settings", "books_queue:/spool"]
     assert [*status["NotCovered"]] == site.omitted
     assert mentions(find_note(old, "cluster_backup_partial")["Reason"], *site.omitted)
     attempt(old, "status", status=0)
@@ -201,7 +201,9 @@ def test_earlier_backup_is_listed_without_a_daemon_restored_where_it_fits_and_di
 
     refusal = attempt(new, *restore, latest, status=1)
     follow(new, refusal, "swarm leave")
-    for name in {"books_idle", "books_ledger"}.intersection(new.shoal("volume", "ls", "-q").split()):
+    for name in {"books_agent", "books_idle", "books_ledger"}.intersection(
+        new.shoal("volume", "ls", "-q").split()
+    ):
         follow(new, refusal, "volume rm", VOLUME=name)
     shutil.rmtree(site.disks / "new" / "shop")
 
@@ -293,8 +295,9 @@ def test_host_paths_of_databases_come_back_and_a_share_stays_unpinned():
                 assert (disks / "new" / service / "rows").exists()
 
 
-def test_cluster_of_release_1_1_is_restored_and_opts_in_after_its_upgrade(tmp_path):
-    source = extract_release("1.1.0", tmp_path)
+@pytest.mark.parametrize("release", ["1.1.0", "2.0.0"])
+def test_cluster_of_an_earlier_release_is_restored_and_covers_its_copies_after_the_upgrade(release, tmp_path):
+    source = extract_release(release, tmp_path)
     with (
         tempfile.TemporaryDirectory(prefix="cu-") as name,
         Cluster("cupg", Path(name), source=source) as cluster,
@@ -302,10 +305,10 @@ def test_cluster_of_release_1_1_is_restored_and_opts_in_after_its_upgrade(tmp_pa
         directory = Path(name)
         old = cluster.bring_up(managers=1, workers=0, archive=busybox_archive(directory), image=IMAGE)
         create_service(old, "kept", ",volume-label=io.shoal.sticky=true")
-        create_service(old, "loose")
         execute(old, "kept", "echo monday >/data/book")
-        old.docker("service", "scale", "-d", "loose=2")  # the upgrade would pin an only replica's volume
-        old.wait_running("loose", 2)
+        flags = ("--no-resolve-image", "--name=loose", "--mode=global", "--mount=source=loose,target=/data")
+        old.docker("service", "create", "-d", *flags, IMAGE, "sleep", "inf")
+        old.wait_running("loose", 1)
         make_repository(directory / "repository", "night")
         (directory / "keys").write_text("RESTIC_PASSWORD=night\n")
         files = ("--credentials", directory / "keys", "--recovery-file", directory / "recovery")
@@ -315,21 +318,22 @@ def test_cluster_of_release_1_1_is_restored_and_opts_in_after_its_upgrade(tmp_pa
         new.source = REPOSITORY
         with engine_start_lock():
             new.start()
+        new.import_image(IMAGE, busybox_archive(directory), "ENV PATH=/bin")
         restore = ("cluster", "restore", directory / "recovery", "--advertise-addr", new.address)
-        assert "loose (not sticky)" in attempt(new, *restore, status=2)
+        assert "loose (not pinned" in attempt(new, *restore, status=0)
         assert execute(new, "kept", "cat /data/book") == "monday"
         cluster.daemons.pop("new").destroy()
 
         old.stop()
         old.source = REPOSITORY
         old.start()
-        status = wait_until(
-            lambda: "--cover-all" in (text := old.shoal("cluster", "backup", "status")) and text,
+        wait_until(
+            lambda: old.get("/shoal/cluster/backup")["Volumes"] == ["kept", "loose@m1"],
             what="the cluster is upgraded",
         )
-        assert "--cover-all" in find_note(old, "cluster_backup_partial")["Cure"]["Command"]
+        (earlier,) = old.shoal("volume", "backups", "-q", "kept").split()
+        execute(old, "kept", "echo tuesday >/data/book")
         attempt(old, "cluster", "backup", "run", status=0)
-        assert old.get("/shoal/cluster/backup")["Volumes"] == ["kept"]
-        follow(old, status, "cluster backup run")
         assert old.shoal("volume", "backups", "-q", "loose")
-        assert find_note(old, "cluster_backup_partial") is None
+        attempt(old, "volume", "restore", "--yes", "--backup", earlier, "kept", status=0)
+        assert execute(old, "kept", "cat /data/book") == "monday"

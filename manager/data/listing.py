@@ -33,9 +33,11 @@ class ListedVolume(Struct, frozen=True, kw_only=True, gc=False):
 
 
 def list_volumes(snapshot: Snapshot) -> list[ListedVolume]:
-    """Return the named volumes of all tasks, plus unused volumes with a primary node, sorted by name."""
+    """Return the named volumes of all tasks, plus unused ones that have a record, sorted by name."""
     tasks: dict[str, dict[str, Task]] = {name: {} for name in snapshot.volumes}
     notes: dict[str, str] = {}
+    unpinned = {copy.name for copy in snapshot.copies.values() if copy.has_data} - tasks.keys()
+    tasks |= {name: {} for name in unpinned}
     for (service_id, version), template in snapshot.templates.items():
         has_mounts = template.spec.container.mounts or template.sticky_paths
         if not has_mounts and not keeps_anonymous_volumes(snapshot, template, service_id):
@@ -61,7 +63,7 @@ def list_volumes(snapshot: Snapshot) -> list[ListedVolume]:
             ListedVolume(
                 name=name,
                 volume=volume,
-                note=notes.get(name, "") if volume is None else "",
+                note=notes.get(name, "not sticky" if name in unpinned else "") if volume is None else "",
                 tasks=tuple(by_id[task_id] for task_id in sorted(by_id)),
                 is_suspect=volume is not None
                 and users is not None

@@ -36,7 +36,7 @@ from shoal_common.api.storage.databases import (
 from shoal_common.api.storage.sticky_paths import is_subpath, sticky_path_error
 from shoal_common.api.storage.volume_options import get_host_path, is_local_volume
 from shoal_common.api.storage.volume_replicas import SYNC_INTERVAL_LABEL
-from shoal_common.api.storage.volumes import SCHEDULE_OFF, STICKY_LABEL
+from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.template.values import Struct
 
 NEVER = 1 << 62
@@ -278,7 +278,7 @@ class _Replica:
             container if service is None else service.spec.task_template.container
         ):
             return Reason.PROXY
-        if not is_database and _is_scratch(mount, container) and not self._is_preserved(mount, name):
+        if not is_database and is_scratch(mount, container) and not self._is_preserved(mount, name):
             return Reason.SCRATCH
         if service is None or not self._is_server:
             return Reason.JOB
@@ -296,11 +296,11 @@ class _Replica:
         return Reason.FIRST_REPLICA if claim is not None and claim.is_only else Reason.REPLICAS
 
     def _is_preserved(self, mount: Mount, name: str) -> bool:
-        """Return True if a user backs up or replicates the volume, which shows that its files matter."""
+        """Return True if a user dumps or replicates the volume. Both need a primary copy."""
         options, volume = self._service and self._service.extensions, self._snapshot.volumes.get(name)
         return bool(
             SYNC_INTERVAL_LABEL in mount.labels
-            or (options and (options.backup_cmd or options.backup_schedule not in ("", SCHEDULE_OFF)))
+            or (options and options.backup_cmd)
             or (volume and volume.replica)
         )
 
@@ -368,7 +368,7 @@ def is_occupied(snapshot: Snapshot, service_id: Id, slot: int) -> bool:
 
 def is_expendable(mount: Mount, container: ContainerSpec) -> bool:
     """Return True if serving matters more than the mount's files."""
-    return _is_proxy(container) or _is_scratch(mount, container)
+    return _is_proxy(container) or is_scratch(mount, container)
 
 
 def _is_proxy(container: ContainerSpec) -> bool:
@@ -377,7 +377,7 @@ def _is_proxy(container: ContainerSpec) -> bool:
     return name in ("traefik", "caddy") or name.startswith("caddy-")
 
 
-def _is_scratch(mount: Mount, container: ContainerSpec) -> bool:
+def is_scratch(mount: Mount, container: ContainerSpec) -> bool:
     return (
         posixpath.normpath(mount.target) in SCRATCH_DIRECTORIES or recognize_database(container).saves_nothing
     )

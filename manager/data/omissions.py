@@ -1,13 +1,16 @@
-"""The mounts whose data no backup of a primary copy includes, each with the reason. Pure."""
+"""The mounts whose data backups leave out, each with the reason. Pure."""
 
 import enum
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
-from manager.data.claims import is_automatic
+from manager.data.external_volumes import get_volume_kind
 from manager.data.mounts import (
+    DataMount,
     Reason,
+    Storage,
     describe_data,
     get_sticky_label,
+    is_scratch,
     resolve_host_path,
     resolve_volume_name,
 )
@@ -15,26 +18,26 @@ from manager.data.pins import list_slots
 from manager.data.replicas import get_replica_mounts, keeps_anonymous_volumes
 from manager.data.volumes import get_slot_paths
 from manager.store.snapshot import Snapshot
-from shoal_common.api.ids import Id
 from shoal_common.api.images.images import directory_image_tag
-from shoal_common.api.objects import Service, Template, Volume
+from shoal_common.api.objects import Service, Template
+from shoal_common.api.reports import VolumeKind
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import Mode, Mount, service_mode
-from shoal_common.api.states import TaskState
-from shoal_common.api.storage.databases import list_data_mounts
-from shoal_common.api.storage.sticky_paths import is_subpath, is_system_path
+from shoal_common.api.storage.claims import Claim
+from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath, is_system_path
 from shoal_common.api.storage.system_paths import is_node_setting
-from shoal_common.api.storage.volume_options import get_host_path, is_local_volume
+from shoal_common.api.storage.system_paths import is_system_path as exists_on_every_node
+from shoal_common.api.storage.volume_copies import VolumeCopy
+from shoal_common.api.storage.volume_options import get_host_path
 
 
 class Omission(enum.StrEnum):
     """Why cluster backups leave something out. Users see the values, and the store has some of them."""
 
-    NOT_STICKY = "not sticky"
-    SEVERAL_NODES = "separate copies on several nodes"
+    NEEDS_UPGRADE = "not pinned, which needs Shoal 3.0 on all nodes"
+    NO_BACKUP = "no backup of this copy"
     NOT_LOCATED = "its node is unknown, because no task uses it"
-    UNCONFIRMED = "a node that may have another copy did not answer"
-    PER_NODE = "separate volume on each node"
+    UNCONFIRMED = "a node that may have it did not answer"
     ANONYMOUS = "anonymous volume"
     HOST_PATH = "host path"
     UNSCHEDULED_PATH = "host path without a backup schedule"
@@ -69,19 +72,14 @@ def list_distinct_slots(snapshot: Snapshot, service: Service, template: Template
 def iter_uncovered_mounts(
     snapshot: Snapshot, service: Service, template: Template
 ) -> Iterator[tuple[str, Omission]]:
-    """Yield the mounts that can never be pinned, and so never be backed up."""
+    """Yield the mounts that the spec alone leaves out. A user may yet choose a host path."""
     slot = min(list_distinct_slots(snapshot, service, template))
     mounts = get_replica_mounts(snapshot, template, (service.id, slot, ""))
-    scratch = {
-        data.mount.target
-        for data in describe_data(snapshot, template, service.id, slot)
-        if data.reason is Reason.SCRATCH and data.volume is None
-    }
+    described = {data.mount.target: data for data in describe_data(snapshot, template, service.id, slot)}
     for mount in mounts:
         if slot and _has_pinned_path(snapshot, service, template, mount):
             continue
-        reason = _explain_mount(service, template, mount, slot)
-        if (reason := reason or (Omission.TEMPORARY if mount.target in scratch else None)) is not None:
+        if (reason := _explain_mount(service, mount, described.get(mount.target))) is not None:
             name = resolve_volume_name(mount, template, service.id, slot) if slot else ""
             yield name or mount.source or f"{service.spec.name}:{mount.target}", reason
     # Only the nodes know which volumes an image declares.
@@ -106,33 +104,43 @@ def _has_pinned_path(snapshot: Snapshot, service: Service, template: Template, m
     )
 
 
-def _explain_mount(service: Service, template: Template, mount: Mount, slot: int) -> Omission | None:
-    if mount.type == "bind":
-        if is_node_setting(mount.source):
-            return None
-        if is_system_path(mount.source):
-            return Omission.SYSTEM_PATH
-        return Omission.READ_ONLY if mount.read_only else Omission.HOST_PATH
-    # Other types keep nothing on a disk, or are images. Uploaded directories are saved as images.
-    if mount.type not in ("volume", "cluster") or directory_image_tag(mount.source):
+def _explain_mount(service: Service, mount: Mount, data: DataMount | None) -> Omission | None:
+    if data is None:  # the other types keep nothing on a disk, or are images
+        return Omission.REMOTE if mount.type == "cluster" else None
+    # Uploaded directories are saved as images.
+    if is_node_setting(mount.source) or directory_image_tag(mount.source):
         return None
-    is_varying = not slot or not resolve_volume_name(mount, template, service.id, slot)
+    if reason := explain_unsaved_mount(service, data, is_scheduled=data.volume is not None):
+        return reason
+    if data.storage is Storage.REMOTE:
+        return Omission.REMOTE
+    if data.storage is Storage.VOLUME:
+        return None
+    return None if data.storage is Storage.HOST_PATH and is_saved_unasked(data) else Omission.HOST_PATH
+
+
+def explain_unsaved_mount(service: Service, data: DataMount, *, is_scheduled: bool) -> Omission | None:
+    """Return why the mount holds no data to back up. A schedule shows that temporary files matter."""
+    mount, name = data.mount, data.name
+    is_system = is_host_path(name) and (is_system_path(name) or exists_on_every_node(name))
+    is_temporary = not (data.stays or data.is_database or is_scheduled)
     reasons = {
-        Omission.REMOTE: bool(mount.source) and not is_local_volume(mount),
+        Omission.SYSTEM_PATH: (is_system and not data.is_database)
+        or (mount.type == "bind" and name.endswith(".sock")),
         Omission.READ_ONLY: mount.read_only,
         Omission.CACHE: get_sticky_label(mount) == "false",
-        Omission.ANONYMOUS: not mount.source,
-        Omission.PER_NODE: is_varying,
+        Omission.ANONYMOUS: data.reason is Reason.TASK_NAME,
+        Omission.TEMPORARY: is_temporary and is_scratch(mount, service.spec.task_template.container),
     }
     return next((reason for reason, applies in reasons.items() if applies), None)
 
 
-def find_other_copies(snapshot: Snapshot, volume: Volume) -> Iterator[Id]:
-    """Yield the nodes on which tasks write to copies of their own. Backups have the primary copy."""
-    for service_id in snapshot.indexes.mount_users.get(volume.id, ()) if is_automatic(volume) else ():
-        mounts = list_data_mounts(snapshot.services[service_id].spec.task_template.container)
-        if any(mount.source == volume.id and get_sticky_label(mount) != "false" for mount in mounts):
-            running = (
-                task for task in snapshot.tasks_of(service_id).values() if task.state is TaskState.RUNNING
-            )
-            yield from {task.node_id for task in running} - {volume.primary_node}
+def is_saved_unasked(data: DataMount) -> bool:
+    """Return True for a host path that holds a database, or that a named volume binds."""
+    return data.is_database or data.mount.type == "volume"
+
+
+def is_on_share(snapshot: Snapshot, copy: VolumeCopy, claims: Iterable[Claim]) -> bool:
+    """Return True if the node reaches the copy through a driver or a shared filesystem."""
+    kind = get_volume_kind(snapshot, copy.name, copy.primary_node)
+    return kind not in (None, VolumeKind.PLAIN) or any(claim.share for claim in claims)

@@ -15,6 +15,7 @@ from manager.data.claims import (
     plan_conversion,
 )
 from manager.data.copies import find_claim, has_started, is_in_use, settle
+from manager.data.copy_records import find_copy_record
 from manager.data.host_directories import note_lacking_node
 from manager.data.mounts import DataMount, describe_service_data, describe_task_data, has_replicas
 from manager.data.pins import find_hook_owner, find_successor, iter_staying_claims, list_slots
@@ -317,8 +318,10 @@ def plan_return(snapshot: Snapshot, volume: Volume, node_id: Id) -> list[Put]:
 
 
 def plan_copy_removal(snapshot: Snapshot, name: str, node_id: Id) -> list[Put | Remove]:
-    """Return the changes that drop the claims on a copy that its node no longer has."""
+    """Return the changes that drop the claims on a copy that its node no longer has, and its record."""
     changes: list[Put | Remove] = []
+    if (record := find_copy_record(snapshot, name, node_id)) is not None and record.restore is None:
+        changes.append(Remove(kind=Kind.COPY, id=record.id, base=record.version))
     for claim in list_claims(snapshot, name):
         if not claim.version:
             continue

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from manager.data.claims import get_stateful_owner
+from manager.data.copy_records import list_copy_records
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Volume
 from shoal_common.api.stacks.project_data import is_tree_volume
@@ -20,6 +21,7 @@ from shoal_common.api.storage.volumes import STICKY_LABEL
 def get_volume_stacks(snapshot: Snapshot, name: str) -> tuple[str, ...]:
     """Return the volume's stacks, sorted, apart from one that its name implies."""
     stacks = {node.description.volume_stacks.get(name, "") for node in snapshot.nodes.values()}
+    stacks.update(stack for copy in list_copy_records(snapshot, name) for stack in copy.stacks)
     if (volume := snapshot.volumes.get(name)) is not None:
         stacks.update(volume.stacks)
         # An upload fills the volume before any task mounts it.

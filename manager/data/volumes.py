@@ -82,7 +82,9 @@ def may_be_pinned(snapshot: Snapshot, template: Template, service_id: Id) -> boo
 
 
 def may_be_fenced(snapshot: Snapshot, template: Template) -> bool:
-    """Return True if the template mounts a host path that may be stale or empty on some nodes."""
+    """Return True if the template mounts a restored copy, or a host path that may be stale or empty."""
+    if snapshot.copies and any(_local_mounts(template)):
+        return True
     paths = filter(None, map(get_host_path, template.spec.container.mounts))
     return any(
         "{{" in path or path in snapshot.indexes.name_claims or find_path_record(snapshot, path)

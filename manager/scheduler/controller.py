@@ -29,7 +29,7 @@ PendingTaskKey = tuple[TemplateKey, Id]
 
 class Scheduler:
     name = "scheduler"
-    tables = ("tasks", "nodes", "volumes", "cluster")
+    tables = ("tasks", "nodes", "volumes", "copies", "cluster")
     next_deadline = NEVER
 
     def __init__(self, clock: Clock) -> None:
@@ -154,7 +154,12 @@ def filter_pending_tasks(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterable
 
 def may_free_capacity(snapshot: Snapshot, previous: Snapshot, changes: Changes) -> bool:
     """Return True if a node, a volume or a cluster restore changed, or a task released resources."""
-    if changes.nodes or changes.volumes or snapshot.cluster_restore != previous.cluster_restore:
+    if (
+        changes.nodes
+        or changes.volumes
+        or changes.copies
+        or snapshot.cluster_restore != previous.cluster_restore
+    ):
         return True
     for task_id in changes.tasks:
         old, task = previous.tasks.get(task_id), snapshot.tasks.get(task_id)

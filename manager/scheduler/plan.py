@@ -638,6 +638,7 @@ class _SchedulingPass:
             return
         if self._wait_if_silent(task, task.node_id) or self._wait_if_occupied(task, task.node_id):
             return
+        self.volume_affinities.record_assignment(task, NO_AFFINITY, task.node_id)
         named_resources = self._node_set.add_task(task.service_id, task.node_id, requirements)
         self.changes.append(TaskChange(id=task.id, status=CONFIRMED, resources=named_resources or UNSET))
 

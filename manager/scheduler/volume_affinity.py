@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from manager.data.claims import record_owner
 from manager.data.copies import find_claim
+from manager.data.copy_records import explain_restore_wait, find_copy_record, find_restored_node
 from manager.data.file_deliveries import is_awaiting_files
 from manager.data.host_directories import find_stranded_directory, list_filled_directories
 from manager.data.mounts import Copies, DataMount, describe_task_data
@@ -92,6 +93,8 @@ class VolumeAffinityResolver:
         self._volumes: dict[str, Volume | None] = {}
         self._touched: dict[str, None] = {}
         """Volumes used by tasks assigned in this pass."""
+        self._copies: dict[Id, int] = {}
+        """The versions of the copies' records, whose restores must not miss a task of this pass."""
         self._fencing: dict[str, Volume] = {}
         """The records that the assignments of this pass depend on, although they pin none of the tasks."""
         self._owners: dict[str, list[Put]] = {}
@@ -147,7 +150,9 @@ class VolumeAffinityResolver:
         planned = (volume.primary_node for volume in volumes if not volume.placed_tasks)
         return VolumeAffinity(
             volumes=sticky_names,
-            planned_node=max(planned, default="") or self._find_sidecar_volume_node(task, names),
+            planned_node=max(planned, default="")
+            or self._find_sidecar_volume_node(task, names)
+            or find_restored_node(self._snapshot, task, mounts),
             fenced=fenced,
             avoided=self._find_sibling_nodes(task),
         )
@@ -157,7 +162,11 @@ class VolumeAffinityResolver:
     ) -> VolumeAffinity:
         """A task that no volume pins prefers the node that has its files, and avoids those that lack them."""
         snapshot = self._snapshot
-        planned = find_moved_node(snapshot, task, mounts) or find_borrowed_node(snapshot, task, mounts)
+        planned = (
+            find_restored_node(snapshot, task, mounts)
+            or find_moved_node(snapshot, task, mounts)
+            or find_borrowed_node(snapshot, task, mounts)
+        )
         reason = ""
         for directory in list_filled_directories(snapshot, task):
             if lacking := directory.list_lacking_nodes(task):
@@ -227,6 +236,10 @@ class VolumeAffinityResolver:
     def find_fence(self, task: Task, node_id: Id) -> str:
         """Return why the task must not mount what the node has, or ""."""
         snapshot = self._snapshot
+        if snapshot.copies and (
+            reason := explain_restore_wait(snapshot, task, describe_slot_data(snapshot, task), node_id)
+        ):
+            return reason
         if not has_mounts(snapshot.template_of(task).spec.container):
             return ""
         directory = find_stranded_directory(snapshot, task)
@@ -335,6 +348,9 @@ class VolumeAffinityResolver:
         if self._snapshot.volumes and has_mounts(template.spec.container):
             mounts = describe_task_data(self._snapshot, task)
             self._fencing |= {data.name: data.volume for data in mounts if data.volume is not None}
+        for data in describe_task_data(self._snapshot, task) if self._snapshot.copies else ():
+            if (copy := find_copy_record(self._snapshot, data.name, node_id)) is not None:
+                self._copies[copy.id] = copy.version
         for name in affinity.volumes:
             volume = self._get_volume(name)
             assert volume is not None
@@ -368,6 +384,8 @@ class VolumeAffinityResolver:
             else:
                 yield Put(object=volume, base=volume.version)
             yield from self._owners.get(name, ())
+        for copy_id, version in self._copies.items():
+            yield Expect(kind=Kind.COPY, id=copy_id, base=version)
         for name, volume in self._fencing.items():
             if name not in self._touched:
                 yield Expect(kind=Kind.VOLUME, id=name, base=volume.version)

@@ -147,6 +147,7 @@ def _iter_objects(snapshot: Snapshot) -> Iterator[Object]:
         snapshot.deployments,
         snapshot.environments,
         snapshot.claims,
+        snapshot.copies,
     ):
         yield from table.values()
 

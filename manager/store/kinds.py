@@ -20,6 +20,7 @@ from shoal_common.api.stacks.deployments import Deployment, Revision
 from shoal_common.api.stacks.variables import Environment
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.claims import Claim
+from shoal_common.api.storage.volume_copies import VolumeCopy
 
 TABLES: Mapping[Kind, str] = {
     Kind.NODE: "nodes",
@@ -35,6 +36,7 @@ TABLES: Mapping[Kind, str] = {
     Kind.DEPLOYMENT: "deployments",
     Kind.ENVIRONMENT: "environments",
     Kind.CLAIM: "claims",
+    Kind.COPY: "copies",
 }
 """The `Snapshot` and `Changes` field name for each kind.
 
@@ -42,7 +44,7 @@ The cluster object is a singleton and has no table.
 """
 
 
-def kind_of(item: Object) -> Kind:  # noqa: PLR0912 - one case for each kind
+def kind_of(item: Object) -> Kind:  # noqa: C901, PLR0912 - one case for each kind
     match item:
         case Task():
             return Kind.TASK
@@ -70,6 +72,8 @@ def kind_of(item: Object) -> Kind:  # noqa: PLR0912 - one case for each kind
             return Kind.ENVIRONMENT
         case Claim():
             return Kind.CLAIM
+        case VolumeCopy():
+            return Kind.COPY
         case Cluster():
             return Kind.CLUSTER
         case _:

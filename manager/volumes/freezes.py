@@ -13,11 +13,13 @@ from collections.abc import Iterable
 from functools import cached_property
 
 from manager.data.volumes import VolumeUsers
+from manager.data.written_copies import list_copy_tasks
 from manager.queries.availability.disruption import find_budgets, get_main_service
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.volumes.jobs import STEP_RETRY_DELAY, VolumeJobRunner
 from shoal_common.aio.clock import Clock
+from shoal_common.api.objects import Task
 
 FREEZE_WINDOW = 30.0
 """Seconds after its start within which a job is expected to have taken its snapshot."""
@@ -63,19 +65,24 @@ class FreezeLimit:
         others = [other for other in running if other != name]
         if not others:
             return True
-        for budget in find_budgets(self._snapshot, self._users.find_tasks(name)):
+        for budget in find_budgets(self._snapshot, self._find_tasks(name)):
             own = self._find_slots(budget.main.id, [name])
             frozen = own | self._find_slots(budget.main.id, others)
             if len(frozen) > max(budget.limit, len(own)):
                 return False
         return True
 
-    def _find_slots(self, main_id: str, names: Iterable[str]) -> set[int]:
+    def _find_tasks(self, name: str) -> Iterable[Task]:
+        if (copy := self._snapshot.copies.get(name)) is not None:
+            return list_copy_tasks(self._snapshot, copy.source, copy.primary_node)
+        return self._users.find_tasks(name)
+
+    def _find_slots(self, main_id: str, names: Iterable[str]) -> set[int | str]:
         services = self._snapshot.services
         return {
-            task.slot
+            task.slot or task.node_id
             for name in names
-            for task in self._users.find_tasks(name)
+            for task in self._find_tasks(name)
             if not task.state.is_terminal
             and task.service_id in services
             and get_main_service(self._snapshot, services[task.service_id]).id == main_id

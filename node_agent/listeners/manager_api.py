@@ -119,7 +119,7 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
         VolumeReplicaHandlers(swarm),
         ServiceRestoreHandlers(swarm, lambda volume: swarm.manager().list_backups(volume)),
         VolumeBackupHandlers(swarm, lambda volume: swarm.manager().list_backups(volume)),
-        ClusterBackupHandlers(swarm),
+        ClusterBackupHandlers(swarm, lists.engine_client_for),
         status,
         NodeHandlers(swarm),
         UnreachableNodeHandlers(swarm, lambda ping: swarm.manager().find_unreachable_nodes(ping=ping)),

@@ -12,14 +12,15 @@ from prometheus_client.registry import Collector
 
 from manager.deployments.assessment import assess_replicas
 from manager.diagnostics.codes import PROBLEM_CODES
+from manager.queries.backups.copies import get_enabled_backups
 from manager.queries.backups.damaged_backups import is_last_backup_damaged
 from manager.raft.status import RaftStatus
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
-from manager.volumes.cluster_backups.coverage import get_enabled_backups
 from manager.web.certificates.selection import iter_host_certificates
 from node_agent.listeners.node_metrics import RoleCollector
 from node_agent.listeners.replica_counters import ReplicaCounters
+from shoal_common.api.objects import Volume
 from shoal_common.api.services.schedules import RunState
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import NodeState, TaskState
@@ -222,8 +223,8 @@ def _store_metrics(snapshot: Snapshot) -> Iterator[GaugeMetricFamily]:
         "Unix time of the data in the volume replica, or 0 before the first sync.",
         labels=["volume"],
     )
-    for volume in snapshot.volumes.values():
-        if volume.replica is not None:
+    for volume in (*snapshot.volumes.values(), *snapshot.copies.values()):
+        if isinstance(volume, Volume) and volume.replica is not None:
             replica_time.add_metric([volume.id], volume.replica.at / SECOND)
         if volume.backup is not None:
             backup_time.add_metric([volume.id], volume.backup.at / SECOND)

@@ -201,6 +201,8 @@ class EnableClusterBackups(_Command, frozen=True, kw_only=True, tag=60):
     keep: str = ""
     is_repository_missing: bool = False
     """True if a node found no repository at the address."""
+    host_paths: Mapping[str, bool] = {}
+    """Added to `ClusterBackups.host_paths`."""
 
     def audit_args(self) -> AuditArgs:
         return (f"cluster backup enable {self.access.repository}",)
@@ -217,6 +219,8 @@ class ControlClusterBackups(_Command, frozen=True, kw_only=True, tag=61):
     """For `verify`."""
     covers_all: bool = False
     """For `run`: set `ClusterBackups.covers_all`."""
+    host_paths: Mapping[str, bool] = {}
+    """For `run`: added to `ClusterBackups.host_paths`."""
     nodes: int = 0
     """For `resume`: the number of nodes to wait for; 0 leaves it unchanged."""
     force: bool = False

@@ -76,6 +76,7 @@ from shoal_common.api.states import (
 from shoal_common.api.storage.claims import Claim
 from shoal_common.api.storage.cluster_backups import ClusterBackups, ClusterRestore
 from shoal_common.api.storage.file_deliveries import FileDelivery
+from shoal_common.api.storage.volume_copies import VolumeCopy
 from shoal_common.api.storage.volume_replicas import VolumeFailover, VolumeReplica
 from shoal_common.api.storage.volumes import (
     BackupPolicy,
@@ -917,4 +918,5 @@ Object = (
     | Deployment
     | Environment
     | Claim
+    | VolumeCopy
 )

@@ -96,6 +96,7 @@ class Kind(enum.StrEnum):
     DEPLOYMENT = "deployment"
     ENVIRONMENT = "environment"
     CLAIM = "claim"
+    COPY = "copy"
 
 
 NODE_TOO_OLD_MESSAGE = "refused because its version of Shoal is too old"

@@ -476,7 +476,9 @@ async def run_fake_swarm(
                     api, GitOpsPreviewer(api, planner, checkout_dir=commits, key_dir=keys).preview
                 ),
                 WebhookHandlers(api),
-                ClusterBackupHandlers(api),
+                ClusterBackupHandlers(
+                    api, lambda *_: EngineClient(EngineAddress("none", path="/nonexistent"))
+                ),
                 StatusHandlers(api, clock),
                 VolumeHandlers(api, lambda *_: EngineClient(EngineAddress("none", path="/nonexistent"))),
                 VolumeMoveHandlers(api),

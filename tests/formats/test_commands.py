@@ -22,6 +22,8 @@ ADDED: dict[str, str] = {
     "command-90": "sent only for a run that one of these has begun",
     "Extensions web_open_port": "neither admitted nor forwarded below level 20",
     "command-32 no_undo": "an older leader keeps the replaced data where it can, which is safe",
+    "command-60 host_paths": "gated: the manager that receives the request checks it with a dry run",
+    "command-61 host_paths": "as for command-60",
     "command-70 no_undo": "as for command-32",
 }
 """Each new command (`command-TAG`) or member (`TYPE MEMBER`), and why an older leader cannot mishandle it."""

@@ -149,6 +149,7 @@ def _serve():
     no_engine = EngineClient(EngineAddress("none", path=str(directory / "no-engine")))
     resources = (
         ServiceHandlers(swarm, clock, SharedImages(swarm, no_engine)),
+        ClusterBackupHandlers(swarm, lambda *_: no_engine),
         *(
             resource(swarm)
             for resource in (
@@ -159,7 +160,6 @@ def _serve():
                 RebuildHandlers,
                 JobRunHandlers,
                 GitOpsResource,
-                ClusterBackupHandlers,
             )
         ),
         *(

@@ -12,7 +12,7 @@ authorizes writes (`manager.access.teams.admission`).
 import re
 from collections.abc import Collection, Iterable, Mapping
 from fnmatch import fnmatchcase
-from functools import lru_cache
+from functools import cache, lru_cache, partial
 from itertools import chain
 from typing import NamedTuple
 
@@ -52,6 +52,7 @@ from shoal_common.api.stacks.volume_stacks import get_implied_stack
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.claims import Claim
 from shoal_common.api.storage.sticky_paths import is_host_path
+from shoal_common.api.storage.volume_copies import get_volume_name
 
 StackObject = Service | Secret | Config | Network | Stack
 _VISIBLE_SETTINGS = frozenset(
@@ -284,6 +285,7 @@ def is_shared_network(network: Network) -> bool:
 
 def list_volume_owners(snapshot: Snapshot, name: str) -> tuple[str, ...]:
     """Return the stacks that a user needs access to for a volume. The first is inferred from its name."""
+    name = get_volume_name(name)
     recorded = get_volume_stacks(snapshot, name) or filter(None, [get_implied_stack(name)])
     return infer_stack(snapshot.cluster, name), *recorded
 
@@ -291,6 +293,7 @@ def list_volume_owners(snapshot: Snapshot, name: str) -> tuple[str, ...]:
 # -- snapshot filtering --------------------------------------------------------------------------------------
 def can_view_volume(snapshot: Snapshot, scope: Scope, name: str) -> bool:
     """Return True if the volume is in a stack that the user can view. Host directories are in none."""
+    name = get_volume_name(name)
     if is_host_path(name) or not all(map(scope.can_view, list_volume_owners(snapshot, name))):
         return False
     return not any(name in node.description.host_volumes for node in snapshot.nodes.values())
@@ -368,6 +371,7 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
     volumes = {
         name: volume for name, volume in snapshot.volumes.items() if can_view_volume(snapshot, scope, name)
     }
+    is_visible = cache(partial(can_view_volume, snapshot, scope))
     claims = _select_claims(snapshot, services.values(), volumes)
     for claim in claims.values():
         indexes.update_object(Kind.CLAIM, None, claim)
@@ -415,6 +419,7 @@ def filter_snapshot(snapshot: Snapshot, scope: Scope) -> Snapshot:
         ),
         volumes=Map(volumes),
         claims=Map(claims),
+        copies=Map({key: one for key, one in snapshot.copies.items() if is_visible(one.name)}),
         audit_log=Map(audit_entries),
         indexes=indexes.finish(),
         # Filtered snapshots have no change history and are diffed in full.

@@ -1,5 +1,6 @@
 """Backup repository settings and credentials, sent to nodes with each request. Pure."""
 
+from manager.data.copy_records import list_backup_units
 from manager.secrets.secret_consumers import SecretParser, get_usable_secret_data, parse_ssh_key
 from manager.store.snapshot import Snapshot
 from shoal_common.api import commands
@@ -72,7 +73,7 @@ def is_backup_repository_unused(snapshot: Snapshot) -> bool:
     """Return True if the repository has no backups from this cluster, and so may not exist yet."""
     settings = get_backup_settings(snapshot)
     # Use the volume records, because admission does no I/O.
-    backups = [volume.backup for volume in snapshot.volumes.values() if volume.backup is not None]
+    backups = [volume.backup for volume in list_backup_units(snapshot) if volume.backup is not None]
     if snapshot.cluster and snapshot.cluster.backups and snapshot.cluster.backups.state:
         backups.append(snapshot.cluster.backups.state)
     return settings is not None and not any(backup.repository == settings.repository for backup in backups)

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from manager.data.claims import get_stateful_owner, iter_owned_volumes
+from manager.data.copy_records import BackupUnit
 from manager.data.mounts import Writers, describe_data
 from manager.data.stateful_volumes import get_replica_volumes
 from manager.data.volumes import (
@@ -16,6 +17,7 @@ from manager.data.volumes import (
     find_mounting_services,
     is_primary_available,
 )
+from manager.queries.backups.copies import find_known_copies, list_service_copies
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Volume
@@ -60,6 +62,11 @@ def list_placed_volumes(snapshot: Snapshot, service: Service) -> Sequence[Volume
     return [volume for name in names if (volume := snapshot.volumes.get(name)) and volume.primary_node]
 
 
+def list_service_units(snapshot: Snapshot, service: Service) -> Sequence[BackupUnit]:
+    """Return the copies that a restore of the service replaces."""
+    return [*list_placed_volumes(snapshot, service), *list_service_copies(snapshot, service)]
+
+
 def find_other_users(
     snapshot: Snapshot, service_ids: Collection[Id], names: Iterable[str]
 ) -> dict[str, list[str]]:
@@ -67,7 +74,7 @@ def find_other_users(
     users = {
         name: sorted(
             other.spec.name
-            for other in find_mounting_services(snapshot, name)
+            for other in _find_users(snapshot, name)
             if other.id not in service_ids and not other.hook_run
         )
         for name in sorted(names)
@@ -75,9 +82,15 @@ def find_other_users(
     return {name: found for name, found in users.items() if found}
 
 
+def _find_users(snapshot: Snapshot, unit_id: Id) -> Iterable[Service]:
+    if unit_id not in snapshot.volumes and (copy := find_known_copies(snapshot).get(unit_id)) is not None:
+        return {service.id: service for service, _ in copy.writers}.values()
+    return find_mounting_services(snapshot, unit_id)
+
+
 def assign_backups(snapshot: Snapshot, service: Service, own: Mapping[str, VolumeBackup]) -> ServiceBackups:
     """Choose the source, given the volumes' own backups. The result is empty if no replica has one."""
-    placed = [volume.id for volume in list_placed_volumes(snapshot, service)]
+    placed = [unit.id for unit in list_service_units(snapshot, service)]
     backups = {name: own[name] for name in placed if name in own}
     if not service.extensions.stateful:
         return ServiceBackups(backups)
@@ -116,7 +129,7 @@ def assign_recorded_backups(snapshot: Snapshot, service: Service) -> ServiceBack
     )
 
 
-def is_replica_lagging(snapshot: Snapshot, volume: Volume) -> bool:
+def is_replica_lagging(snapshot: Snapshot, volume: BackupUnit) -> bool:
     """Return True if the volume's replica is not ready although another one is. It may be stale or empty."""
     if (owner := get_stateful_owner(snapshot, volume.id)) is None:
         return False

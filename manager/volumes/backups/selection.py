@@ -13,10 +13,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from manager.data.copy_records import BackupUnit, find_backup_unit
+from manager.queries.backups.copies import find_predecessor
 from manager.store.snapshot import Snapshot
 from manager.volumes.backups.nodes import RepositoryBackup
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Volume
+from shoal_common.api.storage.volume_copies import COPY_SEPARATOR
 from shoal_common.api.storage.volumes import SkippedBackup, VolumeBackup
 
 UNRECORDED_REASON = "the cluster has no record that it is complete"
@@ -40,7 +43,7 @@ class _Position(enum.IntEnum):
 
 def is_own_backup(snapshot: Snapshot, entry: RepositoryBackup) -> bool:
     """Return True if this cluster made the backup, or one that it was restored from."""
-    cluster, volume = snapshot.cluster, snapshot.volumes.get(entry.volume)
+    cluster, volume = snapshot.cluster, find_backup_unit(snapshot, entry.volume)
     # A cluster that version 1.1 restored has no predecessors, but its volumes' records name their backups.
     recorded = () if volume is None else (volume.backup, volume.last_good_backup)
     if any(backup is not None and backup.id == entry.backup.id for backup in recorded):
@@ -53,13 +56,26 @@ def is_own_backup(snapshot: Snapshot, entry: RepositoryBackup) -> bool:
 def list_volume_history(
     snapshot: Snapshot, name: str, available: Iterable[RepositoryBackup], cluster_id: Id = ""
 ) -> list[RepositoryBackup]:
-    """Return the volume's own backups or, with `cluster_id`, those that this one cluster made."""
-    return [
+    """Return the volume's own backups or, with `cluster_id`, those that this one cluster made.
+
+    A copy keeps its history when it becomes the primary one.
+    """
+    unit = find_backup_unit(snapshot, name)
+    own = [
         entry
         for entry in available
-        if entry.volume == name
-        and (entry.cluster_id == cluster_id if cluster_id else is_own_backup(snapshot, entry))
+        if (entry.cluster_id == cluster_id if cluster_id else is_own_backup(snapshot, entry))
     ]
+    names, last = {name}, None if unit is None else unit.backup
+    if isinstance(unit, Volume):
+        names.add(f"{name}{COPY_SEPARATOR}{unit.hostname}")
+        names.update(one.id for one in filter(None, [find_predecessor(snapshot, name)]))
+    history = [entry for entry in own if entry.volume in names or (last and entry.backup.id == last.id)]
+    if history or unit is not None:
+        return history
+    # The volume's node is gone. If there was only one copy, it is clear which is meant.
+    copies = [entry for entry in own if entry.volume.rpartition(COPY_SEPARATOR)[0] == name]
+    return copies if len({entry.volume for entry in copies}) == 1 else []
 
 
 def select_backup(
@@ -74,7 +90,7 @@ def select_backup(
 
     Clear `expects_last` if the user's own choice has removed the last recorded backup from `history`.
     """
-    volume = snapshot.volumes.get(name) or Volume(id=name)
+    volume = find_backup_unit(snapshot, name) or Volume(id=name)
     last, good = volume.backup, volume.last_good_backup
     missing = None
     # restic omits a snapshot that it cannot read.
@@ -116,7 +132,7 @@ def select_backup(
 
 def mark_if_suspect(snapshot: Snapshot, entry: RepositoryBackup) -> RepositoryBackup:
     """Return the entry with the reason why it is suspect, which only the volume's record knows."""
-    volume, backup = snapshot.volumes.get(entry.volume), entry.backup
+    volume, backup = find_backup_unit(snapshot, entry.volume), entry.backup
     if volume is None or not is_own_backup(snapshot, entry):
         return entry
     last, good, skipped = volume.backup, volume.last_good_backup, volume.skipped_backup
@@ -151,7 +167,7 @@ def _locate(backup: VolumeBackup, last: VolumeBackup | None, good: VolumeBackup 
     return _Position.SUSPECT if good is not None and backup.at > good.at else _Position.EARLIER
 
 
-def _explain_skip(volume: Volume, backup: VolumeBackup, position: _Position) -> str:
+def _explain_skip(volume: BackupUnit, backup: VolumeBackup, position: _Position) -> str:
     if volume.skipped_backup is not None and volume.skipped_backup.backup.id == backup.id:
         return volume.skipped_backup.reason
     if position is _Position.LAST and volume.backup is not None:

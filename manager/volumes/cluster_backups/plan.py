@@ -11,8 +11,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from manager.data.copy_records import BackupUnit, find_backup_unit, list_backup_units
+from manager.data.omissions import Omission
 from manager.data.volume_stacks import record_volume_stacks
 from manager.jobs.cron import parse_schedule_or_never
+from manager.queries.backups.copies import get_enabled_backups
 from manager.store.snapshot import Snapshot
 from manager.volumes.backups.plan import (
     CLOCK_RESET_THRESHOLD,
@@ -21,7 +24,7 @@ from manager.volumes.backups.plan import (
     has_failed_backup,
     is_retry_due,
 )
-from manager.volumes.cluster_backups.coverage import get_enabled_backups, list_covered_volumes
+from manager.volumes.cluster_backups.coverage import find_gaps, list_covered_volumes
 from shoal_common.api.changes import Change, Put
 from shoal_common.api.ids import Id, IdGenerator
 from shoal_common.api.objects import Volume
@@ -32,15 +35,20 @@ from shoal_common.api.storage.cluster_backups import (
     ClusterBackups,
     VerificationRun,
 )
+from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
 from shoal_common.api.storage.volumes import BackupRun, VolumeBackup, VolumeJobResult
 from shoal_common.text.humanize import join_names
+from shoal_common.text.suggestion import Suggestion
 
 VOLUMES_DEADLINE = 6 * 3600 * SECOND
 """After this time, the state is saved without the volume backups that are still running."""
 MIN_SAVE_INTERVAL = 60 * SECOND
 _MAX_NAMED_VOLUMES = 8
+_MAX_REPORTED_ERRORS = 5
 ONLY_SUSPECT = "backup_suspect"
 """The code of a run that saved everything, but in which a volume's backup is suspect."""
+ONLY_OMITTED = "backup_omits_data"
+"""The code of a run that saved all that it can. A retry wouldn't help with the rest."""
 
 
 def update_backups(snapshot: Snapshot, **fields: Any) -> list[Change]:
@@ -69,7 +77,12 @@ def plan_next(snapshot: Snapshot, now: int, generate_id: IdGenerator) -> Sequenc
     if _is_due(backups.schedule, backups.started_at, now):
         return update_backups(snapshot, run=ClusterBackupRun(id=generate_id()))
     last = backups.result
-    if last is not None and last.error and is_retry_due(backups.started_at, last.at, now):
+    if (
+        last is not None
+        and last.error
+        and last.code != ONLY_OMITTED
+        and is_retry_due(backups.started_at, last.at, now)
+    ):
         failed = (volume for volume in list_covered_volumes(snapshot) if has_failed_backup(volume))
         names = tuple(volume.id for volume in failed if volume.backup_run is None)
         return update_backups(snapshot, run=ClusterBackupRun(id=generate_id(), pending_volumes=names))
@@ -87,7 +100,7 @@ def _should_save_again(snapshot: Snapshot, backups: ClusterBackups, now: int) ->
     last = backups.result
     if last is None or now - last.at < MIN_SAVE_INTERVAL:
         return False
-    results = (volume.backup_result for volume in snapshot.volumes.values())
+    results = (volume.backup_result for volume in list_backup_units(snapshot))
     return any(result and not result.error and last.at < result.at <= now for result in results)
 
 
@@ -96,11 +109,13 @@ def _start_volume_backups(
 ) -> Sequence[Change]:
     names, started_at = run.pending_volumes, backups.started_at
     if names is None:
-        # This pins the volumes that have no record yet.
-        volumes = [record_volume_stacks(snapshot, volume) for volume in list_covered_volumes(snapshot)]
+        volumes = [
+            record_volume_stacks(snapshot, unit) if isinstance(unit, Volume) else unit
+            for unit in list_covered_volumes(snapshot)
+        ]
         started_at = now
     else:
-        volumes = [*filter(None, map(snapshot.volumes.get, names))]
+        volumes = [*filter(None, (find_backup_unit(snapshot, name) for name in names))]
     changes: list[Change] = []
     pending = []
     for volume in volumes:
@@ -114,12 +129,12 @@ def _start_volume_backups(
     return [*changes, *update_backups(snapshot, run=run, started_at=started_at)]
 
 
-def list_awaited_volumes(snapshot: Snapshot, run: ClusterBackupRun) -> list[Volume]:
+def list_awaited_volumes(snapshot: Snapshot, run: ClusterBackupRun) -> list[BackupUnit]:
     pending = frozenset(run.pending_volumes or ())
     return [
         volume
-        for name, volume in sorted(snapshot.volumes.items())
-        if (name in pending or (volume.backup_run is not None and volume.backup_run.id == run.id))
+        for volume in sorted(list_backup_units(snapshot), key=lambda unit: unit.id)
+        if (volume.id in pending or (volume.backup_run is not None and volume.backup_run.id == run.id))
         and not get_wait_reason(snapshot, volume)
     ]
 
@@ -144,13 +159,38 @@ def iter_volume_errors(snapshot: Snapshot, started_at: int) -> Iterator[str]:
             yield f"volume {volume.id}: {get_wait_reason(snapshot, volume) or 'its backup is unfinished'}"
 
 
+def describe_gaps(snapshot: Snapshot) -> list[str]:
+    return [
+        f"{describe_volume(name)} is left out ({reason}). To accept that, run `{suggest_opt_out(name)}`"
+        if reason not in (Omission.NEEDS_UPGRADE, Omission.UNCONFIRMED)
+        else f"{describe_volume(name)} is left out ({reason})"
+        for name, reason in find_gaps(snapshot).items()
+    ]
+
+
+def suggest_opt_out(name: str) -> Suggestion:
+    if is_host_path(name):
+        return Suggestion("cluster backup run --skip-host-path", name)
+    return Suggestion("volume backup --schedule off", name)
+
+
+def build_result(snapshot: Snapshot, run_id: Id, errors: Sequence[str], *, at: int) -> VolumeJobResult:
+    """Return the outcome of a run. `errors` are its failures, and `snapshot` the state that it saves."""
+    suspect, gaps = [*iter_suspect_backups(snapshot)], describe_gaps(snapshot)
+    code = "" if errors else ONLY_SUSPECT if suspect else ONLY_OMITTED if gaps else ""
+    texts = [*errors, *suspect, *gaps]
+    if (omitted := len(texts) - _MAX_REPORTED_ERRORS) > 0:
+        texts[_MAX_REPORTED_ERRORS:] = [f"and {omitted} more"]
+    return VolumeJobResult(id=run_id, at=at, error="; ".join(texts), code=code)
+
+
 def iter_suspect_backups(snapshot: Snapshot) -> Iterator[str]:
     for volume in list_covered_volumes(snapshot):
         if volume.backup is not None and volume.backup.suspect_reason:
             yield f"volume {volume.id}: its backup may be unusable: {volume.backup.suspect_reason}"
 
 
-def describe_failures(snapshot: Snapshot, volumes: Sequence[Volume]) -> list[str]:
+def describe_failures(snapshot: Snapshot, volumes: Sequence[BackupUnit]) -> list[str]:
     """Return one sentence for each cause of the volumes' failed backups."""
     errors = []
     for error, group in group_by_failure(snapshot, volumes):
@@ -161,15 +201,15 @@ def describe_failures(snapshot: Snapshot, volumes: Sequence[Volume]) -> list[str
     return errors
 
 
-def list_failed_volumes(snapshot: Snapshot) -> list[Volume]:
+def list_failed_volumes(snapshot: Snapshot) -> list[BackupUnit]:
     """Return the volumes whose failure counts as that of the cluster backup, even before its run ends."""
     if (backups := get_enabled_backups(snapshot)) is None:
         return []
     last, failed = (
         backups.result,
-        [volume for volume in snapshot.volumes.values() if has_failed_backup(volume)],
+        [volume for volume in list_backup_units(snapshot) if has_failed_backup(volume)],
     )
-    if last is None or not last.error or last.code == ONLY_SUSPECT:
+    if last is None or not last.error or last.code in (ONLY_SUSPECT, ONLY_OMITTED):
         run_id = "" if backups.run is None else backups.run.id
         failed = [volume for volume in failed if volume.backup_result and volume.backup_result.id == run_id]
     names = {volume.id for volume in failed}

@@ -2,7 +2,8 @@
 
     wait for the nodes -> restore files and current images -> load dumps -> release all tasks
 
-Each group of volumes that must share a node gets an ordinary volume restore. No task is scheduled meanwhile,
+Each group of volumes that must share a node gets an ordinary volume restore, and `copy_placement` finds
+the nodes for the other copies. No task is scheduled meanwhile,
 so the replicas of a database start together, and no client sees a partly loaded dump. A volume that doesn't
 fit on its node is tried on the others. After any other failure, it keeps its placeholder primary node, and
 from then on holds back only its own tasks.
@@ -13,6 +14,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from manager.data.copy_records import find_copy_record, get_destination, list_backup_units
+from manager.data.mounts import NEVER
 from manager.data.volumes import VolumeUsers, find_mounting_services
 from manager.deployments.images import list_current_images
 from manager.queries.availability.disruption import get_main_service
@@ -27,12 +30,12 @@ from manager.queries.lifecycle.dependencies import (
 from manager.queries.lifecycle.drift import is_task_unschedulable
 from manager.queries.services.sites import get_allocated_routes
 from manager.scheduler.feasibility_cache import is_schedulable
-from manager.scheduler.filters import check_node_filters
 from manager.scheduler.plan import schedule_tasks
-from manager.scheduler.requirements import build_requirements
 from manager.store.apply import apply_change_set
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
+from manager.volumes.backups.copy_restores import MAX_RESTORES_PER_NODE
+from manager.volumes.cluster_backups.copy_placement import can_run, is_unplaced, place_copies
 from manager.web.routes import get_console_hostname, list_ingress_nodes
 from shoal_common.api.changes import Change, ChangeSet, Put
 from shoal_common.api.external_addresses import list_public_addresses
@@ -43,10 +46,10 @@ from shoal_common.api.objects import Node, Service, Volume
 from shoal_common.api.specs import SECOND, replica_count
 from shoal_common.api.states import NodeState
 from shoal_common.api.storage.cluster_backups import PENDING_RESTORE_NODE, ClusterRestore
-from shoal_common.api.storage.volumes import VolumeRestore
+from shoal_common.api.storage.sticky_paths import list_parents
+from shoal_common.api.storage.volume_copies import COPY_SEPARATOR, VolumeCopy
+from shoal_common.api.storage.volumes import StaleCopy, VolumeRestore
 
-MAX_RESTORES_PER_NODE = 4
-"""Each one runs a restic process, which holds the repository's index in memory."""
 MAX_AGE_GAP = 3600 * SECOND
 """Backups that are further apart than this do not count as one run."""
 _UNLIMITED = 1 << 62
@@ -80,7 +83,10 @@ def plan_restore(snapshot: Snapshot, generate_id: IdGenerator) -> Sequence[Chang
     # The labels decide where the volumes belong.
     if labeled := _plan_node_labels(snapshot, restore):
         return labeled
-    running = {volume.restore.id: volume.restore for volume in snapshot.volumes.values() if volume.restore}
+    started, placements = place_copies(snapshot, nodes, generate_id)
+    if changed := [*started, *update_restore(snapshot, placements={**restore.placements, **placements})]:
+        return changed
+    running = {unit.restore.id: unit.restore for unit in list_backup_units(snapshot) if unit.restore}
     groups = list_startable_groups(snapshot)
     needs_images = not list_current_images(snapshot).isdisjoint(list_images_to_load(snapshot, restore))
     if not groups:
@@ -104,8 +110,18 @@ def plan_restore(snapshot: Snapshot, generate_id: IdGenerator) -> Sequence[Chang
     for group in groups:
         target = next(filter(None, (scheduled.get(volume.id) for volume in group)), "")
         untried = _list_untried_nodes(snapshot, group[0]) if group[0].id in tried else ()
-        if untried or not target:
-            target = _choose_node(snapshot, group, untried or nodes, targets)
+        outer = {volume.id: copy for volume in group if (copy := _find_enclosing_copy(snapshot, volume))}
+        if any(copy.restore for copy in outer.values()):
+            continue
+        fixed = (
+            *(restore.placements.get(one.id) for one in group),
+            *(one.primary_node for one in outer.values()),
+        )
+        if placed := next(filter(None, fixed), ""):
+            target = placed
+        elif untried or not target or not _is_free(snapshot, group, target):
+            free = [node for node in untried or nodes if _is_free(snapshot, group, node.id)]
+            target = _choose_node(snapshot, group, free or nodes, targets)
         shared = next((shared_jobs[volume.id] for volume in group if volume.id in shared_jobs), None)
         has_dump = shared is not None or any(map(_is_dump, group))
         if targets.count(target) >= MAX_RESTORES_PER_NODE and not has_dump:
@@ -123,11 +139,36 @@ def plan_restore(snapshot: Snapshot, generate_id: IdGenerator) -> Sequence[Chang
                 undo_signal=volume.restore_signal,
                 skips_damaged=restore.skips_damaged,
             )
-            changes.append(Put(object=replace(volume, restore=job), base=volume.version))
+            started_volume = replace(volume, restore=job)
+            if volume.id in outer and outer[volume.id].primary_node == target:
+                # Its own backup replaces the files that came with the directory around it.
+                stale = StaleCopy(node_id=target, hostname=snapshot.hostname_of(target), until=NEVER)
+                started_volume = replace(started_volume, stale_copies=(stale,))
+            changes.append(Put(object=started_volume, base=volume.version))
             tried[volume.id] = (*tried.get(volume.id, ()), target)
             if _is_dump(volume):
                 released.update(_iter_services_for_dump(snapshot, volume))
     return [*changes, *update_restore(snapshot, released_services=tuple(sorted(released)), tried_nodes=tried)]
+
+
+def plan_late_copies(snapshot: Snapshot, generate_id: IdGenerator) -> Sequence[Change]:
+    """In an active cluster, restore the copies that have been waiting for a node."""
+    if not any(map(is_unplaced, snapshot.copies.values())):
+        return ()
+    nodes = [node for _, node in sorted(snapshot.nodes.items()) if is_schedulable(node)]
+    return place_copies(snapshot, nodes, generate_id)[0]
+
+
+def _find_enclosing_copy(snapshot: Snapshot, volume: Volume) -> VolumeCopy | None:
+    """Return the restored copy of a directory that contained the pinned path on its old host."""
+    assert snapshot.cluster_restore is not None
+    hostname = snapshot.cluster_restore.old_hosts.get(volume.id)
+    copies = (snapshot.copies.get(f"{path}{COPY_SEPARATOR}{hostname}") for path in list_parents(volume.id))
+    return next((copy for copy in copies if copy and get_destination(copy) in snapshot.nodes), None)
+
+
+def _is_free(snapshot: Snapshot, group: Sequence[Volume], node_id: Id) -> bool:
+    return not any(find_copy_record(snapshot, volume.id, node_id) for volume in group)
 
 
 def _plan_node_labels(snapshot: Snapshot, restore: ClusterRestore) -> Sequence[Change]:
@@ -176,12 +217,14 @@ def explain_unrestored(snapshot: Snapshot, volume: Volume) -> str:
         is_too_large = result.code == "insufficient_disk_space"
         if not is_too_large or not _list_untried_nodes(snapshot, volume):
             return result.error
+    if snapshot.nodes and not any(_is_free(snapshot, [volume], node_id) for node_id in snapshot.nodes):
+        return "every node has another copy of it. Add a node"
     if not _is_dump(volume):
         return ""
     loaders = _find_loaders(snapshot, volume)
     if not loaders:
         return "its backup is a dump, and no service with replicas has a --restore-cmd to load it"
-    if not any(_fits(snapshot, service, node) for service in loaders for node in snapshot.nodes.values()):
+    if not any(can_run(snapshot, service, node) for service in loaders for node in snapshot.nodes.values()):
         return f"its backup is a dump, and no node can run service {loaders[0].spec.name} to load it"
     return ""
 
@@ -244,7 +287,7 @@ def _choose_node(
     load = [*busy, *(volume.primary_node for volume in snapshot.volumes.values())]
 
     def rank(node: Node) -> tuple[int, int]:
-        return sum(not _fits(snapshot, service, node) for service in services), load.count(node.id)
+        return sum(not can_run(snapshot, service, node) for service in services), load.count(node.id)
 
     return min(nodes, key=rank).id
 
@@ -255,20 +298,19 @@ def _list_untried_nodes(snapshot: Snapshot, volume: Volume) -> list[Node]:
     names = VolumeUsers(snapshot).find_colocated(volume.id)
     group = [*filter(None, map(snapshot.volumes.get, names))]
     # A volume that already has its node decides for the others.
-    if restore is None or any(other.primary_node in snapshot.nodes for other in group):
+    if restore is None or any(
+        other.primary_node in snapshot.nodes or other.id in restore.placements for other in group
+    ):
         return []
     tried = {node_id for name in names for node_id in restore.tried_nodes.get(name, ())}
     services = _find_services(snapshot, group)
     return [
         node
         for node in list_target_nodes(snapshot, restore)
-        if node.id not in tried and all(_fits(snapshot, service, node) for service in services)
+        if node.id not in tried
+        and _is_free(snapshot, group, node.id)
+        and all(can_run(snapshot, service, node) for service in services)
     ]
-
-
-def _fits(snapshot: Snapshot, service: Service, node: Node) -> bool:
-    requirements = build_requirements(snapshot.templates[service.id, service.template_version])
-    return check_node_filters(requirements.node_requirements, node) is None
 
 
 # -- images and results --------------------------------------------------------------------------------------
@@ -295,8 +337,9 @@ def is_restore_finished(snapshot: Snapshot, restore: ClusterRestore) -> bool:
     return not (
         restore.holds_tasks
         or list_images_to_load(snapshot, restore)
-        or any(volume.restore for volume in snapshot.volumes.values())
+        or any(unit.restore for unit in list_backup_units(snapshot))
         or list_startable_groups(snapshot)
+        or place_copies(snapshot, list_target_nodes(snapshot, restore), str)[0]
     )
 
 

@@ -4,7 +4,7 @@ The result is a new cluster, with its own ID, CA and join tokens, that inherits 
 secrets, users and settings. It has no record of the old nodes, and they cannot authenticate to it.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_network
 from typing import NamedTuple
@@ -14,12 +14,22 @@ from msgspec.structs import replace
 from manager.ca.bootstrap import BootstrapConfig, build_bootstrap_changes
 from manager.controlapi.control import admit
 from manager.controlapi.storage.cluster_backups import configure_repository
+from manager.data.claims import format_claim_id, list_claims
+from manager.data.copy_records import (
+    BackupUnit,
+    find_backup_unit,
+    find_copy_policy,
+    is_pending,
+    list_copy_records,
+)
+from manager.data.mounts import has_replicas
 from manager.data.omissions import Omission
-from manager.data.volume_stacks import record_volume_stacks
+from manager.data.volume_stacks import get_volume_stacks, record_volume_stacks
 from manager.data.volumes import without_replica
 from manager.deployments.images import list_node_local_images
 from manager.jobs.states import finish_run, get_active_run
 from manager.queries.availability.update_order import is_rolling_back
+from manager.queries.backups.copies import KnownCopy, find_known_copies, find_predecessor
 from manager.queries.backups.service_backups import assign_recorded_backups
 from manager.queries.lifecycle.dependencies import count_completions, has_pending_hooks
 from manager.queries.lifecycle.drift import has_equivalent_template
@@ -48,6 +58,7 @@ from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.services.schedules import RunState
 from shoal_common.api.stacks.deployments import DeploymentState
 from shoal_common.api.states import Kind
+from shoal_common.api.storage.claims import Claim
 from shoal_common.api.storage.cluster_backups import (
     LOST_NODE,
     PENDING_RESTORE_NODE,
@@ -56,11 +67,14 @@ from shoal_common.api.storage.cluster_backups import (
     RepositoryAccess,
     image_entry_name,
 )
+from shoal_common.api.storage.volume_copies import VolumeCopy
 from shoal_common.api.storage.volumes import RestoreSignal, SkippedBackup, VolumeBackup
 from shoal_common.text.images import image_digest
 
 _INTERRUPTED = "the cluster was restored from a backup"
 _NOT_IN_STATE = "it is not part of the selected cluster backup"
+
+type _Entries = Mapping[str, Sequence[RepositoryBackup]]
 
 
 class SavedCluster(NamedTuple):
@@ -90,10 +104,22 @@ def build_restored_state(saved: SavedCluster, config: BootstrapConfig, *, now: i
         for name, reason in find_uncovered_data(source).items()
         if reason is not Omission.NOT_CREATED
     }
+    by_name: dict[str, list[RepositoryBackup]] = {}
+    for entry in available:
+        in_repository = entry._replace(backup=replace(entry.backup, repository=access.repository))
+        by_name.setdefault(entry.volume, []).append(in_repository)
+    copies = {copy.id: copy for copy in _iter_copies(source, by_name, now)}
+    uncovered |= {
+        copy_id: Omission.NO_BACKUP.value
+        for copy_id, copy in find_known_copies(source).items()
+        if copy.omission is None and copy_id not in copies
+    }
+    saved_names = {copy.name for copy in copies.values()}
     volumes = _add_signals(
-        source, [*_iter_volumes(source, available, access.repository, now)], config.cluster_id
+        source, [*_iter_volumes(source, by_name, saved_names, access.repository, now)], config.cluster_id
     )
-    times = {volume.id: volume.backup.at for volume in volumes if volume.backup is not None}
+    units: list[BackupUnit] = [*volumes, *copies.values()]
+    times = {unit.id: unit.backup.at for unit in units if unit.backup is not None}
     restore = ClusterRestore(
         source_cluster=source.cluster_id,
         backup=saved.state,
@@ -103,6 +129,7 @@ def build_restored_state(saved: SavedCluster, config: BootstrapConfig, *, now: i
         volumes=times,
         not_covered={name: reason for name, reason in uncovered.items() if name not in times},
         node_labels=dict(_iter_node_labels(source)),
+        old_hosts={name: volume.hostname for name, volume in source.volumes.items() if name in times},
         pending_images=_select_images(source, available),
         skips_damaged=saved.request.skip_damaged,
     )
@@ -114,12 +141,13 @@ def build_restored_state(saved: SavedCluster, config: BootstrapConfig, *, now: i
         source, replace(cluster, restore=restore, predecessors=predecessors), access, config.cluster_id
     )
     one_offs = {service.id for service in source.services.values() if RUN_OF in service.spec.labels}
-    updated = (*volumes, *_iter_workloads(source, config))
+    updated = (*units, *_iter_workloads(source, config))
     changes: tuple[Change, ...] = (
         *(Remove(kind=Kind.TASK, id=task_id) for task_id in source.tasks),
         *(Remove(kind=Kind.NODE, id=node_id) for node_id in source.nodes),
         *(Put(object=item, base=item.version) for item in updated),
         *(Remove(kind=Kind.SERVICE, id=service_id) for service_id in one_offs),
+        *(Remove(kind=Kind.COPY, id=copy_id) for copy_id in source.copies if copy_id not in copies),
         *secrets,
         Put(object=cluster),
         Put(object=node),
@@ -152,6 +180,7 @@ def _inherit_settings(cluster: Cluster, source: Cluster, access: RepositoryAcces
             verify_schedule=backups.verify_schedule,
             keep=backups.keep,
             covers_all=backups.covers_all,
+            host_paths=backups.host_paths,
         ),
     )
 
@@ -166,19 +195,15 @@ def _iter_node_labels(source: Snapshot) -> Iterator[tuple[str, Mapping[str, str]
 
 # -- data ----------------------------------------------------------------------------------------------------
 def _iter_volumes(
-    source: Snapshot, available: Sequence[RepositoryBackup], repository: str, now: int
+    source: Snapshot, by_name: _Entries, saved_names: Collection[str], repository: str, now: int
 ) -> Iterator[Volume]:
-    """Yield the volume records. Any volume that may have had data pins its tasks, sticky or not."""
-    by_name: dict[str, list[RepositoryBackup]] = {}
-    for entry in available:
-        in_repository = entry._replace(backup=replace(entry.backup, repository=repository))
-        by_name.setdefault(entry.volume, []).append(in_repository)
+    """Yield the volume records. A volume that may have had data, but has no backup, pins its tasks."""
     assert source.cluster is not None
     omissions = {} if source.cluster.backups is None else source.cluster.backups.omissions
     in_use = {
         name
         for name, nodes in find_unpinned_volumes(source).items()
-        if nodes or omissions.get(name) != Omission.NOT_CREATED
+        if name not in saved_names and (nodes or omissions.get(name) != Omission.NOT_CREATED)
     }
     for name in sorted({*source.volumes, *in_use}):
         old = source.volumes.get(name) or Volume(id=name)
@@ -194,12 +219,14 @@ def _iter_volumes(
             legacy_used_by=old.legacy_used_by,
             stacks=record_volume_stacks(source, old).stacks,
             task_hostnames=old.task_hostnames,
-            backup_policy=old.backup_policy,
+            backup_policy=old.backup_policy or find_copy_policy(source, name),
             suspect_backups=old.suspect_backups,
             replica=replica,
         )
         if old.has_data or name in in_use:
             backup, skipped = _select_backup(source, name, by_name.get(name, ()))
+            if backup is None and (copy := find_predecessor(source, name)) is not None:
+                backup, skipped = _select_backup(source, copy.id, by_name.get(copy.id, ()))
             volume = replace(
                 volume,
                 has_data=True,
@@ -208,6 +235,47 @@ def _iter_volumes(
                 skipped_backup=None if skipped is None else replace(skipped, skipped_at=now),
             )
         yield volume
+
+
+def _iter_copies(source: Snapshot, by_name: _Entries, now: int) -> Iterator[VolumeCopy]:
+    """Yield the other copies that have a backup, each with the replicas that get it back."""
+    known = find_known_copies(source)
+    by_id = {entry.backup.id: entry for entries in by_name.values() for entry in entries}
+    for copy_id, old in sorted(source.copies.items()):
+        if old.backup is None or not (copy_id in known or is_pending(old)):
+            continue
+        entries = [*by_name.get(copy_id, ())]
+        # Its last backup has another name if this is a restored cluster with other hostnames.
+        if (last := by_id.get(old.backup.id)) is not None and last.volume != copy_id:
+            entries.append(last)
+        backup, skipped = _select_backup(source, copy_id, entries)
+        if backup is not None:
+            yield VolumeCopy(
+                id=copy_id,
+                version=old.version,
+                name=old.name,
+                source=old.source,
+                primary_node=PENDING_RESTORE_NODE,
+                hostname=old.hostname,
+                stacks=get_volume_stacks(source, old.name),
+                backup_policy=old.backup_policy,
+                suspect_backups=old.suspect_backups,
+                backup=backup,
+                skipped_backup=None if skipped is None else replace(skipped, skipped_at=now),
+                holders=old.holders if is_pending(old) else _list_holders(source, known[copy_id]),
+            )
+
+
+def _list_holders(source: Snapshot, copy: KnownCopy) -> tuple[Claim, ...]:
+    """A service that last ran before there were claims gets its volume's only copy."""
+    name = copy.record.source
+    if copy.holders or list_claims(source, name) or len(list_copy_records(source, name)) > 1:
+        return tuple(copy.holders)
+    services = sorted({service.spec.name for service, _ in copy.writers if has_replicas(service)})
+    return tuple(
+        Claim(id=format_claim_id(service, 1, name), name=name, service_name=service, slot=1)
+        for service in services
+    )
 
 
 def _add_signals(source: Snapshot, volumes: Sequence[Volume], restore_id: Id) -> list[Volume]:
@@ -225,7 +293,7 @@ def _add_signals(source: Snapshot, volumes: Sequence[Volume], restore_id: Id) ->
 def _select_backup(source: Snapshot, name: str, entries: Sequence[RepositoryBackup]) -> BackupSelection:
     """Select among the backups that the saved state knows about, and name any newer one."""
     selection = select_backup(source, name, list_volume_history(source, name, entries))
-    if (volume := source.volumes.get(name)) is not None and volume.backup is not None:
+    if (volume := find_backup_unit(source, name)) is not None and volume.backup is not None:
         if selection.skipped is not None and selection.skipped.reason == UNRECORDED_REASON:
             return selection._replace(skipped=replace(selection.skipped, reason=_NOT_IN_STATE))
         return selection

@@ -105,7 +105,9 @@ class ClusterBackups(Value, frozen=True, kw_only=True):
     keep: str = ""
     """Retention policy for the cluster state. Volumes have their own."""
     covers_all: bool = False
-    """Also cover the named volumes that are not sticky yet, and the pinned paths of projects."""
+    """Also cover the pinned paths of projects and databases. Unset if 1.1 enabled the backups."""
+    host_paths: Mapping[str, bool] = {}
+    """The paths that a user has decided about, and whether each is backed up."""
     omissions: Mapping[str, str] = {}
     """The reasons, by name, that only the nodes could tell for leaving data out."""
 
@@ -148,6 +150,10 @@ class ClusterRestore(Value, frozen=True, kw_only=True):
     """The labels of the source's nodes, by hostname, until a node with that name has received them."""
     tried_nodes: Mapping[str, tuple[Id, ...]] = {}
     """The targets of each volume's restores so far. If one lacks the space, the next restore uses another."""
+    old_hosts: Mapping[str, str] = {}
+    """The hostname of each volume's primary node in the source cluster."""
+    placements: Mapping[str, Id] = {}
+    """The nodes of the volumes whose place depends on that of other copies."""
     pending_images: Mapping[str, str] = {}
     """Backup IDs by image reference."""
     image_errors: Mapping[str, str] = {}

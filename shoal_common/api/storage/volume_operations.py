@@ -188,6 +188,8 @@ class BackUp(RepositoryRequest, frozen=True, kw_only=True, tag="backup"):
     retention_group: str = ""
     stacks: tuple[str, ...] | None = None
     """The volume's stacks, which the backup records."""
+    entry: str = ""
+    """The name in the repository, if it is not the volume's. A node of 2.0 would ignore it."""
 
 
 class BackupRead(RepositoryRequest, frozen=True, kw_only=True):

@@ -20,6 +20,7 @@ TABLES = (
         "deployments",
         "environments",
         "claims",
+        "copies",
         "templates",
         "template_versions",
         "requests",

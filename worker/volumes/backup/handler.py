@@ -215,7 +215,7 @@ class BackupRequestHandler:
         backup = VolumeBackup(id="", size=usage.apparent_size, used=usage.size, is_lagging=request.is_lagging)
         entry = BackupEntry(
             swarm=request.swarm,
-            volume=request.name,
+            volume=request.entry or request.name,
             root=await self._fetch_container_root(),
             path=str(files.directory),
             backup=backup,
@@ -225,7 +225,7 @@ class BackupRequestHandler:
         started_at, freeze_duration = self._clock.wall(), 0
         for window in _CHANGE_WINDOWS:
             backup, is_retryable = await self._back_up_snapshot(
-                request.store, entry, files, started_at - window * SECOND, on_progress
+                request, entry, files, started_at - window * SECOND, on_progress
             )
             freeze_duration += backup.freeze_duration
             if not is_retryable or window == _CHANGE_WINDOWS[-1]:
@@ -236,7 +236,7 @@ class BackupRequestHandler:
 
     async def _back_up_snapshot(
         self,
-        store: BackupStore,
+        request: ops.BackUp,
         entry: BackupEntry,
         files: VolumeFiles,
         since: int,
@@ -244,10 +244,10 @@ class BackupRequestHandler:
     ) -> tuple[VolumeBackup, bool]:
         """Back up one snapshot. Return the backup and whether a retry may be more consistent."""
         async with self._snapshotter.snapshot(
-            entry.volume, str(files.directory), str(files.backup_snapshot_dir), since
+            request.name, str(files.directory), str(files.backup_snapshot_dir), since
         ) as snapshot:
             backup = await self._restic.back_up_directory(
-                store, entry, on_progress, wrapper=snapshot.command_prefix
+                request.store, entry, on_progress, wrapper=snapshot.command_prefix
             )
             outcome = await snapshot.verify()
         return replace(

@@ -12,7 +12,7 @@ from manager.queries.backups.service_backups import (
     ServiceBackups,
     assign_backups,
     find_other_users,
-    list_placed_volumes,
+    list_service_units,
 )
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name
@@ -111,15 +111,14 @@ class ServiceRestoreHandlers:
         _, warnings = dry_run_command(snapshot, scoped)
         if not request.query.get_bool("dryRun"):
             job_id = (await self._swarm.execute(command)).id
+        units = {
+            unit.id: unit for service in services.values() for unit in list_service_units(visible, service)
+        }
         volumes = [
             {
                 "Name": name,
-                "Node": get_node_name(snapshot, snapshot.volumes[name].primary_node),
-                **(
-                    {}
-                    if backup == EMPTY_BACKUP
-                    else {"Backup": backup_to_json(backup, snapshot.volumes[name])}
-                ),
+                "Node": get_node_name(snapshot, units[name].primary_node),
+                **({} if backup == EMPTY_BACKUP else {"Backup": backup_to_json(backup, units[name])}),
             }
             for name, backup in sorted(backups.items())
         ]
@@ -160,7 +159,7 @@ def select_parts(
     selected, errors = dict[Id, ServiceBackups](), list[NotFound]()
     # A replica's volume must go with its peers, even if another service mounts it too.
     ordered = sorted(
-        services, key=lambda one: (not list_placed_volumes(snapshot, one), not one.extensions.stateful)
+        services, key=lambda one: (not list_service_units(snapshot, one), not one.extensions.stateful)
     )
     if selection.undo:
         times = {
@@ -203,7 +202,7 @@ def select_service_backups(
     snapshot: Snapshot, service: Service, available: Sequence[RepositoryBackup], selection: RestoreSelection
 ) -> ServiceBackups:
     """Select what each volume of the service gets. Pure. Raises NotFound."""
-    volumes = list_placed_volumes(snapshot, service)
+    volumes = list_service_units(snapshot, service)
     own = get_selected_backups(_select_own_backups(snapshot, service, available, selection))
     selected = assign_backups(snapshot, service, own)
     if selected.backups:
@@ -211,7 +210,7 @@ def select_service_backups(
     name = service.spec.name
     if not volumes:
         raise NotFound(
-            f"service {name} has no data in sticky volumes, so there is nothing to restore",
+            f"service {name} has no data in local volumes, so there is nothing to restore",
             code="no_backup",
             service=name,
         )
@@ -241,7 +240,7 @@ def _select_own_backups(
             and volume.backup is not None
             and selection.allows(volume.backup.id, volume.backup.at),
         )
-        for volume in list_placed_volumes(snapshot, service)
+        for volume in list_service_units(snapshot, service)
     }
 
 
@@ -250,7 +249,7 @@ def _list_previous_files(
 ) -> list[tuple[str, PreviousFiles]]:
     return [
         (volume.id, files)
-        for volume in list_placed_volumes(snapshot, service)
+        for volume in list_service_units(snapshot, service)
         for files in volume.previous_files
         if files.service_name == service.spec.name
         and (
@@ -269,12 +268,13 @@ def select_previous_files(
     last = max((files for _, files in retained), key=lambda files: files.at, default=None)
     for name, files in retained:
         # Undoing only the other volumes would leave this one with newer data, or empty it.
-        if last is not None and files.at == last.at and has_moved_since(snapshot.volumes[name], files):
-            raise build_moved_error(snapshot, snapshot.volumes[name], files)
+        volume = snapshot.volumes.get(name)
+        if volume and last is not None and files.at == last.at and has_moved_since(volume, files):
+            raise build_moved_error(snapshot, volume, files)
     own = {
         name: VolumeBackup(id=files.backup_id, at=files.at)
         for name, files in retained
-        if last is not None and files.at == last.at
+        if last is not None and (files.at == last.at or files.id == last.id)
     }
     if backups := assign_backups(snapshot, service, own).backups:
         return ServiceBackups(backups)

@@ -9,10 +9,21 @@ from msgspec import Struct
 
 from manager.controlapi.storage.backups import (
     find_colocated_volumes,
+    find_job_unit,
+    find_restorable_copy,
     format_skipped_restore_command,
     get_primary_node_id,
 )
+from manager.data.copy_records import (
+    BackupUnit,
+    find_backup_unit,
+    get_name_on_node,
+    is_pending,
+    list_backup_units,
+    list_copy_records,
+)
 from manager.queries.backups.backup_revisions import describe_changes_since
+from manager.queries.backups.copies import list_known_copies
 from manager.store.snapshot import Snapshot
 from manager.streams.stream_broker import get_node_name
 from manager.volumes.backups.nodes import RepositoryBackup
@@ -34,6 +45,8 @@ from shoal_common.api.ids import Id
 from shoal_common.api.objects import Volume
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.cluster_backups import LOST_NODE, PENDING_RESTORE_NODE
+from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.api.storage.volume_copies import VolumeCopy, get_volume_name
 from shoal_common.api.storage.volumes import (
     PREVIOUS_FILES_ID,
     SCHEDULE_OFF,
@@ -100,15 +113,17 @@ class VolumeBackupHandlers:
         listed = {entry.backup.id for entry in backups}
         backups[:0] = (
             RepositoryBackup(volume.id, snapshot.cluster_id, last)
-            for volume in snapshot.volumes.values()
-            if name in ("", volume.id) and (last := volume.backup) and last.id in volume.damaged_backups
+            for volume in list_backup_units(snapshot)
+            if name in ("", volume.id, get_name_on_node(volume))
+            and (last := volume.backup)
+            and last.id in volume.damaged_backups
             if last.id not in listed
         )
         if request.query.get_bool("former"):
             backups += (
                 RepositoryBackup(volume.id, snapshot.cluster_id, _as_backup(snapshot, files, files.backup_id))
-                for _, volume in sorted(snapshot.volumes.items())
-                if name in ("", volume.id)
+                for volume in sorted(list_backup_units(snapshot), key=lambda unit: unit.id)
+                if name in ("", volume.id, get_name_on_node(volume))
                 for files in reversed(volume.previous_files)
             )
         return json_response(
@@ -130,7 +145,14 @@ class VolumeBackupHandlers:
             request.query.get_bool("trust"),
         )
         outcome = await self._swarm.execute(BackUpVolume(request_id=request_id, name=name, trust=trust))
-        return json_response({"ID": outcome.id}, status=201)
+        snapshot = await self._swarm.read()
+        units = filter(None, (find_backup_unit(snapshot, name), *list_copy_records(snapshot, name)))
+        jobs = {
+            unit.id: job.id
+            for unit in units
+            if (job := unit.backup_run or unit.backup_result) and (unit.backup_run or job.id == outcome.id)
+        }
+        return json_response({"ID": outcome.id, "Copies": jobs}, status=201)
 
     async def inspect_backup(self, request: ApiRequest) -> ApiResponse:
         """Return the status of the current or most recent backup."""
@@ -166,10 +188,10 @@ class VolumeBackupHandlers:
         """Start a restore in the background, and return its ID and the selected backups."""
         body, name = await decode_body(request, _RestoreBody), request.params["name"]
         snapshot = await self._swarm.read()
-        if body.node:
-            target = resolve_object(snapshot, Kind.NODE, body.node).id
-        else:
-            target = get_primary_node_id(snapshot, name)
+        target = resolve_object(snapshot, Kind.NODE, body.node).id if body.node else ""
+        if (copy := select_copy(snapshot, name, target)) is not None:
+            name, target = copy.id, target or copy.primary_node
+        target = target or get_primary_node_id(snapshot, name)
         if target in ("", PENDING_RESTORE_NODE, LOST_NODE):
             raise InvalidArgument(
                 f"cannot restore volume {name}: no node has it yet. Specify the target node with --node",
@@ -183,7 +205,7 @@ class VolumeBackupHandlers:
             source = RepositoryBackup(name, snapshot.cluster_id, previous)
             selections = {name: BackupSelection(previous)}
         else:
-            related = find_colocated_volumes(snapshot, name, target)
+            related = () if copy else find_colocated_volumes(snapshot, name, target)
             # List all backups if an ID is given or other volumes are involved.
             available = await self._list_backups("" if body.backup or related else name)
             selections, source = select_backups(snapshot, available, name, related, body.backup)
@@ -191,7 +213,7 @@ class VolumeBackupHandlers:
         if not (request.query.get_bool("force") or body.no_undo):
             check_overwrites_no_copy(snapshot, backups, target)
         warnings = [*warn_changed_settings(snapshot, backups)]
-        if source.volume != name:
+        if name not in (source.volume, get_volume_name(source.volume)):
             warnings.append(
                 f"backup {source.backup.id} was made from volume {source.volume}, not from {name}"
             )
@@ -211,8 +233,9 @@ class VolumeBackupHandlers:
         )
         response = {
             "ID": outcome.id,
+            **({"KeepsPrevious": True} if copy and not is_pending(copy) else {}),
             "Backups": [
-                {"Volume": volume, **backup_to_json(backup, snapshot.volumes.get(volume))}
+                {"Volume": volume, **backup_to_json(backup, find_backup_unit(snapshot, volume))}
                 for volume, backup in backups.items()
             ],
             "Warnings": [*outcome.warnings, *warnings, *iter_selection_warnings(snapshot, selections)],
@@ -236,11 +259,30 @@ class VolumeBackupHandlers:
         await self._swarm.execute(StopVolumeJob(request_id=request_id, name=name, is_restore=True))
         return no_content()
 
-    async def _read_volume(self, request: ApiRequest) -> Volume | None:
-        return (await self._swarm.read()).volumes.get(request.params["name"])
+    async def _read_volume(self, request: ApiRequest) -> BackupUnit | None:
+        return find_job_unit(await self._swarm.read(), request.params["name"])
 
 
 # -- backup selection ----------------------------------------------------------------------------------------
+def select_copy(snapshot: Snapshot, name: str, node_id: Id) -> VolumeCopy | None:
+    """Return the copy that a restore replaces, or None if it is about the primary copy. Raises Conflict."""
+    if (copy := find_restorable_copy(snapshot, name)) is not None:
+        return copy
+    copies = [one for one in list_known_copies(snapshot, name) if node_id in ("", one.record.primary_node)]
+    # A restore of the primary copy onto another's node must not replace that one.
+    if name in snapshot.volumes or not copies:
+        return None
+    records = [one.record for one in [one for one in copies if one.holders] or copies]
+    if len(records) > 1:
+        raise Conflict(
+            f"{describe_volume(name)} has a separate copy on each of several nodes. Name one of them: "
+            f"{', '.join(record.id for record in records)}",
+            code="volume_on_multiple_nodes",
+            volume=name,
+        )
+    return records[0]
+
+
 def pre_restore_backup(
     snapshot: Snapshot, name: str, target: Id, reference: str = PREVIOUS_FILES_ID
 ) -> VolumeBackup:
@@ -248,7 +290,8 @@ def pre_restore_backup(
 
     Raises NotFound, or FailedPrecondition if restoring it would overwrite the only copy of newer data.
     """
-    volume, target_name = snapshot.volumes.get(name, Volume(id=name)), get_node_name(snapshot, target)
+    volume, target_name = find_backup_unit(snapshot, name) or Volume(id=name), get_node_name(snapshot, target)
+    stale_copies = volume.stale_copies if isinstance(volume, Volume) else ()
     previous = find_previous_files(volume.previous_files, reference)
     if previous is not None and previous.node_id in snapshot.nodes and has_moved_since(volume, previous):
         raise build_moved_error(snapshot, volume, previous)
@@ -266,12 +309,12 @@ def pre_restore_backup(
         hint = f". To use a stale copy on another node, stop the tasks, then switch to it with `{command}`"
         raise NotFound(
             f"node {target_name} has no pre-restore data for volume {name}: this data is only retained for "
-            f"one day after a restore{hint if volume.stale_copies else ''}",
+            f"one day after a restore{hint if stale_copies else ''}",
             code="no_previous_data",
             volume=name,
             node=target_name,
         )
-    if any(copy.node_id == target and copy.since > previous.at for copy in volume.stale_copies):
+    if any(copy.node_id == target and copy.since > previous.at for copy in stale_copies):
         raise FailedPrecondition(
             f"cannot restore volume {name}: node {target_name} has a stale copy that is newer than the "
             "pre-restore data. To use that copy, stop the tasks, then switch to it with "
@@ -301,12 +344,12 @@ def check_overwrites_no_copy(snapshot: Snapshot, names: Iterable[str], target: I
             )
 
 
-def has_moved_since(volume: Volume, files: PreviousFiles) -> bool:
-    move = volume.last_move
+def has_moved_since(volume: BackupUnit, files: PreviousFiles) -> bool:
+    move = volume.last_move if isinstance(volume, Volume) else None
     return files.node_id != volume.primary_node and move is not None and move.at > files.at
 
 
-def build_moved_error(snapshot: Snapshot, volume: Volume, files: PreviousFiles) -> NotFound:
+def build_moved_error(snapshot: Snapshot, volume: BackupUnit, files: PreviousFiles) -> NotFound:
     node = get_node_name(snapshot, files.node_id)
     return NotFound(
         f"volume {volume.id} has moved since the restore, and its pre-restore data is still on {node}. Move "
@@ -348,7 +391,7 @@ def warn_changed_settings(snapshot: Snapshot, backups: Mapping[str, VolumeBackup
 def iter_selection_warnings(snapshot: Snapshot, selections: Mapping[str, BackupSelection]) -> Iterator[str]:
     """Yield a warning for each selected backup that is suspect, and for each newer one that is skipped."""
     for name, (backup, skipped) in selections.items():
-        volume = snapshot.volumes.get(name) or Volume(id=name)
+        volume = find_backup_unit(snapshot, name) or Volume(id=name)
         good = volume.last_good_backup
         if backup is not None and backup.suspect_reason:
             hint = "" if good is None or good.suspect_reason else f". The last good backup is {good.id}"
@@ -437,7 +480,7 @@ def _build_no_backup_error(available: Sequence[RepositoryBackup], name: str) -> 
 # -- JSON views ----------------------------------------------------------------------------------------------
 def backup_entry_to_json(snapshot: Snapshot, entry: RepositoryBackup) -> Json:
     return {
-        **backup_to_json(entry.backup, snapshot.volumes.get(entry.volume)),
+        **backup_to_json(entry.backup, find_backup_unit(snapshot, entry.volume)),
         "Volume": entry.volume,
         "Swarm": entry.cluster_id,
         "IsOurs": is_own_backup(snapshot, entry),
@@ -445,7 +488,7 @@ def backup_entry_to_json(snapshot: Snapshot, entry: RepositoryBackup) -> Json:
     }
 
 
-def backup_status_to_json(volume: Volume) -> Json:
+def backup_status_to_json(volume: BackupUnit) -> Json:
     """Return the status of a volume's current or most recent backup. Pure."""
     job = volume.backup_run
     if job is not None:
@@ -457,18 +500,18 @@ def backup_status_to_json(volume: Volume) -> Json:
     }
 
 
-def restore_status_to_json(snapshot: Snapshot, volume: Volume) -> Json:
+def restore_status_to_json(snapshot: Snapshot, volume: BackupUnit) -> Json:
     """Return the status of a volume's current or most recent restore. Pure."""
     restore = volume.restore
     if restore is None:
         result = volume.restore_result
         return {
             **_job_result_to_json(result),
-            "Starting": starting_task_ids(snapshot, volume),
+            "Starting": starting_task_ids(snapshot, get_name_on_node(volume)),
             "Omitted": "" if result is None or result.error else result.omitted,
         }
     # The volumes of the same tasks, or of a whole service, are restored together.
-    restores = [other.restore for other in snapshot.volumes.values() if other.restore is not None]
+    restores = [other.restore for other in list_backup_units(snapshot) if other.restore is not None]
     group = [part for part in restores if part.id == restore.id]
     return {
         "ID": restore.id,

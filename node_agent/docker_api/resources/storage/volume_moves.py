@@ -107,7 +107,7 @@ def move_status_to_json(snapshot: Snapshot, volume: Volume) -> Json:
             "ID": last.id,
             "Ended": True,
             "Error": last.error,
-            "Starting": starting_task_ids(snapshot, volume),
+            "Starting": starting_task_ids(snapshot, volume.id),
         }
     # Volumes mounted by the same tasks move together.
     moves = {

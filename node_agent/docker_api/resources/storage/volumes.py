@@ -14,6 +14,7 @@ import msgspec
 from manager.controlapi.storage.backup_repository import get_backup_settings
 from manager.data.claims import as_anonymous, as_stateful, get_owner
 from manager.data.copies import list_copies
+from manager.data.copy_records import BackupUnit
 from manager.data.listing import ListedVolume, list_volumes
 from manager.queries.backups.backup_policies import get_backup_policy
 from manager.store.snapshot import Snapshot
@@ -251,15 +252,15 @@ def _stale_copy_to_json(snapshot: Snapshot, volume: Volume, copy: StaleCopy) -> 
     return view
 
 
-def starting_task_ids(snapshot: Snapshot, volume: Volume) -> Sequence[Id]:
+def starting_task_ids(snapshot: Snapshot, name: str) -> Sequence[Id]:
     """Return the IDs of the volume's tasks that should be running but have not started yet."""
     for entry in list_volumes(snapshot):
-        if entry.name == volume.id:
+        if entry.name == name:
             return [task.id for task in entry.tasks if task.is_desired and task.state < TaskState.RUNNING]
     return []
 
 
-def backup_to_json(backup: VolumeBackup, volume: Volume | None) -> Json:
+def backup_to_json(backup: VolumeBackup, volume: BackupUnit | None) -> Json:
     is_damaged = volume is not None and backup.id in volume.damaged_backups
     return {
         "ID": backup.id,

@@ -202,6 +202,11 @@ def _iter_next_steps(status: Json) -> Iterator[str]:
             )
         else:
             yield f"To start without the data of {name}, run `{Suggestion('volume forget', name)}`."
+    for name in (volume["Name"] for volume in status["Volumes"] if volume["State"] == "no node"):
+        yield (
+            f"Each node that could take {name} has another copy, or can't run its service. It is restored "
+            f"when a suitable node joins. To give it up, run `{Suggestion('volume forget', name)}`."
+        )
     for name, labels in status.get("NodeLabels", {}).items():
         options = repeat_flag("--label-add", map("=".join, labels.items()))
         yield f"To give a node the labels of {name}, run `{Suggestion('node update', *options, 'NODE')}`."

@@ -39,7 +39,6 @@ def _backup(session: Session, parsed: ParsedArguments) -> None:
         for service in project.services.values()
         for volume in select_volumes(service, records)
     }
-    # A backup would pin the others to a node.
     names = [name for name, volume in volumes.items() if volume.get("Home") and volume.get("HasData")]
     for name in sorted(volumes.keys() - names):
         session.warn_once(f"WARNING: volume {name} is skipped, because it is not sticky or has no data yet")

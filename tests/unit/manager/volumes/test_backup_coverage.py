@@ -14,7 +14,7 @@ from manager.volumes.cluster_backups.survey import record_survey, survey_nodes
 from node_agent.docker_api.resources.cluster.cluster_backups import backups_to_json, restore_to_json
 from shoal_common.aio.clock import ManualClock
 from shoal_common.api.changes import Put
-from shoal_common.api.commands import ControlClusterBackups, SetBackupPolicy, SetVolumePrimary
+from shoal_common.api.commands import ControlClusterBackups, SetBackupPolicy
 from shoal_common.api.errors import Unavailable
 from shoal_common.api.objects import Volume
 from shoal_common.api.reports import VolumeKind
@@ -62,7 +62,8 @@ PLACES = {
         "cache": (volume_mount("cache", "false"), Omission.CACHE),
         "db:/x": (volume_mount(""), Omission.ANONYMOUS),
         "nfs": (volume_mount("nfs", volume_options=NFS), Omission.REMOTE),
-        "on-{{.Node.ID}}": (volume_mount("on-{{.Node.ID}}"), Omission.PER_NODE),
+        "on-{{.Node.ID}}": (volume_mount("on-{{.Node.ID}}"), None),
+        "of-{{.Task.ID}}": (volume_mount("of-{{.Task.ID}}"), Omission.ANONYMOUS),
         "seed": (volume_mount("seed", read_only=True), Omission.READ_ONLY),
     },
     "bind": {
@@ -74,7 +75,7 @@ PLACES = {
     # These keep no data.
     **{mount_type: {} for mount_type in ("tmpfs", "npipe", "image")},
 }
-"""For each mount type, the mounts by their listed name, and why a replicated service's is omitted."""
+"""For each mount type, the mounts by their listed name, and why each is omitted."""
 
 
 def covered(world):
@@ -110,8 +111,6 @@ def test_tables_have_every_mount_type_and_service_mode():
 @pytest.mark.parametrize("name", [name for places in PLACES.values() for name in places])
 def test_mount_is_covered_or_listed_before_and_after_a_restore(name, mode):
     mount, omission = next(places[name] for places in PLACES.values() if name in places)
-    if omission is None and mode in (Mode.GLOBAL, Mode.GLOBAL_JOB):
-        name, omission = mount.source, Omission.PER_NODE
     world = World(2)
     world.script = lambda task: TaskState.RUNNING
     world.create(replace(with_mounts(db(), mount), mode=MODES[mode]))
@@ -120,12 +119,12 @@ def test_mount_is_covered_or_listed_before_and_after_a_restore(name, mode):
     world.wait(10, step=5)
     world.enable()
     expected = {} if omission is None else {name: omission}
-    assert (covered(world), find_uncovered_data(world.now)) == ([] if omission else [name], expected)
-    report = restore_to_json(world.lose_all_hosts(1).now)
+    names = covered(world)
+    copies = 0 if omission else 2 if mode in (Mode.GLOBAL, Mode.GLOBAL_JOB) else 1
+    assert (len(names), find_uncovered_data(world.now)) == (copies, expected)
+    report = restore_to_json(world.lose_all_hosts(2).now)
     assert report["NotCovered"] == expected
-    assert [(one["Name"], one["State"]) for one in report["Volumes"]] == (
-        [] if omission else [(name, "restoring")]
-    )
+    assert [(one["Name"], one["State"]) for one in report["Volumes"]] == [(one, "restoring") for one in names]
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -167,40 +166,20 @@ def test_image_volume_of_a_stateful_service_is_covered():
     assert (len(covered(world)), find_uncovered_data(world.now)) == (2, {})
 
 
-def test_independent_copies_are_listed_and_not_pinned():
-    world = World()
-    world.deploy(db(), STATELESS)
-    world.enable()
-    world.finish_run()
-    assert (find_uncovered_data(world.now), len(world.now.volumes)) == ({"data": Omission.SEVERAL_NODES}, 0)
-    assert not world.lose_all_hosts(3).mounted
-
-
-def test_existing_cluster_keeps_its_coverage_until_the_noted_command_runs():
+def test_cluster_that_1_1_enabled_covers_named_volumes_without_pinning_them():
     world = World()
     world.deploy(replace(db(), mode=JOB), STATELESS)
     world.enable_as_before()
-    world.enable()
     world.finish_run()
-    assert not world.now.volumes
-    assert [note.remediation.command for note in notes(world).values()] == [
-        "shoal cluster backup run --cover-all"
-    ]
-    (volume,) = restore_to_json(world.lose_all_hosts(1).now)["Volumes"]
-    assert volume["State"] == "no backup"
-    world.send(ControlClusterBackups, action="run", covers_all=True)
-    world.finish_run()
-    assert world.volume().backup is not None
-    assert notes(world) == {}
-    assert world.lose_all_hosts(1).backups.covers_all
+    assert (covered(world), notes(world), [*world.now.volumes]) == (["data@n1"], {}, [])
 
 
 @pytest.mark.parametrize(
     ("disks", "omission", "after_restore"),
     [
         ({"n1": [], "n2": ["data"]}, None, ["restoring"]),
-        ({"n1": ["data"], "n2": ["data"]}, Omission.SEVERAL_NODES, ["no backup"]),
-        ({"n1": ["data"]}, Omission.NOT_LOCATED, ["no backup"]),
+        ({"n1": ["data"], "n2": ["data"]}, None, ["restoring", "pending"]),
+        ({"n1": []}, Omission.UNCONFIRMED, ["no backup"]),
         ({"n1": [], "n2": []}, Omission.NOT_CREATED, []),
     ],
 )
@@ -210,7 +189,7 @@ def test_volume_of_a_service_without_replicas_is_located_by_asking_every_node(di
     world.enable()
     survey(world, disks)
     assert find_uncovered_data(world.now).get("data") == omission
-    assert [volume.primary_node for volume in world.now.volumes.values()] == ([] if omission else ["n2"])
+    assert not world.now.volumes
     assert [one["State"] for one in restore_to_json(world.lose_all_hosts(1).now)["Volumes"]] == after_restore
 
 
@@ -230,7 +209,13 @@ def test_project_directories_are_covered_unless_they_opt_out():
         "/srv/app/logs": Omission.TURNED_OFF,
         "/srv/media": Omission.UNSCHEDULED_PATH,
     }
-    assert notes(world)["cluster_backup_partial"].remediation.command.endswith("@daily /srv/media")
+    assert notes(world)["cluster_backup_partial"].remediation.command.endswith("--host-path /srv/media")
+    world.send(ControlClusterBackups, action="run", host_paths={"/srv/media": True, "/srv/app/file": True})
+    world.finish_run()
+    assert (covered(world), world.problems_found()[-1]) == (
+        ["/srv/app/data", "/srv/media"],
+        "cluster_backup_failed",
+    )
 
 
 class DatabaseBackups(World):
@@ -257,16 +242,13 @@ def test_host_path_of_a_database_is_covered_and_restored(mount):
     assert {one["Name"]: one["State"] for one in report["Volumes"]}["/srv/db"] == "restoring"
 
 
-@pytest.mark.parametrize(
-    ("path", "is_complete"),
-    [("/srv/db", False), ("/srv/{{.Service.Name}}", False), ("/srv/{{.Task.Slot}}", True)],
-)
-def test_host_path_of_a_second_replica_is_covered_or_listed(path, is_complete):
+@pytest.mark.parametrize("path", ["/srv/db", "/srv/{{.Service.Name}}", "/srv/{{.Task.Slot}}"])
+def test_host_path_of_a_second_replica_is_covered(path):
     world = DatabaseBackups(2)
     world.create(postgres(bind(path), replicas=2))
     world.wait(5)
     world.enable()
-    assert (len(covered(world)), not find_uncovered_data(world.now)) == (1 + is_complete, is_complete)
+    assert (len(covered(world)), find_uncovered_data(world.now)) == (2, {})
 
 
 @pytest.mark.parametrize("replicas", [0, 1])
@@ -302,28 +284,9 @@ def test_survey_does_not_pin_the_volume_of_a_stopped_service_that_opts_out():
     assert ([*world.now.volumes], find_uncovered_data(world.now)) == ([], {"named": Omission.TURNED_OFF})
 
 
-@pytest.mark.parametrize(
-    ("other_disk", "omission", "keeps_other_copy"),
-    [([], None, False), (["data"], Omission.SEVERAL_NODES, True), (None, Omission.UNCONFIRMED, False)],
-)
-def test_volume_in_use_is_pinned_only_if_no_other_node_can_have_a_copy(
-    other_disk, omission, keeps_other_copy
-):
+def test_earlier_copy_without_a_claim_is_found_and_covered():
     world = World(2)
     world.deploy(db(replicas=1), STATELESS)
-    (task,) = world.running()
-    (other,) = {*world.now.nodes} - {task.node_id}
     world.enable()
-    survey(world, {task.node_id: ["data"], **({} if other_disk is None else {other: other_disk})})
-    world.finish_run()
-    assert find_uncovered_data(world.now).get("data") == omission
-    if omission:
-        assert not world.now.volumes
-        command = notes(world)["cluster_backup_partial"].remediation.command
-        assert command == "shoal volume set-primary data NODE"
-        if keeps_other_copy:
-            world.deploy(db(replicas=0), STATELESS)
-        world.send(SetVolumePrimary, name="data", node_id=other if keeps_other_copy else task.node_id)
-        world.deploy(db(replicas=1), STATELESS)
-    assert (covered(world), notes(world)) == (["data"], {})
-    assert [one.node_id for one in world.running()] == [other if keeps_other_copy else task.node_id]
+    survey(world, {"n1": ["data"], "n2": ["data"]})
+    assert (covered(world), notes(world), [*world.now.volumes]) == (["data@n1", "data@n2"], {}, [])

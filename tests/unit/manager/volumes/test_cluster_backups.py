@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.diagnostics.checks.storage.cluster_backups import check_cluster_backups
-from manager.volumes.backups import restores
+from manager.volumes.backups import copy_restores, restores
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.volumes.backups.plan import (
     find_runnable_backups,
@@ -95,11 +95,7 @@ class World(StatefulWorld):
         self.finish_volumes(**fields)
         assert plan.is_ready_to_save(self.now, self.backups, self.at.wall)
         errors = [*plan.iter_volume_errors(self.now, self.backups.started_at)]
-        suspect = [*plan.iter_suspect_backups(self.now)]
-        code = plan.ONLY_SUSPECT if suspect and not errors else ""
-        result = VolumeJobResult(
-            id=self.backups.run.id, at=self.at.wall, error="; ".join(errors + suspect), code=code
-        )
+        result = plan.build_result(self.now, self.backups.run.id, errors, at=self.at.wall)
         self.do(*plan.record_run(self.now, result, VolumeBackup(id="state")))
 
     def problems_found(self):
@@ -111,7 +107,7 @@ class World(StatefulWorld):
         source = self.now
         available = [
             RepositoryBackup(name, source.cluster_id, volume.backup)
-            for name, volume in source.volumes.items()
+            for name, volume in {**source.volumes, **source.copies}.items()
             if volume.backup
         ]
         return self.restore_onto(new_hosts, [*earlier, *available], expected=expected)
@@ -152,6 +148,10 @@ class World(StatefulWorld):
                         else restores.plan_switch(self.now, volumes, at=1)
                     )
                 )
+        for copy_id in [copy.id for copy in self.now.copies.values() if copy.restore]:
+            if not names or copy_id in names:
+                finish = copy_restores.plan_failure if error else copy_restores.plan_success
+                self.do(*finish(self.now, self.now.copies[copy_id], error, at=self.at.wall))
         self.plan_restore()
 
 
@@ -174,8 +174,14 @@ def test_schedule_covers_later_volumes_and_lists_the_rest(world):
     world.advance()
     assert world.backups.run is None
     world.advance(DAY)
-    assert [volume.id for volume in find_runnable_backups(world.now)] == ["data", "data.2", "data.3", "later"]
-    assert [*find_uncovered_data(world.now)] == ["/srv/www", "cache", "loose"]
+    assert [volume.id for volume in find_runnable_backups(world.now)] == [
+        "data",
+        "data.2",
+        "data.3",
+        "later",
+        "loose@n2",
+    ]
+    assert [*find_uncovered_data(world.now)] == ["/srv/www", "cache"]
 
 
 def test_run_does_not_count_a_volume_backup_that_started_before_it(world):
@@ -380,8 +386,7 @@ def test_remedies_fit_a_cluster_that_was_restored_onto_one_host():
 
 def test_services_without_a_backup_or_a_matching_node_are_reported():
     world = World()
-    world.enable_as_before()
-    world.deploy(db("loose", name="loose", replicas=1), STATELESS)
+    world.deploy(db("loose", name="loose", replicas=1), Extensions(backup_schedule="off"))
     pinned = {"placement": Placement(constraints=("node.id==n1",))}
     world.deploy(db(name="pinned", replicas=1, template=pinned), service_id="s2")
     new = world.lose_all_hosts(1)

@@ -90,12 +90,11 @@ def test_a_clock_that_was_wrong_does_not_stop_the_backups() -> None:
     assert world.look(DAY + 4 * HOUR) == ["data"]
 
 
-def test_a_volume_that_was_not_sticky_is_from_its_first_backup_on() -> None:
+def test_backup_does_not_make_a_volume_sticky() -> None:
     world = Saving(spec=database("files", sticky=""))
-    assert "files" not in world.now.volumes
     world.look(HOUR)
-    home = world.home("files")
-    assert [task.node_id for task in world.running()] == [home]
+    assert not world.now.volumes
+    assert [*world.now.copies] == [f"files@{task.node_id}" for task in world.running()]
 
 
 def test_the_command_of_a_service_stands_for_its_first_volume() -> None:

@@ -27,7 +27,7 @@ class MissingRepository(Shop):
         async def read_body(*_, **__):
             return {"Access": to_builtins(ACCESS), "Recipient": age.derive_recipient(KEY), **fields}
 
-        await ClusterBackupHandlers(self).enable(SimpleNamespace(query=Query(query), json=read_body))
+        await ClusterBackupHandlers(self, None).enable(SimpleNamespace(query=Query(query), json=read_body))
 
 
 @pytest.mark.parametrize("query", ["", "dryRun=1"])
