@@ -61,6 +61,7 @@ nav:
           - guides/build-images.md
           - guides/secret-stores.md
           - guides/ci.md
+          - guides/test-migrations.md
           - guides/gitops.md
           - guides/rollback.md
           - guides/https.md

@@ -137,13 +137,41 @@ def test_copies_are_restored_in_the_running_cluster_and_that_is_undone(site):
     assert "shop_uploads@w1" in attempt(old, "volume", "restore", "--yes", "shop_uploads", status=1)
     execute("shop_db", "cd /var/lib/postgresql/data; rm marker-*; touch later")
     attempt(old, "volume", "restore", "shop_pg", status=1)
-    assert "--backup former" in attempt(old, "volume", "restore", "--yes", "shop_pg", status=0)
+    attempt(old, "volume", "restore", "--yes", "shop_pg", status=0)
     assert read_markers(old) == site.markers
+    attempt(old, "volume", "restore", "--yes", "--backup", "former", "shop_pg@w1", status=0)
+    assert read_markers(old)["db", None] == ["later"]
+    attempt(old, "volume", "restore", "--yes", "--backup", "former", "shop_pg", status=0)
     execute("shop_files", "rm /data/*; touch /data/later")
     attempt(old, "service", "restore", "--yes", "shop_files", status=0)
     assert read_markers(old) == site.markers
     attempt(old, "service", "restore", "--yes", "--undo", "shop_files", status=0)
     assert execute("shop_files", "ls /data").strip() == "later"
+    attempt(old, "service", "restore", "--yes", "shop_files", status=0)
+
+
+def test_another_stack_gets_the_markers_and_gives_them_back(site):
+    def read(service):
+        return {
+            daemon.name: daemon.engine("exec", container, "ls", "/data").split()
+            for daemon in site.cluster.daemons.values()
+            for container in daemon.engine("ps", "-q", "--filter", f"name={service}").split()
+        }
+
+    old, stack, file = site.old, build_stack(site.srv), site.directory / "copy.json"
+    stack["services"] = {name: stack["services"][name] for name in ("one", "files", "notes")}
+    file.write_text(json.dumps(stack))
+    old.shoal("stack", "deploy", "--detach=false", "--resolve-image=never", "-c", str(file), "copy")
+    restore = ("stack", "restore", "--yes", "--from", "shop", "copy")
+    assert f"{site.srv}/notes" in attempt(old, *restore, status=1)
+    old.shoal("service", "rm", "copy_notes")
+    own, production = read("copy_one"), read("shop_files")
+    assert mentions(attempt(old, *restore, "--dry-run", status=0), "of shop_single", "shop_pg@w1", "no match")
+    attempt(old, *restore, status=0)
+    assert [*read("copy_one").values()] == [site.markers["one", 1]]
+    assert sorted(read("copy_files").values()) == sorted(site.markers["files", slot] for slot in (1, 2))
+    attempt(old, "stack", "restore", "--undo", "--yes", "copy", status=0)
+    assert (read("copy_one"), read("shop_files")) == (own, production)
 
 
 def test_every_marker_is_back_after_the_loss_of_all_hosts(site):

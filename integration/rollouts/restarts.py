@@ -82,7 +82,7 @@ class ServiceRestart(Restart, ServiceUpdate):
 class ServiceRestore(ServiceRestart):
     """The release is in the backup."""
 
-    commands: tuple[str, ...] = ("service restore", "project restore")
+    commands: tuple[str, ...] = ("service restore", "project restore", "stack restore")
     script = f"if [ -e /data/script ]; then . /data/script; else {_RUN_SCRIPT}; fi"
     has_volume = True
     overhead = 10

@@ -47,6 +47,7 @@ EXCUSED = {
     "stack deploy": _STACK_FILE,
     "stack diff": _STACK_FILE,
     "stack pause": _GITOPS,
+    "stack restore": "needs a backup repository. See recovery/test_copy_backups.py",
     "stack unpause": _GITOPS,
 }
 VIEWS = {

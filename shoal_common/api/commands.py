@@ -576,8 +576,14 @@ class RestoreService(_Command, frozen=True, kw_only=True, tag=70):
     """The IDs of recorded backups that the repository doesn't list."""
     no_undo: bool = False
     """See `VolumeRestore.no_undo`."""
+    source: str = ""
+    """The stack that the backups were made from, if it is another one."""
+    source_volumes: Mapping[str, tuple[str, ...]] = {}
+    """The volumes that they were made from, each with the stacks that its backup records."""
 
     def audit_args(self) -> AuditArgs:
+        if self.source:
+            return f"service restore --from {self.source}", ObjectRef(Kind.SERVICE, self.id)
         is_undo = any(backup.id.startswith(PREVIOUS_FILES_ID) for backup in self.backups.values())
         return "service restore --undo" if is_undo else "service restore", ObjectRef(Kind.SERVICE, self.id)
 

@@ -24,6 +24,8 @@ ADDED: dict[str, str] = {
     "command-32 no_undo": "an older leader keeps the replaced data where it can, which is safe",
     "command-60 host_paths": "gated: the manager that receives the request checks it with a dry run",
     "command-61 host_paths": "as for command-60",
+    "command-70 source": "only for checks, which the manager that receives the request makes in a dry run",
+    "command-70 source_volumes": "as for its source",
     "command-70 no_undo": "as for command-32",
 }
 """Each new command (`command-TAG`) or member (`TYPE MEMBER`), and why an older leader cannot mishandle it."""

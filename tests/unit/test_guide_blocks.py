@@ -12,6 +12,7 @@ TESTS = (
     "integration/apps/test_service_restore.py",
     "integration/surroundings/replacement.py",
     "integration/apps/test_gitops_guide.py",
+    "integration/apps/test_migration_guide.py",
     "integration/access/test_staging_guide.py",
     "integration/ingress/test_site_move.py",
     "integration/guides/test_lan_guide.py",

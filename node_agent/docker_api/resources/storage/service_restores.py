@@ -3,11 +3,13 @@
 The job can include further services. It is monitored and canceled through any of its volumes.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from manager.controlapi.control import dry_run_command
+from manager.data.copy_records import BackupUnit
+from manager.queries.backups.other_stacks import Matches, check_separate, match_volumes
 from manager.queries.backups.service_backups import (
     ServiceBackups,
     assign_backups,
@@ -40,6 +42,9 @@ from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.api.storage.volumes import EMPTY_BACKUP, PreviousFiles, ServiceRestore, VolumeBackup
 from shoal_common.text.suggestion import Suggestion
 
+type _Sources = Mapping[Id, BackupUnit] | None
+"""For a restore from another stack, the volume whose backups each volume gets."""
+
 
 class RestoreSelection(Struct, frozen=True, kw_only=True, rename="pascal"):
     at: int | None = None
@@ -57,6 +62,8 @@ class RestoreSelection(Struct, frozen=True, kw_only=True, rename="pascal"):
     """Delete the replaced data instead of keeping it for a day."""
     services: tuple[str, ...] = ()
     """Further services to restore in the same job."""
+    source: str = field(default="", name="From")
+    """Another project or stack whose backups to use."""
 
     def allows(self, backup_id: str, at: int) -> bool:
         return (self.at is None or at <= self.at) and (not self.backups or backup_id in self.backups)
@@ -86,16 +93,24 @@ class ServiceRestoreHandlers:
             for name in (request.params["id"], *selection.services)
         )
         services: dict[Id, Service] = {service.id: service for service in named}
+        source, matches = "" if selection.undo else selection.source, None
+        if source:
+            check_separate(visible, services.values(), source)
+            matches = match_volumes(visible, services.values(), source)
+        sources = None if matches is None else matches.sources
         available = () if selection.undo else await self._list_backups("")
-        first, *others = parts = select_parts(visible, services.values(), available, selection)
+        first, *others = parts = select_parts(visible, services.values(), available, selection, sources)
         backups = {name: backup for part in parts for name, backup in part.backups.items()}
         _check_confirmed(selection, {backup.id for backup in backups.values()})
         selections, missing = dict[str, BackupSelection](), list[str]()
         for service in () if selection.undo else services.values():
-            selections |= _select_own_backups(visible, service, available, selection)
-            missing += list_missing_backups(
-                _select_own_backups(visible, service, available, RestoreSelection())
-            )
+            selections |= _select_backups(visible, service, available, selection, sources)
+            if not source:
+                missing += list_missing_backups(
+                    _select_backups(visible, service, available, RestoreSelection())
+                )
+        origins = {entry.backup.id: entry for entry in available if source}
+        used = {name: origins[one.id] for name, one in backups.items() if one.id in origins}
         command = RestoreService(
             request_id=self._swarm.generate_id(),
             id=first.id,
@@ -105,6 +120,8 @@ class ServiceRestoreHandlers:
             no_undo=selection.no_undo,
             others=tuple(others),
             missing_backups=tuple(missing),
+            source=source,
+            source_volumes={entry.volume: entry.stacks or () for entry in used.values()},
         )
         snapshot, job_id = await self._unfiltered.read(), ""
         scoped = AsUser(person=self._user, command=command) if self._user else command
@@ -118,6 +135,7 @@ class ServiceRestoreHandlers:
             {
                 "Name": name,
                 "Node": get_node_name(snapshot, units[name].primary_node),
+                **({"Source": used[name].volume} if name in used else {}),
                 **({} if backup == EMPTY_BACKUP else {"Backup": backup_to_json(backup, units[name])}),
             }
             for name, backup in sorted(backups.items())
@@ -129,6 +147,11 @@ class ServiceRestoreHandlers:
             + ", ".join(names)
             for name, names in shared.items()
         )
+        selection_warnings = (
+            (*iter_selection_warnings(snapshot, selections), *warn_changed_settings(visible, backups))
+            if matches is None
+            else _warn_about_source(source, matches, selections)
+        )
         return json_response(
             {
                 "ID": job_id,
@@ -139,11 +162,27 @@ class ServiceRestoreHandlers:
                 "Warnings": [
                     *warnings,
                     *sharing_warnings,
-                    *iter_selection_warnings(snapshot, selections),
-                    *warn_changed_settings(visible, backups),
+                    *selection_warnings,
                 ],
             }
         )
+
+
+def _warn_about_source(
+    source: str, matches: Matches, selections: Mapping[str, BackupSelection]
+) -> Iterator[str]:
+    """Recommend no restore by a volume's name, which would be that of the source."""
+    yield from matches.warnings
+    for name, (backup, skipped) in selections.items():
+        origin = describe_volume(matches.sources[name].id)
+        if backup is None:
+            yield f"{origin} of {source} has no backup, so {name} doesn't get its data"
+        elif backup.suspect_reason:
+            yield f"backup {backup.id} of {origin} may be unusable: {backup.suspect_reason}"
+        if skipped is not None:
+            hint = "" if skipped.is_missing else ". To use it, add --latest"
+            yield f"the newer backup {skipped.backup.id} of {origin} is skipped: {skipped.reason}{hint}"
+    yield f"databases get the passwords of {source}, while the services keep their own settings"
 
 
 def select_parts(
@@ -151,6 +190,7 @@ def select_parts(
     services: Collection[Service],
     available: Sequence[RepositoryBackup],
     selection: RestoreSelection,
+    sources: _Sources = None,
 ) -> list[ServiceRestore]:
     """Select what each service gets, those with something to restore first. Pure.
 
@@ -174,7 +214,9 @@ def select_parts(
     else:
         for service in ordered:
             try:
-                selected[service.id] = select_service_backups(snapshot, service, available, selection)
+                selected[service.id] = select_service_backups(
+                    snapshot, service, available, selection, sources
+                )
             except NotFound as error:
                 selected[service.id] = ServiceBackups({})
                 errors.append(error)
@@ -199,15 +241,29 @@ def _check_confirmed(selection: RestoreSelection, selected_ids: Collection[str])
 
 
 def select_service_backups(
-    snapshot: Snapshot, service: Service, available: Sequence[RepositoryBackup], selection: RestoreSelection
+    snapshot: Snapshot,
+    service: Service,
+    available: Sequence[RepositoryBackup],
+    selection: RestoreSelection,
+    sources: _Sources = None,
 ) -> ServiceBackups:
     """Select what each volume of the service gets. Pure. Raises NotFound."""
     volumes = list_service_units(snapshot, service)
-    own = get_selected_backups(_select_own_backups(snapshot, service, available, selection))
+    own = get_selected_backups(_select_backups(snapshot, service, available, selection, sources))
     selected = assign_backups(snapshot, service, own)
     if selected.backups:
         return selected
     name = service.spec.name
+    if sources is not None:
+        problem = "no matching volume with a backup" + (
+            "" if selection.at is None else " from before that time"
+        )
+        raise NotFound(
+            f"{selection.source} has {problem}. Volumes match if the same service mounts them at the same "
+            f"path. List the backups with `{Suggestion('volume backups')}`",
+            code="no_backup",
+            service=name,
+        )
     if not volumes:
         raise NotFound(
             f"service {name} has no data in local volumes, so there is nothing to restore",
@@ -223,24 +279,29 @@ def select_service_backups(
     )
 
 
-def _select_own_backups(
-    snapshot: Snapshot, service: Service, available: Sequence[RepositoryBackup], selection: RestoreSelection
+def _select_backups(
+    snapshot: Snapshot,
+    service: Service,
+    available: Sequence[RepositoryBackup],
+    selection: RestoreSelection,
+    sources: _Sources = None,
 ) -> dict[str, BackupSelection]:
     allowed = [entry for entry in available if selection.allows(entry.backup.id, entry.backup.at)]
     # The volumes' records say nothing about the backups of an unrelated cluster.
     related = ("", snapshot.cluster_id, *(snapshot.cluster.predecessors if snapshot.cluster else ()))
     use_latest = selection.latest or selection.swarm not in related
     return {
-        volume.id: select_backup(
+        unit.id: select_backup(
             snapshot,
-            volume.id,
-            list_volume_history(snapshot, volume.id, allowed, selection.swarm),
+            origin.id,
+            list_volume_history(snapshot, origin.id, allowed, selection.swarm),
             use_latest=use_latest,
             expects_last=not selection.swarm
-            and volume.backup is not None
-            and selection.allows(volume.backup.id, volume.backup.at),
+            and origin.backup is not None
+            and selection.allows(origin.backup.id, origin.backup.at),
         )
-        for volume in list_service_units(snapshot, service)
+        for unit in list_service_units(snapshot, service)
+        if (origin := unit if sources is None else sources.get(unit.id)) is not None
     }
 
 

@@ -1,4 +1,4 @@
-"""`project backup` and `project restore`: the data of all services of a project at once."""
+"""`project backup`, `project restore` and `stack restore`: the data of all services at once."""
 
 from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
@@ -6,7 +6,7 @@ from shoal.cli.commands.projects.project import (
     fetch_selected_project,
     select_targets,
 )
-from shoal.cli.commands.services.service_restore import RESTORE_FLAGS, restore_services
+from shoal.cli.commands.services.service_restore import FROM, RESTORE_FLAGS, restore_services
 from shoal.cli.commands.volumes.volume_backup import back_up_together
 from shoal.cli.framework.command import Command, Waits
 from shoal.cli.prompts import YES
@@ -14,7 +14,8 @@ from shoal.cli.session import Session
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import ParsedArguments
 from shoal.client.flags.service import DETACH
-from shoal.deploy.deployed import DeployedProject
+from shoal.deploy.deployed import DeployedProject, fetch_deployed_project
+from shoal.deploy.stack_name import validate_stack_name
 from shoal.deploy.summary import select_volumes
 from shoal_common.text.suggestion import Suggestion
 
@@ -54,6 +55,15 @@ def _restore(session: Session, parsed: ParsedArguments) -> None:
     restore_services(session, names, parsed.flags, subject=("project", project.name), undo=undo)
 
 
+def _restore_stack(session: Session, parsed: ParsedArguments) -> None:
+    name = validate_stack_name(parsed.args[0])
+    if not (services := fetch_deployed_project(session, name).services):
+        raise CliError(f"nothing found in stack: {name}")
+    names = [service["Spec"]["Name"] for service in services.values()]
+    undo = Suggestion("stack restore --undo", name)
+    restore_services(session, names, parsed.flags, subject=("stack", name), undo=undo)
+
+
 backup = Command(
     "backup",
     _backup,
@@ -67,6 +77,15 @@ restore = Command(
     _restore,
     help="Restore the project's volumes from backups",
     arguments="[SERVICE...]",
-    flags=(*RESTORE_FLAGS, *PROJECT_FLAGS),
+    flags=(FROM, *RESTORE_FLAGS, *PROJECT_FLAGS),
+    waits=Waits.SERVICES,
+)
+stack_restore = Command(
+    "restore",
+    _restore_stack,
+    help="Restore a stack's volumes from backups",
+    arguments="STACK",
+    flags=(FROM, *RESTORE_FLAGS),
+    complete="stack",
     waits=Waits.SERVICES,
 )

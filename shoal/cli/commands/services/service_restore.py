@@ -24,6 +24,7 @@ from shoal.client.errors import CliError, UsageError
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.flags.service import DETACH
 from shoal.client.flags.timestamps import parse_timestamp
+from shoal.deploy.stack_name import validate_stack_name
 from shoal_common.text.escape import escape_control_chars
 from shoal_common.text.humanize import join_names
 from shoal_common.text.suggestion import Suggestion
@@ -48,6 +49,9 @@ def restore_services(
         raise CliError(
             "this manager cannot restore several services together. Upgrade it, or name one service"
         )
+    is_copied = any("Source" in volume for volume in preview["Volumes"])
+    if "From" in selection and not selection["Undo"] and not is_copied:
+        raise CliError("this manager cannot restore another project's backups. Upgrade it")
     _print_preview(session, preview)
     if flags.is_enabled("dry-run"):
         return
@@ -80,6 +84,8 @@ def _parse_selection(flags: Flags) -> Json:
         raise UsageError("--undo cannot be combined with --swarm.")
     if flags.is_enabled("latest"):
         selection["Latest"] = True
+    if "from" in flags:
+        selection["From"] = validate_stack_name(flags.text("from"))
     if "at" in flags:
         try:
             seconds = parse_timestamp(flags.text("at"))
@@ -93,12 +99,14 @@ def _parse_selection(flags: Flags) -> Json:
 def _print_preview(session: Session, preview: Json) -> None:
     for volume in preview["Volumes"]:
         content = describe_restore_source(volume["Backup"]) if "Backup" in volume else "starts empty"
-        print_wrapped(session, f"{volume['Name']} on {volume['Node']}: {content}")
+        origin = f", of {volume['Source']}" if "Source" in volume else ""
+        print_wrapped(session, f"{volume['Name']} on {volume['Node']}: {content}{origin}")
     if preview["SourceReplica"] and len(preview["Volumes"]) > 1:
         session.print_line(f"Source replica: {preview['SourceReplica']:d}")
     session.report_warnings(preview)
 
 
+FROM = Flag("from", TEXT, "Use the backups of this other project or stack", complete="stack")
 RESTORE_FLAGS = (
     Flag("at", TEXT, 'Use the last backup before this time (e.g. 2h, "yesterday 14:00")'),
     DETACH,

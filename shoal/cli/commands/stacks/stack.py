@@ -181,6 +181,11 @@ group = CommandGroup(
             "shoal.cli.commands.stacks.stack_gitops", "pause", "Pause GitOps deployments for a stack"
         ),
         "ps": ps,
+        "restore": LazyCommand(
+            "shoal.cli.commands.projects.project_backup",
+            "stack_restore",
+            "Restore a stack's volumes from backups",
+        ),
         "rm": rm,
         "rollback": LazyCommand(
             "shoal.cli.commands.stacks.stack_revisions", "rollback", "Restore a previous revision of a stack"

@@ -231,6 +231,7 @@ LINES: dict[str, tuple[str, ...]] = {
     "service rebuild": ("-d -y id1 2",),
     "project backup": ("-d -p a",),
     "project restore": ("-d -y -p a",),
+    "stack restore": ("-d -y a", "--dry-run --from b a"),
     "service restore": ("-d -y a", "--dry-run --undo a"),
     "service rm": ("a",),
     "service rollback": ("-d a",),

@@ -69,9 +69,13 @@ class Shop(RestoreWorld):
         async def read_body(*_, **__):
             return body
 
-        swarm = TeamSwarm(self, get_user_scope(self.now.cluster, user))
-        request = SimpleNamespace(params={"id": service}, query=Query(query), json=read_body)
-        response = await ServiceRestoreHandlers(swarm, swarm.backups, self, user).restore(request)
+        handlers = ServiceRestoreHandlers(self, self.list_backups)
+        if user:
+            swarm = TeamSwarm(self, get_user_scope(self.now.cluster, user))
+            handlers = ServiceRestoreHandlers(swarm, swarm.backups, self, user)
+        response = await handlers.restore(
+            SimpleNamespace(params={"id": service}, query=Query(query), json=read_body)
+        )
         return json.loads(response.body)
 
 

@@ -88,6 +88,7 @@ DOCUMENTED_ROUTES = {
     "volume backup": "POST /shoal/volumes/{name}/backup",
     "volume restore": "POST /shoal/volumes/{name}/restore",
     "service restore": "POST /shoal/services/{id}/restore",
+    "stack restore": "POST /shoal/services/{id}/restore",
     "team add": "PUT /shoal/teams/{name}/members/{person}",
     "team remove": "DELETE /shoal/teams/{name}/members/{person}",
     "stack deploy --git": "POST /shoal/stacks/{name}/repository",

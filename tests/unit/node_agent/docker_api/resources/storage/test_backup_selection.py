@@ -11,7 +11,7 @@ from manager.volumes.backups.plan import record_backup
 from node_agent.docker_api.http.messages import Query
 from node_agent.docker_api.resources.storage.service_restores import (
     RestoreSelection,
-    _select_own_backups,
+    _select_backups,
     select_service_backups,
 )
 from node_agent.docker_api.resources.storage.volume_backups import (
@@ -58,7 +58,7 @@ def select_for_volume(world, available):
 
 def select_for_service(world, available, **fields):
     arguments = (world.now, world.now.services["s1"], available, RestoreSelection(**fields))
-    selection = _select_own_backups(*arguments)["data"]
+    selection = _select_backups(*arguments)["data"]
     assert select_service_backups(*arguments).backups == {"data": selection.backup}
     return selection
 
