@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
+from urllib.parse import urlencode
 
 import msgspec
 
@@ -124,9 +125,14 @@ class TeamContainerHandlers:
         return await self.proxy(request)
 
     async def top(self, request: ApiRequest) -> Response:
-        if not _PLAIN_PS_OPTIONS.issuperset(value for _, value in request.query.pairs):
+        """List a container's processes. The engine gets only the options that were checked."""
+        options = request.query.get("ps_args")
+        await self._swarm.authorize_container_read(request.params["id"])
+        if options not in _PLAIN_PS_OPTIONS:
             await self._swarm.authorize_container_access(request.params["id"])
-        return await self.proxy_read(request)
+        return await self._route_to_container(
+            request, EnginePassthrough(query=urlencode({"ps_args": options}))
+        )
 
     async def proxy_read(self, request: ApiRequest) -> Response:
         """Proxy a request for process output. Raises Forbidden if the task has other teams' secrets."""

@@ -143,7 +143,7 @@ async def test_container_reveals_its_environment_only_to_those_who_can_exec(tmp_
     async with access_rig(tmp_path) as rig:
         status, response = await rig.send(user, "GET", f"/containers/{tenant.container}/json")
         assert (status, find_values(response, tenant)) == (200, set())
-        for options in ("eww", "-o+pid,environ", "aux+e", "aux&ps_args=eww"):
+        for options in ("eww", "-o+pid,environ", "aux+e", "eww&ps_args=aux"):
             assert (await rig.send(user, "GET", f"/containers/{tenant.container}/top?ps_args={options}"))[
                 0
             ] == 403
