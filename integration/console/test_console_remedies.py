@@ -213,3 +213,15 @@ def test_a_stack_is_removed_while_the_node_with_its_data_is_down(page, manager, 
     page.get_by_role("button", name="Remove, lost_data").click()
     page.get_by_role("button", name="Remove lost_data", exact=True).click()
     wait_until(lambda: "lost_data" not in worker.engine("volume", "ls"), what="the data is removed")
+
+
+def test_earlier_tasks_are_loaded_only_by_the_page_that_shows_them(page, first):
+    flags = ("--no-resolve-image", "--stop-grace-period=0s", "--update-monitor=1ms")
+    first.shoal("service", "create", *flags, "--name=twice", "shoal-lab", "sleep", "1000")
+    first.shoal("service", "update", "--no-resolve-image", "--force", "twice")
+    with page.expect_response(lambda response: "/api/tasks" in response.url) as listed:
+        page.goto("/services/twice")
+    service = first.get("/services/twice")["ID"]
+    states = [task["Status"]["State"] for task in listed.value.json() if task["ServiceID"] == service]
+    assert states == ["running"]
+    expect(page.locator("table[aria-label='Previous tasks'] tbody tr")).to_have_count(1)

@@ -23,7 +23,7 @@ from shoal_common.aio.time_slicing import Steps, iter_batches, run_with_pauses
 from shoal_common.api.errors import InvalidArgument, NotFound
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task
-from shoal_common.api.states import Kind
+from shoal_common.api.states import Kind, TaskState
 
 _DESIRED_STATES = ("running", "shutdown", "accepted", "ready", "complete", "remove")
 
@@ -44,12 +44,15 @@ class TaskHandlers:
         """List the tasks that match Docker's filters, in creation order.
 
         The Shoal extension `brief` omits their specs, and `current` the ended tasks that have a successor.
+        `notable` omits those only from slots in which no task has ended by itself.
         """
         filters = request.query.get_filters(
             "id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"
         )
         snapshot = await self._swarm.read()
-        select = _iter_current_tasks if request.query.get_bool("current") else _iter_all_tasks
+        select = _iter_notable_tasks if request.query.get_bool("notable") else _iter_all_tasks
+        if request.query.get_bool("current"):
+            select = _iter_current_tasks
         candidates = chain.from_iterable(select(snapshot, key) for key in _select_services(filters, snapshot))
         matches = _build_predicate(filters, snapshot, self._swarm.node_id) if filters else None
         tasks = await run_with_pauses(_filter_and_sort(candidates, matches))
@@ -99,6 +102,15 @@ def _iter_current_tasks(snapshot: Snapshot, service_id: Id) -> Iterator[Task]:
     yield from live
     ended = snapshot.select_tasks(service_id, lambda task: task.state.is_terminal)
     yield from (task for task in ended if slot_of(task) not in active)
+
+
+def _iter_notable_tasks(snapshot: Snapshot, service_id: Id) -> Iterable[Task]:
+    """Omit the history of each slot that has an active task, if the managers have shut all of it down."""
+    tasks = [*snapshot.select_tasks(service_id, lambda task: task.state is not TaskState.SHUTDOWN)]
+    quiet = {slot_of(task) for task in tasks if task.is_desired}
+    quiet -= {slot_of(task) for task in tasks if task.state.is_terminal}
+    stopped = snapshot.select_tasks(service_id, lambda task: task.state is TaskState.SHUTDOWN)
+    return [*tasks, *(task for task in stopped if slot_of(task) not in quiet)]
 
 
 def _build_predicate(filters: Filters, snapshot: Snapshot, local_node_id: str) -> Callable[[Task], bool]:

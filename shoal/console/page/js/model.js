@@ -11,10 +11,10 @@ import { reasonText } from "./words.js";
 
 /**
  * The lists of a model, the largest first, as index.html requests it before this module is loaded. `brief`
- * leaves out four fifths of the data of 5,000 tasks.
+ * leaves out four fifths of a task's data, and `notable` the earlier tasks that only `withHistory` reads.
  */
 const LISTS = {
-  tasks: "/tasks?brief=1",
+  tasks: "/tasks?brief=1&notable=1",
   services: "/services",
   nodes: "/nodes",
   networks: "/networks",
@@ -196,6 +196,8 @@ export const nodeName = (model, id) => model.nodes.get(id)?.Description?.Hostnam
 export function createModel({ api, live, goesOn = false }) {
   const listeners = new Set();
   const removed = new Set();
+  /** For each user of `withHistory`: {services, gone}. `gone`: the tasks that were removed during the request. */
+  const histories = new Set();
   const begun = Date.now();
   let led = 0;
   let checked = begun; // the times of the last sign of a leader, and of the last look for silence
@@ -236,6 +238,7 @@ export function createModel({ api, live, goesOn = false }) {
         }),
       );
       follow();
+      histories.forEach(readHistory);
     } catch (refused) {
       lose(refused, start);
     }
@@ -281,6 +284,7 @@ export function createModel({ api, live, goesOn = false }) {
     }
     for (const event of events) {
       if (event.Action === "remove" && event.Type !== "task") removed.add(event.Actor.ID);
+      else if (event.Action === "remove") histories.forEach(({ gone }) => gone?.add(event.Actor.ID));
     }
     if (now.swarm && next.swarm !== now.swarm) return start(); // another swarm, whose index starts again
     if (
@@ -293,6 +297,19 @@ export function createModel({ api, live, goesOn = false }) {
       become(next);
     }
     for (const one of now.stale) readOne(...one.split("/"));
+  }
+
+  async function readHistory(history) {
+    const gone = (history.gone = new Set());
+    const filters = encodeURIComponent(JSON.stringify({ service: history.services }));
+    const found = await api.get(`/tasks?brief=1&filters=${filters}`).catch(() => []);
+    if (history.gone === gone) history.gone = undefined;
+    const earlier = found
+      .filter(
+        ({ ID: id, Status: status }) => status.State === "shutdown" && !now.tasks.has(id) && !gone.has(id),
+      )
+      .map((task) => [task.ID, taskOf(task, now.services)]);
+    if (earlier.length) become({ ...now, tasks: new Map([...earlier, ...now.tasks]) });
   }
 
   async function readOne(kind, id) {
@@ -341,6 +358,13 @@ export function createModel({ api, live, goesOn = false }) {
     listen(listener) {
       listeners.add(listener);
       return () => listeners.delete(listener);
+    },
+    /** Add all earlier tasks of these services. Returns the function to call once they are no longer needed. */
+    withHistory(services) {
+      const history = { services };
+      histories.add(history);
+      readHistory(history);
+      return () => histories.delete(history);
     },
     start,
     /** Ask for nothing more until the next `start`. */

@@ -267,8 +267,10 @@ function showService(place, { ID: id, Spec: { Name: name } }, { model, api, live
   if (parameters.press) pressAsked(buttons, parameters.press);
   if (parameters.show === "why") why.want();
   const end = model.listen(paced(draw));
+  const endHistory = model.withHistory([id]);
   return () => {
     end();
+    endHistory();
     tasks.leave();
     log.leave();
     day.leave();

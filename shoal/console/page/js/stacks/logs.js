@@ -12,6 +12,8 @@ export function createStackLog({ live, model }, stack) {
   let services = [];
   let chosen = "";
   let isOpen = false;
+  /** @type {(() => void) | undefined} */
+  let endHistory;
   /** @param {string} name */
   const shorten = (name) => (name.startsWith(`${stack}_`) ? name.slice(stack.length + 1) : name);
   const view = createLogView({
@@ -28,11 +30,21 @@ export function createStackLog({ live, model }, stack) {
       return task ? `${shorten(task.name)}.${task.slot || host}` : `task on ${host}`;
     },
   });
+  /** The lines of earlier tasks need their names. */
+  function watch() {
+    endHistory?.();
+    endHistory = services.length ? model.withHistory(services.map(({ id }) => id)) : undefined;
+    view.watch(chosen);
+  }
+
   return {
     element: view.element,
-    end: view.leave,
+    end() {
+      endHistory?.();
+      view.leave();
+    },
     open() {
-      if (!isOpen && services.length) view.watch(chosen);
+      if (!isOpen && services.length) watch();
       isOpen = true;
       view.reveal();
     },
@@ -42,7 +54,7 @@ export function createStackLog({ live, model }, stack) {
       services = latest.map(({ id, name }) => ({ id, name })).sort((a, b) => a.name.localeCompare(b.name));
       if (before === services.map(({ id }) => id).join()) return;
       if (!services.some(({ id }) => id === chosen)) chosen = "";
-      if (isOpen) view.watch(chosen);
+      if (isOpen) watch();
       view.offer(services.map(({ id, name }) => [id, shorten(name)]));
     },
   };
