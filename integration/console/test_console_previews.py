@@ -61,7 +61,7 @@ def expect_dry_run(form: Locator, manager: Daemon, *flags: str) -> dict[str, str
     text = manager.shoal("node", "update", "--availability=drain", "--dry-run", *flags, "w1")
     places = {}
     for task, outcome in re.findall(r"^  (\S+\.\d) +(.*)", text, re.MULTILINE):
-        line = form.locator(".line", has_text=task)
+        line = form.locator(".line:not(.copies)", has_text=task)
         if move := re.match(r"rescheduled to (\w+)( without the data in \w+)?", outcome):
             expect(line).to_contain_text(f"will move to {move[1]}{move[2] or ''}.")
             places[task] = move[1]
@@ -85,7 +85,11 @@ def test_drain_preview_matches_the_dry_run_and_the_outcome(page: Page, manager: 
 
     set_availability(manager, "active", "m2")  # the open form follows
     page.get_by_label("Move volumes").uncheck()
-    assert expect_dry_run(form, manager) == {"notes.1": "", "tied.1": "", "plain.1": "m2"}
+    assert expect_dry_run(form, manager, "--move-volumes=false") == {
+        "notes.1": "",
+        "tied.1": "",
+        "plain.1": "m2",
+    }
     expect(form).not_to_contain_text(re.compile(r"will move to \w+ without the data"))
     page.get_by_label("Move volumes").check()
     places = expect_dry_run(form, manager, "--move-volumes")
@@ -101,6 +105,24 @@ def test_drain_preview_matches_the_dry_run_and_the_outcome(page: Page, manager: 
     form = open_form(page, "w1", "Remove")
     expect(form).to_contain_text("The data in tied is on this node")
     expect(form).not_to_contain_text("notes")
+
+
+def test_drain_form_names_the_data_of_stopped_services_and_anonymous_volumes(
+    page: Page, manager: Daemon
+) -> None:
+    set_availability(manager, "pause", "m1", "m2")
+    create(manager, "stopped", "--mount=type=volume,source=archive,target=/data")
+    manager.shoal("service", "scale", "stopped=0")
+    set_availability(manager, "active", "m2")
+    form = open_form(page, "w1", "Drain")
+    expect(form).to_contain_text("Data that moves to m2: volume archive of stopped.1")
+    page.get_by_label("Move volumes").uncheck()
+    expect(form.locator(".copies", has_text="archive")).to_contain_text("stays on this node")
+
+    set_availability(manager, "pause", "m2")
+    create(manager, "wiki", "--mount=type=volume,target=/pages")
+    set_availability(manager, "active", "m2")
+    expect(form).to_contain_text("wiki.1 will move to m2 without the data in the anonymous volume at /pages")
 
 
 @pytest.mark.soak

@@ -407,7 +407,9 @@ def test_an_only_replica_keeps_its_files_without_a_label(manager: Daemon) -> Non
     there = str(manager.get(f"/nodes/{home}")["Description"]["Hostname"])
     manager.docker("service", "update", "--detach", "--env-add", "A=1", "wiki")
     wait_for_starts(2)
-    manager.docker("node", "update", "--availability", "drain", there)
+    manager.docker(
+        "node", "update", "--availability", "drain", "--label-add=io.shoal.drain-volumes=keep", there
+    )
     wait_until(saying(manager, ("volume move wiki",), "service", "why", "wiki"), what="it waits")
     manager.shoal("node", "update", "--availability", "active", there)
     wait_for_starts(3)
@@ -438,7 +440,7 @@ def test_a_database_stays_with_its_volume_through_a_drain_an_update_and_a_new_st
     manager.wait_running("keep_db", 1)
     [home] = places(manager, "keep_db")
     there = str(manager.get(f"/nodes/{home}")["Description"]["Hostname"])
-    manager.shoal("node", "update", "--availability", "drain", there)
+    manager.shoal("node", "update", "--availability", "drain", "--move-volumes=false", there)
     waits = ("keep_data", there, "drained")
     wait_until(saying(manager, waits, "service", "why", "keep_db"), what="it waits")
     manager.shoal("node", "update", "--availability", "active", there)

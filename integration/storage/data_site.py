@@ -152,7 +152,9 @@ class Site:
         wait_until(lambda: state_of(self.manager, "w1") == state, what=f"the worker is {state}")
 
     def set_availability(self, node: str, availability: str) -> None:
-        self.manager.docker("node", "update", "--availability", availability, node)
+        """A drain leaves the volumes, so that the databases wait for their node."""
+        flags = ["--label-add=io.shoal.drain-volumes=keep"] if availability == "drain" else []
+        self.manager.docker("node", "update", "--availability", availability, *flags, node)
 
     # -- databases -------------------------------------------------------------------------------------------
     def deploy_all(self) -> None:

@@ -39,7 +39,8 @@ class Site:
 
     def set_availability(self, **nodes):
         for node, availability in nodes.items():
-            self.manager.docker("node", "update", f"--availability={availability}", node)
+            flags = ["--label-add=io.shoal.drain-volumes=keep"] if availability == "drain" else []
+            self.manager.docker("node", "update", f"--availability={availability}", *flags, node)
 
     def write_file(self, services, **volume):
         names = {mount.partition(":")[0] for service in services.values() for mount in service["volumes"]}

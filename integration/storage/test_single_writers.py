@@ -59,7 +59,7 @@ class Site:
         self._next_port = count(5500)
 
     def set_availability(self, node, availability):
-        self.manager.shoal("node", "update", "--availability", availability, node)
+        self.manager.shoal("node", "update", "--availability", availability, "--move-volumes=false", node)
 
     def cut_off(self):
         self.set_availability("m1", "active")

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from testkit.assertions import fails_with
+from testkit.assertions import fails_with, mentions
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.waits import wait_until
 
@@ -79,6 +79,30 @@ def test_a_volume_moves_with_its_task_and_back_and_leaves_a_drained_node(
     last = counted(manager)
     assert last == list(range(1, len(last) + 1))
     assert len(last) >= len(after)
+
+
+def test_drain_carries_only_what_is_within_the_limit_and_names_what_it_leaves(manager, cluster, counter):
+    drain = ("node", "update", "--availability", "drain")
+    wait_until(lambda: counted(manager), what="the task has counted")
+    assert mentions(manager.shoal(*drain, "--dry-run", counter.name), "volume count of counter.1 moves to")
+    assert "moves to" not in manager.shoal(*drain, "--dry-run", "--move-volumes=false", counter.name)
+    manager.shoal("swarm", "update", "--carry-limit", "1KB")
+    try:
+        assert mentions(manager.shoal(*drain, "--dry-run", counter.name), "stays", "--carry-limit")
+        manager.docker(*drain, counter.name)
+        problem, _ = wait_until(lambda: manager.problems("volume_drain_blocked"), what="the drain gives up")
+        assert mentions(problem["Reason"], "--carry-limit")
+        wait_until(lambda: not manager.tasks("counter"), what="the task is drained")
+        manager.shoal(*drain, "--move-volumes", counter.name)
+    finally:
+        manager.shoal("swarm", "update", "--carry-limit", "5GB")
+    other = home(manager, cluster)
+    assert other is not counter
+    manager.docker("node", "update", "--availability", "active", counter.name)
+    manager.shoal(*drain, "--detach=false", other.name)
+    assert home(manager, cluster) is counter
+    numbers = counted(manager)
+    assert numbers == list(range(1, len(numbers) + 1))
 
 
 def test_directory_that_two_nodes_share_is_not_removed_as_a_stale_copy(manager, tmp_path):

@@ -203,10 +203,13 @@ def find_stranded_data(snapshot: Snapshot, task: Task) -> StrandedData | None:
     stranded: dict[str, Node] = {}
     for data in describe_task_data(snapshot, task) if task.status.new_volumes else ():
         # If a new volume has a record, the user has deliberately discarded its old data.
-        if data.name not in task.status.new_volumes or data.volume is not None:
+        is_discarded = data.volume is not None and not (data.volume.is_advisory and data.declines)
+        if data.name not in task.status.new_volumes or is_discarded:
             continue
         if (claim := find_claim(snapshot, task.service_id, task.slot, data)) is not None:
-            left = [node_id for node_id in (*claim.earlier, claim.node_id) if node_id != task.node_id]
+            primary = "" if data.volume is None else data.volume.primary_node
+            copies = (copy or primary for copy in (*claim.earlier, claim.node_id))
+            left = [node_id for node_id in copies if node_id != task.node_id]
             # A replica that was scaled away or removed in between isn't expected to find its files.
             nodes = {other.node_id for other in snapshot.tasks_of_slot(task.service_id, task.slot)}
             if left and left[-1] in nodes and left[-1] in snapshot.nodes:
@@ -274,13 +277,13 @@ def is_in_use(snapshot: Snapshot, volume: Volume, copy: StaleCopy) -> bool:
     )
 
 
-def find_fenced_nodes(snapshot: Snapshot, volume: Volume) -> dict[Id, str]:
+def find_fenced_nodes(snapshot: Snapshot, volume: Volume, *, accepts_older: bool = False) -> dict[Id, str]:
     """Return the nodes whose copy no task may mount, each with what that copy is."""
     fenced: dict[Id, str] = {}
     for copy in volume.stale_copies:
         # The same path on two nodes can be one directory.
         is_shared = copy.separation is Separation.SHARED and copy.compared_with == volume.primary_node
-        if is_shared and is_host_path(volume.id):
+        if (is_shared and is_host_path(volume.id)) or (accepts_older and copy.is_whole):
             continue
         holder = snapshot.nodes.get(copy.node_id)
         nodes = snapshot.nodes.values() if holder is None or holder.has_left else (holder,)

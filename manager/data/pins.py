@@ -58,7 +58,7 @@ from shoal_common.api.storage.claims import PRIMARY_COPY, Claim
 from shoal_common.api.storage.databases import has_one_replica, list_server_mounts
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.api.storage.volume_options import get_host_path
-from shoal_common.api.storage.volumes import DRAIN_VOLUMES
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES, MOVE_VOLUMES
 
 _WITHOUT_PRIMARY_COPY = frozenset({Reason.GLOBAL, Reason.HOST_PATH})
 
@@ -75,8 +75,10 @@ def uses_primary_copy(
         return True
     if volume is None or data.reason in _WITHOUT_PRIMARY_COPY:
         return False
-    is_relocating = volume.move is not None or volume.restore is not None
-    if data.declines and not is_relocating:
+    is_relocating = (
+        volume.move is not None or volume.restore is not None or _goes_along(snapshot, data, volume)
+    )
+    if not is_relocating and (data.declines or (not data.stays and pins_nobody(snapshot, volume))):
         return False
     if volume.is_blocked and _may_open_primary_copy(snapshot, service_id, slot, volume):
         return True
@@ -95,15 +97,36 @@ def uses_primary_copy(
         return False
     if service is None or not has_replicas(service):
         return True
-    primary = snapshot.nodes.get(volume.primary_node)
-    if copy == PRIMARY_COPY and primary is not None and is_draining_volumes(primary):
-        return True
     is_server = bool(list_server_mounts(template.spec.container))
     if volume.replica is not None and not is_server:
         return True  # its own copy would have no replica
     if not has_one_replica(service.spec) and not (is_server and slot == 1):
         return False
     return (copy == PRIMARY_COPY and not is_server) or not _has_rival(snapshot, service, data, volume)
+
+
+def _goes_along(snapshot: Snapshot, data: DataMount, volume: Volume) -> bool:
+    """Return True if the primary copy is about to leave its drained node, and the mount's tasks with it."""
+    primary = snapshot.nodes.get(volume.primary_node)
+    if primary is None or primary.status.state is NodeState.DOWN or not is_leaving(primary, volume.id):
+        return False
+    return data.reason is Reason.PROXY or not data.declines
+
+
+def pins_nobody(snapshot: Snapshot, volume: Volume) -> bool:
+    """Return True if the record exists only because a drain has moved the volume, or has tried to."""
+    if not volume.is_advisory or volume.replica is not None:
+        return False
+    known = _get_known_needs(snapshot)
+    if volume.id not in known:
+        known[volume.id] = is_needed(snapshot, volume)
+    return not known[volume.id]
+
+
+@cache_latest
+def _get_known_needs(_: Snapshot) -> dict[str, bool]:
+    """Each replica that mounts the volume asks, and the answer depends on all of them."""
+    return {}
 
 
 def _may_open_primary_copy(snapshot: Snapshot, service_id: Id, slot: int, volume: Volume) -> bool:
@@ -288,7 +311,19 @@ def is_draining_volumes(node: Node) -> bool:
 
     The node keeps running their tasks until the volumes have moved.
     """
-    return node.spec.availability is Availability.DRAIN and node.spec.labels.get(DRAIN_VOLUMES) == "move"
+    return (
+        node.spec.availability is Availability.DRAIN and node.spec.labels.get(DRAIN_VOLUMES) == MOVE_VOLUMES
+    )
+
+
+def is_carrying(node: Node, name: str) -> bool:
+    """Return True if the node's drain moves the volume without being asked to, and hasn't given up."""
+    return node.carried.get(name) == ""
+
+
+def is_leaving(node: Node, name: str) -> bool:
+    """Return True if the node's drain moves the volume, whose tasks keep running there until then."""
+    return is_draining_volumes(node) or is_carrying(node, name)
 
 
 # -- host paths ----------------------------------------------------------------------------------------------
@@ -556,10 +591,15 @@ def describe_slot_data(snapshot: Snapshot, task: Task) -> list[DataMount]:
 
 
 def list_fences(snapshot: Snapshot, mounts: Iterable[DataMount]) -> dict[Id, str]:
-    """Return the nodes on which one of the mounts would be a stale or unfinished copy, with the reason."""
+    """Return the nodes on which one of the mounts would be a stale or unfinished copy, with the reason.
+
+    A proxy fails over without its data, so an older copy is better for it than no node.
+    """
     return {
         node_id: f"{snapshot.get_node_name(node_id)} has {what} of {describe_volume(data.name)}"
         for data in mounts
         if data.volume is not None
-        for node_id, what in find_fenced_nodes(snapshot, data.volume).items()
+        for node_id, what in find_fenced_nodes(
+            snapshot, data.volume, accepts_older=data.reason is Reason.PROXY
+        ).items()
     }

@@ -4,15 +4,17 @@ Turning `stateful` on or off changes which volume each slot mounts. `find_data_c
 would hide data or take over an unrelated volume. Admission and automatic rollback both obey it.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from posixpath import normpath
 from typing import NamedTuple
 
 from manager.data.claims import get_stateful_owner, iter_owned_volumes
+from manager.data.mount_index import MountIndex
 from manager.data.mounts import get_sticky_label, resolve_volume_name
 from manager.data.replicas import get_project_id, has_replica_volumes, is_anonymous_database
 from manager.data.volumes import VolumeUsers, format_node_name, get_slot_pinned_volumes, has_fixed_primary
 from manager.store.indexes import fold_name
+from manager.store.memo import cache_latest
 from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
 from manager.store.templates import build_task_template
@@ -56,15 +58,25 @@ def map_replica_volumes(snapshot: Snapshot, service_id: Id) -> Mapping[str, int]
     return {name: slot for slot in slots for name in get_replica_volumes(snapshot, service, slot)}
 
 
-def find_sibling_nodes(snapshot: Snapshot, name: str) -> set[Id]:
-    """Return the nodes that hold, or are receiving, the volumes of this volume's sibling replicas."""
-    nodes = set()
+def find_sibling_nodes(snapshot: Snapshot, name: str, node_ids: Collection[Id]) -> set[Id]:
+    """Return those of the nodes that hold, or are receiving, the volumes of the volume's sibling replicas."""
+    others, known = {*node_ids}, _get_known_replica_volumes(MountIndex.of(snapshot))
     for service_id in {task.service_id for task in VolumeUsers(snapshot).find_tasks(name)}:
-        slots = map_replica_volumes(snapshot, service_id)
+        if service_id not in known:
+            known[service_id] = map_replica_volumes(snapshot, service_id)
+        slots = known[service_id]
         for other, slot in slots.items():
+            if not others:
+                break  # a service can have far more replicas than nodes
             if slot != slots.get(name) and (volume := snapshot.volumes.get(other)) is not None:
-                nodes.add(volume.primary_node if volume.move is None else volume.move.target)
-    return nodes
+                others.discard(volume.primary_node if volume.move is None else volume.move.target)
+    return {*node_ids} - others
+
+
+@cache_latest
+def _get_known_replica_volumes(_: MountIndex) -> dict[Id, Mapping[str, int]]:
+    """A drain asks for each replica, and the moves that it starts in between don't change the names."""
+    return {}
 
 
 def list_numbered_volumes(snapshot: Snapshot, service: Service) -> list[str]:

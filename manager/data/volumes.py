@@ -13,7 +13,7 @@ from functools import cache
 from msgspec.structs import replace
 
 from manager.data.claims import get_anonymous_owner, is_automatic
-from manager.data.copies import is_copy_on
+from manager.data.copies import has_started, is_copy_on
 from manager.data.mount_index import MountIndex, list_task_slots
 from manager.data.mounts import (
     NEVER,
@@ -25,10 +25,13 @@ from manager.data.mounts import (
     find_path_record,
     get_sticky_label,
     get_sticky_paths,
+    has_replicas,
+    is_occupied,
     is_sticky_by_default,
 )
 from manager.data.pins import (
     find_own_node,
+    is_carrying,
     is_draining_volumes,
     is_needed,
     iter_staying_claims,
@@ -50,7 +53,8 @@ from shoal_common.api.objects import Node, Service, Task, Template, Volume
 from shoal_common.api.services.canaries import is_canary_enabled
 from shoal_common.api.specs import Mode, Mount, replica_count, service_mode
 from shoal_common.api.stacks.project_data import DIRECTORY_LABEL, is_file_volume
-from shoal_common.api.states import Kind, NodeState, TaskState
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState
+from shoal_common.api.storage.claims import PRIMARY_COPY
 from shoal_common.api.storage.databases import list_database_mounts, list_server_mounts
 from shoal_common.api.storage.sticky_paths import is_host_path
 from shoal_common.api.storage.volume_options import get_host_path, is_local_volume
@@ -300,12 +304,26 @@ def list_needed_data(snapshot: Snapshot, node_ids: Collection[Id]) -> list[str]:
         if (
             volume.primary_node in node_ids
             and has_fixed_primary(snapshot, volume)
-            and is_needed(snapshot, volume)
+            and is_awaited(snapshot, volume)
         )
         or (
             is_automatic(volume)
             and any(claim.node_id in node_ids for claim in iter_staying_claims(snapshot, volume))
         )
+    )
+
+
+def is_awaited(snapshot: Snapshot, volume: Volume) -> bool:
+    """Return True if an existing replica stays with the primary copy. A stopped service has its first."""
+    if is_automatic(volume):
+        return is_needed(snapshot, volume)
+    return any(claim.node_id == PRIMARY_COPY for claim in iter_staying_claims(snapshot, volume)) or any(
+        has_replicas(service)
+        and any(
+            (slot == 1 or is_occupied(snapshot, service.id, slot))
+            for slot in _iter_mounting_slots(snapshot, service, volume.id)
+        )
+        for service in find_mounting_services(snapshot, volume.id)
     )
 
 
@@ -467,7 +485,7 @@ def is_awaiting_volume_move(snapshot: Snapshot, task: Task) -> bool:
     """Return True if the task must wait to leave its draining node together with its volumes."""
     node = snapshot.nodes.get(task.node_id)
     if node is None or not is_draining_volumes(node):
-        return False
+        return bool(list_carried_with(snapshot, task))
     if get_movable_volumes(snapshot, task):
         return True
     for service_id in find_sidecars(snapshot, task.service_id):
@@ -483,6 +501,30 @@ def is_awaiting_volume_move(snapshot: Snapshot, task: Task) -> bool:
             if is_running_here or (volume is not None and volume.has_data and volume.primary_node == node.id):
                 return True
     return False
+
+
+def list_carried_with(snapshot: Snapshot, task: Task) -> list[Volume]:
+    """Return the volumes of the task and its sidecars that the drain of its node has yet to carry."""
+    node = snapshot.nodes.get(task.node_id)
+    if node is None or not node.carried:
+        return []
+    names = (name for name in get_pinned_volumes_with_sidecars(snapshot, task) if is_carrying(node, name))
+    return [
+        volume for volume in map(snapshot.volumes.get, names) if volume and volume.primary_node == node.id
+    ]
+
+
+def list_switching_tasks(snapshot: Snapshot, node: Node) -> list[Task]:
+    """Return the tasks that a move has stopped on a drained node, which must stay up for the final pass."""
+    if node.spec.availability is not Availability.DRAIN:
+        return []
+    users, last = VolumeUsers(snapshot), dict[Slot, Task]()
+    for volume in snapshot.volumes.values():
+        if volume.primary_node == node.id and volume.move is not None and volume.is_blocked:
+            tasks = (task for task in users.find_tasks(volume.id) if task.node_id == node.id)
+            for task in sorted(tasks, key=lambda task: (has_started(task), task.created_at, task.id)):
+                last[slot_of(task)] = task
+    return [*last.values()]
 
 
 def get_movable_volumes(snapshot: Snapshot, task: Task) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ nodes differently, or be affected by concurrent changes and by tasks that fail.
 
 import enum
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, count
 
@@ -15,7 +15,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manager.allocator import plan as allocator
-from manager.data.volumes import get_movable_volumes, get_pinned_volumes, is_awaiting_volume_move
+from manager.controlapi.storage.drains import give_up_carrying, plan_drain
+from manager.data.node_copies import CopyKind, NodeCopy, list_node_copies
+from manager.data.volumes import VolumeUsers, get_movable_volumes, get_pinned_volumes, is_awaiting_volume_move
 from manager.orchestrator import dry_run
 from manager.orchestrator.decisions import TURN_WAITS, Stop, Wait, WaitReason
 from manager.queries.availability.reserves import is_relied_on
@@ -29,7 +31,15 @@ from manager.store.apply import apply_change_set
 from manager.store.indexes import Slot, slot_of
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
-from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate, plan_evacuation
+from manager.volumes.moves.drains import (
+    explain_blocked_evacuation,
+    explain_excess,
+    find_occupied_nodes,
+    list_carried_volumes,
+    list_volumes_to_evacuate,
+    plan_cancellations,
+    plan_evacuation,
+)
 from shoal_common.api.changes import Change, ChangeSet, Put, TaskChange
 from shoal_common.api.errors import Internal
 from shoal_common.api.ids import Id
@@ -37,7 +47,8 @@ from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.specs import STOP_FIRST
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
-from shoal_common.api.storage.volumes import DRAIN_VOLUMES
+from shoal_common.api.storage.volume_transfer import VolumeInfo
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES, KEEP_VOLUMES, MOVE_VOLUMES
 
 PER_SERVICE = "per-service"
 """The order reported when none is specified and some services start their replacements first."""
@@ -84,6 +95,8 @@ class DrainedTask(Struct, frozen=True, kw_only=True, gc=False):
     """Why the replacement cannot be scheduled, or else what the task waits for."""
     nodes: tuple[NodeRejection, ...] = ()
     interrupts_job: bool = False
+    volumes: tuple[str, ...] = ()
+    """The volumes and host paths that move with the task."""
 
 
 class DrainedService(Struct, frozen=True, kw_only=True, gc=False):
@@ -95,31 +108,63 @@ class DrainedService(Struct, frozen=True, kw_only=True, gc=False):
     """Number of ready tasks that keep running during the drain."""
 
 
+class DrainedCopy(Struct, frozen=True, kw_only=True, gc=False):
+    """The predicted outcome for one copy of a volume or host path on the drained node."""
+
+    copy: NodeCopy
+    node_id: Id = ""
+    """The node to which it moves. Without one, it stays."""
+    reason: str = ""
+    """Why it can't move, if the drain tries."""
+    is_movable: bool = False
+    """True if it stays, but `--move-volumes` would try to move it."""
+
+
 class DrainPreview(Struct, frozen=True, kw_only=True, gc=False):
     order: str
     tasks: tuple[DrainedTask, ...]
     services: tuple[DrainedService, ...]
     """Services with ready tasks on the node, excluding jobs."""
+    copies: tuple[DrainedCopy, ...] = ()
+    carried: tuple[str, ...] = ()
+    """The volumes that move only if they are within the cluster's limit."""
 
 
 def preview_drain(
-    snapshot: Snapshot, node: Node, *, order: str = "", force: bool = False, moves_volumes: bool = False
+    snapshot: Snapshot,
+    node: Node,
+    *,
+    order: str = "",
+    force: bool = False,
+    moves_volumes: bool | None = None,
+    sources: Mapping[str, VolumeInfo] = frozendict(),
 ) -> DrainPreview:
     """Predict the effect of draining `node`.
 
     `order` is stop-first or start-first. It defaults to the node's drain order label, then to each service's
-    own order. `force` waits for nothing. With `moves_volumes`, tasks take their volumes along.
+    own order. `force` waits for nothing. `moves_volumes` is the value of `--move-volumes`, if it is given.
+    `sources` has what the node has reported about the volumes in `DrainPreview.carried`.
     """
-    if moves_volumes:
-        node = replace(node, spec=replace(node.spec, labels={**node.spec.labels, DRAIN_VOLUMES: "move"}))
     order = order or node.spec.labels.get(DRAIN_ORDER, "")
     tasks = [task for task in snapshot.tasks_on(node.id).values() if _is_active(task)]
     tasks = [task for task in tasks if not task.is_reserve or is_relied_on(snapshot, task)]
     tasks.sort(key=lambda task: (_format_task_name(snapshot, task), task.id))
-    course = _Course(_mark_node_drained(snapshot, node, order, force=force), tasks)
-    after = course.snapshot
+    drained = _mark_node_drained(snapshot, node, order, force=force, moves_volumes=moves_volumes)
+    while True:
+        course = _Course(drained, tasks)
+        after, moving = course.snapshot, _start_moves(course.snapshot, node.id, sources)
+        # The tasks of a volume that the drain gives up leave without it, and take room from the others.
+        before, carried = drained.nodes[node.id], moving.nodes[node.id].carried
+        if carried == before.carried:
+            break
+        drained = _apply_changes(
+            drained,
+            give_up_carrying(
+                drained, before, {name: reason for name, reason in carried.items() if reason}, at=FAR_FUTURE
+            ),
+        )
 
-    moved = _predict_volume_moves(after, node.id, tasks) if moves_volumes else {}
+    moved = _predict_volume_moves(moving, tasks) if node.status.state is NodeState.READY else {}
     stopped = Counter(
         effect.task.service_id
         for effect in moved.values()
@@ -147,6 +192,8 @@ def preview_drain(
             for service in services
             if service.job_status is None
         ),
+        copies=tuple(_predict_copies(moving, node.id)),
+        carried=tuple(_iter_carried(moving, node.id)),
     )
 
 
@@ -173,15 +220,23 @@ def preview_departures(snapshot: Snapshot, after: Snapshot, node_id: Id) -> Iter
 
 
 # -- simulation ----------------------------------------------------------------------------------------------
-def _mark_node_drained(snapshot: Snapshot, node: Node, order: str, *, force: bool) -> Snapshot:
+def _mark_node_drained(
+    snapshot: Snapshot, node: Node, order: str, *, force: bool, moves_volumes: bool | None
+) -> Snapshot:
     """Return a snapshot in which the node's availability is drain."""
     # The requested order overrides the node's label.
     labels = {key: value for key, value in node.spec.labels.items() if key != DRAIN_ORDER}
     if order:
         labels[DRAIN_ORDER] = order
     labels[DRAIN_FORCE] = "true" if force else "false"
-    spec = replace(node.spec, availability=Availability.DRAIN, labels=labels)
-    return _apply_changes(snapshot, [Put(object=replace(node, spec=spec), base=node.version)])
+    if moves_volumes is not None:
+        labels[DRAIN_VOLUMES] = MOVE_VOLUMES if moves_volumes else KEEP_VOLUMES
+    drained, records = plan_drain(
+        snapshot, node, replace(node.spec, availability=Availability.DRAIN, labels=labels)
+    )
+    snapshot = _apply_changes(snapshot, [*records, Put(object=drained, base=node.version)])
+    # A drain that is under way may be forced, or told to leave the volumes. No deadline has passed.
+    return _apply_changes(snapshot, plan_cancellations(snapshot, 0))
 
 
 class _Course:
@@ -339,14 +394,51 @@ def _interrupts_job(snapshot: Snapshot, effect: DrainedTask) -> bool:
     )
 
 
-def _predict_volume_moves(snapshot: Snapshot, node_id: Id, tasks: Sequence[Task]) -> dict[Id, DrainedTask]:
-    """Start the moves off a drained node, and return the outcomes of the tasks that wait for them."""
+def _start_moves(snapshot: Snapshot, node_id: Id, sources: Mapping[str, VolumeInfo]) -> Snapshot:
+    """Return the snapshot in which each move off the drained node has started, or has failed to."""
     if snapshot.nodes[node_id].status.state is not NodeState.READY:
-        return {}
+        return snapshot
     for name in list_volumes_to_evacuate(snapshot, snapshot.nodes[node_id]):
         if name in snapshot.volumes and snapshot.volumes[name].move:
             continue  # it leaves with an earlier volume
-        snapshot = _apply_changes(snapshot, plan_evacuation(snapshot, name, name, avoid={}, at=FAR_FUTURE))
+        group = VolumeUsers(snapshot).find_colocated(name) if name in sources else ()
+        infos = {other: sources[other] for other in group if other in sources}
+        refusal = next((info.problem for info in infos.values() if info.problem), "") or explain_excess(
+            snapshot, {other: info.size for other, info in infos.items()}
+        )
+        avoid = {node_id: refusal} if refusal else find_occupied_nodes(snapshot, name)
+        snapshot = _apply_changes(snapshot, plan_evacuation(snapshot, name, name, avoid=avoid, at=FAR_FUTURE))
+    return snapshot
+
+
+def _iter_carried(snapshot: Snapshot, node_id: Id) -> Iterator[str]:
+    moves = (snapshot.volumes[name].move for name in list_carried_volumes(snapshot, snapshot.nodes[node_id]))
+    move_ids = {move.id for move in moves if move is not None and move.is_drain}
+    return (name for name, volume in snapshot.volumes.items() if volume.move and volume.move.id in move_ids)
+
+
+def _predict_copies(snapshot: Snapshot, node_id: Id) -> Iterator[DrainedCopy]:
+    node = snapshot.nodes[node_id]
+    leaving = {*list_volumes_to_evacuate(snapshot, node)}
+    asked = replace(node, spec=replace(node.spec, labels={DRAIN_VOLUMES: MOVE_VOLUMES}))
+    movable = {*list_volumes_to_evacuate(snapshot, asked)} - leaving
+    for copy in list_node_copies(snapshot, node):
+        volume = snapshot.volumes.get(copy.name)
+        if copy.kind not in (CopyKind.PRIMARY, CopyKind.LOCAL, CopyKind.EARLIER):
+            yield DrainedCopy(copy=copy)
+        elif copy.kind is CopyKind.PRIMARY and volume is not None and volume.move is not None:
+            yield DrainedCopy(copy=copy, node_id=volume.move.target)
+        elif copy.name in leaving:
+            reason = f"node {node.called} is down" if is_node_down(node) else ""
+            yield DrainedCopy(copy=copy, reason=reason or explain_blocked_evacuation(snapshot, copy.name))
+        else:
+            yield DrainedCopy(
+                copy=copy, reason=node.carried.get(copy.name, ""), is_movable=copy.name in movable
+            )
+
+
+def _predict_volume_moves(snapshot: Snapshot, tasks: Sequence[Task]) -> dict[Id, DrainedTask]:
+    """Return the outcomes of the tasks that wait for moves, once those have started."""
     effects, task_ids = {}, {task.id for task in tasks}
     for task in tasks:
         if not is_awaiting_volume_move(snapshot, task):
@@ -363,6 +455,7 @@ def _predict_volume_moves(snapshot: Snapshot, node_id: Id, tasks: Sequence[Task]
             name=_format_task_name(snapshot, task),
             outcome=TaskOutcome.MOVES if target else TaskOutcome.STAYS,
             node_id=target,
+            volumes=tuple(names) if target else (),
             reason=f"moves with volume {', '.join(names)}" if target else next(filter(None, obstacles), ""),
         )
     return effects

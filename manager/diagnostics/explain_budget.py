@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from manager.data.volumes import is_awaiting_volume_move
+from manager.data.volumes import is_awaiting_volume_move, list_carried_with, list_switching_tasks
 from manager.orchestrator import dry_run
 from manager.orchestrator.decisions import TURN_WAITS, WaitReason
 from manager.queries.availability.disruption import BudgetDecision, describe_decision, find_budget
@@ -16,9 +16,10 @@ from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
 from shoal_common.api.errors import Details
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.objects import Node, Service, Task, Volume
 from shoal_common.api.states import Availability, TaskState
 from shoal_common.api.storage.sticky_paths import describe_volume
+from shoal_common.text.humanize import format_rounded_size, join_names
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -105,18 +106,23 @@ def list_stopping_tasks(snapshot: Snapshot, node: Node) -> list[PendingEviction]
 
 
 def list_pending_evictions(snapshot: Snapshot, node: Node, at: int) -> list[PendingEviction]:
-    """Return the tasks on a drained node that wait for their turn, or have a disruption budget.
+    """Return the tasks on a drained node that wait for their turn or their data, or have a disruption budget.
 
-    Omits tasks that leave with their volumes or only after their replacement is ready.
+    Omits tasks that leave because of `--move-volumes`, or only after their replacement is ready.
     """
     if node.spec.availability is not Availability.DRAIN or is_node_down(node):
         return []
     tasks = [task for task in snapshot.tasks_on(node.id).values() if task.service_id in snapshot.services]
     waits = dry_run.find_waits(snapshot, {slot_of(task) for task in tasks if not task.state.is_terminal}, at)
-    pending = []
+    pending, switching = [], {task.id for task in list_switching_tasks(snapshot, node)}
     for task in tasks:
         service, wait = snapshot.services[task.service_id], waits.get(task.main_task_id or task.id)
-        if wait and (wait.refusal or wait.reason in TURN_WAITS):
+        carried = (
+            list_carried_with(snapshot, task) if task.id in switching or not task.state.is_terminal else ()
+        )
+        if carried:
+            reason = _describe_carrying(snapshot, carried)
+        elif wait and (wait.refusal or wait.reason in TURN_WAITS):
             reason = wait.message
         elif task.state is not TaskState.RUNNING or find_budget(snapshot, service) is None:
             continue
@@ -129,3 +135,18 @@ def list_pending_evictions(snapshot: Snapshot, node: Node, at: int) -> list[Pend
         name, is_held = f"{service.spec.name}.{task.slot or node.id}", bool(wait and wait.refusal)
         pending.append(PendingEviction(task=task, name=name, reason=reason, is_held=is_held))
     return sorted(pending, key=lambda eviction: (not eviction.is_held, eviction.name))
+
+
+def _describe_carrying(snapshot: Snapshot, volumes: Sequence[Volume]) -> str:
+    what = join_names([describe_volume(volume.id) for volume in volumes])
+    if (move := volumes[0].move) is None:
+        return f"waiting to move with {what}"
+    text = f"moving with {what} to {snapshot.get_node_name(move.target)}"
+    moves = [volume.move for volume in volumes if volume.move is not None]
+    if move.wait_reason:
+        return f"{text}: {move.wait_reason}"
+    if volumes[0].is_blocked or move.passes or not (size := sum(one.size for one in moves)):
+        return text
+    return (
+        f"{text}: copied {format_rounded_size(sum(one.done for one in moves))} of {format_rounded_size(size)}"
+    )

@@ -6,13 +6,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit, dry_run_command
+from manager.data.node_copies import CopyKind, list_anonymous_targets, list_node_copies
 from manager.data.volume_data import list_local_data
 from manager.data.volumes import (
     VolumeUsers,
-    get_movable_volumes,
     get_pinned_volumes,
-    has_fixed_primary,
-    has_replica_on,
     may_be_last_copy,
 )
 from manager.diagnostics.drain import DrainedTask, TaskOutcome, preview_departures
@@ -45,33 +43,29 @@ def preview_removal(snapshot: Snapshot, node: Node) -> NodeChangePreview:
         admit(snapshot, UpdateNode(request_id="", id=node.id, version=node.version, spec=spec))
         snapshot = replace(snapshot, nodes=snapshot.nodes.set(node.id, replace(node, spec=spec, member=None)))
     after, _ = dry_run_command(snapshot, RemoveNode(id=node.id, force=True))
-    volumes = sorted(set(_iter_stored_data(snapshot, node)))
+    volumes = [*_iter_stored_data(snapshot, node)]
     return NodeChangePreview(tuple(preview_departures(snapshot, after, node.id)), tuple(volumes))
 
 
 def _iter_stored_data(snapshot: Snapshot, node: Node) -> Iterator[str]:
-    for volume in snapshot.volumes.values():
-        is_primary = volume.primary_node == node.id and has_fixed_primary(snapshot, volume)
-        if is_primary or (
-            has_replica_on(snapshot, volume.id, node.id) and may_be_last_copy(snapshot, volume)
+    """Omit the copies whose data another node has as well."""
+    for copy in list_node_copies(snapshot, node):
+        if copy.kind is CopyKind.ANONYMOUS:
+            yield copy.description
+        elif copy.kind is not CopyKind.STALE and (
+            copy.kind is not CopyKind.REPLICA or may_be_last_copy(snapshot, snapshot.volumes[copy.name])
         ):
-            yield volume.id
-    for task in snapshot.tasks_on(node.id).values():
-        if task.status.container is not None and task.service_id in snapshot.services:
-            # A record knows better than an old task whether the data has moved since.
-            recorded = (name for name in get_movable_volumes(snapshot, task) if name in snapshot.volumes)
-            yield from _omit(list_local_data(snapshot, task), *recorded)
+            yield copy.name
 
 
-def list_left_data(snapshot: Snapshot, effect: DrainedTask, *, moves_volumes: bool = False) -> list[str]:
+def list_left_data(snapshot: Snapshot, effect: DrainedTask) -> list[str]:
     """Return the volumes and host paths whose data the task will not find on its next node."""
     task = effect.task
     if effect.outcome is not TaskOutcome.MOVES:
         return []
-    get_kept = get_movable_volumes if moves_volumes else get_pinned_volumes
-    names = _omit(list_local_data(snapshot, task), *get_kept(snapshot, task))
+    names = _omit(list_local_data(snapshot, task), *effect.volumes, *get_pinned_volumes(snapshot, task))
     if task.node_id or not names:
-        return names
+        return names + [f"the anonymous volume at {path}" for path in list_anonymous_targets(snapshot, task)]
     users = VolumeUsers(snapshot)
     return [name for name in names if (nodes := users.find_data_nodes(name)) and effect.node_id not in nodes]
 

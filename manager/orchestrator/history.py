@@ -8,6 +8,7 @@ from manager.orchestrator.restarts import is_task_final
 from manager.orchestrator.volatile_state import QUICK_FAILURE_WINDOW
 from manager.queries.lifecycle.downgrades import find_converting_task, find_upgrading_task, has_newer_data
 from manager.queries.lifecycle.drift import has_equivalent_template, with_template
+from manager.queries.lifecycle.evictions import is_drained
 from manager.queries.lifecycle.working_version import find_previous_version, is_working
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
@@ -47,6 +48,10 @@ def tidy_slot(tasks: tuple[Task, ...], service: Service | None, context: Reconci
                 decisions.append(Tidy(task, Tidy.Action.TERMINATE))
     if service is None or not history:
         return decisions
+    if any(
+        is_drained(context.snapshot, task.node_id) and context.must_release_volume(task) for task in history
+    ):
+        return decisions  # `node ps` shows the stopped task until its data has left the node
     can_revert = get_effective_mode(service) in (Mode.REPLICATED, Mode.GLOBAL)
     if can_revert and not any(is_working(context.snapshot, task) for task in tasks):
         # Attempts to start a new version must not displace the task that the slot may revert to.

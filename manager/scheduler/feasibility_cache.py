@@ -83,9 +83,11 @@ class FeasibilityCache:
 def is_schedulable(node: Node, *, is_primary: bool = False) -> bool:
     """Return True if the node accepts new tasks: it is ready and active, and its engine is responsive.
 
-    `is_primary` means that the node holds the task's volumes. A draining node then also qualifies until the
-    volumes have moved.
+    `is_primary` means that the node holds the task's volumes, which have yet to move. A draining node then
+    also qualifies.
     """
     if node.status.state is not NodeState.READY or node.description.engine_unavailable:
         return False
-    return node.spec.availability is Availability.ACTIVE or (is_primary and is_draining_volumes(node))
+    return node.spec.availability is Availability.ACTIVE or (
+        is_primary and (is_draining_volumes(node) or bool(node.carried))
+    )

@@ -21,6 +21,7 @@ from manager.data.pins import (
     find_partner_node,
     find_partnerless_nodes,
     find_source_node,
+    is_leaving,
     list_kept_data,
     suggest_opt_out,
 )
@@ -534,7 +535,13 @@ class _SchedulingPass:
             self._mark_unschedulable(task, f"no suitable node ({describe_volume(volume.id)} {state})")
             return
         # A draining primary node still accepts the task until the data has moved.
-        failed_filter = self._check_node(node_id, task, requirements, is_primary=volume.has_data)
+        node = self._snapshot.nodes.get(node_id)
+        is_primary = (
+            volume.has_data
+            and node is not None
+            and any(is_leaving(node, name) for name in (volume.id, *affinity.volumes))
+        )
+        failed_filter = self._check_node(node_id, task, requirements, is_primary=is_primary)
         if failed_filter is not None and self._take_reserved_room(task, requirements, node_id):
             return
         if failed_filter is not None:

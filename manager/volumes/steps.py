@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from manager.queries.availability.disruption import describe_decision
+from manager.queries.availability.disruption import describe_decision, find_budgets
 from manager.queries.availability.volume_stops import find_refusal
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
@@ -50,6 +50,9 @@ def wait_for_budget(snapshot: Snapshot, tasks: Sequence[Task], *, is_move: bool 
 
 def explain_exceeded_budget(snapshot: Snapshot, tasks: Sequence[Task], *, is_move: bool = False) -> str:
     """Return why the tasks can never be stopped together, or "" if waiting would help."""
+    replicas = len({task.slot for task in tasks})
+    if all(replicas <= budget.limit for budget in find_budgets(snapshot, tasks)):
+        return ""  # without assessing every other replica
     refusal = find_refusal(snapshot, tasks, is_move=is_move)
     return describe_decision(refusal) if refusal is not None and refusal.is_impossible else ""
 

@@ -141,6 +141,8 @@ class Node(Value, frozen=True, kw_only=True, tag="node", tag_field="t"):
     member: RaftMember | None = None
     drained_at: int = 0
     """When the current drain began, or 0. Set by the store."""
+    carried: Mapping[str, str] = {}
+    """The volumes that the current drain moves without being asked to, each with why it gave up, or ""."""
 
     @property
     def called(self) -> str:
@@ -770,8 +772,10 @@ class Volume(Value, frozen=True, kw_only=True, tag="volume", tag_field="t"):
     is_automatic: bool = False
     """True if nobody asked for the record, so that it pins only the replicas that use its primary copy.
 
-    Read it through `manager.data.claims`, like the next four fields, in which 2.0.0 stored its claims.
+    Read it through `manager.data.claims`, like the `legacy` fields, in which 2.0.0 stored its claims.
     """
+    is_advisory: bool = False
+    """True if a drain made the record only for its move. See `manager.data.pins.pins_nobody`."""
     legacy_owner: VolumeOwner | None = field(default=None, name="Owner")
     legacy_claim: VolumeClaim | None = field(default=None, name="Claim")
     legacy_pinned_for: VolumeClaim | None = field(default=None, name="PinnedFor")

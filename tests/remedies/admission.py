@@ -220,6 +220,8 @@ def translate(snapshot, command):
 def _split(command):
     words = shlex.split(command)[1:]
     has_prompt = words[:2] in (["service", "rebuild"], ["service", "restore"], ["service", "scale"])
+    if "--move-volumes" in words:
+        return [*words, "--detach"]  # it would first ask about the services that it waits for
     return [*words, "--yes"] if has_prompt else words
 
 

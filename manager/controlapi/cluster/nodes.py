@@ -1,15 +1,17 @@
 """Admission of node updates (role, availability, labels) and node removal. Pure."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from manager.controlapi.admission import Admission, admit_update, check_labels
 from manager.controlapi.cluster.wireguard import check_wireguard_port
 from manager.controlapi.networks import release_node_attachments
+from manager.controlapi.storage.drains import plan_drain
 from manager.controlapi.storage.rebuild import can_rebuild
 from manager.data.external_volumes import list_sole_definitions
-from manager.data.volumes import has_replica_on, list_needed_data, may_be_last_copy
+from manager.data.node_copies import NodeCopy, list_node_copies
+from manager.data.volumes import has_replica_on, is_awaited, list_needed_data, may_be_last_copy
 from manager.data.writers import may_have_started
 from manager.queries.availability.identity import iter_replica_nodes
 from manager.queries.availability.lost_tasks import is_unrepeatable
@@ -27,8 +29,11 @@ from shoal_common.api.objects import Node
 from shoal_common.api.services.exit_reasons import ENDED_UNKNOWN
 from shoal_common.api.states import Availability, Kind, NodeState, Role, TaskState
 from shoal_common.api.storage.sticky_paths import describe_volume
-from shoal_common.text.humanize import join_names
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES
+from shoal_common.text.humanize import format_names, join_names
 from shoal_common.text.suggestion import Suggestion
+
+MAX_NAMED_COPIES = 20
 
 
 def update(snapshot: Snapshot, command: UpdateNode) -> Admission:
@@ -58,11 +63,14 @@ def update(snapshot: Snapshot, command: UpdateNode) -> Admission:
                 f"{node.called} deletes any snapshot that it saved before an upgrade. A downgrade needs one"
             )
     spec = command.spec
-    if spec.availability is not Availability.DRAIN and DRAIN_FORCE in spec.labels:
-        # Docker clients send all labels back, which would also force the next drain.
-        spec = replace(spec, labels={key: value for key, value in spec.labels.items() if key != DRAIN_FORCE})
+    if spec.availability is not Availability.DRAIN:
+        # Docker clients send all labels back, which would also apply to the next drain.
+        was_drained = node.spec.availability is Availability.DRAIN
+        ended = (DRAIN_FORCE, DRAIN_VOLUMES) if was_drained else (DRAIN_FORCE,)
+        spec = replace(spec, labels={key: value for key, value in spec.labels.items() if key not in ended})
+    updated, records = plan_drain(snapshot, node, spec)
     return admit_update(
-        node, replace(node, spec=spec), command.request_id, preconditions=preconditions, warnings=warnings
+        node, updated, command.request_id, preconditions=(*preconditions, *records), warnings=warnings
     )
 
 
@@ -128,10 +136,12 @@ def remove(snapshot: Snapshot, command: RemoveNode) -> Admission:
             code="node_is_manager",
             node=node.id,
         )
+    copies = list_node_copies(snapshot, node)
     if not command.force:
-        _check_safe_to_remove(snapshot, node)
+        _check_safe_to_remove(snapshot, node, copies)
     return Admission(
         id=node.id,
+        warnings=tuple(f"{copy.description} remains on the disk of {node.called}" for copy in copies),
         changes=(
             *_orphan_tasks(snapshot, node.id),
             *release_node_attachments(snapshot, node.id),
@@ -142,8 +152,8 @@ def remove(snapshot: Snapshot, command: RemoveNode) -> Admission:
     )
 
 
-def _check_safe_to_remove(snapshot: Snapshot, node: Node) -> None:
-    """Reject the removal of a node that is ready or holds the only copy of a volume."""
+def _check_safe_to_remove(snapshot: Snapshot, node: Node, copies: Sequence[NodeCopy]) -> None:
+    """Reject the removal of a node that is ready, or has a copy that an existing replica stays with."""
     if node.status.state is NodeState.READY:
         raise FailedPrecondition(
             f"node {node.id} is not down and can't be removed", code="node_not_down", node=node.id
@@ -151,9 +161,12 @@ def _check_safe_to_remove(snapshot: Snapshot, node: Node) -> None:
     if volumes := list_needed_data(snapshot, {node.id}):
         name = node.called
         noun = "volume" if len(volumes) == 1 else "volumes"
+        needed = set(volumes)
+        others = [copy.description for copy in copies if copy.name not in needed]
+        also = f"It also has {format_names(others, MAX_NAMED_COPIES)}. " if others else ""
         raise FailedPrecondition(
             f"cannot remove node {name}: it stores {noun} "
-            f"{', '.join(volumes)}, whose tasks cannot run elsewhere. "
+            f"{', '.join(volumes)}, whose tasks cannot run elsewhere. {also}"
             f"{_suggest_rebuilds(snapshot, node)}To remove it anyway, run "
             f"`{Suggestion('node rm --force', name)}`",
             code="node_has_volumes",
@@ -170,7 +183,11 @@ def _check_safe_to_remove(snapshot: Snapshot, node: Node) -> None:
             volumes=external,
         )
     for volume in snapshot.volumes.values():
-        if has_replica_on(snapshot, volume.id, node.id) and may_be_last_copy(snapshot, volume):
+        if (
+            has_replica_on(snapshot, volume.id, node.id)
+            and may_be_last_copy(snapshot, volume)
+            and is_awaited(snapshot, volume)
+        ):
             raise FailedPrecondition(
                 f"cannot remove node {node.called}: its replica may be the only remaining copy of "
                 f"{describe_volume(volume.id)}. To remove the node anyway, run "

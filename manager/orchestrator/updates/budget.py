@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterator, Sequence
 from msgspec.structs import replace
 
 from manager.data.pins import is_draining_volumes
-from manager.data.volumes import get_pinned_volumes_with_sidecars, stays_with_data
+from manager.data.volumes import get_pinned_volumes_with_sidecars, list_carried_with, stays_with_data
 from manager.orchestrator.context import ReconcileContext, Slots, filter_desired
 from manager.orchestrator.decisions import (
     TURN_WAITS,
@@ -183,7 +183,7 @@ def is_irreplaceable(task: Task, service: Service, context: ReconcileContext) ->
     is_excluded = node.spec.availability is not Availability.ACTIVE or violates_constraints(
         snapshot, constraints, node
     )
-    return is_excluded and not is_draining_volumes(node)
+    return is_excluded and not is_draining_volumes(node) and not list_carried_with(snapshot, task)
 
 
 def _request_stops(

@@ -213,6 +213,7 @@ def _iter_volumes(
             version=old.version,
             project_path=old.project_path,
             is_automatic=old.is_automatic,
+            is_advisory=old.is_advisory,
             legacy_owner=old.legacy_owner,
             legacy_claim=old.legacy_claim,
             legacy_pinned_for=old.legacy_pinned_for,

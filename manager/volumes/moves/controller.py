@@ -6,7 +6,7 @@ being removed is never the target of a move.
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Protocol, assert_never
@@ -14,13 +14,14 @@ from typing import Protocol, assert_never
 from msgspec.structs import replace
 
 from manager.controlapi.storage.volumes import remove_terminated_tasks
-from manager.data.volumes import format_node_name
+from manager.data.carrying import list_required_paths
+from manager.data.volumes import format_node_name, with_current_template
 from manager.queries.availability.volume_stops import plan_stop_request, plan_stop_tasks
 from manager.store.proposer import Proposer
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.volumes.jobs import StepPlanner, VolumeJobRunner
-from manager.volumes.moves import plan
+from manager.volumes.moves import drains, plan
 from manager.volumes.moves.plan import (
     Abort,
     Copy,
@@ -51,7 +52,10 @@ SMALL_BLOCKS_MAX_BYTES = 16 << 30
 """Largest volume whose files are compared in page-sized blocks."""
 HOT_FILE_WINDOW = 60 * SECOND
 """Files modified within this window before a pass are expected to change again."""
-DEPENDENTS_POLL_INTERVAL = 1.0
+DRAIN_POLL_INTERVAL = 1.0
+"""Seconds between checks of a drain's dependents and deadlines."""
+_DEADLINE_TIMER = ":deadlines"
+"""The name of the job that wakes the controller for those deadlines. No volume can have it."""
 POLL_INTERVAL = 60.0
 """Seconds between checks for expired copies."""
 _MOVE_PLANNER: StepPlanner[plan.Action, MoveProgress] = plan
@@ -68,6 +72,8 @@ class MoveExecutor(Protocol):
     async def inspect(self, node_id: Id, request: ops.Inspect | ops.Prepare) -> VolumeInfo: ...
 
     async def execute(self, node_id: Id, request: ops.VolumeRequest) -> None: ...
+
+    async def find_missing(self, node_id: Id, names: Sequence[str], *, term: int) -> Collection[str]: ...
 
     async def pull_image(self, node_id: Id, request: ops.Pull, *, from_nodes: bool) -> None:
         """Pull an image on a node. If `from_nodes` is set, fall back to other nodes' images."""
@@ -121,9 +127,16 @@ class MoveController:
         await self._jobs.run(self._start_jobs, tables=("volumes", "nodes"), poll_interval=POLL_INTERVAL)
 
     async def _start_jobs(self, snapshot: Snapshot) -> None:
+        if cancellations := drains.plan_cancellations(snapshot, self._clock.wall()):
+            await self._jobs.try_propose(cancellations)
+            snapshot = self._store.snapshot
+        if cancellations or any(
+            drains.list_carried_volumes(snapshot, node) for node in snapshot.nodes.values()
+        ):
+            self._jobs.try_start([_DEADLINE_TIMER], partial(self._clock.sleep, DRAIN_POLL_INTERVAL))
         # A new drain tries every node, including those that an earlier move failed to reach.
         self._failed_targets = {
-            name: nodes for name, nodes in self._failed_targets.items() if plan.is_draining(snapshot, name)
+            name: nodes for name, nodes in self._failed_targets.items() if drains.is_draining(snapshot, name)
         }
         copying = plan.count_copying_moves(snapshot, self._active_moves)
         for volumes in plan.group_by_move(snapshot):
@@ -133,7 +146,7 @@ class MoveController:
             ):
                 self._active_moves.add(move_id)
                 copying += not require_move(volumes[0]).stop_requested
-        for name in plan.find_pending_evacuations(snapshot):
+        for name in drains.find_pending_evacuations(snapshot):
             self._jobs.try_start([name], partial(self._evacuate, name))
         for volume, node_id in plan.find_expired_copies(snapshot, self._clock.wall()):
             self._jobs.try_start([volume.id], partial(self._remove_stale_copy, volume.id, node_id))
@@ -174,8 +187,7 @@ class MoveController:
                 )
                 _log.info("volume %s moved to node %s", volumes[0].id, require_move(volumes[0]).target)
             case Abort(reason=reason):
-                for volume in volumes:
-                    self._failed_targets.setdefault(volume.id, {})[require_move(volume).target] = reason
+                self._record_failure(volumes, require_move(volumes[0]).target, reason)
                 await self._jobs.propose(plan.abort_move(volumes, reason, at=self._clock.wall()))
                 _log.warning("move of volume %s aborted: %s", volumes[0].id, reason)
             case _:
@@ -183,13 +195,10 @@ class MoveController:
 
     async def _prepare(self, volumes: Sequence[Volume]) -> None:
         """Check that the target can receive the volumes, fence its copies, and pull the images."""
+        sources = await self._inspect_sources(volumes)
+        await self._check_mounts(volumes)
         volume_info = []
-        for volume in volumes:
-            # Read-only, because tasks are still running on the source.
-            inspect_request = ops.Inspect(
-                name=volume.id, term=self._term, copied_at=plan.get_replica_sync_time(volume)
-            )
-            source_info = await self._executor.inspect(volume.primary_node, inspect_request)
+        for volume, source_info in zip(volumes, sources, strict=True):
             stale_since = plan.get_stale_since(volume, require_move(volume).target)
             prepare_request = ops.Prepare(
                 name=volume.id, term=self._term, is_file=source_info.is_file, since=stale_since
@@ -209,6 +218,47 @@ class MoveController:
             raise
         await self._jobs.propose(changes)
         await self._pull_images(volumes)
+
+    async def _inspect_sources(self, volumes: Sequence[Volume]) -> Sequence[VolumeInfo]:
+        """Raises FailedPrecondition if no target would help. Read-only, because tasks are still running."""
+        source, infos = volumes[0].primary_node, {}
+        try:
+            for volume in volumes:
+                request = ops.Inspect(
+                    name=volume.id, term=self._term, copied_at=plan.get_replica_sync_time(volume)
+                )
+                infos[volume.id] = await self._executor.inspect(source, request)
+            sizes = {name: info.size for name, info in infos.items()}
+            if require_move(volumes[0]).is_drain and (
+                excess := drains.explain_excess(self._store.snapshot, sizes)
+            ):
+                raise FailedPrecondition(excess, code="volume_not_transferable")
+        except FailedPrecondition as error:
+            self._record_failure(volumes, source, str(error))
+            raise
+        return [*infos.values()]
+
+    def _record_failure(self, volumes: Sequence[Volume], node_id: Id, reason: str) -> None:
+        for volume in volumes:
+            self._failed_targets.setdefault(volume.id, {})[node_id] = reason
+
+    async def _check_mounts(self, volumes: Sequence[Volume]) -> None:
+        """Raise FailedPrecondition if the target lacks a host path that the tasks have on the source."""
+        snapshot, target = self._store.snapshot, require_move(volumes[0]).target
+        tasks = (task for task in plan.find_mounting_tasks(snapshot, volumes) if task.is_desired)
+        if not (
+            paths := list_required_paths(snapshot, (with_current_template(snapshot, task) for task in tasks))
+        ):
+            return
+        absent = await self._executor.find_missing(volumes[0].primary_node, [*paths], term=self._term)
+        paths = {path: needs_files for path, needs_files in paths.items() if path not in absent}
+        missing, empty = await self._executor.find_missing(target, [*paths], term=self._term), []
+        for path in (path for path, needs_files in paths.items() if needs_files and path not in missing):
+            request = ops.Inspect(name=path, term=self._term, is_shared=True)
+            empty += [path] if (await self._executor.inspect(target, request)).is_empty else []
+        if blocker := plan.find_mount_blocker(paths, missing, empty):
+            node = format_node_name(snapshot, target)
+            raise FailedPrecondition(f"node {node}: {blocker}", code="node_not_eligible", node=node)
 
     async def _pull_images(self, volumes: Sequence[Volume]) -> None:
         snapshot = self._store.snapshot
@@ -299,26 +349,29 @@ class MoveController:
     # -- node drain ------------------------------------------------------------------------------------------
     async def _evacuate(self, name: str) -> None:
         """Start moving a volume off its drained node. Backs off if no node can receive it."""
-        # A drain starts a job for each volume at once. Let the event loop run between their plans.
+        # A drain starts a job for each volume at once. Each plan must see the previous one, and the event
+        # loop must run between them.
         async with self._evacuation_turn:
             await asyncio.sleep(0)
-        if plan.must_wait_for_dependents(self._store.snapshot, name, self._clock.wall()):
-            await self._clock.sleep(DEPENDENTS_POLL_INTERVAL)
-            return
-        avoid, nodes = self._failed_targets.setdefault(name, {}), self._store.snapshot.nodes
-        changes = plan.plan_evacuation(
-            self._store.snapshot, name, self._generate_id(), avoid=avoid, at=self._clock.wall()
-        )
-        await self._jobs.try_propose(changes)
-        volume = self._store.snapshot.volumes.get(name)
-        if volume is None or volume.move is None:
-            # All nodes may be full or ineligible. Retry the failed ones after a delay, or after a node update
-            # such as a new drain or label.
-            await wait_first(
-                partial(self._clock.sleep, POLL_INTERVAL),
-                partial(self._store.latest.wait_until, lambda snapshot: snapshot.nodes is not nodes),
+            snapshot, at = self._store.snapshot, self._clock.wall()
+            avoid, nodes = self._failed_targets.setdefault(name, {}), snapshot.nodes
+            is_due = not drains.must_wait_for_dependents(snapshot, name, at)
+            is_planned = is_due and await self._jobs.try_propose(
+                drains.plan_evacuation(snapshot, name, self._generate_id(), avoid=avoid, at=at)
             )
-            avoid.clear()
+        if not is_planned:
+            await self._clock.sleep(DRAIN_POLL_INTERVAL)
+            return
+        volume = self._store.snapshot.volumes.get(name)
+        if volume is not None and volume.move is not None:
+            return
+        # All nodes may be full or ineligible. Retry the failed ones after a delay, or after a node update
+        # such as a new drain or label.
+        await wait_first(
+            partial(self._clock.sleep, POLL_INTERVAL),
+            partial(self._store.latest.wait_until, lambda latest: latest.nodes is not nodes),
+        )
+        avoid.clear()
 
     # -- stale copies ----------------------------------------------------------------------------------------
     async def _remove_stale_copy(self, name: str, node_id: Id) -> None:

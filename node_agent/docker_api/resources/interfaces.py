@@ -21,6 +21,7 @@ from shoal_common.api.operations.notifications import DeliveryTestResult
 from shoal_common.api.outcome import Outcome
 from shoal_common.api.storage.cluster_backups import RecoveryFile
 from shoal_common.api.storage.volume_backups import BackupStore
+from shoal_common.api.storage.volume_transfer import VolumeInfo
 lazy from manager.controlapi.stacks.rollback_images import CheckImages
 lazy from manager.diagnostics.problem import Problem
 lazy from manager.load.load_history import UsagePoint
@@ -186,6 +187,10 @@ class ManagerQueries(Protocol):
 
     async def check_backup_access(self, store: BackupStore) -> bool:
         """Return False if the repository does not exist. Raises ShoalError if no node can use it."""
+        ...
+
+    async def inspect_volumes(self, node_id: Id, names: Sequence[str]) -> Mapping[str, VolumeInfo]:
+        """Ask a node whether it can send its volumes, and for their sizes. Omits those that take too long."""
         ...
 
     async def compare_volume_copy(self, node_id: Id, name: str) -> Comparison:

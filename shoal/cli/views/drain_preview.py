@@ -12,7 +12,24 @@ MAX_REJECTING_NODES = 3
 
 
 def format_drain_preview(preview: Json) -> Iterator[str]:
-    """Yield lines with each task's new node or scheduling failures, then each service's availability."""
+    """Yield lines with each task's outcome, each service's availability, and what becomes of the data."""
+    yield from _format_tasks(preview)
+    if copies := preview.get("Copies"):
+        yield f"Data on {preview['Node']}:"
+        yield from (
+            f"  {copy['Description']} {describe_copy_outcome(copy, preview['Node'])}" for copy in copies
+        )
+
+
+def describe_copy_outcome(copy: Json, node: str) -> str:
+    if copy["Node"]:
+        return f"moves to {copy['Node']}"
+    if copy["Reason"]:
+        return f"stays on {node}: {copy['Reason']}"
+    return f"stays on {node}" + (", unless you drain it with --move-volumes" if copy["IsMovable"] else "")
+
+
+def _format_tasks(preview: Json) -> Iterator[str]:
     tasks, services = preview["Tasks"], preview["Services"]
     if not tasks:
         yield f"{preview['Node']} has no tasks"

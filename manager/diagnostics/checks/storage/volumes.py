@@ -3,9 +3,10 @@
 from collections.abc import Iterator
 
 from manager.controlapi.storage.rebuild import can_rebuild
+from manager.data.pins import pins_nobody
 from manager.data.stale_copies import get_separation
 from manager.data.volume_data import is_unused_missing_path
-from manager.data.volumes import VolumeUsers, has_replica_on, has_stale_copy
+from manager.data.volumes import VolumeUsers, has_replica_on, has_stale_copy, is_awaited
 from manager.diagnostics.admission import can_set_primary
 from manager.diagnostics.checks.storage.copies import check_earlier_copies, describe_return
 from manager.diagnostics.explain_mounts import is_awaiting_mount
@@ -14,7 +15,7 @@ from manager.queries.availability.disruption import get_main_service
 from manager.queries.lifecycle.drift import is_node_down
 from manager.scheduler.volume_affinity import format_primary_node
 from manager.store.snapshot import Snapshot
-from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate
+from manager.volumes.moves.drains import explain_blocked_evacuation, list_volumes_to_evacuate
 from shoal_common.api.objects import Node, Volume
 from shoal_common.api.states import Kind
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path, is_subpath
@@ -32,6 +33,7 @@ def check_volumes(snapshot: Snapshot) -> Iterator[Problem]:
     yield from check_earlier_copies(snapshot)
     for node in sorted(snapshot.nodes.values(), key=lambda node: node.id):
         yield from _check_blocked_drain(snapshot, node)
+        yield from _check_uncarried_volumes(snapshot, node)
 
 
 def _check_blocked_drain(snapshot: Snapshot, node: Node) -> Iterator[Problem]:
@@ -61,10 +63,35 @@ def _check_blocked_drain(snapshot: Snapshot, node: Node) -> Iterator[Problem]:
         )
 
 
+def _check_uncarried_volumes(snapshot: Snapshot, node: Node) -> Iterator[Problem]:
+    """Yield an entry for each volume that a drain has given up. It is a problem while a replica waits."""
+    for name, reason in sorted(node.carried.items()):
+        volume = snapshot.volumes.get(name)
+        if not reason or (volume and any(copy.node_id == node.id for copy in volume.stale_copies)):
+            continue
+        is_waiting = volume is not None and volume.primary_node == node.id and is_awaited(snapshot, volume)
+        remediation = Remediation(
+            code="drain_with_volumes",
+            text="Fix the cause and move the node's volumes, whatever their size, or reactivate the node",
+            command=Suggestion("node update --availability drain --move-volumes", node.called),
+            details={"node": node.called},
+        )
+        yield Problem(
+            type_key=f"stays {node.id}",
+            kind=Kind.VOLUME,
+            ids=(name,),
+            title=f"{describe_volume(name)} was not moved off drained node {node.called}",
+            reason=reason,
+            remediation=remediation if is_waiting and not is_node_down(node) else None,
+            is_note=not is_waiting,
+            details={"node": node.called},
+        )
+
+
 def _check_missing_volumes(snapshot: Snapshot) -> Iterator[Problem]:
     """Yield a problem for each volume that is missing from its primary node."""
     for volume in sorted(snapshot.volumes.values(), key=lambda volume: volume.id):
-        if not _is_missing(volume) or _is_on_awaited_mount(snapshot, volume):
+        if not _is_missing(volume) or pins_nobody(snapshot, volume) or _is_on_awaited_mount(snapshot, volume):
             continue
         node_name = format_primary_node(snapshot, volume)
         reason = "it was removed from the node outside Shoal"

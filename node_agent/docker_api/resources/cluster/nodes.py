@@ -110,10 +110,15 @@ class NodeHandlers:
     async def remove(self, request: ApiRequest) -> ApiResponse:
         """Remove a node from the cluster. Removing a responsive node requires `force`."""
         node = await self._resolve_node(request, for_removal=True)
-        await self._swarm.execute(RemoveNode(id=node.id, force=request.query.get_bool("force")))
+        outcome = await self._swarm.execute(RemoveNode(id=node.id, force=request.query.get_bool("force")))
         client, hostname = describe_peer(request.peer), node.description.hostname
         log.info("%s removed node %s (%s) from the swarm", client, hostname, node.id)
-        return ApiResponse(status=200)
+        # Docker's response has no body, and its clients ignore one.
+        return (
+            json_response({"Warnings": list(outcome.warnings)})
+            if outcome.warnings
+            else ApiResponse(status=200)
+        )
 
     async def _resolve_node(self, request: ApiRequest, *, for_removal: bool = False) -> Node:
         """Resolve the node to modify. As in Docker, `self` is valid only for reads."""

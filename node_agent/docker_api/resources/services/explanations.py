@@ -6,6 +6,7 @@ name other teams' services, so team members get the first two from `teams.why` i
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -36,7 +37,7 @@ from shoal_common.api.errors import InvalidValue, ShoalError
 from shoal_common.api.objects import Node, Service, Task
 from shoal_common.api.services.autoscale import AUTOSCALER_LABEL
 from shoal_common.api.specs import START_FIRST, STOP_FIRST
-from shoal_common.api.states import Kind, NodeState, Role
+from shoal_common.api.states import Kind, Role
 from shoal_common.text.timestamps import format_rfc3339
 
 
@@ -85,16 +86,19 @@ class ExplanationsResource:
             )
         snapshot = await self._swarm.read()
         node: Node = resolve_object(snapshot, Kind.NODE, request.params["id"])
-        preview = await asyncio.to_thread(
+        predict = partial(
             preview_drain,
             snapshot,
             node,
             order=order,
             force=request.query.get_bool("force"),
-            moves_volumes=request.query.get_bool("volumes"),
+            moves_volumes=request.query.get_bool("volumes") if request.query.get("volumes") else None,
         )
-        moves_volumes = request.query.get_bool("volumes") and node.status.state is NodeState.READY
-        return json_response(_drain_preview_to_json(preview, node, snapshot, moves_volumes=moves_volumes))
+        preview = await asyncio.to_thread(predict)
+        if preview.carried:
+            sources = await self._swarm.manager().inspect_volumes(node.id, preview.carried)
+            preview = await asyncio.to_thread(predict, sources=sources)
+        return json_response(_drain_preview_to_json(preview, node, snapshot))
 
     async def preview_change(self, request: ApiRequest) -> ApiResponse:
         """Dry-run the removal of a node, or a change of its role or labels."""
@@ -225,7 +229,7 @@ def _node_rejections_to_json(nodes: Sequence[NodeRejection]) -> list[Json]:
     return [{"ID": node.node_id, "Hostname": node.hostname, "Refused": list(node.reasons)} for node in nodes]
 
 
-def _drained_task_to_json(effect: DrainedTask, snapshot: Snapshot, *, moves_volumes: bool = False) -> Json:
+def _drained_task_to_json(effect: DrainedTask, snapshot: Snapshot) -> Json:
     return {
         "ID": effect.task.id,
         "Name": effect.name,
@@ -238,15 +242,13 @@ def _drained_task_to_json(effect: DrainedTask, snapshot: Snapshot, *, moves_volu
         "InterruptsJob": effect.interrupts_job,
         "Nodes": _node_rejections_to_json(effect.nodes),
         "Data": list_local_data(snapshot, effect.task),
-        "LeftData": list_left_data(snapshot, effect, moves_volumes=moves_volumes),
+        "LeftData": list_left_data(snapshot, effect),
     }
 
 
-def _drain_preview_to_json(
-    preview: DrainPreview, node: Node, snapshot: Snapshot, *, moves_volumes: bool
-) -> Json:
+def _drain_preview_to_json(preview: DrainPreview, node: Node, snapshot: Snapshot) -> Json:
     """Encode a drain preview: each task's destination, and each service's minimum task count."""
-    tasks = [_drained_task_to_json(effect, snapshot, moves_volumes=moves_volumes) for effect in preview.tasks]
+    tasks = [_drained_task_to_json(effect, snapshot) for effect in preview.tasks]
     services = [
         {
             "ID": effect.service.id,
@@ -263,4 +265,16 @@ def _drain_preview_to_json(
         "Order": preview.order,
         "Tasks": tasks,
         "Services": services,
+        "Copies": [
+            {
+                "Name": effect.copy.name,
+                "Kind": effect.copy.kind.value,
+                "Users": list(effect.copy.users),
+                "Description": effect.copy.description,
+                "Node": get_node_name(snapshot, effect.node_id) if effect.node_id else "",
+                "Reason": effect.reason,
+                "IsMovable": effect.is_movable,
+            }
+            for effect in preview.copies
+        ],
     }

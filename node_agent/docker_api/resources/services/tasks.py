@@ -9,6 +9,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import chain
 
+from msgspec.structs import replace
+
+from manager.data.volumes import list_switching_tasks
 from manager.queries.lifecycle.drift import make_up_to_date_predicate
 from manager.store.indexes import slot_of
 from manager.store.snapshot import Snapshot
@@ -53,7 +56,11 @@ class TaskHandlers:
         select = _iter_notable_tasks if request.query.get_bool("notable") else _iter_all_tasks
         if request.query.get_bool("current"):
             select = _iter_current_tasks
-        candidates = chain.from_iterable(select(snapshot, key) for key in _select_services(filters, snapshot))
+        candidates: Iterable[Task] = chain.from_iterable(
+            select(snapshot, key) for key in _select_services(filters, snapshot)
+        )
+        if "node" in filters and (held := show_switching_tasks(snapshot)):
+            candidates = (held.get(task.id, task) for task in candidates)
         matches = _build_predicate(filters, snapshot, self._swarm.node_id) if filters else None
         tasks = await run_with_pauses(_filter_and_sort(candidates, matches))
         if request.query.get_bool("brief"):
@@ -70,6 +77,22 @@ class TaskHandlers:
         return json_response(
             task_views.task_to_json(resolve_object(snapshot, Kind.TASK, request.params["id"]), snapshot)
         )
+
+
+def show_switching_tasks(snapshot: Snapshot) -> dict[Id, Task]:
+    """A task that has stopped for the last pass of a move counts as running on its drained node.
+
+    Scripts shut a host down once `node ps` lists no running task, and its data must have left by then.
+    """
+    return {
+        task.id: replace(
+            task,
+            desired_state=TaskState.RUNNING,
+            status=replace(task.status, state=TaskState.RUNNING, message="moving its data", err=""),
+        )
+        for node in snapshot.nodes.values()
+        for task in list_switching_tasks(snapshot, node)
+    }
 
 
 def _filter_and_sort(tasks: Iterable[Task], matches: Callable[[Task], bool] | None) -> Steps[Iterable[Task]]:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from manager.store.snapshot import Snapshot
-from manager.volumes.moves.plan import explain_blocked_evacuation, list_volumes_to_evacuate
+from manager.volumes.moves.drains import explain_blocked_evacuation, list_volumes_to_evacuate
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, Json, json_response, no_content
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources.interfaces import Swarm

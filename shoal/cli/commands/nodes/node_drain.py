@@ -12,12 +12,13 @@ from shoal.cli.commands.volumes.volume_move import wait_for_drain_moves
 from shoal.cli.services import restarts
 from shoal.cli.services.progress_line import ProgressDisplay
 from shoal.cli.session import Session
+from shoal.cli.views.drain_preview import describe_copy_outcome
 from shoal.client.connection.client import Json, Query, encode_filters
 from shoal.client.errors import ApiError, CliError
 from shoal.client.waiting import Waiter
 from shoal_common.api.storage.volumes import STICKY_LABEL
 from shoal_common.text.escape import escape_control_chars
-from shoal_common.text.humanize import join_names
+from shoal_common.text.humanize import format_names, join_names
 from shoal_common.text.suggestion import Suggestion
 
 _MAX_NAMED_TASKS = 5
@@ -47,15 +48,26 @@ def check_services(
 
 def fetch_preview(session: Session, node_id: str, query: Mapping[str, str]) -> list[Json]:
     """Return what the drain is going to do to each task. Call this before the drain."""
+    return list(_fetch_drain(session, node_id, query).get("Tasks", ()))
+
+
+def _fetch_drain(session: Session, node_id: str, query: Mapping[str, str]) -> Json:
     try:
-        return list(session.client.get(f"/shoal/nodes/{node_id}/drain", query)["Tasks"])
+        return session.client.get(f"/shoal/nodes/{node_id}/drain", query)
     except ApiError:
-        return []  # a failed preview must not prevent the drain
+        return {}  # a failed preview must not prevent the drain
 
 
 def explain_interrupted_jobs(preview: Sequence[Json]) -> str:
     jobs = [task["Name"] for task in preview if task.get("InterruptsJob")]
     return escape_control_chars(f"the drain interrupts unfinished jobs: {join_names(jobs)}") if jobs else ""
+
+
+def explain_left_data(preview: Sequence[Json]) -> str:
+    """Return a warning about the tasks that start on another node without their data, or ""."""
+    left = [f"{task['Name']} ({', '.join(task['LeftData'])})" for task in preview if task.get("LeftData")]
+    text = f"these tasks leave data behind: {format_names(left, _MAX_NAMED_TASKS)}"
+    return escape_control_chars(text) if left else ""
 
 
 def explain_stranded_tasks(preview: Sequence[Json], name: str) -> str:
@@ -98,16 +110,29 @@ def follow_drain(
             _warn_pending_evictions(session, waiter, node_id, name)
     done = f"node {name} was set to drain"
     undo = f"To use the node again, run `{Suggestion('node update --availability active', name)}`"
-    restarts.wait_for_restart(session, affected, done, undo=undo, is_maintenance=True)
+    try:
+        restarts.wait_for_restart(session, affected, done, undo=undo, is_maintenance=True)
+    except CliError:
+        _report_left_copies(session, node_id, name)  # this says why a service that stays down wasn't moved
+        raise
     if detach is False:
         # A start-first task begins its shutdown only once its replacement is ready.
         with Waiter(session, ongoing) as waiter:
             wait_for_evictions(session, waiter, node_id, {"stopping": True})
+        _report_left_copies(session, node_id, name)
         restarts.print_result(session, name, f"Drained node {name}.")
     elif moves_volumes and not detach:
+        _report_left_copies(session, node_id, name)
         restarts.print_result(session, name, f"Node {name} is set to drain, and has no volumes left to move.")
     else:
         session.print_line(name)
+
+
+def _report_left_copies(session: Session, node_id: str, name: str) -> None:
+    """Name the data that only the drained node has. Stale copies and replicas are also on another node."""
+    for copy in _fetch_drain(session, node_id, {}).get("Copies", ()):
+        if copy["Kind"] not in ("stale", "replica"):
+            session.warn(escape_control_chars(f"{copy['Description']} {describe_copy_outcome(copy, name)}"))
 
 
 def wait_for_evictions(

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.diagnostics.explain_budget import list_pending_evictions
 from manager.queries.lifecycle.deadlines import HOOK_DEADLINE
-from manager.volumes.moves.plan import must_wait_for_dependents
+from manager.volumes.moves.drains import must_wait_for_dependents
 from shoal_common.api.changes import Put
 from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
 from shoal_common.api.objects import JobStatus

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.storage.volumes import fail_over_to_replicas
 from manager.data.volumes import VolumeUsers, find_dump_tasks
-from manager.volumes.moves.plan import plan_evacuation
+from manager.volumes.moves.drains import plan_evacuation
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import DisableVolumeReplication, RemoveService, SetVolumePrimary
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument

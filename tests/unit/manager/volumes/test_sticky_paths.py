@@ -9,7 +9,7 @@ from manager.data.nested_paths import merge_nested_paths
 from manager.data.volumes import VolumeUsers, get_pinned_volumes, has_fixed_primary
 from manager.dispatcher.assign import allow_mountpoint_creation
 from manager.volumes.monitor import plan_missing_updates
-from manager.volumes.moves import plan
+from manager.volumes.moves import drains, plan
 from manager.volumes.moves.plan import require_move
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import MoveVolume, RemoveVolumeCopy, SetVolumePrimary, UpdateService
@@ -205,7 +205,7 @@ def test_a_drained_node_gives_away_the_folders_of_companions() -> None:
     for task in world.running("s2"):
         world.report(task.id, TaskState.RUNNING, container=ContainerStatus(container_id="c"))
     world.change_node(world.home, availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
-    world.do(*plan.plan_evacuation(world.now, DATA, "m1", avoid={}, at=1))
+    world.do(*drains.plan_evacuation(world.now, DATA, "m1", avoid={}, at=1))
     assert {volume.id: require_move(volume).id for volume in world.volumes} == {DATA: "m1", "/srv/vpn": "m1"}
 
 

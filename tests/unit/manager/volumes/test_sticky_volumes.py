@@ -318,7 +318,8 @@ def test_what_a_drain_would_do_is_foretold() -> None:
     home = started(world).node_id
     node = world.now.nodes[home]
     found = {
-        order: preview_drain(world.now, node, order=order).tasks[0] for order in ("start-first", "stop-first")
+        order: preview_drain(world.now, node, order=order, moves_volumes=False).tasks[0]
+        for order in ("start-first", "stop-first")
     }
     assert {order: one.outcome for order, one in found.items()} == {
         "start-first": TaskOutcome.STAYS,

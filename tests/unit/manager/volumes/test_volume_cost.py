@@ -17,7 +17,7 @@ from manager.scheduler.plan import schedule_tasks
 from manager.store.store import Store
 from manager.volumes.cluster_backups.coverage import find_uncovered_data
 from manager.volumes.monitor import group_expected_volumes
-from manager.volumes.moves import plan as moves
+from manager.volumes.moves import drains
 from manager.volumes.moves.controller import MoveController
 from node_agent.docker_api.resources.cluster.status import build_status_json
 from node_agent.docker_api.resources.storage.volumes import volume_to_json
@@ -66,13 +66,18 @@ def build_snapshots(services):
     steady = world.now
     world.change_node("n1", availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
     draining = world.now
-    for name in [*moves.find_pending_evacuations(world.now)]:
-        world.do(*moves.plan_evacuation(world.now, name, name, avoid={}, at=1))
+    for name in [*drains.find_pending_evacuations(world.now)]:
+        world.do(*drains.plan_evacuation(world.now, name, name, avoid={}, at=1))
         volume = world.volume(name)
         switching = replace(volume, move=replace(volume.move, phase=MovePhase.SWITCHING))
         world.do(Put(object=switching, base=volume.version))
     world.orchestrate()
     return {"new": world.unscheduled, "steady": steady, "draining": draining, "switching": world.now}
+
+
+def preview_carrying(snapshot):
+    preview = preview_drain(snapshot, snapshot.nodes["n1"])
+    assert len(preview.carried) == len(snapshot.services) * 3 // 8
 
 
 def preview(snapshot, *, moves_volumes):
@@ -82,15 +87,16 @@ def preview(snapshot, *, moves_volumes):
 
 
 def evacuate(snapshot):
-    for name in moves.find_pending_evacuations(snapshot):
-        assert not moves.must_wait_for_dependents(snapshot, name, 1)
-        assert moves.plan_evacuation(snapshot, name, name, avoid={}, at=1)
+    for name in drains.find_pending_evacuations(snapshot):
+        assert not drains.must_wait_for_dependents(snapshot, name, 1)
+        assert drains.plan_evacuation(snapshot, name, name, avoid={}, at=1)
 
 
 OPERATIONS = {
     "scheduling": ("new", schedule_tasks),
     "drain preview": ("steady", lambda snapshot: preview(snapshot, moves_volumes=False)),
     "drain preview with volumes": ("steady", lambda snapshot: preview(snapshot, moves_volumes=True)),
+    "drain preview with carried volumes": ("steady", preview_carrying),
     "removal preview": ("steady", lambda snapshot: preview_removal(snapshot, snapshot.nodes["n1"])),
     "evacuation": ("draining", evacuate),
     "monitor": ("steady", group_expected_volumes),
@@ -121,9 +127,39 @@ def test_work_grows_linearly(state, operation):
     assert not find_superlinear(small, large, factor=8)
 
 
+@cache
+def build_stateful_snapshots(replicas):
+    world = DatabaseWorld(2)
+    world.names, world.start = lambda task: (), lambda task: None
+    spec = postgres(Mount(type="volume", source="data", target=TARGET), replicas=replicas)
+    world.create(spec, extensions=Extensions(stateful=True))
+    world.wait(2)
+    assert len(world.running()) == replicas
+    steady = world.now
+    world.change_node("n1", availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
+    return {"steady": steady, "draining": world.now}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["steady", "draining"])
+def test_work_grows_linearly_with_the_replicas_of_a_stateful_service(state):
+    def count(replicas):
+        snapshot = build_stateful_snapshots(replicas)[state]
+        with count_steps() as steps:
+            if state == "draining":
+                evacuate(snapshot)
+            else:
+                tasks = preview_drain(snapshot, snapshot.nodes["n1"], moves_volumes=True).tasks
+                assert [task.outcome for task in tasks] == [TaskOutcome.MOVES] * (replicas // 2)
+        return steps
+
+    superlinear = find_superlinear(count(8), count(64), factor=8)
+    assert not superlinear, sorted(superlinear.items())
+
+
 async def test_event_loop_runs_between_the_plans_of_an_evacuation(monkeypatch):
     store, turns, planned_in = Store(build_snapshots(16)["draining"]), 0, []
-    monkeypatch.setattr(moves, "plan_evacuation", lambda *_, **__: planned_in.append(turns) or ())
+    monkeypatch.setattr(drains, "plan_evacuation", lambda *_, **__: planned_in.append(turns) or ())
     clock = ManualClock()
     controller = MoveController(store, MemoryProposer(store, clock), None, clock, term=1, generate_id=str)
     async with background(controller.run):

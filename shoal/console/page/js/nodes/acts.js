@@ -3,7 +3,7 @@
 import { path } from "../api.js";
 import { element } from "../dom.js";
 import { cleaning } from "./cleaning.js";
-import { drawEffects, isRisky } from "./drain.js";
+import { drawCopies, drawEffects, isRisky } from "./drain.js";
 import { changeSpec, setAvailability, takeOut } from "./lost.js";
 import { numberOf, spare } from "./managers.js";
 import { createNodePlan, followPreview, planObstacle } from "./preview.js";
@@ -71,11 +71,14 @@ function drain(api, id, now, renew) {
     const answer = read(`${path`/shoal/nodes/${id}/drain`}?${new URLSearchParams(query)}`);
     if (planObstacle(answer)) return planObstacle(answer);
     if (answer.Tasks.some((task) => task.Outcome === "held")) forceBox.hidden = false;
-    if (answer.Tasks.some((task) => task.Data?.length)) box.hidden = false;
+    if (answer.Copies?.some((copy) => copy.Node || copy.Reason)) box.hidden = false;
     return {
-      will: answer.Tasks.length
-        ? drawEffects(answer, now())
-        : "No tasks to move. Nothing will be scheduled on this node until you activate it.",
+      will: [
+        answer.Tasks.length
+          ? drawEffects(answer, now())
+          : "No tasks to move. Nothing will be scheduled on this node until you activate it. ",
+        drawCopies(answer),
+      ].flat(),
       name: `Drain ${name}`,
       danger: force.checked || isRisky(answer),
     };
@@ -87,7 +90,7 @@ function drain(api, id, now, renew) {
     act: () =>
       setAvailability(api, id, "drain", {
         order: first.checked && "start-first",
-        volumes: along.checked && !box.hidden && "move",
+        volumes: !box.hidden && (along.checked ? "move" : "keep"),
         force: force.checked && "true",
       }),
   };

@@ -120,3 +120,19 @@ export function drawEffects(answer, now) {
       element("span", { class: "line soft" }, `${plain(few(fewer, 4))} will stay available.`),
   ].filter(Boolean);
 }
+
+/** Return a line for each destination of the node's data, and for each reason why other data stays. */
+export function drawCopies({ Copies: copies = [] }) {
+  const groups = Map.groupBy(copies, (copy) => JSON.stringify([copy.Node, copy.Reason]));
+  return [...groups.values()].map((list) => {
+    const [{ Node: node, Reason: reason }] = list;
+    const names = few(list.map((copy) => copy.Description));
+    return element(
+      "span",
+      { class: "line copies" },
+      reason && picture("waits"),
+      plain(node ? `Data that moves to ${node}: ${names}. ` : `Data that stays on this node: ${names}. `),
+      reason && element("span", { class: "soft" }, `${plain(sentence(reason))} `),
+    );
+  });
+}

@@ -139,10 +139,8 @@ function showNode(place, id, { model, api, go, parameters }) {
     createAsking(
       async () => {
         if (waits.hidden || !seesAll) return undefined;
-        const [, volumes, force] = OF_DRAIN.map((key) => model.now.nodes.get(id)?.Spec.Labels?.[key]);
-        return api.get(
-          path`/shoal/nodes/${id}/drain?volumes=${volumes === "move"}&force=${force === "true"}`,
-        );
+        const [, , force] = OF_DRAIN.map((key) => model.now.nodes.get(id)?.Spec.Labels?.[key]);
+        return api.get(path`/shoal/nodes/${id}/drain?force=${force === "true"}`);
       },
       DRAIN_EVERY,
       (answer) =>

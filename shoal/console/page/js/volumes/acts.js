@@ -51,7 +51,7 @@ export function volumeActs(row, { api, model }, begun, gone) {
       act: () => post("backup"),
     },
     { name: "Restore", ask: (renew) => restoring(row, { api, model }, post, renew) },
-    seesAll && { name: "Move", ask: () => moving(row, model, post) },
+    seesAll && volume.Home?.State !== "down" && { name: "Move", ask: () => moving(row, model, post) },
     removal,
   ].filter(Boolean);
 }

@@ -34,6 +34,7 @@ WITHOUT_SECRET = {
     *("backup-known-hosts", "backup-repository", "console", "default-addr-pool", "dns-adopt", "dns-failover"),
     *("keep-logs", "node-down-after", "rebalance", "snapshot-every", "snapshot-keep", "snapshot-key"),
     *("snapshot-to", "traefik-files", "web-address", "web-balancers", "web-nodes", "wireguard-mtu"),
+    "carry-limit",
 }
 every_setting = pytest.mark.parametrize("setting", WITH_SECRET)
 

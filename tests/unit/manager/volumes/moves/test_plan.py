@@ -8,7 +8,7 @@ from manager.controlapi.storage.volumes import release_volume_copy, remove_termi
 from manager.data.volumes import filter_sticky_volumes
 from manager.diagnostics.drain import preview_drain
 from manager.queries.availability.volume_stops import plan_stop_tasks
-from manager.volumes.moves import plan
+from manager.volumes.moves import drains, plan
 from manager.volumes.moves.plan import (
     Abort,
     Copy,
@@ -151,7 +151,13 @@ def test_tasks_stop_the_last_changes_are_copied_and_the_successor_has_its_node_a
         world.target,
     )
     assert volume.stale_copies == (
-        StaleCopy(node_id=world.home, hostname=world.home, since=7, until=7 + plan.STALE_COPY_RETENTION),
+        StaleCopy(
+            node_id=world.home,
+            hostname=world.home,
+            since=7,
+            until=7 + plan.STALE_COPY_RETENTION,
+            is_whole=True,
+        ),
     )
     world.settle()
     assert [task.node_id for task in world.running()] == [world.target]
@@ -391,23 +397,23 @@ def test_a_drained_node_gives_its_volumes_to_those_that_can_run_the_tasks() -> N
         "s2",
     )
     world.settle()
-    assert not list(plan.find_pending_evacuations(world.now))
+    assert not list(drains.find_pending_evacuations(world.now))
     world.change_node(world.home, availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
     world.settle()
     assert [task.node_id for task in world.running()] == [world.home], "it stays until its volume moves"
-    assert list(plan.find_pending_evacuations(world.now)) == ["data"]
-    world.do(*plan.plan_evacuation(world.now, "data", "m1", avoid={}, at=1))
+    assert list(drains.find_pending_evacuations(world.now)) == ["data"]
+    world.do(*drains.plan_evacuation(world.now, "data", "m1", avoid={}, at=1))
     assert plan.require_move(world.volumes[0]).target == other
-    assert not list(plan.find_pending_evacuations(world.now))
+    assert not list(drains.find_pending_evacuations(world.now))
 
     world.do(*plan.abort_move(world.volumes, "no", at=2))
-    world.do(*plan.plan_evacuation(world.now, "data", "m2", avoid={other: "disk full"}, at=world.at.wall))
+    world.do(*drains.plan_evacuation(world.now, "data", "m2", avoid={other: "disk full"}, at=world.at.wall))
     assert not world.volumes
     (trouble,) = status(world.now, at=world.at.wall).problems
     assert trouble.code == "volume_drain_blocked"
     assert mentions(trouble.title, "data", world.home)
     assert mentions(trouble.reason, "memory", "6 GiB", "disk full")
-    assert not plan.plan_evacuation(world.now, "data", "m3", avoid={other: "disk full"}, at=4), (
+    assert not drains.plan_evacuation(world.now, "data", "m3", avoid={other: "disk full"}, at=4), (
         "the reason is stored once"
     )
 
@@ -415,9 +421,9 @@ def test_a_drained_node_gives_its_volumes_to_those_that_can_run_the_tasks() -> N
     world.change_node(world.home, availability=Availability.ACTIVE)
     world.wait(240)
     world.change_node(world.home, availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
-    assert plan.explain_blocked_evacuation(world.now, "data") == ""
-    world.do(*plan.plan_evacuation(world.now, "data", "m4", avoid={other: "disk full"}, at=world.at.wall))
-    assert mentions(plan.explain_blocked_evacuation(world.now, "data"), "memory", "6 GiB")
+    assert drains.explain_blocked_evacuation(world.now, "data") == ""
+    world.do(*drains.plan_evacuation(world.now, "data", "m4", avoid={other: "disk full"}, at=world.at.wall))
+    assert mentions(drains.explain_blocked_evacuation(world.now, "data"), "memory", "6 GiB")
 
 
 @pytest.mark.parametrize(
@@ -429,9 +435,9 @@ def test_a_volume_without_a_home_says_too_why_it_stays_on_a_drained_node(replica
     world = Moving(database(sticky=False, replicas=replicas, placement=bound))
     world.change_node(world.home, availability=Availability.DRAIN, **{DRAIN_VOLUMES: "move"})
     world.settle()
-    assert list(plan.find_pending_evacuations(world.now)) == ["data"]
-    world.do(*plan.plan_evacuation(world.now, "data", "m1", avoid={}, at=world.at.wall))
-    GOLDEN.check(case, plan.explain_blocked_evacuation(world.now, "data"))
+    assert list(drains.find_pending_evacuations(world.now)) == ["data"]
+    world.do(*drains.plan_evacuation(world.now, "data", "m1", avoid={}, at=world.at.wall))
+    GOLDEN.check(case, drains.explain_blocked_evacuation(world.now, "data"))
     (trouble,) = status(world.now, at=world.at.wall).problems
     assert trouble.code == "volume_drain_blocked"
     assert mentions(trouble.title, "data", world.home)
@@ -477,7 +483,7 @@ def test_a_restore_is_not_recorded_as_the_reason_for_a_blocked_drain():
     volume = world.now.volumes["data"]
     restore = VolumeRestore(id="r", backup=VolumeBackup(id="b"), target=volume.primary_node)
     world.do(Put(object=replace(volume, restore=restore), base=volume.version))
-    assert not plan.plan_evacuation(world.now, "data", "m", avoid={}, at=world.at.wall)
+    assert not drains.plan_evacuation(world.now, "data", "m", avoid={}, at=world.at.wall)
 
 
 def test_a_stale_copy_counts_as_modified_only_after_the_time_on_its_own_node():

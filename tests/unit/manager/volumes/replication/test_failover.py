@@ -154,8 +154,8 @@ async def test_a_second_outage_starts_the_wait_again() -> None:
 async def test_a_move_does_not_delay_a_failover(target: str) -> None:
     cluster = Cluster("data", "conf")
     async with cluster.replicated():
-        await cluster.partition()
         await cluster.ask(MoveVolume, target=target)
+        await cluster.partition()
         await cluster.clock.advance(60 + POLL_INTERVAL)
         assert (cluster.volume().primary_node, cluster.volume("conf").primary_node) == ("n2", "n2")
         GOLDEN.check("move canceled by a failover", cluster.volume().last_move.error)
@@ -204,10 +204,10 @@ async def test_status_names_the_replica_and_the_reason_for_a_withheld_failover(c
             await cluster.clock.advance(400)
         elif cause == "still responds":
             cluster.without_daemon.add("n1")
-        await cluster.partition()
-        if cause == "not set":
+        elif cause == "not set":
             await cluster.ask(MoveVolume, target="n3")
-        elif cause == "not ready either":
+        await cluster.partition()
+        if cause == "not ready either":
             await cluster.lose("n2")
         await cluster.clock.advance(90)
         problem = cluster.problem()

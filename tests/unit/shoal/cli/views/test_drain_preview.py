@@ -34,3 +34,17 @@ def test_an_empty_node_has_nothing_to_move() -> None:
         "drain: node without tasks",
         list(format_drain_preview({"Node": "w1", "Order": "stop-first", "Tasks": [], "Services": []})),
     )
+
+
+def test_every_copy_is_listed_even_without_a_task():
+    def copy(name, **fields):
+        return {
+            "Description": f"volume {name} of app.1",
+            "Node": "",
+            "Reason": "",
+            "IsMovable": False,
+        } | fields
+
+    copies = [copy("a", Node="w2"), copy("b", Reason="disk full"), copy("c", IsMovable=True), copy("d")]
+    answer = {"Node": "w1", "Order": "stop-first", "Tasks": [], "Services": [], "Copies": copies}
+    GOLDEN.check("drain: copies", list(format_drain_preview(answer)))
