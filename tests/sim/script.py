@@ -62,6 +62,11 @@ COPY_STEPS = (
     "reboot reboot partition partition change_leader",
 )
 """A script of the theme `copies` draws its steps from a few of these groups."""
+DRAIN_FAULTS = (
+    *("set_load", "set_load", "set_load", "activate_workers", "cancel_move", "update_service", "scale"),
+    *("reboot", "shut_down", "partition", "fill_disk", "change_leader"),
+)
+"""What happens during a drain. `set_load` leaves it undisturbed."""
 UNTIL_THE_END = 3600
 SERVICE_NAMES = ("db", "web", "queue")
 
@@ -186,6 +191,8 @@ def _generate_copies(seed):
 
     The manager runs no task, so that it accepts commands during every outage.
     """
+    if seed % 3 == 2:
+        return _generate_drains(seed)
     rng = Random(f"copies {seed}")
     nodes = [f"h{number}" for number in range(1, rng.choice((3, 4)))]
     main = rng.choice(("web", "web", "web", "db"))
@@ -245,6 +252,52 @@ def _generate_copies(seed):
     add(10, "activate_workers")
     add(10, "pass_a_day")
     add(0, "change_leader")  # no timer notices a jump of the clock
+    add(10, "set_load", load=0)
+    return Script(Settings(seed=seed, managers=1, workers=len(nodes), tick=0.5), tuple(steps))
+
+
+def _generate_drains(seed):
+    """Plain drains carry a proxy's or an only replica's volume from node to node, while faults strike."""
+    rng = Random(f"drains {seed}")
+    nodes = [f"h{number}" for number in range(1, rng.choice((3, 4, 4)))]
+    definitions = {
+        "web": {"image": f"{rng.choice((PROXY_IMAGE, PROXY_IMAGE, 'app'))}:1", "files-volume": True},
+        "db": {"image": "app:1", "database": "one", "one-per-node": True},
+        "queue": {"image": "app:1", "files-volume": rng.choice((True, "web"))},
+    }
+    names, steps = ["web", *rng.sample(("db", "queue"), rng.randint(0, 2))], []
+
+    def add(delay, name, **arguments):
+        steps.append(Step(delay, name, {key: arguments[key] for key in STEP_TYPES[name].parameters}))
+
+    add(0, "set_availability", node="h0", availability="pause")
+    for name in names:
+        options = {"replicas": rng.choice((1, 1, 1, 2))} | rng.choice(({}, {}, {"order": "start-first"}))
+        add(1, "create_service", new_service=name, definition=definitions[name] | options)
+    if rng.random() < 0.7:
+        add(3, "slow_down_transfers", seconds=UNTIL_THE_END)
+    for version in range(2, rng.randint(7, 10)):
+        service = rng.choice(names)
+        volume, labels = (
+            f"{service}-data",
+            rng.choice((*[{}] * 8, *({DRAIN_VOLUMES: one} for one in ("move", "keep")))),
+        )
+        add(8, "drain", host=f"host of {service}", labels=labels)
+        name = rng.choice(DRAIN_FAULTS)
+        add(
+            rng.choice((0.2, 1, 2, 4, 7)),
+            name,
+            service=service,
+            changes={"image": f"{definitions[service]['image'].partition(':')[0]}:{version}"},
+            replicas=rng.choice((0, 1, 1, 2)),
+            volume=volume,
+            host=rng.choice((f"host of {service}", f"target of {volume}")),
+            seconds=rng.choice((5, 30)),
+            load=0,
+        )
+        add(rng.choice((15, 35)), "activate_workers")
+    add(10, "pass_a_day")
+    add(0, "change_leader")
     add(10, "set_load", load=0)
     return Script(Settings(seed=seed, managers=1, workers=len(nodes), tick=0.5), tuple(steps))
 

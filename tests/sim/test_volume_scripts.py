@@ -46,7 +46,10 @@ def test_no_replica_that_is_pinned_by_default_starts_without_its_data():
 @pytest.mark.slow
 def test_random_changes_lose_and_split_no_copy():
     output = run("--theme=copies", "--seeds=8")
-    assert all(event in output for event in ("last copy", "moves of unlabeled", "8 of 8 seeds passed"))
+    assert all(
+        event in output
+        for event in ("last copy", "moves of unlabeled", "a drain carried", "8 of 8 seeds passed")
+    )
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ copy held before, so the number in a copy stands for that copy's whole history.
 
 from dataclasses import dataclass
 
+from manager.queries.nodes.maintenance import get_node_reboot
 from shoal_common.api.states import Availability, Kind, NodeState
 from shoal_common.api.storage.volumes import STICKY_LABEL, MovePhase
 from tests.sim.engine import PROXY_IMAGE, get_image_kind
@@ -17,6 +18,8 @@ from tests.sim.services import get_definition, is_unlabeled
 from tests.sim.storage import EMPTY, write_contents
 
 STALE = object()
+CANCELLATION_TIME = 2.0
+"""Seconds in which a switch that was already planned may still be committed."""
 
 
 @dataclass(eq=False)
@@ -53,6 +56,9 @@ class CopyChecker:
         self._restore_sources = {}
         self._abandoned = {}
         """By host and volume, the index of a restore that has replaced the copy while its node was down."""
+        self._left_behind = {}
+        """By host and volume, the last write in the copy that a move has left there."""
+        self._activated_at = {}
 
     def find_required_host(self, snapshot, name, slot):
         """Return the host of a replica that stays with its data, or None."""
@@ -122,7 +128,10 @@ class CopyChecker:
     def _read_usable_copy(self, writer):
         host = writer.container.host
         found, head = host.volumes.read(writer.volume), self._heads.get((host, writer.volume))
-        if found not in (EMPTY, head):
+        is_proxy = get_image_kind(writer.container.plan.spec.image) == PROXY_IMAGE
+        if head is STALE and is_proxy and found == self._left_behind.get((host, writer.volume)):
+            self._world.counts["proxies that failed over to an older copy"] += 1
+        elif found not in (EMPTY, head):
             invariant, state = (
                 ("no-stale-copy", "a stale") if head is STALE else ("whole-copy", "an unfinished")
             )
@@ -165,6 +174,9 @@ class CopyChecker:
         for _, service in entry.get_changed(Kind.SERVICE):
             if service and service.spec.name in self._only_slots and _opts_out(get_definition(service)):
                 del self._only_slots[service.spec.name]
+        for old, new in entry.get_changed(Kind.NODE):
+            if old and new and old.spec.availability is not new.spec.availability:
+                self._follow_availability(entry, old, new)
         for old, new in entry.get_changed(Kind.VOLUME):
             if new is not None and new.id in self.volumes:
                 self._follow_move(entry, old, new)
@@ -172,6 +184,37 @@ class CopyChecker:
         for old, task in entry.get_changed(Kind.TASK):
             if task and any(map(is_unlabeled, entry.after.template_of(task).spec.container.mounts)):
                 self._follow_task(entry.after, old, task)
+
+    def _follow_availability(self, entry, old, node):
+        """A plain drain tries to carry the copy of each running proxy and only replica. A reboot doesn't."""
+        snapshot = entry.after
+        if old.spec.availability is Availability.DRAIN:
+            self._activated_at[node.id] = self._world.loop.now
+        is_plain = node.spec.availability is Availability.DRAIN and not node.spec.labels
+        if not is_plain or node.status.state is NodeState.DOWN or len(snapshot.nodes) < 2:
+            return
+        if get_node_reboot(snapshot, node.id):
+            if node.carried:
+                raise Violation("drain-carries", f"the reboot of {node.called} carries {[*node.carried]}")
+            return
+        for container, writer in self._running.items():
+            task, service = snapshot.tasks.get(container.task_id), snapshot.services.get(container.service_id)
+            if not (task and service and task.node_id == node.id and task.is_desired and task.is_ready):
+                continue
+            definition = get_definition(service)
+            is_current = task.template_version == service.template_version
+            is_proxy = get_image_kind(definition["image"]) == PROXY_IMAGE and "opt-out" not in definition
+            is_only = task.id in self._staying and _is_only_replica(snapshot, service, task.slot)
+            is_excluded = definition.get("port") == "host" or service.hook_run or not is_current
+            if (is_proxy or is_only) and not is_excluded and writer.volume not in node.carried:
+                raise Violation("drain-carries", f"the drain of {node.called} ignores {writer.volume}")
+
+    def _check_drain_move(self, entry, volume):
+        node = entry.before.nodes[volume.primary_node]
+        self._world.counts["volumes that a drain carried"] += volume.id in node.carried
+        since = self._world.loop.now - self._activated_at.get(node.id, self._world.loop.now)
+        if node.spec.availability is not Availability.DRAIN and since > CANCELLATION_TIME:
+            raise Violation("drain-carries", f"{volume.id} left {node.called}, whose drain was canceled")
 
     def _follow_task(self, snapshot, old, task):
         if old is None:
@@ -224,6 +267,9 @@ class CopyChecker:
         if new.move is not None or new.primary_node != old.move.target:
             return
         self._world.counts["moves of unlabeled volumes"] += 1
+        if old.move.is_drain:
+            self._check_drain_move(entry, old)
+        self._left_behind[source, new.id] = source.volumes.read(new.id)
         self._hand_over(new.id, source, target, source.volumes.read(new.id))
         for replica in sorted(self._sharers.pop(new.id, ())):
             tasks = [
