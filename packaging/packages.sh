@@ -195,7 +195,7 @@ for group in ${groups:-node}; do
             TEST_SERVERS="iperf3 nginx-light"
             install_test_servers
             ;;
-        postgres) install openssh-sftp-server; TEST_SERVERS=postgresql; install_test_servers ;;
+        postgres) install openssh-sftp-server; TEST_SERVERS="postgresql caddy"; install_test_servers ;;
         vm)
             install $NETWORK haproxy $busybox pebble mmdebstrap qemu-system-x86 qemu-system-arm kmod e2fsprogs openssh-client
             [ "$(uname -m)" = aarch64 ] || install gcc-aarch64-linux-gnu libc6-dev-arm64-cross # for the arm64 package

@@ -55,36 +55,16 @@ _TIMEOUTS = "tcp_user_timeout=5000 keepalives_idle=1 keepalives_interval=1"
 """Without keepalives, a client whose server is lost in the middle of a query waits for two hours."""
 
 
-class Postgres:
-    """A PostgreSQL service with a sticky volume of the same name.
+class PostgresClients:
+    """Clients of the published port of a PostgreSQL service, which rotate through the nodes in `through`."""
 
-    Clients connect to its published port, rotating through the nodes in `through`.
-    """
-
-    def __init__(
-        self, manager: Daemon, image: str, *flags: str, name: str = "postgres", through: Sequence[Daemon] = ()
-    ) -> None:
-        self.name = name
+    def __init__(self, manager: Daemon, through: Sequence[Daemon] = ()) -> None:
         self._host = manager.host
         self._addresses = cycle([daemon.address for daemon in through or [manager]])
         self._numbers = count()
         self.acknowledged = list[int]()
         self.times = list[float]()
         """Monotonic time of each acknowledgment."""
-        mount = f"type=volume,source={self.name},target=/data,volume-label=io.shoal.sticky=true"
-        stop = ("--stop-signal", "SIGINT", "--stop-grace-period", "30s")
-        create_flags = (
-            "--detach",
-            "--no-resolve-image",
-            "--publish",
-            f"{PORT}:{PORT}",
-            *stop,
-            *CHECKPOINT,
-            "--mount",
-            mount,
-            *flags,
-        )
-        manager.shoal("service", "create", "--name", self.name, *create_flags, image, "sh", "/start")
         wait_until(
             lambda: self.run("psql", "-c", "create table if not exists done (n int)") == 0,
             what="PostgreSQL answers",
@@ -153,3 +133,27 @@ class Postgres:
                 finally:
                     client.kill()
             time.sleep(0.05)
+
+
+class Postgres(PostgresClients):
+    """A PostgreSQL service with a sticky volume of the same name."""
+
+    def __init__(
+        self, manager: Daemon, image: str, *flags: str, name: str = "postgres", through: Sequence[Daemon] = ()
+    ) -> None:
+        self.name = name
+        mount = f"type=volume,source={self.name},target=/data,volume-label=io.shoal.sticky=true"
+        stop = ("--stop-signal", "SIGINT", "--stop-grace-period", "30s")
+        create_flags = (
+            "--detach",
+            "--no-resolve-image",
+            "--publish",
+            f"{PORT}:{PORT}",
+            *stop,
+            *CHECKPOINT,
+            "--mount",
+            mount,
+            *flags,
+        )
+        manager.shoal("service", "create", "--name", self.name, *create_flags, image, "sh", "/start")
+        super().__init__(manager, through)
