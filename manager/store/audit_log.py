@@ -36,7 +36,7 @@ def add_deployments(
     requests: Sequence[AuditRecord], changes: Sequence[DeploymentChange]
 ) -> list[AuditRecord]:
     """Return the entry's records in the order of cause and effect, such as a failure before its rollback."""
-    earlier, records, later = [], [*requests], []
+    earlier, records, later = list[AuditRecord](), [*requests], list[AuditRecord]()
     for revision, before, after in changes:
         if revision.options.source is DeploymentSource.DRIFT:
             continue

@@ -42,7 +42,7 @@ class AuditResource:
 
 
 def _audit_entry_to_json(entry: AuditRecord) -> Json:
-    view: Json = {
+    view: dict[str, object] = {
         "At": format_rfc3339(entry.at),
         "By": entry.actor,
         "What": entry.action,
