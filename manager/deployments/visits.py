@@ -7,6 +7,7 @@ release broke stays expected, because the next one is meant to fix it.
 """
 
 from collections.abc import Iterator
+from itertools import chain, islice
 from typing import NamedTuple
 
 from manager.queries.services.sites import get_allocated_routes
@@ -39,6 +40,7 @@ from shoal_common.text.hostnames import H2C
 
 MAX_ROUTES_PER_SITE = 16
 """They are requested at the same time, and more could overload a small application."""
+_MAX_VISITORS = 3
 
 
 class Route(NamedTuple):
@@ -69,15 +71,15 @@ def _can_visit(route: WebRoute) -> bool:
 
 
 def list_visitors(snapshot: Snapshot, site: Service) -> list[Id]:
-    """Return the nodes that can visit the site, starting with those that have one of its tasks."""
-    targets = find_serving_nodes(snapshot, site)
-    nodes = (snapshot.nodes[key] for key in find_proxy_nodes(snapshot))
+    """Return a few nodes that can visit the site, starting with those that have one of its tasks."""
+    targets, proxies = find_serving_nodes(snapshot, site), find_proxy_nodes(snapshot)
+    keys = chain(sorted(targets), (key for key in snapshot.nodes if key not in targets))
     capable = (
         node.id
-        for node in nodes
+        for node in (snapshot.nodes[key] for key in keys if key in proxies)
         if node.description.feature_level >= LEVEL_3_0 and not (targets and MeshPath(node, targets).is_cut)
     )
-    return sorted(capable, key=lambda key: (key not in targets, key))
+    return [*islice(capable, _MAX_VISITORS)]
 
 
 def has_worked(result: CheckResult) -> bool:
