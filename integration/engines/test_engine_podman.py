@@ -328,3 +328,24 @@ def test_a_service_gets_a_new_version_of_its_image(swarm: Swarm, tmp_path: Path)
             what="a task has replaced the old one",
         )
         manager.docker("service", "rm", "site")
+
+
+def test_secret_variable_is_masked_and_a_remote_log_driver_falls_back(swarm):
+    manager = swarm.manager
+    manager.shoal(
+        "swarm", "update", "--log-driver", "syslog", "--log-opt", "syslog-address=udp://127.0.0.1:514"
+    )
+    try:
+        create = (
+            "service create -d --no-resolve-image --name plain --secret-env WORD=word --stop-grace-period 0s"
+        )
+        manager.shoal(*create.split(), IMAGE, "sh", "-c", "echo $WORD there; exec sleep 1d")
+        (task,) = manager.wait_running("plain", 1)
+        wait_until(lambda: "hello there" in manager.shoal("service", "logs", "plain"), what="its local log")
+        assert manager.problems("logs_not_shipped")
+        container = manager.get(f"/containers/{task['Status']['ContainerStatus']['ContainerID']}/json")
+        assert "WORD=(hidden)" in container["Config"]["Env"]
+        assert manager.shoal("service", "run", "plain", "sh", "-c", "echo $WORD") == "hello"
+    finally:
+        manager.shoal("swarm", "update", "--log-driver", "")
+        manager.shoal("service", "rm", "plain")

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from testkit.commands import CommandFailed, run
+from testkit.engine_choice import is_containerd
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
@@ -66,7 +67,7 @@ def test_only_the_task_and_the_engine_have_the_value(cluster, admin):
     assert "sleep" in admin.docker("top", container, "aux")
 
     logs = admin.docker("logs", "--details", container)
-    assert "PLAIN=visible" in logs
+    assert "PLAIN=visible" in logs or is_containerd()  # which has no log attributes
     assert "PASSWORD" not in logs
     records = [json.dumps(admin.get(path)) for path in ("/services", "/tasks", "/shoal/status")]
     commands = ("audit", "service history vault_api", "stack history vault", "events --since 10m --until 0s")

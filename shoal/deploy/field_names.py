@@ -50,8 +50,8 @@ _SPEC_PREFIXES = ("TaskTemplate.ContainerSpec.", "TaskTemplate.", "Shoal.Run.", 
 """Spec path prefixes with no Compose counterpart."""
 _DURATION = re.compile(
     r"(Shoal|UpdateConfig|RollbackConfig|TaskTemplate\.(RestartPolicy|ContainerSpec))"
-    r"(\.(Healthcheck|Readiness|Primary|Run))?"
-    r"\.\w*(Backoff|Deadline|Delay|Interval|Monitor|Period|PromoteAfter|Timeout|Window)"
+    r"(\.(Healthcheck|Readiness|Primary|Run|Autoscale|Schedule))?"
+    r"\.\w*(Backoff|Deadline|Delay|Interval|Monitor|Period|After|Timeout|Window)"
 )
 """The paths whose numbers are nanoseconds."""
 _DIGEST = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")
@@ -101,6 +101,8 @@ def _format_value(path: str, value: str) -> str:
     number = int(value)
     if _DURATION.fullmatch(path):
         return format_go_duration(number)
+    if path.endswith((".File.Mode", ".TmpfsOptions.Mode")):
+        return f"0{number:03o}"
     if path.endswith("NanoCPUs"):
         return format_cpus(number)
     if number and path.endswith(("Bytes", "ShmSize", "MemoryReservation", "MemorySwap")):

@@ -12,7 +12,7 @@ from secrets import token_hex
 from typing import Any, NoReturn
 
 from shoal.cli.containers.attach import AttachOptions, check_tty_input
-from shoal.cli.project.run_streams import run_attached, wait_until_exit_is_reported, wait_until_started
+from shoal.cli.containers.run_streams import run_attached, wait_until_exit_is_reported, wait_until_started
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError, SilentExit

@@ -1,7 +1,7 @@
 """Timestamp parsing for --since, --until and --at.
 
 Accepts a date, an ISO timestamp, Unix time or a relative time: `2026-01-02T15:04`, `1735830240`, `10m`, `3d`,
-`yesterday`, `yesterday 14:00`, `2 hours ago`.
+`yesterday`, `yesterday 14:00`, `08:30`, `2 hours ago`.
 """
 
 import re
@@ -11,11 +11,14 @@ from datetime import datetime, timedelta
 from shoal.client.errors import CliError
 from shoal.client.flags import values
 from shoal.client.flags.parser import LONG_DURATION, Flags
+from shoal.client.util.humanize import utc_now
 from shoal_common.text.timestamps import format_unix_timestamp, parse_rfc3339
 
 _UNIX_TIMESTAMP = r"\d+(\.\d+)?"
-_AGO = re.compile(r"([0-9]{1,5}) ?(second|sec|minute|min|hour|day|week)s? ago")
-_DAY_AND_TIME = re.compile(r"(today|yesterday)(?: +([0-9]{1,2}):([0-9]{2})(?::([0-9]{2}))?)?")
+_CLOCK_TOLERANCE = 60
+"""Seconds by which a time that was read on the manager may be ahead of this host's clock."""
+_AGO = re.compile(r"([0-9]{1,5}) ?(second|sec|minute|min|hour|day|week)s?(?: ago)?")
+_DAY_AND_TIME = re.compile(r"(?=\S)(today|yesterday)?(?:(?(1) +)([0-9]{1,2}):([0-9]{2})(?::([0-9]{2}))?)?")
 
 
 def parse_time_range(flags: Flags) -> dict[str, str]:
@@ -32,11 +35,18 @@ def parse_time_range(flags: Flags) -> dict[str, str]:
 
 
 def parse_since(flags: Flags) -> dict[str, str]:
-    """Like `parse_time_range`, but leave an age to the manager, whose clock dates its records."""
-    if not re.fullmatch(_UNIX_TIMESTAMP, text := flags.text("since")):
+    """Like `parse_time_range`, but leave an age to the manager, whose clock dates its records.
+
+    Records are of the past, so a start in the future is an error.
+    """
+    bounds = parse_time_range(flags)
+    text = flags.text("since")
+    if text.startswith("-") or float(bounds.get("since", 0)) > utc_now().timestamp() + _CLOCK_TOLERANCE:
+        raise CliError(f'invalid value for "since": "{text}" is in the future; for two hours ago, use 2h')
+    if not re.fullmatch(_UNIX_TIMESTAMP, text):
         with suppress(ValueError):
             return {"since": f"{LONG_DURATION.parse(text)}s"}
-    return parse_time_range(flags)
+    return bounds
 
 
 def parse_timestamp(text: str, *, now: datetime | None = None) -> str:
@@ -44,7 +54,7 @@ def parse_timestamp(text: str, *, now: datetime | None = None) -> str:
     now = now or datetime.now()  # noqa: DTZ005 - today's UTC offset may not apply to another day
     if re.fullmatch(_UNIX_TIMESTAMP, text):
         return text
-    if match := _DAY_AND_TIME.fullmatch(text):
+    if match := _DAY_AND_TIME.fullmatch(text.lower()):
         hour, minute, second = (int(part or 0) for part in match.groups()[1:])
         today = now.replace(hour=hour, minute=minute, second=second, microsecond=0)
         return str(int((today - timedelta(days=match[1] == "yesterday")).timestamp()))
@@ -63,6 +73,6 @@ def parse_timestamp(text: str, *, now: datetime | None = None) -> str:
 
 def _parse_duration(text: str) -> int:
     """Parse `10m`, `3d12h` or `2 hours ago` into nanoseconds. Raises ValueError if invalid."""
-    if match := _AGO.fullmatch(text):
+    if match := _AGO.fullmatch(text.lower()):
         text = match[1] + match[2][0]
-    return values.parse_duration(text)
+    return values.parse_duration(text.removesuffix(" ago"))

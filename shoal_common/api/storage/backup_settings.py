@@ -98,11 +98,27 @@ def parse_restic_environment(data: bytes, *, password: str = "") -> Mapping[str,
                 f"line {line_number}: unsupported variable, expected a restic credential variable such as "
                 f"{RESTIC_PASSWORD_VAR}"
             )
-        is_quoted = len(value) > 1 and value[0] == value[-1] and value[0] in "'\""
-        environment[name] = value[1:-1] if is_quoted else value
+        environment[name] = value[1:-1] if _is_quoted(value) else value
     if not environment.get(RESTIC_PASSWORD_VAR):
         raise ValueError(f"missing {RESTIC_PASSWORD_VAR}=..., which is required to encrypt backups")
     return environment
+
+
+def check_no_inline_comments(data: bytes) -> None:
+    """Raise ValueError for a line that a shell would read differently.
+
+    The comment can't just be dropped, because it may be part of an existing repository's password.
+    """
+    for line_number, line in enumerate(decode_text(data).splitlines(), 1):
+        value = line.partition("=")[2].strip()
+        if not line.startswith("#") and re.search(r"\s#", value) and not _is_quoted(value):
+            raise ValueError(
+                f"line {line_number}: move the comment to its own line, or quote the value if it includes #"
+            )
+
+
+def _is_quoted(value: str) -> bool:
+    return len(value) > 1 and value[0] == value[-1] and value[0] in "'\""
 
 
 def encode_credentials(access: RepositoryAccess) -> bytes:

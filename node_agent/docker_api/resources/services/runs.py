@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from manager.jobs.history import list_runs
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources.interfaces import Swarm
@@ -25,13 +26,11 @@ class JobRunHandlers:
         )
 
     async def list(self, request: ApiRequest) -> ApiResponse:
-        """List the stored runs, newest first, with the service's run summary."""
-        service: Service = resolve_object(await self._swarm.read(), Kind.SERVICE, request.params["id"])
-        if service.runs is None:
-            return json_response({"Runs": []})
-        return json_response(
-            {**run_summary_to_json(service), "Runs": [run_to_json(run) for run in service.runs.recent]}
-        )
+        """List the runs, newest first, with the service's run summary."""
+        snapshot = await self._swarm.read()
+        service: Service = resolve_object(snapshot, Kind.SERVICE, request.params["id"])
+        summary = {} if service.runs is None else run_summary_to_json(service)
+        return json_response({**summary, "Runs": [run_to_json(run) for run in list_runs(snapshot, service)]})
 
     async def run(self, request: ApiRequest) -> ApiResponse:
         """Trigger a run and return its number, or 0 if it is queued behind the current run."""

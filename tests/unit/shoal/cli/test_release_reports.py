@@ -48,6 +48,9 @@ def test_durations_have_units(path, shown):
         ("TaskTemplate.ContainerSpec.Env.MaxBytes", "1024", "environment.MaxBytes: 1024"),
         ("Labels.org.Example.Team", "a", "labels.org.Example.Team: a"),
         ("UpdateConfig.FailureAction", "rollback", "update_config.failure_action: rollback"),
+        ("Shoal.Autoscale.DownAfter", "30000000000", "autoscale.down_after: 30s"),
+        ("Shoal.Schedule.Deadline", "30000000000", "schedule.deadline: 30s"),
+        ("TaskTemplate.ContainerSpec.Secrets[key].File.Mode", "292", "secrets[key].file.mode: 0444"),
         ("Shoal.ImageFrom", "nodes", "x-shoal.image_from: nodes"),
     ],
 )

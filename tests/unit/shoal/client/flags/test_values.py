@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from shoal.client.errors import CliError
 from shoal.client.flags import subnets, timestamps, values
 from shoal.client.flags.parser import Flags
 from shoal.client.flags.swarm import (
@@ -129,6 +130,10 @@ NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
         ("today", "1767312000"),
         ("yesterday", "1767225600"),
         ("yesterday 14:00", "1767276000"),
+        ("Yesterday", "1767225600"),
+        ("02:30", "1767321000"),
+        ("2h ago", "1767315845.000000000"),
+        ("2 hours", "1767315845.000000000"),
         ("3d", "1767063845.000000000"),
         ("1w1d2h", "1766624645.000000000"),
         ("2 hours ago", "1767315845.000000000"),
@@ -320,3 +325,10 @@ def test_who_is_told_of_problems_is_added_changed_and_taken_away_one_by_one() ->
 @pytest.mark.parametrize(("text", "sent"), [("1735830240", "1735830240"), ("2h", "7200s")])
 def test_since_sends_an_age_as_a_duration_and_unix_time_unchanged(text, sent):
     assert timestamps.parse_since(Flags({"since": text})) == {"since": sent}
+
+
+@pytest.mark.parametrize("text", ["-2h", "2999-01-01"])
+def test_records_cannot_start_in_the_future(text):
+    assert timestamps.parse_since(Flags({"since": "2h"})) == {"since": "7200s"}
+    with pytest.raises(CliError, match="future"):
+        timestamps.parse_since(Flags({"since": text}))

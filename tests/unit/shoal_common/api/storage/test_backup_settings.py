@@ -5,6 +5,7 @@ import pytest
 from shoal_common.api.storage.backup_settings import (
     BackupSettings,
     build_repository_url,
+    check_no_inline_comments,
     parse_backup_settings,
     parse_restic_environment,
 )
@@ -87,3 +88,10 @@ def test_a_rest_servers_password_is_put_into_the_address_for_restic() -> None:
         build_repository_url("rest:https://host:8000/x/", keys) == "rest:https://ann:a%2Fb%40c@host:8000/x/"
     )
     assert build_repository_url("/backups", keys) == "/backups"
+
+
+@pytest.mark.parametrize("value", ["secret  # checked", '"secret" # checked'])
+def test_comment_after_a_value_is_rejected(value):
+    check_no_inline_comments(b'# a=b # c\nRESTIC_PASSWORD="a # b"\nAWS_ACCESS_KEY_ID=a#b')
+    with pytest.raises(ValueError, match="line 1"):
+        check_no_inline_comments(f"RESTIC_PASSWORD={value}".encode())
