@@ -21,6 +21,7 @@ from shoal_common.api.ingress.bypasses import Bypass, find_bypasses
 from shoal_common.api.ingress.web import Web
 from shoal_common.api.labels import OPEN_PORTS_LABEL
 from shoal_common.api.objects import LOOPBACK, Service
+from shoal_common.text.humanize import format_names
 from shoal_common.text.suggestion import Suggestion
 
 
@@ -36,9 +37,25 @@ def is_closed(snapshot: Snapshot, bypass: Bypass) -> bool:
     return bypass.is_whole and snapshot.feature_level >= LEVEL_3_0
 
 
+def list_open_nodes(snapshot: Snapshot, service: Service, bypass: Bypass) -> list[str]:
+    """Return the names of the nodes that serve a closed port in host mode, because they can't filter it."""
+    if bypass.port.publish_mode != "host" or not is_closed(snapshot, bypass):
+        return []
+    tasks = snapshot.select_tasks(service.id, lambda task: not task.state.is_terminal)
+    nodes = filter(None, map(snapshot.nodes.get, {task.node_id for task in tasks}))
+    return sorted(node.called for node in nodes if not node.description.can_filter_traffic)
+
+
 def describe_bypass(snapshot: Snapshot, service: Service, bypass: Bypass) -> str:
-    verb = "is closed to other hosts, because it would bypass" if is_closed(snapshot, bypass) else "bypasses"
-    return f"{bypass.label} of {service.spec.name} {verb} the access rules of {bypass.address}"
+    subject, rules = f"{bypass.label} of {service.spec.name}", f"the access rules of {bypass.address}"
+    if nodes := list_open_nodes(snapshot, service, bypass):
+        return (
+            f"{subject} bypasses {rules} on {format_names(nodes, 3)}. A node needs Shoal 3.0 and kernel "
+            "networking to close a port in host mode"
+        )
+    if is_closed(snapshot, bypass):
+        return f"{subject} is closed to other hosts, because it would bypass {rules}"
+    return f"{subject} bypasses {rules}"
 
 
 def explain_bypass(snapshot: Snapshot, service: Service, bypass: Bypass) -> str:

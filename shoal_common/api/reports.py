@@ -8,6 +8,7 @@ from collections.abc import Mapping
 
 from msgspec import field
 
+from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.ids import Id
 from shoal_common.api.network.lan import LanLinks
 from shoal_common.api.network.port_mismatch import PortMismatch
@@ -127,6 +128,11 @@ class NodeDescription(Value, frozen=True, kw_only=True):
     """Shoal extension."""
     lan: LanLinks | None = None
     """Shoal extension. None if the node can't run tasks on macvlan networks."""
+
+    @property
+    def can_filter_traffic(self) -> bool:
+        """A node of 2.0 ignores egress lists and closed ports, and the userspace datapath has no filter."""
+        return self.in_routing_mesh and self.feature_level >= LEVEL_3_0
 
 
 class ContainerStatus(Value, frozen=True, kw_only=True):

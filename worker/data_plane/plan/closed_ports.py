@@ -18,7 +18,9 @@ def list_closed_ports(state: NodeNetworkState) -> frozenset[int]:
     for task in state.tasks.values():
         if task.host_ports:
             service = state.view.services.get(task.service_id)
-            targets = (*(service.closed_ports if service else ()), *task.former_closed_ports * task.stopping)
+            # The node can learn that a service was removed before it is told to stop the task.
+            is_ending = task.stopping or service is None or not service.expects_task
+            targets = (*(service.closed_ports if service else ()), *task.former_closed_ports * is_ending)
             closed |= {number for number, target in task.host_ports.items() if target in targets}
     return frozenset(closed)
 

@@ -8,7 +8,7 @@ from manager.queries.services.sites import get_allocated_routes
 from manager.store.service_keys import ServiceKey
 from manager.store.snapshot import Snapshot
 from manager.web.auth_checks import find_auth_errors
-from manager.web.open_ports import describe_bypass, is_closed, list_bypasses
+from manager.web.open_ports import describe_bypass, is_closed, list_bypasses, list_open_nodes
 from manager.web.routes import (
     find_ingress_port_conflict,
     get_console_hostname,
@@ -111,7 +111,8 @@ def check_open_ports(cluster_snapshot: Snapshot, services: Sequence[Service]) ->
         name = service.spec.name
         web = get_requested_web(cluster_snapshot, service)
         for bypass in list_bypasses(cluster_snapshot, service, web):
-            port, is_note = bypass.port, is_closed(cluster_snapshot, bypass)
+            port, open_nodes = bypass.port, list_open_nodes(cluster_snapshot, service, bypass)
+            is_note = is_closed(cluster_snapshot, bypass) and not open_nodes
             type_name = "port-closed" if is_note else "port-bypass"
             yield Problem(
                 type_key=f"{type_name} {port.published_port}:{port.target_port}",

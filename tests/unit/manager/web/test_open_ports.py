@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from manager.allocator.controller import Allocator
 from manager.controlapi.control import admit
+from manager.dispatcher.service_endpoints import drain_endpoint
 from manager.loops.leader_loop import StoreDelta
 from manager.web.open_ports import plan_upgraded_ports
 from node_agent.docker_api.resources.views.views import service_to_json
@@ -18,13 +19,17 @@ from shoal_common.api.errors import FeatureLevelTooLow, InvalidArgument
 from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.ingress.web import Web, WebLogin, WebRoute
 from shoal_common.api.labels import OPEN_PORTS_LABEL
-from shoal_common.api.objects import Service
+from shoal_common.api.network.endpoint import Backend
+from shoal_common.api.objects import Node, Service, Task
+from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.services.service_options import SUBOPTIONS, Effect
 from shoal_common.api.specs import PortConfig
-from shoal_common.api.states import Kind
+from shoal_common.api.states import Kind, TaskState
 from testkit.assertions import mentions, raises_code
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.web.test_routes import SWARM, allocated, create, done, endpoint, put
+from worker.data_plane.plan.closed_ports import list_closed_ports
+from worker.data_plane.plan.node_state import EndpointView, LocalTask, NodeNetworkState, with_view
 
 SITE = WebRoute(host="wiki.test", port=80)
 ADMIN = replace(SITE, path="/admin")
@@ -165,6 +170,43 @@ def test_an_existing_bypass_is_closed_or_reported_until_the_user_decides(rule, p
     opened = done(snapshot, change(snapshot, build(rule, port, is_open=True)))
     assert (is_closed(opened), list_problems(opened)) == (False, [])
     assert opened.services["wiki"].template_version == snapshot.services["wiki"].template_version
+
+
+@pytest.mark.parametrize("lack", [{}, {"in_routing_mesh": False}, {"feature_level": LEVEL_3_0 - 1}])
+@pytest.mark.parametrize("mode", ["ingress", "host"])
+def test_a_port_is_not_called_closed_on_a_node_that_cannot_close_it(mode, lack):
+    snapshot = store(build("auth", replace(PORT, publish_mode=mode)))
+    description = replace(NodeDescription(hostname="edge", feature_level=LEVEL_3_0), **lack)
+    task = Task(
+        id="t1",
+        service_id="wiki",
+        node_id="edge",
+        slot=1,
+        template_version=snapshot.services["wiki"].template_version,
+        desired_state=TaskState.RUNNING,
+        status=TaskStatus(state=TaskState.RUNNING),
+    )
+    snapshot = put(snapshot, Put(object=Node(id="edge", description=description)), Put(object=task))
+    is_open = mode == "host" and bool(lack)
+    assert list_problems(snapshot) == [REJECTED if is_open else "port_closed"]
+    causes = of_service(snapshot, snapshot.services["wiki"]).causes
+    (cause,) = (cause for cause in causes if cause.code == "forward_auth_bypass")
+    assert (mentions(cause.message, "edge"), mentions(cause.message, "closed")) == (is_open, not is_open)
+
+
+def test_a_host_port_stays_closed_after_a_removal_but_opens_without_its_routes():
+    snapshot = store(build("auth", replace(PORT, publish_mode="host")))
+    backend = Backend(task_id="t1", node_id="edge", ready=True)
+    served = replace(endpoint(snapshot, "wiki"), backends=(backend,), expects_task=True)
+    task = LocalTask(task_id="t1", service_id="wiki", host_ports={8000: 80}, pid=1)
+    state = NodeNetworkState(view=EndpointView(services={"wiki": served}), tasks={"t1": task})
+    assert list_closed_ports(state) == {8000}
+    for services, closed in (
+        ({"wiki": drain_endpoint(served)}, {8000}),
+        ({}, {8000}),
+        ({"wiki": replace(served, web=None, closed_ports=())}, set()),
+    ):
+        assert list_closed_ports(with_view(state, EndpointView(services=services))) == closed
 
 
 def test_an_exempt_path_does_not_reopen_a_closed_port():
