@@ -15,6 +15,7 @@ from shoal.client.errors import ApiError, CliError, UsageError
 from shoal.client.flags.parser import Flags
 from shoal.client.images import digests, registry_auth
 from shoal.client.services.extensions import encode_extensions_header
+from shoal.client.services.feature_gate import require_shoal
 from shoal_common.api.services.replicas import AUTO_REMOVE, DEBUG_OF
 from shoal_common.api.services.sidecars import NETWORK, PID
 
@@ -29,6 +30,7 @@ def debug_task(
         for flag in ("interactive", "tty"):
             flags = flags.with_value(flag, flags.is_enabled(flag))
     tty = one_off.should_allocate_tty(session, flags)
+    require_shoal(session.client, new_feature="exec --image")
     service_name, task_id = _find_task(session, target, flags.text("slot"))
     spec = build_debug_spec(flags, task_id, command, variables, tty=tty)
     auth = registry_auth.load_auth_header(session, flags.text("image"))

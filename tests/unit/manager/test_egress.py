@@ -8,13 +8,14 @@ from manager.dispatcher.assign import build_assigned_task
 from manager.loops.features import check_forwarding
 from manager.scheduler.explain import explain_rejections
 from shoal_common.api.changes import Put
-from shoal_common.api.commands import CreateService, UpdateService
+from shoal_common.api.commands import AsUser, AttributedCommand, CreateService, DeployStack, UpdateService
 from shoal_common.api.errors import ConflictingFields, FeatureLevelTooLow, InvalidValue
 from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.hooks import Hook
+from shoal_common.api.services.replicas import DEBUG_OF, RUN_SOURCE
 from shoal_common.api.services.run_options import RunOptions
-from shoal_common.api.specs import ContainerSpec, NetworkAttachmentConfig
+from shoal_common.api.specs import ContainerSpec, NetworkAttachmentConfig, StackSpec
 from shoal_common.api.states import TaskState
 from testkit.assertions import mentions
 from tests.unit.manager.orchestrator.conftest import World, web
@@ -105,3 +106,22 @@ def test_list_is_neither_admitted_nor_forwarded_while_a_manager_would_drop_it():
         check(now, CreateService(id="web", spec=web()))
         with pytest.raises(FeatureLevelTooLow):
             check(now, CreateService(id="web", spec=web(), extensions=Extensions(egress=())))
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"extensions": Extensions(egress=NONE)},
+        *({"spec": replace(web(), labels={label: "target"})} for label in (RUN_SOURCE, DEBUG_OF)),
+    ],
+    ids=["egress", "service run", "exec --image"],
+)
+def test_no_wrapper_gets_a_new_feature_to_a_leader_that_would_ignore_it(fields):
+    new = World(1).now
+    old = replace(new, cluster=replace(new.cluster, feature_level=LEVEL_3_0 - 1))
+    create = CreateService(**{"id": "web", "spec": web(), **fields})
+    for inner in (create, DeployStack(request_id="r", spec=StackSpec(name="shop"), parts=(create,))):
+        for command in (inner, AsUser(person="ann", command=inner)):
+            check_forwarding(new, AttributedCommand(by="ann", command=command))
+            with pytest.raises(FeatureLevelTooLow):
+                check_forwarding(old, AttributedCommand(by="ann", command=command))

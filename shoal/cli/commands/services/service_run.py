@@ -49,7 +49,7 @@ def _run_command(session: Session, parsed: ParsedArguments) -> None:
     """Run a command in a one-off copy of the deployed service, and exit with its exit code."""
     flags, (name, *command) = parsed.flags, parsed.args
     tty = one_off.should_allocate_tty(session, flags)
-    require_shoal(session.client)
+    require_shoal(session.client, new_feature="service run with a command")
     service = session.client.get(f"/services/{name}")
     variables = build_environment((), flags.get_list("env"), read=read_file, env=session.env)
     spec, options = copy_service(service, flags, command, variables, tty=tty)
