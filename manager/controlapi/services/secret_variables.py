@@ -5,8 +5,7 @@ from collections.abc import Iterator
 
 from manager.store.secret_history import get_version_data
 from manager.store.snapshot import Snapshot
-from shoal_common.api.errors import ConflictingFields, FailedPrecondition, InvalidArgument, InvalidValue
-from shoal_common.api.features import LEVEL_3_0, NODE_UPGRADE_HINT
+from shoal_common.api.errors import ConflictingFields, InvalidArgument, InvalidValue
 from shoal_common.api.objects import Secret, Service
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.secret_variables import decode_variable, find_variable_secret
@@ -21,7 +20,6 @@ def check_secret_variables(snapshot: Snapshot, spec: ServiceSpec, extensions: Ex
     """Validate the option against a spec whose secrets already have their versions."""
     if not extensions.secret_env:
         return
-    _check_nodes_support_it(snapshot)
     container = spec.task_template.container
     own = {entry.partition("=")[0] for entry in container.env}
     for variable, name in extensions.secret_env.items():
@@ -71,14 +69,3 @@ def _check_data(secret: Secret, data: bytes, variable: str, service: str) -> Non
             code="invalid_secret_data",
             secret=secret.spec.name,
         ) from error
-
-
-def _check_nodes_support_it(snapshot: Snapshot) -> None:
-    """A node of 2.0 would start the task without the variable. A level of 0 is not reported yet."""
-    for node in snapshot.nodes.values():
-        if 0 < node.description.feature_level < LEVEL_3_0:
-            raise FailedPrecondition(
-                f"secret-env needs Shoal 3.0 on every node. {node.called} is older. {NODE_UPGRADE_HINT}",
-                code="node_too_old",
-                node=node.called,
-            )

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.scheduler.explain import explain_rejections
 from shoal.client.flags.parser import Flags
 from shoal.client.services.resolve_names import add_variable_secrets
 from shoal_common.api.changes import Put
@@ -13,6 +14,7 @@ from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.secret_references import FileTarget, SecretReference
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import ContainerSpec, SecretSpec, ServiceSpec, TaskSpec
+from testkit.assertions import mentions
 from tests.unit.manager.volumes.test_default_pins import PinWorld
 
 
@@ -49,14 +51,24 @@ def test_unusable_variable_is_rejected(fields, code):
     assert "hunter2" not in str(failure.value)
 
 
-def test_option_waits_until_every_node_is_upgraded():
-    world = PinWorld(nodes=2)
-    node = world.now.nodes["n2"]
-    description = replace(node.description, feature_level=LEVEL_3_0 - 1)
-    world.do(Put(object=replace(node, description=description), base=node.version))
-    with pytest.raises(ShoalError) as failure:
-        create(world)
-    assert failure.value.code == "node_too_old"
+def test_node_of_the_previous_release_gets_no_task_even_if_it_joins_later():
+    def set_level(level):
+        node = world.now.nodes["n1"]
+        description = replace(node.description, feature_level=level)
+        world.do(Put(object=replace(node, description=description), base=node.version))
+        world.wait(10, step=5)
+
+    world = PinWorld(nodes=1)
+    changes = create(world).changes
+    set_level(LEVEL_3_0 - 1)
+    world.do(*changes)
+    world.wait(10, step=5)
+    (task,) = world.wanted("app")
+    assert not task.node_id
+    assert mentions(task.status.err, "secret variables", 1)
+    assert mentions(explain_rejections(world.now, task)[0].reasons[0], "secret-env", "3.0")
+    set_level(LEVEL_3_0)
+    assert [task.node_id for task in world.running("app")] == ["n1"]
 
 
 def test_flag_adds_only_the_secrets_that_the_service_lacks():
