@@ -11,7 +11,7 @@ from manager.data.volumes import (
     get_movable_volumes,
 )
 from manager.jobs.cron import parse_schedule_or_never
-from manager.queries.backups.backup_policies import get_stored_policy
+from manager.queries.backups.backup_policies import get_stored_policy, is_dumped
 from manager.queries.backups.copies import find_known_copies
 from manager.store.memo import cache_latest
 from manager.store.service_keys import ServiceKey
@@ -32,7 +32,11 @@ def find_scheduled_backups(snapshot: Snapshot) -> Mapping[str, str]:
             if task.is_desired:
                 for name in get_movable_volumes(snapshot, task):
                     # A manager of 2.0 can back up a volume only by pinning it.
-                    if name in snapshot.volumes or not can_store_claims(snapshot):
+                    if (
+                        name in snapshot.volumes
+                        or not can_store_claims(snapshot)
+                        or (service.extensions.backup_cmd and is_dumped(snapshot, name))
+                    ):
                         by_volume.setdefault(name, service.extensions.backup_schedule)
     users: VolumeUsers | None = None
     for name, volume in snapshot.volumes.items():

@@ -7,7 +7,7 @@ deployment, a rollback or the removal of a service never ends a schedule or shor
 
 from manager.data.claims import get_stateful_owner, list_claims
 from manager.data.copy_records import find_copy_policy
-from manager.data.volumes import find_mounting_services
+from manager.data.volumes import find_dump_tasks, find_mounting_services
 from manager.data.written_copies import writes_to
 from manager.store.service_keys import ServiceKey, has_backup_options
 from manager.store.snapshot import Snapshot
@@ -63,6 +63,11 @@ def find_policy_services(snapshot: Snapshot, name: str) -> list[Service]:
 def get_backup_command(snapshot: Snapshot, service: Service, name: str) -> tuple[str, ...]:
     stored = get_stored_policy(snapshot, name).backup_cmd
     return service.extensions.backup_cmd or stored.get(service.spec.name, ())
+
+
+def is_dumped(snapshot: Snapshot, name: str) -> bool:
+    """Return True if a command backs the volume up. Only a primary copy can load its output again."""
+    return any(get_backup_command(snapshot, service, name) for _, service in find_dump_tasks(snapshot, name))
 
 
 def get_restore_command(snapshot: Snapshot, service: Service, name: str) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from shoal.cli.commands.projects.project import (
 )
 from shoal.cli.commands.services.service_restore import FROM, RESTORE_FLAGS, restore_services
 from shoal.cli.commands.volumes.volume_backup import back_up_together
-from shoal.cli.framework.command import Command, Waits
+from shoal.cli.framework.command import Command, Names, Waits
 from shoal.cli.prompts import YES
 from shoal.cli.session import Session
 from shoal.client.errors import CliError
@@ -88,4 +88,5 @@ stack_restore = Command(
     flags=(FROM, *RESTORE_FLAGS),
     complete="stack",
     waits=Waits.SERVICES,
+    names=Names("stack", "confirm"),
 )

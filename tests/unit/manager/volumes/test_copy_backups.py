@@ -12,6 +12,7 @@ from manager.data.omissions import Omission
 from manager.data.replicas import expand_for_task
 from manager.volumes.backups.controller import BackupController
 from manager.volumes.backups.nodes import RepositoryBackup
+from manager.volumes.backups.plan import resolve_backup_source
 from manager.volumes.cluster_backups import restore_plan
 from manager.volumes.cluster_backups.coverage import find_uncovered_data, list_undecided_paths
 from manager.volumes.cluster_backups.survey import record_survey, survey_nodes
@@ -467,6 +468,20 @@ async def test_schedule_pins_nothing_and_outlasts_its_option(fields):
     await site.run(2)
     assert {content for _, content in site.repository.values()} == {*site.markers().values()}
     assert not site.now.volumes
+
+
+@pytest.mark.parametrize("schedule", ["", "@daily"])
+async def test_dump_still_gets_a_primary_copy(schedule):
+    site = Site()
+    site.enable()
+    site.send(ControlClusterBackups, action="disable")
+    site.add(
+        app("proxy", "data", image="caddy"), Extensions(backup_cmd=("CMD", "dump"), backup_schedule=schedule)
+    )
+    if not schedule:
+        site.send(BackUpVolume, name="data")
+    await site.run(1)
+    assert resolve_backup_source(site.now, site.volume()).command == ("dump",)
 
 
 @pytest.mark.parametrize("mode", [{"mode": GLOBAL}, {"replicas": 2}], ids=["global", "replicas"])
