@@ -20,6 +20,7 @@ from node_agent.config import Config, get_insecure_api_warnings
 from node_agent.dependencies import NodeDependencies
 from node_agent.docker_api.http.listeners import take_activated_sockets
 from node_agent.docker_api.passthrough.scoped_proxy import ScopedProxy
+from node_agent.docker_api.passthrough.task_probes import build_task_probe_routes
 from node_agent.docker_api.resources.cluster.system import ProductInfo
 from node_agent.docker_api.resources.storage.node_data import build_node_data_routes
 from node_agent.docker_api.resources.storage.node_files import ReusedImages
@@ -136,6 +137,7 @@ async def _serve(
     freezes, start_gate = FreezeTracker(clock), StartGate()
     engine_images, reused_images = EngineImages(client), ReusedImages(clock)
     mounts = MountLedger(config.data / "mounts.json")
+    probe_routes = build_task_probe_routes(lambda: swarm.get_connection_probe())  # noqa: PLW0108 - built below
     dependencies = NodeDependencies(
         state=state,
         manager_loader=startup.manager_loader,
@@ -150,7 +152,11 @@ async def _serve(
         mounts=mounts,
         run_command=ExecRunner(client, clock).run,
         open_engine_api=ScopedProxy(
-            client, build_node_data_routes(client, mounts), freezes, start_gate, reused_images=reused_images
+            client,
+            (*build_node_data_routes(client, mounts), *probe_routes),
+            freezes,
+            start_gate,
+            reused_images=reused_images,
         ),
         standstills=freezes,
         start_gate=start_gate,

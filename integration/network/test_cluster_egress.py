@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from testkit.assertions import mentions
 from testkit.cluster_rig import Cluster
 from testkit.commands import CommandFailed
 from testkit.netlab import IMAGE
@@ -16,6 +17,7 @@ from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 FIRST, MOVED, UNRELATED = (f"10.99.0.{number}" for number in (50, 51, 52))
+SHOW_CAPABILITIES = "grep CapBnd /proc/self/status"
 PROXY_CONFIG = f"""
 global
   nbthread 1
@@ -68,9 +70,13 @@ def upstream(world):
         yield server
 
 
-def ask_proxy(world, node, target):
+def has_raw_sockets(status):
+    return int(status.split()[-1], 16) & 1 << 13  # CAP_NET_RAW
+
+
+def ask_proxy(world, node, target, port=8080):
     """Return the backend's answer, or the proxy's status."""
-    with world.inside(), closing(http.client.HTTPConnection(node.address, 8080, timeout=10)) as connection:
+    with world.inside(), closing(http.client.HTTPConnection(node.address, port, timeout=10)) as connection:
         try:
             connection.request("GET", "/", headers={"Target": target})
             response = connection.getresponse()
@@ -91,38 +97,72 @@ def test_proxy_follows_its_one_host_to_a_new_address_even_without_the_daemon(
         "command": [haproxy, "-db", "-f", "/haproxy.cfg"],
         "stop_signal": "SIGKILL",
         "dns": [world.address],
-        "ports": ["8080:80"],
+        "ports": ["8080:80", {"target": 80, "published": 8081, "mode": "host"}],
         "volumes": [f"{path}:{path}:ro" for path in ("/usr", "/lib", "/lib64") if Path(path).exists()],
         "configs": [{"source": "proxy", "target": "/haproxy.cfg"}],
         "deploy": {"placement": {"constraints": ["node.hostname==w1"]}},
         "x-shoal": {"egress": ["api.example.com:80"], "pre_start": fetch, "readiness": {"tcp": 80}},
     }
-    stack = {"services": {"proxy": service}, "configs": {"proxy": {"file": "haproxy.cfg"}}}
+    cache = ["sh", "-c", "httpd -p 127.0.0.1:9000; exec httpd -f -p 6379"]
+    services = {
+        "proxy": service,
+        "cache": {
+            "image": IMAGE,
+            "command": cache,
+            "deploy": {"placement": {"constraints": ["node.hostname==m1"]}},
+        },
+        "db": {"image": IMAGE, "networks": ["back"], "deploy": {"replicas": 0}},
+    }
+    stack = {"services": services, "networks": {"back": {}}, "configs": {"proxy": {"file": "haproxy.cfg"}}}
     (tmp_path / "stack.yml").write_text(json.dumps(stack))
-    manager.shoal("stack", "deploy", "--detach=false", "-c", str(tmp_path / "stack.yml"), "shop")
+    manager.shoal("stack", "deploy", "--detach", "-c", str(tmp_path / "stack.yml"), "shop")
 
     def wait_for_backend(address):
         wait_until(lambda: ask_proxy(world, worker, "api") == address, what=f"the proxy reaches {address}")
         assert [ask_proxy(world, worker, target) for target in ("tracker", "address")] == [503, 503]
 
     wait_for_backend(FIRST)
+    assert ask_proxy(world, worker, "api", port=8081) == FIRST
     worker.kill()
     upstream.records["api.example.com"] = [MOVED]
     wait_for_backend(MOVED)
     worker.start()
     wait_for_backend(MOVED)
     assert set(upstream.queries) == {"api.example.com"}
+    assert mentions(manager.shoal("service", "why", "shop_proxy"), "tracker.example.net", f"{UNRELATED}:80")
 
-    manager.shoal("service", "update", "--egress", "any", "--pre-start", "", "shop_proxy")
+    def explain(destination):
+        report = json.loads(
+            manager.shoal("service", "why", "shop_proxy", "--to", destination, "--format", "json")
+        )
+        assert report["Reachable"] is not bool(report["Causes"])
+        return [cause["Code"] for cause in report["Causes"]]
+
+    expected = {
+        "api.example.com:80": [],
+        "cache": [],
+        "cache:80": ["port_closed"],
+        "cache:9000": ["port_closed"],
+        "db": ["no_common_network", "no_ready_task"],
+        **{
+            blocked: ["egress_blocked"]
+            for blocked in ("api.example.com", "tracker.example.net:80", f"{UNRELATED}:80")
+        },
+    }
+    assert {destination: explain(destination) for destination in expected} == expected
+    assert mentions(manager.shoal("service", "why", "shop_proxy", "--to", "cache:80"), "shop_cache", 6379)
+    assert mentions(manager.shoal("service", "why", "shop_proxy", "--to", "cache:9000"), "localhost")
+    assert mentions(manager.shoal("service", "why", "shop_cache", "--to", f"{FIRST}:81"), "refuses")
+
+    manager.shoal("service", "update", "--detach", "--egress", "any", "--pre-start", "", "shop_proxy")
     wait_until(lambda: ask_proxy(world, worker, "address") == UNRELATED, what="the limit is gone")
-    manager.shoal("service", "rm", "shop_proxy")
 
 
 def test_label_limits_a_service_without_a_network_from_its_first_packet(cluster, world, upstream):
     manager = cluster.daemons["m1"]
     script = (
         f"for host in {UNRELATED} api.example.com; do wget -qO- http://$host || echo refused; echo; done; "
-        "grep CapBnd /proc/self/status"
+        f"{SHOW_CAPABILITIES}"
     )
     manager.docker(
         *("service", "create", "--name", "job", "--mode", "replicated-job", "--restart-condition", "none"),
@@ -131,7 +171,8 @@ def test_label_limits_a_service_without_a_network_from_its_first_packet(cluster,
     )
     refused, answer, _, capabilities = manager.shoal("service", "logs", "--raw", "job").split()
     assert (refused, answer) == ("refused", FIRST)
-    assert not int(capabilities, 16) & 1 << 13  # CAP_NET_RAW
+    assert not has_raw_sockets(capabilities)
+    assert mentions(manager.shoal("service", "why", "job"), f"{UNRELATED}:80")  # The task has exited.
 
 
 def test_one_off_commands_and_debuggers_have_the_list_of_their_service(cluster, world, upstream):
@@ -148,7 +189,7 @@ def test_one_off_commands_and_debuggers_have_the_list_of_their_service(cluster, 
     for command in (("service", "run", "idle"), (*debug, "idle"), (*debug, "side")):
         refused, answer, _, capabilities = manager.shoal(*command, "sh", "-c", script).split()
         assert (refused, answer) == ("refused", FIRST), command
-        assert not int(capabilities, 16) & 1 << 13, command  # CAP_NET_RAW
+        assert not has_raw_sockets(capabilities), command
     with pytest.raises(CommandFailed, match="egress"):
         manager.shoal(*debug, "--privileged", "idle", "true")
     manager.shoal("service", "rm", "idle", "side")

@@ -43,7 +43,7 @@ async def upstream(cluster):
             for port in (PORT, OTHER_PORT):
                 stack.callback((await greet_and_echo(host.inside, "outside", port)).close)
         for node in cluster.nodes:
-            (node.folder / "resolv.conf").write_text(f"nameserver {world.address}\n")
+            (node.folder / "resolv.conf").write_text(f"nameserver {world.address}\nsearch corp.test\n")
         server = stack.enter_context(run_name_server(world))
         server.host = world
         yield server
@@ -124,6 +124,8 @@ async def test_each_origin_reaches_only_listed_addresses_from_its_first_packet(c
         task = await cluster.start(name, one, egress=egress)  # The daemon hasn't seen the container yet.
         expected = expected | {(task.plan.egress_nameserver, PORT): False}  # noqa: PLW2901
         assert {target: await connects(task, *target) for target in expected} == expected, name
+        allowed = {target: await one.plane.may_connect(task.id, *target) for target in expected}
+        assert allowed == expected, name
         await one.plane.attach(task.assigned, task.container)
         assert {target: await connects(task, *target) for target in expected} == expected, name
 
@@ -170,6 +172,7 @@ async def test_empty_list_keeps_networks_published_ports_and_checks(cluster, ups
             assert all([await connects(peer, cluster.vip(name)) for peer in peers])
         assert await one.plane.list_blocked(task.id) == [f"{WHOLE}:{PORT}"]
         await cluster.end(task)
+        assert await one.plane.list_blocked(task.id) == [f"{WHOLE}:{PORT}"]
     assert EGRESS_TABLE not in one.host.run("nft", "list", "tables")
 
 
@@ -215,10 +218,14 @@ async def test_listed_names_allow_their_addresses_for_the_life_of_the_task(clust
         ]
     assert upstream.queries == ["a.b.example.org"]
     upstream.ttl = 0
+    await one.plane.repair()
+    rules = one.host.run("nft", "--handle", "list", "chain", "inet", EGRESS_TABLE, "c_leave")
     assert await look_up(task, "api.example.com", tcp=True) == {ONE_PORT}
     assert await look_up(task, "api.example.com", "AAAA") == {ipv6_of_host(ONE_PORT)}
     assert not await connects(task, ONE_PORT, OTHER_PORT)
     assert not await connects(neighbor, ONE_PORT)
+    await one.plane.repair()  # A lookup is no reason for a reload, which would change the handles.
+    assert one.host.run("nft", "--handle", "list", "chain", "inet", EGRESS_TABLE, "c_leave") == rules
     connection, _ = await open_echo_connection(task.inside, ONE_PORT)
 
     async def assert_enforced():

@@ -20,6 +20,7 @@ from node_agent.docker_api.resources.events.problem_events import ProblemMonitor
 from node_agent.docker_api.resources.events.timeline_route import TimelineHandlers
 from node_agent.docker_api.resources.images.shared_images import SharedImages
 from node_agent.docker_api.resources.secrets import SecretConfigHandlers
+from node_agent.docker_api.resources.services.connections import ConnectionHandlers
 from node_agent.docker_api.resources.services.explanations import ExplanationsResource
 from node_agent.docker_api.resources.services.port_forward import PortForwardHandlers
 from node_agent.docker_api.resources.services.progress import ProgressHandlers
@@ -113,6 +114,7 @@ def install_manager_api(api: NodeApi) -> tuple[NodeLoop, ...]:
         ProgressHandlers(swarm, clock),
         RebuildHandlers(swarm),
         PortForwardHandlers(swarm),
+        ConnectionHandlers(swarm, clock),
         ExplanationsResource(swarm, clock),
         JobRunHandlers(swarm),
         VolumeMoveHandlers(swarm),

@@ -46,6 +46,7 @@ from shoal_common.api.operations.membership import InitRequest, JoinRequest, Loc
 from shoal_common.api.outcome import Outcome
 from shoal_common.api.storage.cluster_backups import RecoveryFile
 from shoal_common.rpc.identity import Identity
+from worker.data_plane.connection_probe import ConnectionProbe
 from worker.data_plane.plan.node_state import NodeNetworkState
 from worker.data_plane.web.metrics import SiteMetrics
 lazy from manager.manager import Manager
@@ -286,6 +287,9 @@ class SwarmBackend:
                 f"this node is {self.state.value}", code="node_not_active", state=self.state.value
             )
         return self._worker_side
+
+    def get_connection_probe(self) -> ConnectionProbe:
+        return self._require_worker_side().probe
 
     def get_plane_state(self) -> NodeNetworkState:
         worker_side = self._worker_side

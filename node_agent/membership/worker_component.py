@@ -47,6 +47,7 @@ from shoal_common.api.reports import NodeDescription
 from shoal_common.rpc.bootstrap import get_bootstrap_address
 from shoal_common.rpc.identity import Identity
 from shoal_common.rpc.pool import ConnectionPool
+from worker.data_plane.connection_probe import ConnectionProbe
 from worker.data_plane.path_mtu import monitor_path_mtu
 from worker.data_plane.peer_monitor import IcmpPinger, PeerMonitor
 from worker.data_plane.plane import DataPlane
@@ -91,6 +92,7 @@ class WorkerSide(Struct, frozen=True, kw_only=True):
     worker: Worker
     session: Session
     plane: DataPlane
+    probe: ConnectionProbe
     logs: LogPublisher
     streams: StreamRequestHandler
     images: ImageRequestHandler
@@ -461,6 +463,7 @@ def _build_worker_side(
         replicas=replicas,
         session=session,
         plane=plane,
+        probe=ConnectionProbe(deps.engine, plane, worker.get_container_id, deps.clock),
         logs=LogPublisher(
             deps.engine,
             get_container_id=worker.get_started_container_id,

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from node_agent.docker_api.resources.extensions import parse_extension_labels
-from shoal_common.api.network.egress import parse_destination
+from shoal_common.api.services.egress import parse_destination
 from shoal_common.api.services.extensions import Extensions
 from stack_specs.errors import FieldError
 from stack_specs.options.export_options import export_x_shoal

@@ -3,9 +3,8 @@
 The DNS server appends to it, and the daemon reads it whenever it loads the task's rules.
 """
 
+import re
 from collections.abc import Iterable
-from contextlib import suppress
-from ipaddress import ip_address
 from pathlib import Path
 
 from worker.data_plane.plan.egress import Learned
@@ -13,6 +12,7 @@ from worker.data_plane.plan.egress import Learned
 TASKS_DIRECTORY = "tasks"
 """In the runtime directory. It has a directory for each task."""
 FILE = "learned"
+_RECORD = re.compile(r"\n([0-9a-f.:]+) ([0-9]+);")
 
 
 def append(directory: Path, learned: Iterable[Learned]) -> None:
@@ -24,13 +24,7 @@ def append(directory: Path, learned: Iterable[Learned]) -> None:
 
 def read(directory: Path) -> list[Learned]:
     try:
-        lines = (directory / FILE).read_text().splitlines()
+        text = (directory / FILE).read_text()
     except OSError:
         return []
-    learned = {}
-    for line in lines:
-        address, _, port = line.partition(" ")
-        with suppress(ValueError):
-            if port.endswith(";") and ip_address(address):
-                learned[address, int(port[:-1])] = None
-    return list(learned)
+    return [(address, int(port)) for address, port in dict.fromkeys(_RECORD.findall(text))]

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from shoal_common.api.assignment import AssignedConfig, AssignedSecret, AssignedTask
 from shoal_common.api.ids import Id
-from shoal_common.api.network.egress import find_bypass
 from shoal_common.api.network.hostnames import hostname_length_error
 from shoal_common.api.secret_references import ConfigReference, FileTarget
+from shoal_common.api.services.egress import find_bypass
 from shoal_common.api.services.extensions import DeviceRequest
 from shoal_common.api.services.secret_variables import (
     SECRET_VARIABLES_LABEL,

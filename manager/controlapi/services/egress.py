@@ -8,8 +8,8 @@ from manager.queries.services.lan import list_lan_networks
 from manager.store.sidecars import find_sidecars
 from manager.store.snapshot import Snapshot
 from shoal_common.api.errors import ConflictingFields, InvalidValue
-from shoal_common.api.network.egress import find_bypass, parse_egress
 from shoal_common.api.objects import Service
+from shoal_common.api.services.egress import find_bypass, parse_egress
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.sidecars import NETWORK, parse_main_service
 from shoal_common.api.specs import ServiceSpec

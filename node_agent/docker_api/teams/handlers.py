@@ -17,6 +17,7 @@ from node_agent.docker_api.resources.events.live_events import LiveEvents
 from node_agent.docker_api.resources.events.timeline_route import TimelineHandlers
 from node_agent.docker_api.resources.images.shared_images import SharedImages
 from node_agent.docker_api.resources.secrets import SecretConfigHandlers
+from node_agent.docker_api.resources.services.connections import ConnectionHandlers
 from node_agent.docker_api.resources.services.port_forward import PortForwardHandlers
 from node_agent.docker_api.resources.services.progress import ProgressHandlers
 from node_agent.docker_api.resources.services.rebuilds import RebuildHandlers
@@ -115,6 +116,13 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
         ProgressHandlers(swarm, clock, unfiltered=swarm.unfiltered, redact=swarm.redact_messages),
         RebuildHandlers(swarm, swarm.unfiltered, swarm.user),
         PortForwardHandlers(swarm, swarm.authorize_container_access),
+        ConnectionHandlers(
+            swarm,
+            clock,
+            unfiltered=swarm.unfiltered,
+            authorize=swarm.authorize_container_access,
+            redact=swarm.redact_messages,
+        ),
         JobRunHandlers(swarm),
         NodeHandlers(swarm),
         UnreachableNodeHandlers(swarm, lambda ping: swarm.find_unreachable_nodes(ping=ping)),

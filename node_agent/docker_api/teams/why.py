@@ -11,6 +11,7 @@ from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources.requests import resolve_object
+from node_agent.docker_api.resources.services.connections import NodeProbes
 from node_agent.docker_api.resources.services.explanations import (
     fetch_service_explanation,
     task_explanation_to_json,
@@ -32,6 +33,7 @@ class TeamExplainHandlers:
 
     def __init__(self, swarm: TeamSwarm, clock: Clock) -> None:
         self._swarm, self._clock = swarm, clock
+        self._probes = NodeProbes(swarm.unfiltered, clock)
 
     def routes(self) -> Sequence[Route]:
         return (
@@ -50,7 +52,12 @@ class TeamExplainHandlers:
         return self._redacted_response(
             snapshot,
             await fetch_service_explanation(
-                service, snapshot, at=at, fetch_scaling=self._swarm.scaling, fetch_usage=self._swarm.usages
+                service,
+                snapshot,
+                at=at,
+                fetch_scaling=self._swarm.scaling,
+                fetch_usage=self._swarm.usages,
+                probes=self._probes,
             ),
         )
 

@@ -26,7 +26,7 @@ from worker.data_plane.kernel.overlay import Underlay, detect_underlay
 from worker.data_plane.plan import iptables_placement, iptables_rules, nft_rules
 from worker.data_plane.plan.host_firewall import ENGINE_TABLE, RULE_COMMENT_PREFIX
 from worker.data_plane.plan.marks import ROUTING_PRIORITY, node_number_for_table
-from worker.data_plane.plan.object_names import ANCHOR_TABLE, SHADOW_TABLE, TABLE
+from worker.data_plane.plan.object_names import ANCHOR_TABLE, EGRESS_TABLE, SHADOW_TABLE, TABLE
 from worker.data_plane.plan.packet_filter import Firewall
 
 _SYSCTL_ROOT = Path("/proc/sys")
@@ -83,6 +83,7 @@ def inspect_kernel(mark_base: int, local_address: str, peer_addresses: Sequence[
         netlink.close()
     # Match whole lines, because one table name can be a prefix of another.
     tables = run_for_output("nft", "list", "tables").split("\n")
+    families = {TABLE: "ip", SHADOW_TABLE: "ip", ANCHOR_TABLE: "ip", EGRESS_TABLE: "inet"}
     return KernelFacts(
         settings=dict(_read_sysctls(devices)),
         links=devices,
@@ -91,7 +92,7 @@ def inspect_kernel(mark_base: int, local_address: str, peer_addresses: Sequence[
         narrow_paths=path_mtus,
         routes=all_routes,
         routing_rules=own_rules_count,
-        tables=tuple(name for name in (TABLE, SHADOW_TABLE, ANCHOR_TABLE) if f"table ip {name}" in tables),
+        tables=tuple(name for name, family in families.items() if f"table {family} {name}" in tables),
         accepts_in=tuple(_find_accept_rules(mark_base)),
         firewalls=tuple(_read_firewalls()),
         is_firewall_unreadable=bool(shutil.which("iptables-save")) and _try_run("iptables-save") is None,

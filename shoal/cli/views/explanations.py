@@ -79,6 +79,16 @@ def format_service_explanation(explanation: Json, *, max_node_lines: int) -> Ite
     yield from (f"  {data['Message']}" for data in explanation.get("Data") or ())
 
 
+def format_connection(connection: Json) -> Iterator[str]:
+    """Yield the verdict of `service why --to`, its causes, and what was tried."""
+    host, address = connection["Host"], connection["Address"]
+    verdict = {True: "reaches", False: "cannot reach", None: "could not try"}[connection["Reachable"]]
+    yield f"{connection['Name']} {verdict} {f'[{host}]' if ':' in host else host}:{connection['Port']}"
+    yield from (f"  {cause['Message']}" for cause in connection["Causes"])
+    if connection["Task"]:
+        yield f"  tried {f'{address} ' if address else ''}from task {connection['Task']}"
+
+
 def format_task_explanation(task: Json, *others: Json, max_node_lines: int) -> Iterator[str]:
     """Yield the explanation for a task, or for a group of tasks with the same reasons."""
     if others:

@@ -93,7 +93,7 @@ class Extensions(Value, frozen=True, kw_only=True):
     network_ip: Mapping[str, str] = {}
     """Static IPv4 VIP of the service, keyed by network name or ID."""
     egress: tuple[str, ...] | None = None
-    """The outside hosts that tasks may reach, or None for all. See `shoal_common.api.network.egress`."""
+    """The outside hosts that tasks may reach, or None for all. See `shoal_common.api.services.egress`."""
     image_from: str = ""
     """Image source: `registry` (default), `nodes` or `found`. See `shoal_common.api.images.images`."""
     update_canary: str = ""

@@ -6,6 +6,7 @@ appends them to a file, from which the daemon restores the sets after a flush.
 
 import errno
 import fcntl
+import re
 import socket
 import struct
 from collections.abc import Collection, Iterable
@@ -22,9 +23,10 @@ from worker.data_plane.plan.egress import Learned, format_chain_name, group_lear
 from worker.data_plane.plan.object_names import EGRESS_TABLE, GATEWAY_BRIDGE
 from worker.data_plane.plan.tables import ElementsChange, NftSet, Table
 
-MAX_LEARNED = 100_000
+MAX_LEARNED = 50_000
 """For each task. Further addresses fail to resolve, because the task may still use the earlier ones."""
 MAX_BLOCKED_NAMES = 128
+_OUTSIDE_NAME = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)+")
 _NETLINK_NETFILTER, _ANY_GENERATION = 12, 0
 _SIOCGARP, _ATF_COM = 0x8954, 2
 _ARP_REQUEST = struct.Struct("=H2x4s8x2x6s8xi16x16s")
@@ -82,11 +84,12 @@ class EgressRecorder:
         requests = encode_element_changes(Table(family="inet", name=EGRESS_TABLE, sets=sets), changes)
         self._netlink.transact(NFNL_SUBSYS_NFTABLES, _ANY_GENERATION, requests or ())
 
-    def record_blocked(self, task_id: Id, name: bytes) -> None:
+    def record_blocked(self, task_id: Id, name: bytes, search: Iterable[str] = ()) -> None:
         """Remember a refused name, unless a client has only appended a search domain to an earlier one."""
         names = self._blocked.setdefault(task_id, {})
-        if any(name[:offset] + b"\0" in names for offset in wire.iter_parent_offsets(name)):
-            return
+        for suffix in map(wire.encode_name, search):
+            if suffix and name.endswith(suffix) and name.removesuffix(suffix) + b"\0" in names:
+                return
         names.pop(name, None)
         names[name] = None
         if len(names) > MAX_BLOCKED_NAMES:
@@ -94,7 +97,7 @@ class EgressRecorder:
 
     def list_blocked(self, task_id: Id) -> tuple[str, ...]:
         """Return the refused names. One without a dot is a missing service, not an outside host."""
-        return tuple(name for name in map(wire.decode_name, self._blocked.get(task_id, ())) if "." in name)
+        return tuple(filter(_OUTSIDE_NAME.fullmatch, map(wire.decode_name, self._blocked.get(task_id, ()))))
 
 
 def find_gateway_neighbor(address: str) -> str:

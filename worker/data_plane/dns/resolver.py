@@ -261,7 +261,7 @@ class Resolver:
         self._clients = {address: client for client in zone.clients for address in client.addresses}
         self._by_gateway = {network.gateway: key for key, network in zone.networks.items() if network.gateway}
         limited = [(client, client.egress) for client in zone.clients if client.egress is not None]
-        self.limited_tasks = frozenset(egress.task_id for _, egress in limited)
+        self.limited_tasks = {egress.task_id: egress for _, egress in limited}
         self._by_mac = {egress.gateway_mac: client for client, egress in limited if egress.gateway_mac}
         self._clients |= self._by_mac
 

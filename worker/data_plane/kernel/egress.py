@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 
 from shoal_common.api.ids import Id
-from shoal_common.api.network.egress import ANY_PORT, format_destination
+from shoal_common.api.services.egress import ANY_PORT, format_destination
 from shoal_common.kernel.netlink import Netlink
 from shoal_common.kernel.netns import get_netns_path
 from shoal_common.kernel.rtnetlink import list_ipv4_addresses, list_links

@@ -12,10 +12,11 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from hashlib import sha256
-from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
+from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_address, ip_network
 
 from shoal_common.api.ids import Id
-from shoal_common.api.network.egress import ANY_PORT, parse_egress
+from shoal_common.api.network.addresses import extract_ipv4
+from shoal_common.api.services.egress import ANY_PORT, parse_egress
 from shoal_common.api.values import Value
 from worker.data_plane.plan.node_state import LocalTask, NodeNetworkState
 from worker.data_plane.plan.object_names import BRIDGE_PREFIX, EGRESS_TABLE, GATEWAY_BRIDGE, derive_mac
@@ -85,6 +86,23 @@ def plan_egress(state: NodeNetworkState) -> dict[str, TaskEgress]:
             name_servers=tuple(filter(None, servers)),
         )
     return planned
+
+
+def is_allowed(task: TaskEgress, learned: Collection[Learned], address: str, port: int) -> bool:
+    """Return True if the task's rules accept a connection, or it never leaves the task."""
+    target = ip_address(address)
+    is_own = target.is_loopback or any(target in ip_network(subnet) for subnet in task.subnets)
+    # An overlay's IPv6 addresses embed the IPv4 ones.
+    if (extract_ipv4(address) if is_own and target.version == 6 else address) in task.name_servers:
+        is_own = port == 53
+    return (
+        is_own
+        or any((address, each) in learned for each in (ANY_PORT, port))
+        or any(
+            not isinstance(host, str) and target in host and listed in (ANY_PORT, port)
+            for host, listed in parse_egress(task.entries)
+        )
+    )
 
 
 # -- Names of chains and sets --------------------------------------------------------------------------------

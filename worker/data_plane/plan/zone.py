@@ -95,6 +95,8 @@ class EgressNames(Value, frozen=True, kw_only=True):
     task_id: Id
     names: tuple[tuple[str, int], ...] = ()
     """Each name or wildcard of its list, with the entry's port."""
+    search: tuple[str, ...] = ()
+    """The task's search domains."""
     gateway_mac: str = ""
     """Identifies the task on the gateway bridge, where its IP address is known only after it has started."""
 

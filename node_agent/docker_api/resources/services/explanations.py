@@ -30,6 +30,7 @@ from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.resources.cluster.usage import explain_autoscaling
 from node_agent.docker_api.resources.interfaces import AdminSwarm
 from node_agent.docker_api.resources.requests import resolve_object
+from node_agent.docker_api.resources.services.connections import NodeProbes
 from node_agent.docker_api.resources.views.views import Json, code_fields
 from shoal_common.aio.clock import Clock
 from shoal_common.api.contracts import AutoscaleReport, UsagePage
@@ -46,6 +47,7 @@ class ExplanationsResource:
 
     def __init__(self, swarm: AdminSwarm, clock: Clock) -> None:
         self._swarm, self._clock = swarm, clock
+        self._probes = NodeProbes(swarm, clock)
 
     def routes(self) -> Sequence[Route]:
         return (
@@ -68,6 +70,7 @@ class ExplanationsResource:
                 at=self._clock.wall(),
                 fetch_scaling=fetch_scaling,
                 fetch_usage=self._swarm.manager().fetch_usage,
+                probes=self._probes,
             )
         )
 
@@ -158,6 +161,7 @@ async def fetch_service_explanation(
     at: int,
     fetch_scaling: Callable[[], Awaitable[Sequence[AutoscaleReport]]],
     fetch_usage: Callable[[], Awaitable[UsagePage]],
+    probes: NodeProbes,
 ) -> Json:
     """Return a service's explanation as JSON.
 
@@ -172,6 +176,9 @@ async def fetch_service_explanation(
         for text in explain_autoscaling(service, await fetch_scaling()):
             explanation["Reasons"].append(text)
             explanation["Causes"].append({**code_fields("autoscaling", {}), "Message": text})
+    for cause in await probes.explain_egress(snapshot, service):
+        explanation["Reasons"].append(cause.message)
+        explanation["Causes"].append({**code_fields(cause.code, cause.details), "Message": cause.message})
     resources = service.spec.task_template.resources
     if explanation["RunningTasks"] and resources and resources.limits and resources.limits.memory_bytes:
         tasks = snapshot.tasks_of(service.id)

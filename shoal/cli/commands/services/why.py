@@ -12,10 +12,14 @@ from shoal.cli.formatting.json_format import format_compact_json
 from shoal.cli.formatting.render import JSON_FORMAT, format_page, is_json_format
 from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
-from shoal.cli.views.explanations import format_service_explanation, format_task_explanation
+from shoal.cli.views.explanations import (
+    format_connection,
+    format_service_explanation,
+    format_task_explanation,
+)
 from shoal.client.connection.client import Json
 from shoal.client.errors import ApiError, CliError
-from shoal.client.flags.parser import UINT, Flag, ParsedArguments
+from shoal.client.flags.parser import TEXT, UINT, Flag, ParsedArguments
 from shoal_common.text.suggestion import Suggestion
 lazy from shoal.cli.services.mount_owners import explain_denied_writes
 
@@ -28,8 +32,21 @@ FLAGS = (
 def _service_why(session: Session, parsed: ParsedArguments) -> None:
     """Explain the given services. Accepts names and ID prefixes, like `service ps`."""
     services, missing = resolve_service_ids(session, parsed.args)
-    _print_explanations(session, parsed, services, "services", format_service_explanation)
+    if "to" in parsed.flags:
+        _print_connections(session, parsed, services)
+    else:
+        _print_explanations(session, parsed, services, "services", format_service_explanation)
     raise_for_missing_services(missing)
+
+
+def _print_connections(session: Session, parsed: ParsedArguments, services: Sequence[str]) -> None:
+    use_json, query = is_json_format(parsed.flags), {"to": parsed.flags.text("to")}
+    for service in services:
+        connection = session.client.post(f"/shoal/services/{service}/reach", query=query)
+        if use_json:
+            session.print_line(format_compact_json(connection))
+        else:
+            session.print_advice(format_page([*format_connection(connection)]))
 
 
 def _task_why(session: Session, parsed: ParsedArguments) -> None:
@@ -92,9 +109,12 @@ def _add_problems(session: Session, explanations: Sequence[Json]) -> None:
 service_why = Command(
     "why",
     _service_why,
-    help="Explain why services are not running",
+    help="Explain why services are not running, or cannot reach a host",
     arguments="SERVICE [SERVICE...]",
-    flags=FLAGS,
+    flags=(
+        *FLAGS,
+        Flag("to", TEXT, "Try a TCP connection from a task to a service or an outside host (HOST[:PORT])"),
+    ),
     complete="service",
     names=Names("service", "resolve"),
 )

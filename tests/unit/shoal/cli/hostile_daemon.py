@@ -314,6 +314,12 @@ def answer(method: str, path: str) -> Any:
         version = {"Spec": made("ServiceSpec"), "Version": {"Index": 1}, "ReplacedAt": "2026-01-01T00:00:00Z"}
         known = {
             "why": WHY,
+            "reach": {
+                **dict.fromkeys(("Name", "Host", "Address", "Task"), EVIL),
+                "Port": 80,
+                "Reachable": False,
+                "Causes": [{"Message": EVIL}],
+            },
             "timeline": TIMELINE,
             "pinned": {"Image": EVIL, "Platforms": []},
             "drain": DRAIN,

@@ -240,7 +240,7 @@ LINES: dict[str, tuple[str, ...]] = {
     "service scale": ("-d a=2",),
     "service stats": ("a",),
     "service update": ("-d --image b a", "--pause a", "-d --continue a"),
-    "service why": ("id1", "--format json id1"),
+    "service why": ("id1", "--format json id1", "--to db id1"),
     "stack config": ("-c FILE",),
     "stack deploy": ("-c FILE a", "--dry-run -c FILE a"),
     "stack diff": ("-c FILE a",),

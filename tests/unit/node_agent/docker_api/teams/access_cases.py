@@ -390,6 +390,7 @@ MEMBER_ROUTES = {
     "POST /shoal/services/{id}/rebuild": service_route(write, "rebuild?replica=1&force=1", "db"),
     "POST /shoal/services/{id}/restore": service_route(write, "restore", body=lambda _: {}),
     "POST /shoal/services/{id}/port-forward": service_route(write, "port-forward?port=80"),
+    "POST /shoal/services/{id}/reach": service_route(write, "reach?to=example.com"),
     "POST /shoal/services/{id}/file": service_route(read, "file", body=lambda x: x.spec(version=3)),
     # Secrets, configs and networks
     **file_routes("secrets", "key"),

@@ -377,6 +377,7 @@ class Nodes:
             "/volumes": {"Volumes": volumes},
             "/system/df": {"Volumes": volumes, "Containers": containers},
             "/containers/json": containers,
+            "/shoal/probes/connect": {"Outcome": "connected"},
         }
         if path in lists:
             return 200, lists[path]

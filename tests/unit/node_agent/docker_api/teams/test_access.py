@@ -84,6 +84,7 @@ DOCUMENTED_ROUTES = {
     "attach": "POST /containers/{id}/attach",
     "cp": "GET /containers/{id}/archive",
     "port-forward": "POST /shoal/services/{id}/port-forward",
+    "service why --to": "POST /shoal/services/{id}/reach",
     "volume rm": "DELETE /volumes/{name}",
     "volume backup": "POST /shoal/volumes/{name}/backup",
     "volume restore": "POST /shoal/volumes/{name}/restore",

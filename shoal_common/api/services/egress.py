@@ -32,7 +32,7 @@ def parse_destination(text: str) -> Destination:
     if "://" in text:
         raise ValueError(f"invalid destination {text!r}: expected HOST[:PORT], not a URL")
     host, port = text.lower(), None
-    if match := re.fullmatch(r"\[([^\]]*:[^\]]*)\](?::(.*))?", host) or re.fullmatch(
+    if match := re.fullmatch(r"\[([^\]:]*:[^\]]*)\](?::(.*))?", host) or re.fullmatch(
         r"([^:]*):([^:]*)", host
     ):
         host, port = match.groups()
@@ -73,6 +73,14 @@ def parse_egress(entries: Iterable[str]) -> tuple[Destination, ...]:
     if len(entries) > MAX_ENTRIES:
         raise ValueError(f"a service can have at most {MAX_ENTRIES} destinations")
     return tuple(map(parse_destination, entries))
+
+
+def has_name(entries: Iterable[str], name: str) -> bool:
+    """Return True if an entry matches a lowercase name, on any port."""
+    return any(
+        isinstance(host, str) and (host == name or (host.startswith("*.") and name.endswith(host[1:])))
+        for host, _ in parse_egress(entries)
+    )
 
 
 def format_destination(host: str, port: int) -> str:
