@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from manager.data.claims import can_store_claims, list_claims, read_legacy_claims
 from manager.data.copies import find_claim, get_claimed_node, is_local
+from manager.data.copy_records import find_copy_record
 from manager.data.host_directories import list_filled_directories
 from manager.data.mounts import DataMount, Reason, Storage, describe_task_data
 from manager.data.pins import describe_slot_data, is_needed
@@ -76,6 +77,8 @@ def as_advisory(snapshot: Snapshot, volume: Volume) -> Volume:
 def plan_adoption(snapshot: Snapshot, name: str, node: Node) -> Sequence[Put] | None:
     """Return the changes that make the node's copy the primary, or None if another copy must remain that."""
     stored, hostname = snapshot.volumes.get(name), node.description.hostname
+    if (copy := find_copy_record(snapshot, name, node.id)) is not None and copy.restore is not None:
+        return None
     if stored is None:
         volume = Volume(id=name, primary_node=node.id, hostname=hostname, has_data=True)
         return [Put(object=as_advisory(snapshot, record_volume_stacks(snapshot, volume)))]

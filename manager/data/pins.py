@@ -55,6 +55,7 @@ from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import Placement
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from shoal_common.api.storage.claims import PRIMARY_COPY, Claim
+from shoal_common.api.storage.cluster_backups import PENDING_RESTORE_NODE
 from shoal_common.api.storage.databases import has_one_replica, list_server_mounts
 from shoal_common.api.storage.sticky_paths import describe_volume
 from shoal_common.api.storage.volume_options import get_host_path
@@ -91,6 +92,8 @@ def uses_primary_copy(
                 return uses_primary_copy(snapshot, template, owner[0].id, owner[1], own)
     claim = find_claim(snapshot, service_id, slot, data) if data.is_claimed else None
     copy = _find_last_copy(snapshot, service_id, slot, volume) if claim is None else claim.node_id
+    if copy is None and volume.is_advisory and volume.primary_node == PENDING_RESTORE_NODE:
+        copy = PRIMARY_COPY  # a reader has no claim, and a restored cluster has no tasks
     if copy == PRIMARY_COPY and (is_relocating or (claim is not None and data.stays)):
         return True  # every task that has the directory open must stop for a move or a restore
     if copy or data.declines or not allows_node(snapshot, template.spec.placement, volume.primary_node):
@@ -106,11 +109,18 @@ def uses_primary_copy(
 
 
 def _goes_along(snapshot: Snapshot, data: DataMount, volume: Volume) -> bool:
-    """Return True if the primary copy is about to leave its drained node, and the mount's tasks with it."""
-    primary = snapshot.nodes.get(volume.primary_node)
-    if primary is None or primary.status.state is NodeState.DOWN or not is_leaving(primary, volume.id):
+    """Return True if the primary copy is about to get another node, and the mount's tasks with it.
+
+    It leaves a drained node, or a restored cluster has only its backup.
+    """
+    if data.declines and data.reason is not Reason.PROXY:
         return False
-    return data.reason is Reason.PROXY or not data.declines
+    if volume.primary_node == PENDING_RESTORE_NODE:
+        return volume.is_advisory
+    primary = snapshot.nodes.get(volume.primary_node)
+    return (
+        primary is not None and primary.status.state is not NodeState.DOWN and is_leaving(primary, volume.id)
+    )
 
 
 def pins_nobody(snapshot: Snapshot, volume: Volume) -> bool:
@@ -524,7 +534,10 @@ def find_moved_node(snapshot: Snapshot, task: Task, mounts: Sequence[DataMount])
     """Return the node to which the copy that the task's replica last used has moved since, or ""."""
     for data in mounts:
         volume = data.volume
-        if volume is None or not volume.stale_copies or data.storage is not Storage.VOLUME:
+        if volume is None or data.storage is not Storage.VOLUME:
+            continue
+        moved_at = max((get_relocation_time(volume), *(stale.since for stale in volume.stale_copies)))
+        if not moved_at:
             continue
         if (claim := find_claim(snapshot, task.service_id, task.slot, data)) is not None:
             copy, used_at = claim.node_id, claim.written_at
@@ -532,7 +545,7 @@ def find_moved_node(snapshot: Snapshot, task: Task, mounts: Sequence[DataMount])
             copy, used_at = locate_task(snapshot, volume, last), last.created_at
         else:
             continue
-        if copy == PRIMARY_COPY and any(used_at <= stale.since for stale in volume.stale_copies):
+        if copy == PRIMARY_COPY and used_at <= moved_at:
             return volume.primary_node
     return ""
 

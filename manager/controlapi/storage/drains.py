@@ -43,8 +43,7 @@ def plan_drain(snapshot: Snapshot, before: Node, spec: NodeSpec) -> tuple[Node, 
         if not has_target:
             carried[name] = "no other node is ready"
         elif (adoption := plan_adoption(snapshot, name, node)) is None:
-            primary = snapshot.volumes[name].hostname or "another node"
-            carried[name] = f"only a volume's primary copy can move, and that is in use on {primary}"
+            carried[name] = "this copy is being restored, or another node has the volume's primary copy"
         else:
             carried[name] = ""
             records += adoption

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.data.automatic_pins import find_unpinned_copies, plan_pins
+from manager.data.carrying import plan_adoption
 from manager.data.copies import list_copies
 from manager.data.omissions import Omission
 from manager.data.replicas import expand_for_task
@@ -358,6 +359,18 @@ async def test_copy_that_has_become_the_primary_is_restored_from_its_earlier_bac
     site.add(app("files", "uploads"))
     assert site.volume("uploads").backup is None
     new = site.lose("n1", "n2")
+    await new.run()
+    assert new.markers() == site.markers()
+
+
+@pytest.mark.parametrize("hostnames", [("n1", "n2"), ("a", "b", "c")])
+async def test_proxy_whose_volume_a_drain_has_recorded_gets_it_back(site, hostnames):
+    site.add(app("proxy", "certificates", image="caddy:2"))
+    (task,) = site.now.tasks_of("proxy").values()
+    site.do(*plan_adoption(site.now, "certificates", site.now.nodes[task.node_id]))
+    site.settle()
+    assert await site.back_up() == ""
+    new = site.lose(*hostnames)
     await new.run()
     assert new.markers() == site.markers()
 

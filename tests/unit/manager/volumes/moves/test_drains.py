@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from manager.controlapi.control import admit
 from manager.data.node_copies import list_node_copies
+from manager.data.volumes import VolumeUsers
 from manager.diagnostics.drain import TaskOutcome, preview_drain
 from manager.diagnostics.explain_budget import list_pending_evictions
 from manager.diagnostics.node_change import list_left_data, preview_removal
@@ -17,18 +18,19 @@ from manager.volumes.moves.controller import MoveController
 from node_agent.docker_api.resources.services.tasks import show_switching_tasks
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
-from shoal_common.api.changes import ChangeSet, Put, TaskChange
+from shoal_common.api.changes import ChangeSet, Put, Remove, TaskChange
 from shoal_common.api.commands import CancelVolumeMove, MoveVolume, RemoveNode, UpdateNode
 from shoal_common.api.errors import FailedPrecondition, StaleSnapshot
 from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.specs import SECOND, EndpointSpec, Mount, PortConfig
-from shoal_common.api.states import Availability, NodeState, TaskState
+from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.carry_limit import CARRY_LIMIT_LABEL, parse_carry_limit
+from shoal_common.api.storage.cluster_backups import PENDING_RESTORE_NODE
 from shoal_common.api.storage.volume_transfer import CopyProgress, VolumeInfo
-from shoal_common.api.storage.volumes import DRAIN_VOLUMES
+from shoal_common.api.storage.volumes import DRAIN_VOLUMES, VolumeJobResult
 from testkit.assertions import mentions, raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.data.test_claims import ClaimWorld, labeled
@@ -401,6 +403,26 @@ async def test_moved_proxy_still_fails_over(labels, nodes):
         (second,) = world.alive()
         world.lose(second)
         assert len([task for task in world.alive() if task.id != second.id]) == 1
+
+
+@pytest.mark.parametrize("node_id", ["n1", "n2", "n3"])
+async def test_carried_proxy_waits_for_its_backup_in_a_restored_cluster(world, node_id):
+    source = world.deploy(caddy(FILES, replace(SITE, read_only=True))).node_id
+    await world.drain(source)
+    world.set_availability(source, Availability.ACTIVE)
+
+    def change_volumes(**fields):
+        volumes = world.now.volumes.values()
+        world.do(*(Put(object=replace(one, stale_copies=(), **fields), base=one.version) for one in volumes))
+
+    world.do(*(Remove(kind=Kind.TASK, id=task_id) for task_id in world.now.tasks))
+    change_volumes(primary_node=PENDING_RESTORE_NODE, last_move=None)
+    world.wait(2)
+    assert not world.alive()
+    assert VolumeUsers(world.now).find_colocated("data") == ("data", "site")
+    change_volumes(primary_node=node_id, restore_result=VolumeJobResult(id="r", at=world.at.wall))
+    world.wait(2)
+    assert nodes_of(world.alive()) == [node_id]
 
 
 async def test_reader_of_a_carried_volume_follows_it_but_is_not_pinned(world):
