@@ -31,10 +31,15 @@ def is_installed() -> bool:
     return (HOME / "bin" / "pgbench").exists()
 
 
+def _is_needed(path: Path) -> bool:
+    """The JIT compiler is optional, and with LLVM it would be most of the image."""
+    return path.name not in ("llvmjit.so", "bitcode")
+
+
 def postgres_archive(directory: Path) -> Path:
     """Build an image archive from busybox and the locally installed PostgreSQL. Run it with `sh /start`."""
     archive = busybox_archive(directory)
-    binaries = [*(HOME / "bin").iterdir(), *(HOME / "lib").glob("*.so")]
+    binaries = [*(HOME / "bin").iterdir(), *filter(_is_needed, (HOME / "lib").glob("*.so"))]
     with tarfile.open(archive, "a") as tar:
         for path in (
             HOME,
@@ -42,7 +47,11 @@ def postgres_archive(directory: Path) -> Path:
             Path("/usr/share/postgresql-common"),
             Path("/usr/share/zoneinfo"),
         ):
-            tar.add(path, str(path).lstrip("/"))
+            tar.add(
+                path,
+                str(path).lstrip("/"),
+                filter=lambda entry: entry if _is_needed(Path(entry.name)) else None,
+            )
         for library in shared_libraries(binaries):
             tar.add(library.resolve(), str(library).lstrip("/"))
         start = tarfile.TarInfo("start")
@@ -98,8 +107,9 @@ class PostgresClients:
                 output = client.communicate()[0]
             return None if client.returncode else (output,)
 
+        acknowledged = set(self.acknowledged)  # writers may add rows after the query
         (rows,) = wait_until(query_rows, what="the database answers")
-        return set(self.acknowledged) - set(map(int, rows.split()))
+        return acknowledged - set(map(int, rows.split()))
 
     @contextmanager
     def writers(self, number: int = 1) -> Iterator[None]:

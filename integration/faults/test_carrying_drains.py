@@ -198,18 +198,22 @@ class Shop:
         return volume["Home"]["Node"]
 
 
-@pytest.fixture
-def shop(cluster, tmp_path):
-    """The stack runs on w1."""
-    manager = cluster.daemons["m1"]
+@pytest.fixture(scope="module")
+def images(cluster, tmp_path_factory):
     for image, build in (("postgres:15", postgres.postgres_archive), ("caddy:2", caddy_archive)):
-        archive = build(tmp_path)
+        archive = build(tmp_path_factory.mktemp("image"))
         run_parallel(
             lambda name, image=image, archive=archive: cluster.daemons[name].import_image(
                 f"localhost/{image}", archive, "ENV PATH=/bin"
             ),
             WORKERS,
         )
+
+
+@pytest.fixture
+def shop(cluster, images, tmp_path):
+    """The stack runs on w1."""
+    manager = cluster.daemons["m1"]
     for name, content in FILES.items():
         (tmp_path / name).write_text(content)
     manager.docker("node", "update", "--availability", "pause", "w2")
@@ -240,6 +244,7 @@ def test_drains_lose_no_write_and_keep_the_certificate(shop, drains, record_prop
             shop.wait_for_writes()
             shop.check_data()
             shop.set_availability(node, "active")
+    shop.check_data()
     record_property("requests", f"{len(shop.uploads)} answered, {len(shop.failures)} failed")
     record_property("transactions", len(shop.database.acknowledged))
     assert not [
