@@ -73,7 +73,7 @@ def check_open_ports(snapshot: Snapshot, after: Service, before: Service | None 
     name = after.spec.name
     for bypass in _find_new_bypasses(snapshot, after, before):
         port = bypass.port
-        local = f"{LOOPBACK}:{port.published_port or ''}:{port.target_port}"
+        local = f"{LOOPBACK}:{port.published_port or 'PORT'}:{port.target_port}"
         raise InvalidArgument(
             f"{bypass.label} of service '{name}' would bypass the access rules of {bypass.address}, because "
             f"it is published on all addresses. Remove the port, which a hostname doesn't need, or publish "

@@ -25,6 +25,7 @@ from shoal_common.api.reports import NodeDescription, TaskStatus
 from shoal_common.api.services.service_options import SUBOPTIONS, Effect
 from shoal_common.api.specs import PortConfig
 from shoal_common.api.states import Kind, TaskState
+from stack_specs.ports import parse_port_spec
 from testkit.assertions import mentions, raises_code
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.web.test_routes import SWARM, allocated, create, done, endpoint, put
@@ -143,6 +144,14 @@ def test_a_change_that_adds_a_bypass_is_rejected(rule, port):
         with raises_code(InvalidArgument, REJECTED):
             admit(snapshot, change(snapshot, command))
     assert not is_closed(snapshot)
+
+
+@pytest.mark.parametrize("port", BYPASSES)
+def test_the_suggested_mapping_has_one_address(port):
+    with pytest.raises(InvalidArgument) as failure:
+        admit(CLUSTER, build("auth", port))
+    mapping = str(failure.value).split('"')[1].replace("PORT", "8000")
+    assert [parsed.address for parsed in parse_port_spec(mapping).ports] == ["127.0.0.1"]
 
 
 @pytest.mark.parametrize("rule", RULES)
