@@ -9,10 +9,12 @@ from functools import partial
 import pytest
 
 from testkit.assertions import fails_with
+from testkit.certificates import self_signed
 from testkit.cluster_rig import Cluster, Daemon
 from testkit.console.browsers import curl_flags
 from testkit.netlab import Host
 from testkit.waits import wait_until
+from worker.data_plane.web.driver import probe_version
 
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 
@@ -258,3 +260,22 @@ def test_held_release_serves_the_old_version_behind_the_rules_of_both(
     visitor.wait_for("shop.example/api/", "old")
     manager.shoal("swarm", "update", "--traefik-labels=false")
     manager.remove_services()
+
+
+def test_service_can_ask_for_http2_and_give_it_up(manager: Daemon, visitor: Visitor) -> None:
+    def wait_for_protocol(expected: str) -> None:
+        command = f"curl -sfk -m 5 -o /dev/null -w %{{http_version}} --connect-to ::{manager.address}: https://events.example; true"
+        wait_until(lambda: visitor.host.run("sh", "-c", command) == expected, what=f"HTTP/{expected} is used")
+
+    default = "1.1" if probe_version("haproxy") < (3, 0) else "2"
+    manager.shoal("secret", "create", "events-cert", "-", stdin=self_signed("events.example"))
+    options = ("--name", "events", "--web", "events.example=3000", "--web-cert", "events-cert")
+    create = ("service", "create", "--detach", "--no-resolve-image", "--stop-grace-period", "100ms")
+    manager.shoal(*create, *options, *serving("events"))
+    wait_for_protocol(default)
+    manager.shoal("service", "update", "--detach", "--web-http2", "events")
+    wait_for_protocol("2")
+    manager.shoal("service", "update", "--detach", "--web-http2=false", "events")
+    wait_for_protocol(default)
+    manager.remove_services()
+    manager.shoal("secret", "rm", "events-cert")
