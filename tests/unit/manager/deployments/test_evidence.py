@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from manager.queries.services.verdicts import is_proven
 from node_agent.docker_api.resources.stacks.stack_revisions import deployment_to_json
+from shoal_common.api.commands import CreateSecret
 from shoal_common.api.errors import FeatureLevelTooLow, InvalidValue, Unavailable
 from shoal_common.api.ingress.traffic import NodeTraffic, PathFailures, RequestCounts
 from shoal_common.api.ingress.web import Web, WebRoute
@@ -19,6 +20,7 @@ from shoal_common.api.specs import (
     Mount,
     Placement,
     PortConfig,
+    SecretSpec,
     UpdateConfig,
 )
 from shoal_common.api.states import NodeState
@@ -281,6 +283,14 @@ UNVISITED = {
 async def test_some_routes_are_never_visited(rig, case):
     nodes = await launch(rig, UNVISITED[case]("v1"))
     await time_release(rig, UNVISITED[case]("500"))
+    assert (nodes.visits, rig.states[-1]) == ([], "successful")
+
+
+@with_rig
+async def test_site_behind_a_password_is_never_visited(rig):
+    await rig.execute(CreateSecret(id="users", spec=SecretSpec(name="users", data=b"ann:secret")))
+    nodes = await launch(rig, site("v1", options={"auth": "users"}))
+    await time_release(rig, site("500", options={"auth": "users"}))
     assert (nodes.visits, rig.states[-1]) == ([], "successful")
 
 
