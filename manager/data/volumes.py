@@ -25,7 +25,6 @@ from manager.data.mounts import (
     find_path_record,
     get_sticky_label,
     get_sticky_paths,
-    has_replicas,
     is_occupied,
     is_sticky_by_default,
 )
@@ -51,6 +50,7 @@ from shoal_common.api.changes import Change, Put, Remove
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Node, Service, Task, Template, Volume
 from shoal_common.api.services.canaries import is_canary_enabled
+from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import Mode, Mount, replica_count, service_mode
 from shoal_common.api.stacks.project_data import DIRECTORY_LABEL, is_file_volume
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
@@ -314,11 +314,15 @@ def list_needed_data(snapshot: Snapshot, node_ids: Collection[Id]) -> list[str]:
 
 
 def is_awaited(snapshot: Snapshot, volume: Volume) -> bool:
-    """Return True if an existing replica stays with the primary copy. A stopped service has its first."""
+    """Return True if an existing replica stays with the primary copy.
+
+    A stopped service has its first replica, and so does a job, whose next run would wait for the copy.
+    """
     if is_automatic(volume):
         return is_needed(snapshot, volume)
     return any(claim.node_id == PRIMARY_COPY for claim in iter_staying_claims(snapshot, volume)) or any(
-        has_replicas(service)
+        service_mode(service.spec) in (Mode.REPLICATED, Mode.REPLICATED_JOB)
+        and RUN_OF not in service.spec.labels
         and any(
             (slot == 1 or is_occupied(snapshot, service.id, slot))
             for slot in _iter_mounting_slots(snapshot, service, volume.id)

@@ -19,12 +19,12 @@ from node_agent.docker_api.resources.services.tasks import show_switching_tasks
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import ChangeSet, Put, Remove, TaskChange
-from shoal_common.api.commands import CancelVolumeMove, MoveVolume, RemoveNode, UpdateNode
+from shoal_common.api.commands import CancelVolumeMove, CreateService, MoveVolume, RemoveNode, UpdateNode
 from shoal_common.api.errors import FailedPrecondition, StaleSnapshot
 from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
 from shoal_common.api.services.extensions import Extensions
-from shoal_common.api.specs import SECOND, EndpointSpec, Mount, PortConfig
+from shoal_common.api.specs import SECOND, EndpointSpec, Mount, PortConfig, ReplicatedJobMode, ServiceMode
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.carry_limit import CARRY_LIMIT_LABEL, parse_carry_limit
@@ -532,3 +532,14 @@ def test_node_is_removed_without_force_once_no_existing_replica_stays_with_its_d
     world.wait(5)
     assert [copy.name for copy in list_node_copies(world.now, world.now.nodes[node_id])] == ["data", "site"]
     assert len(admit(world.now, RemoveNode(id=node_id)).warnings) == 2
+
+
+def test_node_with_the_sticky_volume_of_a_job_is_not_removed_without_force():
+    world = DrainWorld()
+    job = replace(app(labeled("true")), mode=ServiceMode(replicated_job=ReplicatedJobMode()))
+    world.ask(CreateService(id="job", spec=job))
+    world.wait(5)
+    world.report(world.alive()[0].id, TaskState.COMPLETE)
+    world.change_node(world.home(), state=NodeState.DOWN)
+    with raises_code(FailedPrecondition, "node_has_volumes"):
+        admit(world.now, RemoveNode(id=world.home()))
