@@ -44,6 +44,7 @@ class Omission(enum.StrEnum):
     SINGLE_FILE = "single file on a host"
     NOT_CREATED = "no node has it yet"
     NOT_RESTORED = "not restored"
+    NODE_REMOVED = "its primary node was removed, and no replica waits for it"
     TURNED_OFF = "backups are turned off"
     CACHE = "labeled as not sticky"
     TEMPORARY = "temporary files or a cache"

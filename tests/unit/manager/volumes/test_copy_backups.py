@@ -27,6 +27,8 @@ from shoal_common.api.changes import Put
 from shoal_common.api.commands import (
     BackUpVolume,
     ControlClusterBackups,
+    RemoveNode,
+    RemoveService,
     RestoreService,
     RestoreVolume,
     SetBackupPolicy,
@@ -373,6 +375,32 @@ async def test_proxy_whose_volume_a_drain_has_recorded_gets_it_back(site, hostna
     new = site.lose(*hostnames)
     await new.run()
     assert new.markers() == site.markers()
+
+
+@pytest.mark.parametrize("user", ["proxy that has failed over", "removed service", "waiting replica"])
+async def test_removed_node_fails_the_backups_only_if_a_replica_waits_for_its_data(user):
+    site = Site()
+    site.add(app("web", "files", image="caddy" if user.startswith("proxy") else "app"))
+    site.wait(5)
+    (task,) = site.now.tasks.values()
+    node_id = task.node_id
+    site.do(*plan_adoption(site.now, "files", site.now.nodes[node_id]))
+    if user == "removed service":
+        site.ask(RemoveService(id="web"))
+        site.wait(5)
+    site.change_node(node_id, state=NodeState.DOWN)
+    site.wait(10)
+    site.ask(RemoveNode(id=node_id, force=user == "waiting replica"))
+    site.wait(10)
+    site.enable()
+    site.advance()
+    await site.run(30)  # for all attempts of a backup that fails
+    site.finish_run()
+    assert ("was removed" in site.backups.result.error) == (user == "waiting replica")
+    if user.startswith("proxy"):
+        new = site.lose("new")
+        await new.run()
+        assert new.markers() == site.markers() != {}
 
 
 async def test_down_node_makes_the_backup_incomplete(site):
