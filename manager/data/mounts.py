@@ -383,6 +383,10 @@ def is_scratch(mount: Mount, container: ContainerSpec) -> bool:
     )
 
 
+def list_mount_targets(container: ContainerSpec) -> list[str]:
+    return [posixpath.normpath(mount.target) for mount in container.mounts]
+
+
 def get_image_name(container: ContainerSpec) -> str:
     return container.short_image.partition(":")[0]
 

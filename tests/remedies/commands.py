@@ -176,7 +176,8 @@ def parse(command):
         return Shape(call.path, (arguments[0].removeprefix("--"),))
     parsed = parse_args(arguments, flags, interspersed=call.command._interspersed)
     if parsed.args and COMPUTED not in parsed.args:  # an expression may stand for several words
-        call.command.arity.check(len(parsed.args), call.path)
+        arity = call.command.arity
+        arity.check(len(parsed.args) + (arity.replaced_by in parsed.flags), call.path)
     return Shape(call.path, tuple(sorted(parsed.flags.names())))
 
 

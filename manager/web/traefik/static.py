@@ -14,6 +14,7 @@ from contextlib import suppress
 from posixpath import join, normpath
 lazy import tomllib
 
+from manager.data.mounts import list_mount_targets
 from manager.store.indexes import get_published_ports
 from manager.store.service_keys import mounts_engine_socket
 from manager.web.traefik import labels as traefik
@@ -119,7 +120,7 @@ def _read_file(
         for reference in container.configs
         if reference.file is not None
     }
-    others = [normpath(mount.target) for mount in container.mounts]
+    others = list_mount_targets(container)
     others += (
         normpath(join("/run/secrets", secret.file.name)) for secret in container.secrets if secret.file
     )

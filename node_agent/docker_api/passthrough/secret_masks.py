@@ -4,7 +4,6 @@ The container's own node applies this, so it covers every client, role and manag
 so it also works for a task that the node no longer knows.
 """
 
-import re
 from dataclasses import replace
 from urllib.parse import unquote
 
@@ -19,13 +18,17 @@ from worker.engines.docker.client import EngineClient
 from worker.engines.docker.responses import EngineResponse
 
 _MASKING_LABELS = (SECRET_VARIABLES_LABEL, DEFAULT_DRIVER_LABEL)
-_INSPECT_PATH = re.compile(r"/containers/.+/json$")
-_TOP_PATH = re.compile(r".*/containers/.+/top")
 _SAFE_PS_ARGS = ("", "-ef", "-efww", "aux", "auxww")
 
 
 def is_inspection(request: EngineRequest) -> bool:
-    return request.method == "GET" and _INSPECT_PATH.search(unquote(request.path)) is not None
+    return request.method == "GET" and _is_container_request(request, "json")
+
+
+def _is_container_request(request: EngineRequest, action: str) -> bool:
+    """A container's name can contain slashes, and Podman's own routes have a prefix."""
+    container, _, last = unquote(request.path).partition("/containers/")[2].rpartition("/")
+    return bool(container) and last == action
 
 
 def mask_inspection(reply: EngineResponse) -> EngineResponse:
@@ -48,8 +51,9 @@ def mask_inspection(reply: EngineResponse) -> EngineResponse:
 
 async def check_process_listing(request: EngineRequest, client: EngineClient) -> None:
     """Raise Forbidden for options of `top` with which ps might print secret variables, as `e` does."""
-    top = _TOP_PATH.fullmatch(unquote(request.path)) if "ps_args" in unquote(request.query.text) else None
-    if top is None or all(value in _SAFE_PS_ARGS for name, value in request.query.pairs if name == "ps_args"):
+    if not _is_container_request(request, "top") or all(
+        value in _SAFE_PS_ARGS for name, value in request.query.pairs if name == "ps_args"
+    ):
         return
     reply = await client.request("GET", f"{request.path.rpartition('/')[0]}/json")
     if reply.ok and SECRET_VARIABLES_LABEL in (reply.json()["Config"].get("Labels") or {}):

@@ -19,7 +19,7 @@ from shoal_common.template.values import Struct
 from stack_specs.names import NAMESPACE_LABEL
 
 _PROXY_LABEL = re.compile(r"traefik\..*|caddy(_\d+)?(\..*)?", re.IGNORECASE)
-_SERVICE_ACTION = re.compile(r"\{\{[^{}$]*\.Service\b[^{}$]*\}\}")
+_ACTION = re.compile(r"\{\{[^{}$]*\}\}")
 
 
 def copy_service(
@@ -70,8 +70,9 @@ def _bind_to_service(text: str, service: Json) -> str:
     context = TemplateContext(data={"Service": fields})
 
     def expand(action: re.Match[str]) -> str:
-        with suppress(TemplateError):  # the node expands the others
-            return escape_template(expand_template(action[0], context, where="service"))
+        if ".Service" in action[0]:
+            with suppress(TemplateError):  # the node expands the others
+                return escape_template(expand_template(action[0], context, where="service"))
         return action[0]
 
-    return _SERVICE_ACTION.sub(expand, text)
+    return _ACTION.sub(expand, text)
