@@ -39,17 +39,18 @@ pytestmark = [
 IMAGE, IMAGE_WITH_VOLUME = "localhost/lab", "localhost/lab-with-volume"
 BASE = {"image": IMAGE, "command": ["sleep", "inf"], "stop_grace_period": "0s"}
 COLUMNS = ("--format", "{{.ID}} {{.CreatedAt}} {{.ClusterID}}")
+ON_MANAGER = {"placement": {"constraints": ["node.role==manager"]}}
 STACK = {
     "services": {
         "ledger": {
             **BASE,
             "command": ["sh", "-c", "date >>/out/ledger; echo lines=$$(wc -l </out/ledger)"],
             "volumes": ["ledger:/out"],
-            "deploy": {"mode": "replicated-job"},
+            "deploy": {"mode": "replicated-job", **ON_MANAGER},
         },
         "idle": {**BASE, "volumes": ["idle:/data"]},
         "queue": {**BASE, "image": IMAGE_WITH_VOLUME},
-        "agent": {**BASE, "volumes": ["agent:/data"], "deploy": {"mode": "global"}},
+        "agent": {**BASE, "volumes": ["agent:/data"], "deploy": {"mode": "global", **ON_MANAGER}},
     },
     "volumes": {"ledger": {}, "idle": {}, "agent": {}},
 }
@@ -155,7 +156,7 @@ def test_emptied_bucket_is_one_problem_until_enable_starts_again(site):
     enable = ("cluster", "backup", "enable", site.repository, "--recovery-file", site.file)
     assert mentions(attempt(old, *enable, status=1), "mounted", "--yes")
     assert not site.repository.exists(), "only the administrator may start again"
-    output = attempt(old, *enable, "--yes", status=0)
+    output = attempt(old, *enable, "--yes", "--skip-host-path", f"{site.srv}/media", status=0)
     assert mentions(output, "lost", "complete")
     attempt(old, "status", status=0)
 
