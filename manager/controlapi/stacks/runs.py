@@ -75,6 +75,8 @@ def join_run(snapshot: Snapshot, command: RunCommand, admission: Admission, auth
                 pass  # the run may go on to create other services
             case _:
                 changes.append(change)
+    if before is not None and before.extensions.pre_start and not (after and after.extensions.pre_start):
+        changes += _hold_waiting_services(snapshot, before, ref.stack)
     # The end of the run must not miss a change. It checks the versions of the services that it has seen.
     stack = replace(stack, run=run)
     if before is None or stack != snapshot.stacks.get(stack.id):
@@ -82,6 +84,14 @@ def join_run(snapshot: Snapshot, command: RunCommand, admission: Admission, auth
     else:
         changes.append(Expect(kind=Kind.STACK, id=stack.id, base=stack.version))
     return replace(admission, changes=tuple(changes))
+
+
+def _hold_waiting_services(snapshot: Snapshot, owner: Service, stack: str) -> Iterator[Put]:
+    """Their wait would end with the owner's hooks, which the run may yet give to another service."""
+    for service in list_stack_services(snapshot, stack):
+        if service.id != owner.id and awaits_migration(snapshot, service):
+            mark = replace(service.run_change or RunChange(), is_held=True)
+            yield Put(object=replace(service, run_change=mark, history=()), base=service.version)
 
 
 def _open_run(snapshot: Snapshot, ref: RunRef, author: Author) -> Stack:
@@ -124,7 +134,8 @@ def _mark(
         old, new = (build_task_template(item.spec, item.extensions) for item in (before, after))
         is_rerun = after.job_iteration != before.job_iteration
         was_held = before.run_change is not None and before.run_change.is_held
-        is_held = was_held or is_rerun or not are_equivalent_templates(old, new)
+        is_unstarted = was_held or awaits_migration(snapshot, before)
+        is_held = is_unstarted or is_rerun or not are_equivalent_templates(old, new)
     config = command.spec.update_config
     is_default = config is None or not config.failure_action
     return replace(after, run_change=RunChange(is_held=is_held, has_default_failure_action=is_default))
