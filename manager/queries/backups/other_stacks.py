@@ -87,11 +87,14 @@ def match_volumes(snapshot: Snapshot, services: Collection[Service], source: str
     unselected = {
         _get_short_name(one) for stack in stacks for one in list_stack_services(snapshot, stack)
     }.difference(map(_get_short_name, services))
+    # A further replica of a stateful service may be emptied instead, which the preview shows.
+    stateful = {_get_short_name(service) for service in services if service.extensions.stateful}
     warnings = [
         f"{describe_volume(unit.id)} holds project files, which stay those of its own revision"
         if is_tree_volume(unit.id)
-        else f"{describe_volume(unit.id)} has no match in {source}, and keeps its data"
-        for unit in own.values()
+        else f"{describe_volume(unit.id)} has no match in {source}"
+        + ("" if place.service in stateful else ", and keeps its data")
+        for place, unit in own.items()
         if unit.id not in sources
     ]
     warnings += (

@@ -82,7 +82,8 @@ async def test_replicas_match_by_slot_and_a_further_one_starts_empty():
     world = Shop(shop(replicas=2), STATEFUL)
     world.back_up("shop_data.2", 11)
     world.deploy(service("test_db", sticky("test_data"), replicas=3), STATEFUL, "t1")
-    await restore(world)
+    (warning,) = (text for text in (await restore(world))["Warnings"] if "test_data.3 has no match" in text)
+    assert "keeps" not in warning
     assert list_jobs(world) == {
         "test_data": "shop_data@10",
         "test_data.2": "shop_data.2@11",
