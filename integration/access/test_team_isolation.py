@@ -147,7 +147,8 @@ def test_private_image_needs_the_registrys_consent_and_public_ones_survive_an_ou
     for image in forbidden:
         code, text = site.create("thief", image, "--no-resolve-image")
         assert (code, "did not confirm" in text) == (1, True), (image, text)
-    assert site.create("public", public, "--constraint", "node.hostname==m1")[0] == 0
+    code, text = site.create("public", public, "--constraint", "node.hostname==m1")
+    assert code == 0, text
     assert site.read("shop_public", "/mark") == "public/app:1"
 
     with site.registry():

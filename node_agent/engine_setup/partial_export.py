@@ -2,11 +2,15 @@
 
 `docker save` always exports every layer, and with the containerd image store it names them only at the end,
 so omitting layers costs two exports. This module only reads from containerd. If that fails, dockerd exports.
+
+Likewise, only containerd can tell whether an image came from a registry.
 """
 
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
+
+from msgspec.structs import replace
 
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.lazy_import import load_modules
@@ -14,7 +18,7 @@ from shoal_common.api.errors import ShoalError
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.image_store import ContainerdLocation, DockerImageStore
 from worker.interfaces import LocalImage
-lazy from worker.engines.containerd.image_store import save_from
+lazy from worker.engines.containerd.image_store import has_registry_source, save_from
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +31,8 @@ class PartialExportStore(DockerImageStore):
         super().__init__(client)
         self._clock = clock
         self._containerd: ContainerdLocation | None = None
+        self._is_pulled: dict[str, bool] = {}
+        """By image ID. Every task's start looks up its image."""
 
     async def prepare(self) -> None:
         """Find containerd and load its client. Call this at startup, before an upgrade replaces the code."""
@@ -34,6 +40,21 @@ class PartialExportStore(DockerImageStore):
             if self._containerd is None and (containerd := await self.locate_containerd()):
                 await load_modules("worker.engines.containerd.image_store")
                 self._containerd = containerd
+
+    async def _add_pull_evidence(self, image: LocalImage) -> LocalImage:
+        if not any(name.endswith(image.id) for name in image.origin.repo_digests):
+            return await super()._add_pull_evidence(image)  # not the containerd image store
+        if image.id not in self._is_pulled:
+            self._is_pulled[image.id] = await self._ask_containerd(image.id)
+        return replace(image, origin=replace(image.origin, is_pulled=self._is_pulled[image.id]))
+
+    async def _ask_containerd(self, image_id: str) -> bool:
+        """Return False without an answer. A registry must then confirm the image."""
+        with suppress(ShoalError, TimeoutError):
+            async with self._clock.timeout(FIRST_BYTE_TIMEOUT):
+                await self.prepare()
+                return self._containerd is not None and await has_registry_source(self._containerd, image_id)
+        return False
 
     async def save(self, image: LocalImage, *, skip_layers: int) -> AsyncGenerator[bytes]:
         started = await self._start_partial(image, skip_layers) if skip_layers else None

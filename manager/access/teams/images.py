@@ -140,6 +140,9 @@ def find_claims(
             )
     owned = {_identify(copy) for copy in copies if is_among(copy.id, own)}
     others = [copy for copy in copies if _identify(copy) not in owned]
+    # An incomplete copy has no labels, so a complete one with the same ID speaks for it.
+    described = {copy.id for copy in copies if copy.layers}
+    others = [copy for copy in others if copy.layers or copy.id not in described]
     if is_among(use.image, own) or (copies and not others):
         return set()
     pulled = {_identify(copy) for copy in copies if copy.origin.is_pulled}

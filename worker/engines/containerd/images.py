@@ -149,6 +149,13 @@ class ImageService:
         info = (await self._containerd.call(CONTENT_INFO, DigestRequest(digest=digest))).info
         return 0 if info is None else info.size
 
+    async def has_registry_source(self, digest: str) -> bool:
+        """Return True if containerd has pulled the blob from a registry, or pushed it to one."""
+        info = (await self._containerd.call(CONTENT_INFO, DigestRequest(digest=digest))).info
+        return info is not None and any(
+            key.startswith("containerd.io/distribution.source.") for key in info.labels
+        )
+
     async def has_all_layers(self, content: ImageContent) -> bool:
         """Return True if the content store has the layers. An unpacked image runs without them."""
         try:

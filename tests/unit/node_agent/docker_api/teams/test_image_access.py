@@ -189,3 +189,9 @@ async def test_image_stays_with_the_team_after_its_service_is_removed():
     assert change(snapshot, RemoveTeam(name="shop")).cluster.teams.images == {}
     of_bank = ask(running("bank_base", "payroll:1"), "bob", RemoveService(id="running"))
     assert not await is_accepted("payroll:1", ImageOrigin(), snapshot=of_bank)
+
+
+@pytest.mark.parametrize(("project", "expected"), [("shop", True), ("bank", False), ("", False)])
+async def test_incomplete_copy_has_the_origin_of_the_complete_one(project, expected):
+    copies = [ImageOffer(id=ID, layers=("a",), origin=ImageOrigin(project=project)), ImageOffer(id=ID)]
+    assert await is_accepted("web:1", copies=copies) is expected
