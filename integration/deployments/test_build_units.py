@@ -106,6 +106,7 @@ def test_dockers_cli_deploys_a_build_as_one_revision(manager, archive, tmp_path,
     stack.deploy(manager.url, 2, *flags, action="pause")
     manager.shoal("stack", "status", "--wait", "whole")
     stack.check_released(2)
+    manager.docker("service", "logs", "whole_api.pre-start")
     history = manager.get("/shoal/stacks/whole/deployments")
     assert [row["Source"] for row in history] == ["docker"] * 3
     assert [row["State"] for row in history[:2]] == ["successful", "failed"]

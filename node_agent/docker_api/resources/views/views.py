@@ -177,6 +177,9 @@ def service_to_json(
         "Spec": service_spec_to_json(service.spec, defaults=defaults),
         "Endpoint": _endpoint_to_json(service, snapshot),
     }
+    if service.hook_run is not None:
+        # An idle hook job has no container, without which `docker service logs` crashes.
+        result["Spec"]["TaskTemplate"].setdefault("ContainerSpec", {})
     if service.previous_spec is not None:
         result["PreviousSpec"] = service_spec_to_json(service.previous_spec, defaults=defaults)
     # Up to version 1.2, Shoal's clients would report this default as a change in each plan. Jobs reject it.
@@ -189,19 +192,8 @@ def service_to_json(
         for key, options in (("Spec", service.extensions), ("PreviousSpec", service.previous_extensions)):
             if key in result and options is not None:
                 add_swap_fields(result[key]["TaskTemplate"], options.run)
-    if service.update_status is not None:
-        code = get_update_code(service)
-        if code == service.update_status.state and dry_run.find_update_refusal(snapshot, service):
-            code = UpdateCode.DISRUPTION_BUDGET
-        result["UpdateStatus"] = _update_status_to_json(
-            service.update_status, code, describe_update_status(snapshot, service, at=at)
-        )
-        if get_hold(service):
-            result["UpdateStatus"]["Details"]["Held"] = True
-    if user_agent not in SHOAL_CLIENTS and (outcome := _derive_update_status(service, snapshot)):
-        result["UpdateStatus"] = _update_status_to_json(
-            outcome, outcome.code or outcome.state, outcome.message
-        )
+    if update := _describe_update(service, snapshot, at, user_agent):
+        result["UpdateStatus"] = update
     # `JobStatus` and `ServiceStatus` were added in API 1.41.
     if service.job_status is not None and version >= (1, 41):
         result["JobStatus"] = {
@@ -213,6 +205,22 @@ def service_to_json(
     result |= _image_fields(service, snapshot)
     if extension_fields := _service_extension_fields(service, snapshot):
         result["Shoal"] = extension_fields
+    return result
+
+
+def _describe_update(service: Service, snapshot: Snapshot, at: int, user_agent: str) -> Json | None:
+    if user_agent not in SHOAL_CLIENTS and (derived := _derive_update_status(service, snapshot)):
+        return _update_status_to_json(derived, derived.state, derived.message)
+    if service.update_status is None:
+        return None
+    code = get_update_code(service)
+    if code == service.update_status.state and dry_run.find_update_refusal(snapshot, service):
+        code = UpdateCode.DISRUPTION_BUDGET
+    result = _update_status_to_json(
+        service.update_status, code, describe_update_status(snapshot, service, at=at)
+    )
+    if get_hold(service):
+        result["Details"]["Held"] = True
     return result
 
 

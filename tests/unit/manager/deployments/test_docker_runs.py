@@ -8,7 +8,9 @@ from msgspec.structs import replace
 
 from node_agent.docker_api.resources.views.revision_outcomes import get_outcome
 from node_agent.docker_api.resources.views.views import service_to_json
+from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.commands import (
+    AsUser,
     AttributedCommand,
     CreateSecret,
     CreateService,
@@ -18,6 +20,7 @@ from shoal_common.api.commands import (
     RenewStackRun,
     RollbackStack,
 )
+from shoal_common.api.errors import Forbidden
 from shoal_common.api.secret_references import FileTarget, SecretReference
 from shoal_common.api.services.hooks import Hook
 from shoal_common.api.services.schedules import Schedule
@@ -299,3 +302,17 @@ async def test_roles_with_volumes_go_back_with_a_worker_that_crashes(rig):
     await rig.report("worker")
     await sleep(20)
     assert [rig.serving(name) for name in ("api", "worker", "beat")] == [["v1"]] * 3
+
+
+@with_rig
+async def test_run_of_a_team_member_is_recorded_with_the_members_rights(rig):
+    team = Team(name="shop", stacks=("shop",), members={"ann": TeamRole.DEPLOY})
+    other = Team(name="bank", stacks=("bank",), members={"bob": TeamRole.DEPLOY})
+    await rig.put(rig.snapshot.cluster, teams=Teams(teams=(team, other)))
+    run, (spec, _) = Run(rig), service("web")
+    with pytest.raises(Forbidden):
+        await rig.execute(AsUser(person="bob", command=CreateService(id="a", spec=spec, run=run.ref)))
+    assert not rig.snapshot.stacks
+    await rig.execute(AsUser(person="ann", command=CreateService(id="b", spec=spec, run=run.ref)))
+    await run.finish()
+    assert rig.snapshot.current_revision("shop").team_member == "ann"
