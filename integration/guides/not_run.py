@@ -24,6 +24,7 @@ NOT_RUN = (
     ("install-manually.md", ["apt install ./", "systemctl enable"], "Needs systemd; see vm/stock_host.py"),
     ("upgrade.md", ["packaging/install.sh"], "Needs systemd; see vm/stock_host.py"),
     ("maintain-hosts.md", ["poweroff"], "Needs systemd; see vm/stock_host.py"),
+    ("ci.md", ["docker stack deploy"], "Needs a stack file; see deployments/test_build_units.py"),
     ("troubleshooting.md", ["local-kv.db"], "Needs a damaged Docker under systemd"),
     (
         "migrate-from-swarm.md",

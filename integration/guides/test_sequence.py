@@ -325,7 +325,7 @@ def test_ci(site):
     site.add_to_project(site.read("ci.md", "name: shop\nservices:\n  web:\n    image:"), "job")
     job = partial(site.shell, cwd="job", DOCKER_CONFIG="empty", DB_PASSWORD="third-one", SHOAL_TOKEN=token)
     deploy = site.read("ci.md", "shoal up")
-    wait = f"{deploy.splitlines()[0]}\n{site.read('ci.md', 'stack status')}"
+    wait = f"{deploy.splitlines()[0]}\n{site.read('ci.md', '--wait-timeout')}"
     assert "SHOAL_TOKEN" in job(deploy, TAG="4", SHOAL_TOKEN="", status=1)
     with site.losing_no_request(site.place_order):
         job(deploy, TAG="4")

@@ -30,7 +30,7 @@ SUBSTITUTIONS = {
     "python:3.15": f"{REGISTRY}/{read_tagged_name('python')}",
     "RUN pip install flask gunicorn psycopg2-binary\n": "",
 }
-REPEATABLE = re.compile(r"shoal (\w+ ls|service logs)\b")
+REPEATABLE = re.compile(r"docker (\w+ ls|service (logs|inspect))\b")
 """Commands that a reader would repeat until the output is there. All others run exactly once."""
 
 
@@ -60,7 +60,7 @@ class Reader:
         done = subprocess.run(
             node.host.command("sh", "-c", command),
             cwd=self._directory,
-            env=os.environ | {"PATH": path, "SHOAL_HOST": node.url},
+            env=os.environ | {"PATH": path, "SHOAL_HOST": node.url, "DOCKER_HOST": node.url},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -126,9 +126,13 @@ def test_swarm_page(cluster, tmp_path):
         reader.follow(page.pop("Rotate the password"))
         refusal = reader.run("node1", f"shoal exec shop_db psql {old_url} -c 'select 1'", status=2)
         assert "authentication failed" in refusal
-        reader.run("node1", "shoal service run shop_report")
+        reader.run("node1", "docker service update --force shop_report")
     assert [task["ID"] for task in nodes[0].tasks("shop_db")] == [database["ID"]]
-    reader.run("node1", "shoal stack diff --exit-code -c shop.yml shop")
+    reader.run("node1", "shoal stack status --wait shop")
+    history = reader.run("node1", "shoal stack history --format '{{.Source}} {{.State}}' shop").splitlines()
+    assert [line for line in history if "drift" not in line] == [
+        f"docker {state}" for state in ("successful", "failed", "successful", "successful")
+    ]
     assert "Cluster is healthy" in reader.run("node1", "shoal status")
 
     # The name that the page gives to gRPC clients has the address of each replica.
