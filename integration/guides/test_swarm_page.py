@@ -130,7 +130,7 @@ def test_swarm_page(cluster, tmp_path):
     assert [task["ID"] for task in nodes[0].tasks("shop_db")] == [database["ID"]]
     reader.run("node1", "shoal stack status --wait shop")
     history = reader.run("node1", "shoal stack history --format '{{.Source}} {{.State}}' shop").splitlines()
-    assert [line for line in history if "drift" not in line] == [
+    assert [line for line in history if not line.startswith("WARNING")] == [
         f"docker {state}" for state in ("successful", "failed", "successful", "successful")
     ]
     assert "Cluster is healthy" in reader.run("node1", "shoal status")

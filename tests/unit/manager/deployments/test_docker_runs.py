@@ -6,12 +6,14 @@ from itertools import permutations
 import pytest
 from msgspec.structs import replace
 
+from manager.access.teams.scope import filter_snapshot, get_user_scope
 from node_agent.docker_api.resources.views.revision_outcomes import get_outcome
 from node_agent.docker_api.resources.views.views import service_to_json
 from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.commands import (
     AsUser,
     AttributedCommand,
+    CreateNetwork,
     CreateSecret,
     CreateService,
     RemoveSecret,
@@ -27,6 +29,7 @@ from shoal_common.api.services.schedules import Schedule
 from shoal_common.api.specs import (
     ContainerSpec,
     Mount,
+    NetworkSpec,
     ReplicatedJobMode,
     SecretSpec,
     ServiceMode,
@@ -309,10 +312,14 @@ async def test_run_of_a_team_member_is_recorded_with_the_members_rights(rig):
     team = Team(name="shop", stacks=("shop",), members={"ann": TeamRole.DEPLOY})
     other = Team(name="bank", stacks=("bank",), members={"bob": TeamRole.DEPLOY})
     await rig.put(rig.snapshot.cluster, teams=Teams(teams=(team, other)))
-    run, (spec, _) = Run(rig), service("web")
+    run, (spec, _) = Run(rig), service("web", networks=["net"])
+    await rig.execute(CreateNetwork(id="net", spec=NetworkSpec(name="shop_default", labels=spec.labels)))
     with pytest.raises(Forbidden):
         await rig.execute(AsUser(person="bob", command=CreateService(id="a", spec=spec, run=run.ref)))
     assert not rig.snapshot.stacks
     await rig.execute(AsUser(person="ann", command=CreateService(id="b", spec=spec, run=run.ref)))
     await run.finish()
     assert rig.snapshot.current_revision("shop").team_member == "ann"
+    # The API server begins no run unless the member's view of the cluster shows that it may.
+    view = filter_snapshot(rig.snapshot, get_user_scope(rig.snapshot.cluster, "ann"))
+    assert view.feature_level == rig.snapshot.feature_level
