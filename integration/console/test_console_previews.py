@@ -115,7 +115,7 @@ def test_drain_form_names_the_data_of_stopped_services_and_anonymous_volumes(
     manager.shoal("service", "scale", "stopped=0")
     set_availability(manager, "active", "m2")
     form = open_form(page, "w1", "Drain")
-    expect(form).to_contain_text("Data that moves to m2: volume archive of stopped.1")
+    expect(form.locator(".copies", has_text="volume archive of stopped.1")).to_contain_text("moves to m2")
     page.get_by_label("Move volumes").uncheck()
     expect(form.locator(".copies", has_text="archive")).to_contain_text("stays on this node")
 

@@ -257,7 +257,6 @@ def test_drains_lose_no_write_and_keep_the_certificate(shop, drains, record_prop
 FAULTS = (
     ("source", kill, "copying"),
     ("source", kill, "switching"),
-    ("source", unplug, "switching"),
     ("target", kill, "switching"),
     ("target", unplug, "copying"),
     ("target", pause, "switching"),
@@ -265,6 +264,7 @@ FAULTS = (
     ("leader", kill, "switching"),
     ("user", None, "copying"),
     ("user", None, "switching"),
+    ("source", unplug, "switching"),
 )
 
 
@@ -302,8 +302,17 @@ def test_faults_during_the_moves_lose_nothing(shop, cluster):
                 lambda source=source: is_settled(shop.manager, source), what="the moves end", seconds=600
             )
             shop.set_availability(source, "active")
+            if (victim, strike) == ("source", unplug):
+                return_proxy_to_its_data(shop)
             shop.wait_for_writes()
             shop.check_data()
+
+
+def return_proxy_to_its_data(shop):
+    """A proxy whose node went down before its volumes had moved starts empty. `status` names the way back."""
+    shop.manager.wait_running("shop_proxy", 1)
+    for problem in shop.manager.problems("volume_empty"):
+        shop.manager.shoal(*problem["Cure"]["Command"].split()[1:])
 
 
 def has_reached(manager, phase):

@@ -12,14 +12,23 @@ from manager.data.claims import can_store_claims, list_claims, read_legacy_claim
 from manager.data.copies import find_claim, get_claimed_node, is_local
 from manager.data.copy_records import find_copy_record
 from manager.data.host_directories import list_filled_directories
-from manager.data.mounts import DataMount, Reason, Storage, describe_task_data
+from manager.data.mounts import (
+    DataMount,
+    Reason,
+    Storage,
+    describe_service_data,
+    describe_task_data,
+    has_replicas,
+)
 from manager.data.pins import describe_slot_data, is_needed
 from manager.data.volume_stacks import record_volume_stacks
 from manager.data.volumes import get_pinned_volumes
 from manager.store.snapshot import Snapshot
 from shoal_common.api.changes import Put
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Node, Task, Volume
+from shoal_common.api.objects import Node, Service, Task, Volume
+from shoal_common.api.specs import replica_count
+from shoal_common.api.states import Kind
 from shoal_common.api.storage.claims import PRIMARY_COPY
 from shoal_common.api.storage.databases import has_one_replica
 from shoal_common.api.storage.sticky_paths import is_host_path
@@ -37,6 +46,25 @@ def list_awaited_volumes(snapshot: Snapshot, task: Task, node_id: Id) -> list[st
         return []
     mounts = (data for data in describe_slot_data(snapshot, task) if data.stays)
     return [data.name for data in mounts if _uses_copy(snapshot, task, data, node_id)]
+
+
+def list_stopped_data(snapshot: Snapshot, node_id: Id) -> list[DataMount]:
+    """Return the volumes without a record that a stopped proxy or only replica last wrote on the node."""
+    found = []
+    for name in sorted(
+        {claim.service_name for claim in snapshot.claims.values() if claim.node_id == node_id}
+    ):
+        service = snapshot.get_by_name(Kind.SERVICE, name)
+        if not isinstance(service, Service) or not has_replicas(service) or replica_count(service.spec):
+            continue
+        for data in describe_service_data(snapshot, service):
+            is_wanted = data.storage is Storage.VOLUME and (data.stays or data.reason is Reason.PROXY)
+            if not is_wanted or data.volume is not None or "{{" in data.name:
+                continue
+            claim = find_claim(snapshot, service.id, 1, data)
+            if claim and claim.node_id == node_id and is_local(snapshot, data, node_id, claim.share):
+                found.append(data)
+    return found
 
 
 def _uses_copy(snapshot: Snapshot, task: Task, data: DataMount, node_id: Id) -> bool:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from manager.allocator import plan as allocator
 from manager.controlapi.storage.drains import give_up_carrying, plan_drain
+from manager.data.carrying import list_stopped_data
 from manager.data.node_copies import CopyKind, NodeCopy, list_node_copies
 from manager.data.volumes import VolumeUsers, get_movable_volumes, get_pinned_volumes, is_awaiting_volume_move
 from manager.orchestrator import dry_run
@@ -421,7 +422,8 @@ def _predict_copies(snapshot: Snapshot, node_id: Id) -> Iterator[DrainedCopy]:
     node = snapshot.nodes[node_id]
     leaving = {*list_volumes_to_evacuate(snapshot, node)}
     asked = replace(node, spec=replace(node.spec, labels={DRAIN_VOLUMES: MOVE_VOLUMES}))
-    movable = {*list_volumes_to_evacuate(snapshot, asked)} - leaving
+    stopped = (data.name for data in list_stopped_data(snapshot, node_id))
+    movable = {*list_volumes_to_evacuate(snapshot, asked), *stopped} - leaving
     for copy in list_node_copies(snapshot, node):
         volume = snapshot.volumes.get(copy.name)
         if copy.kind not in (CopyKind.PRIMARY, CopyKind.LOCAL, CopyKind.EARLIER):

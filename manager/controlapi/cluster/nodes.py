@@ -9,6 +9,7 @@ from manager.controlapi.cluster.wireguard import check_wireguard_port
 from manager.controlapi.networks import release_node_attachments
 from manager.controlapi.storage.drains import plan_drain
 from manager.controlapi.storage.rebuild import can_rebuild
+from manager.data.carrying import list_stopped_data
 from manager.data.external_volumes import list_sole_definitions
 from manager.data.node_copies import NodeCopy, list_node_copies
 from manager.data.volumes import has_replica_on, is_awaited, list_needed_data, may_be_last_copy
@@ -158,7 +159,8 @@ def _check_safe_to_remove(snapshot: Snapshot, node: Node, copies: Sequence[NodeC
         raise FailedPrecondition(
             f"node {node.id} is not down and can't be removed", code="node_not_down", node=node.id
         )
-    if volumes := list_needed_data(snapshot, {node.id}):
+    stopped = (data.name for data in list_stopped_data(snapshot, node.id) if data.stays)
+    if volumes := sorted({*list_needed_data(snapshot, {node.id}), *stopped}):
         name = node.called
         noun = "volume" if len(volumes) == 1 else "volumes"
         needed = set(volumes)

@@ -8,7 +8,13 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from manager.data.carrying import explain_exclusion, list_awaited_volumes, list_proxy_volumes, plan_adoption
+from manager.data.carrying import (
+    explain_exclusion,
+    list_awaited_volumes,
+    list_proxy_volumes,
+    list_stopped_data,
+    plan_adoption,
+)
 from manager.data.claims import can_store_claims
 from manager.data.mounts import has_replicas
 from manager.data.pins import is_draining_volumes
@@ -32,7 +38,8 @@ def plan_drain(snapshot: Snapshot, before: Node, spec: NodeSpec) -> tuple[Node, 
         return node, records
     if is_draining_volumes(node):
         tasks = _iter_replicas(snapshot, node)
-        for name in sorted({name for task in tasks for name in list_proxy_volumes(snapshot, task, node.id)}):
+        names = {name for task in tasks for name in list_proxy_volumes(snapshot, task, node.id)}
+        for name in sorted(names.union(data.name for data in list_stopped_data(snapshot, node.id))):
             records += plan_adoption(snapshot, name, node) or ()
         return replace(node, carried={}), records
     if before.spec.availability is Availability.DRAIN or not _may_carry(snapshot, spec):

@@ -187,7 +187,9 @@ class MoveController:
                 )
                 _log.info("volume %s moved to node %s", volumes[0].id, require_move(volumes[0]).target)
             case Abort(reason=reason):
-                self._record_failure(volumes, require_move(volumes[0]).target, reason)
+                target = snapshot.nodes.get(require_move(volumes[0]).target)
+                if target is not None and target.is_responsive:  # otherwise it may do once it is back
+                    self._record_failure(volumes, target.id, reason)
                 await self._jobs.propose(plan.abort_move(volumes, reason, at=self._clock.wall()))
                 _log.warning("move of volume %s aborted: %s", volumes[0].id, reason)
             case _:

@@ -135,12 +135,22 @@ def plan_evacuation(
         changes, reason = _select_target(snapshot, name, move_id, avoid)
         if changes:
             return [*changes, Expect(kind=Kind.NODE, id=source.id, base=source.version)]
+        if carrier is not None and _has_lost_target(snapshot, carrier, volume):
+            return ()
     if carrier is not None:
         return give_up_carrying(snapshot, carrier, {volume.id: reason for volume in volumes}, at=at)
     if _drain_error(snapshot, volume) == reason:
         return ()
     failed = replace(as_advisory(snapshot, volume), last_move=MoveResult(id=move_id, error=reason, at=at))
     return [Put(object=failed, base=volume.version)]
+
+
+def _has_lost_target(snapshot: Snapshot, node: Node, volume: Volume) -> bool:
+    """Return True if a node went down while it received the volume. It has until the deadline to return."""
+    if volume.last_move is None or not volume.last_move.error or volume.last_move.at < node.drained_at:
+        return False
+    holders = filter(None, (snapshot.nodes.get(copy.node_id) for copy in volume.stale_copies))
+    return any(is_node_down(holder) and holder.spec.availability is Availability.ACTIVE for holder in holders)
 
 
 def _explain_exclusion(snapshot: Snapshot, volumes: Sequence[Volume]) -> str:

@@ -1,6 +1,7 @@
 """A drain carries the volumes of proxies and only replicas, and otherwise leaves them and says why."""
 
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -36,6 +37,7 @@ from tests.remedies.admission import status
 from tests.unit.manager.data.test_claims import ClaimWorld, labeled
 from tests.unit.manager.volumes.test_default_pins import FILES, app, on
 from tests.unit.manager.volumes.test_single_databases import nodes_of, postgres, volume
+from tests.unit.manager.volumes.volume_world import VolumeWorld
 
 pytestmark = pytest.mark.slow
 GIB = 1 << 30
@@ -384,6 +386,21 @@ async def test_another_destination_is_tried_if_the_first_goes_down(world):
     assert nodes_of(world.alive()) == [world.home()]
 
 
+async def test_proxy_keeps_serving_until_its_only_destination_is_back():
+    async with DrainWorld(2).led() as world:
+        first = world.deploy(caddy())
+        world.is_copying_stuck = True
+        await world.drain(first.node_id)
+        target = world.volume().move.target
+        world.change_node(target, state=NodeState.DOWN)
+        world.is_copying_stuck = False
+        await world.run()
+        assert world.alive() == [first]
+        world.change_node(target, state=NodeState.READY)
+        await world.run(10)
+        assert world.written()[target] == [first.id, world.alive()[0].id]
+
+
 def test_volume_on_a_down_node_is_not_moved():
     world = DrainWorld()
     first = world.deploy(app())
@@ -491,6 +508,21 @@ def test_preview_names_the_volume_of_a_stopped_service():
     )
     (effect,) = world.preview(source, moves_volumes=True).copies
     assert effect.node_id not in ("", source)
+
+
+@pytest.mark.parametrize("spec", [app(), caddy(FILES)], ids=["application", "proxy"])
+async def test_volume_that_has_only_a_claim_moves_on_request_while_its_service_is_stopped(world, spec):
+    world.keep = partial(VolumeWorld.keep, world)  # the service stops before its volume has a record
+    first = world.deploy(spec)
+    world.scale(0)
+    world.wait(5)
+    assert not world.now.volumes
+    assert [effect.is_movable for effect in world.preview(first.node_id).copies] == [True]
+    await world.drain(first.node_id, **{DRAIN_VOLUMES: "move"})
+    world.scale(1)
+    await world.run()
+    (second,) = world.alive()
+    assert world.written()[second.node_id] == [first.id, second.id]
 
 
 def test_preview_names_an_anonymous_volume():
