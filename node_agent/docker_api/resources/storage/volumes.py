@@ -14,7 +14,7 @@ import msgspec
 from manager.controlapi.storage.backup_repository import get_backup_settings
 from manager.data.claims import as_anonymous, as_stateful, get_owner
 from manager.data.copies import list_copies
-from manager.data.copy_records import BackupUnit
+from manager.data.copy_records import BackupUnit, find_copy_record
 from manager.data.listing import ListedVolume, list_volumes
 from manager.queries.backups.backup_policies import get_backup_policy
 from manager.store.snapshot import Snapshot
@@ -33,6 +33,7 @@ from shoal_common.api.objects import Node, Task, Volume
 from shoal_common.api.specs import SECOND
 from shoal_common.api.states import Kind, TaskState
 from shoal_common.api.storage.sticky_paths import describe_volume, is_host_path
+from shoal_common.api.storage.volume_copies import VolumeCopy
 from shoal_common.api.storage.volume_replicas import VolumeReplica
 from shoal_common.api.storage.volumes import StaleCopy, VolumeBackup, VolumeJobResult
 from shoal_common.text.suggestion import Suggestion
@@ -145,6 +146,7 @@ def volume_to_json(snapshot: Snapshot, entry: ListedVolume) -> Json:
                 **_node_ref_to_json(snapshot, node_id, ""),
                 "Replicas": copy.replicas,
                 "FormerReplicas": copy.former,
+                **_copy_backup_to_json(find_copy_record(snapshot, entry.name, node_id)),
             }
             for node_id, copy in sorted(copies.items())
         ]
@@ -152,6 +154,15 @@ def volume_to_json(snapshot: Snapshot, entry: ListedVolume) -> Json:
         view |= _volume_state_to_json(snapshot, entry.volume)
         if entry.is_suspect:
             view["InDoubt"] = True
+    return view
+
+
+def _copy_backup_to_json(copy: VolumeCopy | None) -> Json:
+    view: Json = {}
+    if copy is not None and copy.backup is not None:
+        view["Backup"] = backup_to_json(copy.backup, copy)
+    if copy is not None and copy.backup_result is not None and copy.backup_result.error:
+        view["BackupError"] = copy.backup_result.error
     return view
 
 

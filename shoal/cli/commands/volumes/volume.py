@@ -197,11 +197,13 @@ def _build_cluster_fields(copy: Mapping[str, Any], volume: Mapping[str, Any] | N
     tasks = sorted(
         {task["Name"] for task in volume["Tasks"] if task.get("Node") in nodes}, key=natural_sort_key
     )
+    own = next((one for one in volume.get("Copies") or () if one["Node"] == copy["Node"]), {})
     if primary and is_other:
         return {
             "Home": f"{primary['Node']}; {_describe_other_copy(copy, volume)} here",
             "Tasks": tasks,
-            "Backup": None,
+            "Backup": own.get("Backup"),
+            "BackupError": own.get("BackupError"),
         }
     if not primary:
         location = volume["Note"] or "none yet"
@@ -210,8 +212,8 @@ def _build_cluster_fields(copy: Mapping[str, Any], volume: Mapping[str, Any] | N
     return {
         "Home": location,
         "Tasks": tasks,
-        "Backup": volume.get("Backup"),
-        "BackupError": volume.get("BackupError"),
+        "Backup": volume.get("Backup") or own.get("Backup"),
+        "BackupError": volume.get("BackupError") or own.get("BackupError"),
         "Copy": replica,
     }
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from manager.data.automatic_pins import find_unpinned_copies, plan_pins
 from manager.data.carrying import plan_adoption
 from manager.data.copies import list_copies
+from manager.data.listing import list_volumes
 from manager.data.omissions import Omission
 from manager.data.replicas import expand_for_task
 from manager.volumes.backups.controller import BackupController
@@ -20,6 +21,8 @@ from manager.volumes.cluster_backups.survey import record_survey, survey_nodes
 from manager.volumes.freezes import RecentFreezes
 from node_agent.docker_api.resources.cluster.cluster_backups import restore_to_json
 from node_agent.docker_api.resources.storage.service_restores import RestoreSelection, select_parts
+from node_agent.docker_api.resources.storage.volumes import volume_to_json
+from shoal.cli.commands.volumes.volume import _build_cluster_fields
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.aio.watched_value import WatchedValue
@@ -401,6 +404,13 @@ async def test_removed_node_fails_the_backups_only_if_a_replica_waits_for_its_da
         new = site.lose("new")
         await new.run()
         assert new.markers() == site.markers() != {}
+
+
+async def test_volume_list_shows_the_backup_of_each_copy(site):
+    await site.back_up()
+    (view,) = (volume_to_json(site.now, entry) for entry in list_volumes(site.now))
+    shown = {node: _build_cluster_fields({"Node": node}, view)["Backup"]["ID"] for node in site.now.nodes}
+    assert shown == {entry.volume.partition("@")[2]: entry.backup.id for entry in site.list_backups()}
 
 
 async def test_down_node_makes_the_backup_incomplete(site):
