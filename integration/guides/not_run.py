@@ -87,6 +87,7 @@ NOT_RUN = (
         "Configures Docker's CLI; see clients/test_docker_socket.py",
     ),
     ("teams.md", ["docker context"], "Configures Docker's CLI; see clients/test_ssh_context.py"),
+    ("teams.md", ["team grant"], "Needs a stack with an external secret; see access/test_teams.py"),
     (
         "teams.md",
         ["--oidc-provider", "group:developers"],
