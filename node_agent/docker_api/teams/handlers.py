@@ -108,7 +108,7 @@ def build_team_routes(dependencies: SharedDependencies, swarm: TeamSwarm) -> Seq
             filter_event=swarm.filter_event,
             redact=swarm.redact_messages,
         ),
-        ServiceHandlers(swarm, clock, images),
+        ServiceHandlers(swarm, clock, images, unfiltered=swarm.unfiltered),
         LogHandlers(swarm, clock),
         TaskHandlers(swarm),
         TeamExplainHandlers(swarm, clock),

@@ -63,7 +63,6 @@ from shoal_common.api.commands import (
     CreateService,
     DeployStack,
     Outcome,
-    RenewStackRun,
     UpdateService,
     UserCommand,
 )
@@ -146,9 +145,6 @@ class TeamSwarm:
 
     async def execute(self, command: Command) -> Outcome:
         """Send a command to the leader on the user's behalf. Raises Forbidden for administrator commands."""
-        if isinstance(command, RenewStackRun):
-            # Only the node knows the run's ID, and the leader has authorized each of its changes.
-            return await self._swarm.execute(command)
         if not isinstance(command, _ALLOWED_COMMANDS):
             raise Forbidden(
                 "permission denied: this operation requires a cluster administrator",

@@ -10,7 +10,7 @@ from shoal.cli.containers import attach, terminal
 from shoal.cli.containers.detach_keys import DetachKeyFilter, parse_key_sequence
 from shoal.cli.containers.exec_result import fetch_finished_exec
 from shoal.cli.containers.resolve_target import resolve_container
-from shoal.cli.framework.command import Arity, Command, Names
+from shoal.cli.framework.command import Arity, Command, Names, Waits
 from shoal.cli.session import Session
 from shoal.client.connection.client import Json
 from shoal.client.errors import SilentExit
@@ -48,6 +48,15 @@ FLAGS = (
 
 
 def _exec(session: Session, parsed: ParsedArguments) -> None:
+    flags, (target, *command) = parsed.flags, parsed.args
+    if "image" not in flags:
+        run_in_container(session, parsed)
+        return
+    request = build_exec_request(flags, command, read=read_file, env=session.env)
+    debug_task(session, flags, target, command, request["Env"])
+
+
+def run_in_container(session: Session, parsed: ParsedArguments) -> None:
     """Run a command and propagate its exit code.
 
     One request creates the exec instance. A second starts it, and its hijacked connection carries stdin and
@@ -55,9 +64,6 @@ def _exec(session: Session, parsed: ParsedArguments) -> None:
     """
     flags, (target, *command) = parsed.flags, parsed.args
     request = build_exec_request(flags, command, read=read_file, env=session.env)
-    if "image" in flags:
-        debug_task(session, flags, target, command, request["Env"])
-        return
     stdin_fd = session.stdin.fileno()
     if flags.is_enabled("interactive") and not flags.is_enabled("detach"):
         attach.check_tty_input(session, attach.AttachOptions(("stdin",), flags.is_enabled("tty")))
@@ -133,5 +139,7 @@ exec_command = Command(
     interspersed=False,
     complete="service",
     scope="cluster",
+    waits=Waits.OTHER,
+    waits_with="image",
     names=Names("container", "resolve", "project exec", limit=1),
 )

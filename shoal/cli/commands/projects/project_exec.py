@@ -14,7 +14,7 @@ from shoal.cli.commands.containers.container import export as export_container
 from shoal.cli.commands.containers.copy import CopyLocation, copy_path, parse_copy_location
 from shoal.cli.commands.containers.copy import cp as copy_files
 from shoal.cli.commands.containers.execute import FLAGS as EXEC_FLAGS
-from shoal.cli.commands.containers.execute import exec_command
+from shoal.cli.commands.containers.execute import run_in_container
 from shoal.cli.commands.events import format_event
 from shoal.cli.commands.projects.project import (
     PROJECT_FLAGS,
@@ -62,7 +62,7 @@ def _exec(session: Session, parsed: ParsedArguments) -> None:
             flags = flags.with_value("env", [f"{key}={value}" for key, value in variables.items()])
     flags = flags.with_value("interactive", flags.value("interactive", True))
     flags = flags.with_value("tty", _should_allocate_tty(session, flags))
-    exec_command.handler(session, ParsedArguments(flags, (name, *command)))
+    run_in_container(session, ParsedArguments(flags, (name, *command)))
 
 
 def _should_allocate_tty(session: Session, flags: Flags) -> bool:

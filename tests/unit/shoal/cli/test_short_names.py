@@ -44,6 +44,7 @@ UNRELATED_PLACEHOLDERS = {
 }
 LITERAL = {
     "volume create": "names a new volume",
+    "team grant": "a grant names its stack explicitly",
     "status": "the timeline also has removed services; `project status --since` selects a project",
     **dict.fromkeys(("rename", "container rename"), "a task's container keeps its name"),
     **dict.fromkeys(("network connect", "network disconnect"), "only for standalone containers"),
