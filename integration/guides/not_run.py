@@ -69,7 +69,7 @@ NOT_RUN = (
     ("upgrade.md", ["--cancel"], "Needs a halted upgrade; see upgrades/test_cluster_upgrade_command.py"),
     # These could run, but are left out to keep the sequence short.
     ("console.md", ["shoal console", "ssh -t -L", "--listen"], "Changes nothing in the cluster"),
-    ("monitor.md", ["--log-driver syslog"], "Needs a collector; see test_default_log_driver.py"),
+    ("monitor.md", ["--log-driver syslog"], "Needs a collector; see services/test_default_log_driver.py"),
     ("monitor.md", ["shoal status"], "Changes nothing in the cluster"),
     (
         "gitops.md",

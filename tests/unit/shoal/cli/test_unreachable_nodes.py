@@ -18,7 +18,7 @@ GOLDEN = GoldenTable("unreachable_nodes")
 ROUTE = "/shoal/unreachable-nodes"
 ACCESS_GROUPS = ("team", "user", "secret", "config", "swarm", "node")
 REVOKING_NOTHING = {
-    *(f"team {name}" for name in ("create", "inspect", "ls")),
+    *(f"team {name}" for name in ("create", "grant", "inspect", "ls")),
     *(f"user {name}" for name in ("cert", "credentials", "ls")),
     *(f"{kind} {name}" for kind in ("secret", "config") for name in ("create", "inspect", "ls", "versions")),
     *(f"swarm {name}" for name in ("adopt", "init", "join", "unlock")),
@@ -75,7 +75,9 @@ def test_every_command_that_manages_access_is_classified():
 
 def test_exactly_the_commands_that_wait_or_revoke_warn():
     for path, command in COMMANDS.items():
-        assert ("m3" in run(path)) == bool(command.waits or command.revokes is True), path
+        assert ("m3" in run(path)) == bool(
+            (command.waits and not command.waits_with) or command.revokes is True
+        ), path
         if isinstance(command.revokes, str):
             assert command.revokes in {flag.name for flag in command.flags}, path
             assert "m3" in run(path, flags={command.revokes: True}), path
