@@ -165,13 +165,13 @@ def test_another_stack_gets_the_markers_and_gives_them_back(site):
     restore = ("stack", "restore", "--yes", "--from", "shop", "copy")
     assert f"{site.srv}/notes" in attempt(old, *restore, status=1)
     old.shoal("service", "rm", "copy_notes")
-    own, production = read("copy_one"), read("shop_files")
+    own, production = (read("copy_one"), read("copy_files")), read("shop_files")
     assert mentions(attempt(old, *restore, "--dry-run", status=0), "of shop_single", "shop_pg@w1", "no match")
     attempt(old, *restore, status=0)
     assert [*read("copy_one").values()] == [site.markers["one", 1]]
     assert sorted(read("copy_files").values()) == sorted(site.markers["files", slot] for slot in (1, 2))
     attempt(old, "stack", "restore", "--undo", "--yes", "copy", status=0)
-    assert (read("copy_one"), read("shop_files")) == (own, production)
+    assert ((read("copy_one"), read("copy_files")), read("shop_files")) == (own, production)
 
 
 def test_every_marker_is_back_after_the_loss_of_all_hosts(site):

@@ -4,6 +4,7 @@ The job can include further services. It is monitored and canceled through any o
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from itertools import chain
 
 from msgspec import Struct, field
 
@@ -202,14 +203,15 @@ def select_parts(
         services, key=lambda one: (not list_service_units(snapshot, one), not one.extensions.stateful)
     )
     if selection.undo:
-        times = {
-            one.id: max((files.at for _, files in _list_previous_files(snapshot, one, selection)), default=0)
-            for one in ordered
+        retained = {
+            one.id: [files for _, files in _list_previous_files(snapshot, one, selection)] for one in ordered
         }
+        last = max(chain(*retained.values()), key=lambda files: files.at, default=None)
+        # The copies of one job are swapped at different times.
         selected = {
             one.id: select_previous_files(snapshot, one, selection)
             for one in ordered
-            if times[one.id] == max(times.values())
+            if last is None or any(files.id == last.id or files.at == last.at for files in retained[one.id])
         }
     else:
         for service in ordered:

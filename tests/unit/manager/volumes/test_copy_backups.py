@@ -12,6 +12,7 @@ from manager.data.copies import list_copies
 from manager.data.listing import list_volumes
 from manager.data.omissions import Omission
 from manager.data.replicas import expand_for_task
+from manager.queries.backups.copies import find_known_copies
 from manager.volumes.backups.controller import BackupController
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.volumes.backups.plan import resolve_backup_source
@@ -45,7 +46,7 @@ from shoal_common.api.states import Availability, NodeState
 from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.volume_backups import BACKUP_DAMAGED, BackupProgress
 from shoal_common.api.storage.volume_transfer import VolumeInfo
-from shoal_common.api.storage.volumes import STICKY_LABEL, VolumeBackup
+from shoal_common.api.storage.volumes import STICKY_LABEL, PreviousFiles, VolumeBackup
 from testkit.assertions import mentions, raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.volumes.stateful_world import STATELESS
@@ -549,6 +550,16 @@ async def test_service_restore_and_its_undo_replace_each_copy(mode, condition):
     site.restore_service("files", undo=True)
     await site.run()
     assert site.markers() == dict.fromkeys(markers, "later")
+
+
+async def test_undo_covers_every_service_of_a_job_whose_copies_were_swapped_at_different_times(site):
+    site.add(app("agent", "state", "node.hostname==n1", mode=GLOBAL))
+    for at, copy in enumerate(find_known_copies(site.now).values(), 1):
+        (holder,), node_id = copy.holders, copy.record.primary_node
+        files = PreviousFiles(id="job", node_id=node_id, at=at, service_name=holder.service_name)
+        site.do(Put(object=replace(copy.record, previous_files=(files,))))
+    parts = select_parts(site.now, site.now.services.values(), (), RestoreSelection(undo=True))
+    assert {name for part in parts for name in part.backups} == {"state@n1", "uploads@n1", "uploads@n2"}
 
 
 @pytest.mark.parametrize("damaged", ["data", "data@n2"])
