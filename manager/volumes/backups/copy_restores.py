@@ -91,7 +91,7 @@ def is_job_task(snapshot: Snapshot, task: Task) -> bool:
 
 def plan_stop(snapshot: Snapshot, copy: VolumeCopy) -> Sequence[Change]:
     return [
-        TaskChange(id=task.id, desired_state=TaskState.SHUTDOWN)
+        TaskChange(id=task.id, desired_state=TaskState.SHUTDOWN, stop_reason="its volume was being restored")
         for task in list_users(snapshot, copy)
         if task.is_desired and not is_job_task(snapshot, task)
     ]

@@ -6,8 +6,10 @@ from manager.loops.leader_loop import StoreDelta
 from manager.orchestrator.controller import Orchestrator
 from manager.orchestrator.resync import RESYNCS_PER_ROUND, Resync
 from shoal_common.aio.clock import ManualClock
+from shoal_common.api.changes import TaskChange
 from shoal_common.api.objects import Service
 from shoal_common.api.specs import ServiceSpec
+from shoal_common.api.states import TaskState
 from testkit.snapshots import new_cluster, snapshot_with
 from tests.unit.manager.orchestrator.conftest import World, web
 
@@ -37,3 +39,15 @@ def test_a_round_of_resyncs_checks_each_service_once():
     parts = [resync.select_services(snapshot) for _ in range(RESYNCS_PER_ROUND + 1)]
     assert [name for part in parts[:-1] for name in part] == names
     assert parts[-1] == parts[0]
+
+
+def test_a_task_that_another_controller_stops_is_replaced_without_a_resync():
+    world, orchestrator = World(), Orchestrator(ManualClock(), lambda: "new")
+    world.create(web(replicas=1))
+    world.settle()
+    orchestrator.on_change(before := world.now, None)
+    orchestrator.dequeue(10)
+    world.do(TaskChange(id=world.running()[0].id, desired_state=TaskState.SHUTDOWN))
+    orchestrator.on_change(world.now, StoreDelta(before, world.now.changes_since(before)))
+    world.do(*orchestrator.plan(world.now, orchestrator.dequeue(10)).changes)
+    assert world.now.tasks["new"].is_desired
