@@ -116,7 +116,7 @@ PROBLEMS_BY_AREA: Mapping[str, tuple[tuple[str, ...], ...]] = {
         ("error_rate_not_evaluated", "An update's error rate couldn't be evaluated.", "errors-unknown"),
         ("forward_auth_unavailable", "Forward auth is unavailable, so all requests are denied.", "no-login"),
         ("port_bypasses_access_rules", "A published port bypasses a route's access rules.", "port-bypass"),
-        ("port_closed", "A published port is closed, because it would bypass access rules.", "port-closed"),
+        ("port_closed", "A published port is closed, because it would bypass access rules.", "bypass-closed"),
         ("traefik_router_ignored", "A Traefik router has a label that Shoal can't apply.", "router-left-out"),
         ("url_failing", "A URL doesn't work when a manager visits it.", "url-failing"),
     ),

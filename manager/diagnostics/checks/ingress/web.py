@@ -113,7 +113,7 @@ def check_open_ports(cluster_snapshot: Snapshot, services: Sequence[Service]) ->
         for bypass in list_bypasses(cluster_snapshot, service, web):
             port, open_nodes = bypass.port, list_open_nodes(cluster_snapshot, service, bypass)
             is_note = is_closed(cluster_snapshot, bypass) and not open_nodes
-            type_name = "port-closed" if is_note else "port-bypass"
+            type_name = "bypass-closed" if is_note else "port-bypass"
             yield Problem(
                 type_key=f"{type_name} {port.published_port}:{port.target_port}",
                 kind=Kind.SERVICE,
