@@ -75,6 +75,6 @@ class NameCache:
 
 
 NO_SHELL_HINT = (
-    "To debug an image without a shell, an administrator can run `<exec --image busybox TASK>` and look in "
-    "/proc/1/root"
+    "To debug an image without a shell, an administrator can run `<exec --image busybox TASK>` and look "
+    "in /proc/1/root"
 )

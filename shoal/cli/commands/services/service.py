@@ -51,7 +51,9 @@ group = CommandGroup(
             "rollback",
             "Roll back a service to a previous version",
         ),
-        "run": LazyCommand("shoal.cli.commands.services.service_run", "run_command", "Run a job now"),
+        "run": LazyCommand(
+            "shoal.cli.commands.services.service_run", "run_command", "Run a job now, or a one-off command"
+        ),
         "runs": LazyCommand("shoal.cli.commands.services.service_run", "runs", "List the runs of a job"),
         "scale": LazyCommand(
             "shoal.cli.commands.services.service_scale",
@@ -65,7 +67,9 @@ group = CommandGroup(
         ),
         "update": LazyCommand("shoal.cli.commands.services.service_update", "update", "Update a service"),
         "why": LazyCommand(
-            "shoal.cli.commands.services.why", "service_why", "Explain why services are not running"
+            "shoal.cli.commands.services.why",
+            "service_why",
+            "Explain why services are not running, or cannot reach a host",
         ),
     },
     help="Manage services",

@@ -114,7 +114,7 @@ def build_run_row(run: Json, zone: str, *, now: datetime, no_trunc: bool) -> dic
 run_command = Command(
     "run",
     _run,
-    help="Run a job now, or a one-off command with a service's image, secrets, networks and volumes",
+    help="Run a job now, or a one-off command",
     arguments="SERVICE [COMMAND] [ARG...]",
     flags=(DETACH, QUIET_PROGRESS, *one_off.FLAGS),
     interspersed="after-first",

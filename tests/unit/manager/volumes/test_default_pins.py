@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
-from manager.data.omissions import Omission
 from manager.data.volumes import VolumeUsers
 from manager.scheduler.plan import ASSIGNED
 from manager.volumes.cluster_backups.coverage import find_uncovered_data
@@ -202,9 +201,7 @@ def test_services_on_different_nodes_each_return_to_their_own_copy(world):
     world.wait(5)
     before = {service_id: nodes_of(world.running(service_id)) for service_id in specs}
     assert len({*map(tuple, before.values())}) == 3
-    assert [*find_uncovered_data(world.now).items()] == [
-        (f"data on {node_id}", Omission.SEVERAL_NODES) for node_id in (*before["s2"], *before["s3"])
-    ]
+    assert not find_uncovered_data(world.now)
     with raises_code(FailedPrecondition, "volume_node_excluded"):
         world.change(app(name="minio2", image="minio", placement=on("node.id==n5")), "s2")
 

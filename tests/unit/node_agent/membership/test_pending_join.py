@@ -1,5 +1,6 @@
 """A join that timed out continues until a manager responds, the user ends it, or its time is up."""
 
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -22,7 +23,7 @@ class Host:
         self.join, self.probe = AsyncMock(side_effect=error), AsyncMock(side_effect=error)
         monkeypatch.setattr(swarm_backend, "join_cluster", self.join)
         monkeypatch.setattr(swarm_backend, "check_managers_respond", self.probe)
-        state = SimpleNamespace(keys=SimpleNamespace(is_locked=False))
+        state = SimpleNamespace(root=Path("/nonexistent"), keys=SimpleNamespace(is_locked=False))
         self.clock = ManualClock()
         self.swarm = swarm_backend.SwarmBackend(
             SimpleNamespace(state=state, enrollment=None, status_error=""), clock=self.clock

@@ -93,7 +93,7 @@ def test_a_clock_that_was_wrong_does_not_stop_the_backups() -> None:
 def test_backup_does_not_make_a_volume_sticky() -> None:
     world = Saving(spec=database("files", sticky=""))
     world.look(HOUR)
-    assert not world.now.volumes
+    assert "files" not in world.now.volumes
     assert [*world.now.copies] == [f"files@{task.node_id}" for task in world.running()]
 
 

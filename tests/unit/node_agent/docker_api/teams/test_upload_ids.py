@@ -41,10 +41,12 @@ async def test_id_of_another_stacks_upload_is_refused_without_naming_that_stack(
         assert rig.service("web") is None
 
 
-@pytest.mark.parametrize("upload_name", ["shoal-upload/shop:1", ""])
-async def test_id_of_an_own_upload_or_of_another_image_is_accepted(tmp_path, upload_name):
+@pytest.mark.parametrize(("upload_name", "status"), [("shoal-upload/shop:1", 200), ("", 403)])
+async def test_id_is_accepted_for_an_own_upload_but_not_for_an_image_without_a_registry(
+    tmp_path, upload_name, status
+):
     async with plan_rig(tmp_path) as rig:
-        assert (await deploy(rig, f"sha256:{DIGITS}", upload_name)).status == 200
+        assert (await deploy(rig, f"sha256:{DIGITS}", upload_name)).status == status
 
 
 @pytest.mark.parametrize("image", ["sha256:12ab", "sha256:1..........."])

@@ -47,5 +47,13 @@ def test_every_flag_of_the_swarm_changes_its_spec():
     plain = {
         setting.flag_name for setting in CLUSTER_SETTINGS.values() if setting.kind is not SettingKind.OTHER
     }
-    special = {"allow-host-path", "forbid-host-path", "dns-adopt", "notify", "notify-rm"}
+    special = {
+        "allow-host-path",
+        "forbid-host-path",
+        "dns-adopt",
+        "notify",
+        "notify-rm",
+        "log-driver",
+        "log-opt",
+    }
     assert {flag.name for flag in swarm.SETTINGS} == plain | special | swarm._SPEC_FIELDS.keys()
