@@ -215,6 +215,8 @@ def test_replacing_traefik_leaves_no_way_past_its_password(cluster, manager, vis
     manager.shoal("swarm", "update", "--traefik-labels", "--yes")
     visitor.wait_for("hidden.example", "hidden")
     manager.shoal("swarm", "update", "--traefik-labels=false")
+    # The cluster is shared, so leave it with Traefik's defaults.
+    manager.docker(*create, "--name=proxy", "--constraint=node.labels.none==true", "localhost/traefik:v3")
     manager.remove_services()
 
 
