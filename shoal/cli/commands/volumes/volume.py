@@ -197,7 +197,7 @@ def _build_cluster_fields(copy: Mapping[str, Any], volume: Mapping[str, Any] | N
     tasks = sorted(
         {task["Name"] for task in volume["Tasks"] if task.get("Node") in nodes}, key=natural_sort_key
     )
-    own = next((one for one in volume.get("Copies") or () if one["Node"] == copy["Node"]), {})
+    own: Json = next((one for one in volume.get("Copies") or () if one["Node"] == copy["Node"]), {})
     if primary and is_other:
         return {
             "Home": f"{primary['Node']}; {_describe_other_copy(copy, volume)} here",
