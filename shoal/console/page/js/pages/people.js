@@ -192,7 +192,10 @@ export function show(root, { api, model }) {
         // The managers check the name before the team, so a new team is created only for a valid name.
         const { Link: address, Warnings: warnings = [] } = await send().catch(async (error) => {
           if (error.status !== 404 || !member.team || !chosen().isNew) throw error;
-          const created = await api.post("/shoal/teams/create", { Name: chosen().Name, Stacks: chosen().Stacks });
+          const created = await api.post("/shoal/teams/create", {
+            Name: chosen().Name,
+            Stacks: chosen().Stacks,
+          });
           showTeamWarnings(created.Warnings ?? []);
           return send();
         });
