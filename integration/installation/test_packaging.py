@@ -160,7 +160,8 @@ def test_the_python_that_shoal_installed_follows_the_pinned_uv(host, tmp_path):
         }}
         list() {{ remove_unused_pythons /opt/shoal-python; echo $(ls /opt/shoal-python 2>&-); }}
         select_with 1; "$python" -m venv --without-pip /opt/shoal
-        /opt/shoal/bin/python -c 'import time; time.sleep(600)' & process=$!
+        /opt/shoal/bin/python -c 'import os, time; os.mkdir("/srv/started"); time.sleep(600)' & process=$!
+        until [ -e /srv/started ]; do sleep 0.1; done
         mv /opt/shoal /opt/.shoal-upgrade; cp -a /opt/.shoal-upgrade /opt/shoal
         select_with 2; "$python" -m venv --clear --without-pip /opt/shoal
         mv /opt/.shoal-upgrade /srv; list
