@@ -9,7 +9,7 @@ from node_agent.docker_api.http.messages import (
 )
 from node_agent.docker_api.passthrough.disk_usage import add_usage_summaries
 from node_agent.docker_api.passthrough.log_sizes import add_log_sizes
-from node_agent.docker_api.passthrough.volume_usage import measure_guarded_volumes
+from node_agent.docker_api.passthrough.volume_usage import add_guarded_volumes
 from worker.engines.docker.client import EngineClient
 from worker.engines.docker.responses import EngineResponse
 
@@ -24,9 +24,8 @@ async def handle_disk_usage(client: EngineClient, request: ApiRequest) -> Engine
         if not reply.ok:
             return to_api_response(reply)
         usage = reply.json()
-        if (not types or "volume" in types) and (guarded := await measure_guarded_volumes(client)):
-            volumes = (*(usage.get("Volumes") or ()), *guarded)
-            usage["Volumes"] = [*{volume["Name"]: volume for volume in volumes}.values()]
+        if not types or "volume" in types:
+            usage["Volumes"] = await add_guarded_volumes(usage.get("Volumes") or (), client)
         if request.query.get_bool("logs") and await client.is_local():
             await add_log_sizes(client, usage)
         return json_response(add_usage_summaries(usage, request))

@@ -15,16 +15,15 @@ def is_guarded(volume: Mapping[str, Any]) -> bool:
     return volume.get("Driver") == "local" and volume.get("Options") == PRUNE_GUARD_OPTIONS
 
 
-async def measure_guarded_volumes(engine: EngineClient) -> list[Json]:
-    """Return the guarded volumes as `system df` lists the others."""
-    volumes = list(filter(is_guarded, parse_engine_list(await engine.request("GET", "/volumes"), "Volumes")))
-    if not volumes:
-        return []
-    users = await _count_users(engine)
-    return [
-        {**volume, "UsageData": {"RefCount": users[volume["Name"]], "Size": await _measure(volume, engine)}}
-        for volume in volumes
-    ]
+async def add_guarded_volumes(measured: Sequence[Json], engine: EngineClient) -> list[Json]:
+    """Complete the engine's list of volumes in `system df`."""
+    listed = parse_engine_list(await engine.request("GET", "/volumes"), "Volumes")
+    guarded, volumes = [*filter(is_guarded, listed)], {volume["Name"]: volume for volume in measured}
+    users = await _count_users(engine) if guarded else Counter()
+    for volume in guarded:
+        usage = {"RefCount": users[volume["Name"]], "Size": await _measure(volume, engine)}
+        volumes[volume["Name"]] = {**volume, "UsageData": usage}
+    return [*volumes.values()]
 
 
 async def remove_volumes(volumes: Sequence[Mapping[str, Any]], engine: EngineClient) -> Json:

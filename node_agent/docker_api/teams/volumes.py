@@ -15,6 +15,8 @@ from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, Json, Response, json_response
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.passthrough.disk_usage import add_usage_summaries
+from node_agent.docker_api.passthrough.system_df import DISK_USAGE_PATH
+from node_agent.docker_api.passthrough.volume_usage import add_guarded_volumes
 from node_agent.docker_api.resources.cluster.node_resources import NodeResourceHandlers
 from node_agent.docker_api.resources.requests import resolve_object
 from node_agent.docker_api.resources.storage.volumes import volume_to_json
@@ -143,8 +145,10 @@ class TeamVolumeHandlers:
         reply = await engine.request("GET", path, query=query)
         if not reply.ok:
             raise reply.error
-        team_volumes = []
-        for volume in reply.json()["Volumes"] or ():
+        volumes, team_volumes = reply.json()["Volumes"] or [], []
+        if path == DISK_USAGE_PATH and node.id == self._swarm.node_id:  # other nodes add them themselves
+            volumes = await add_guarded_volumes(volumes, engine)
+        for volume in volumes:
             if self._swarm.can_see_volume(volume["Name"], volume.get("Labels") or {}):
                 team_volumes.append(
                     {field_name: volume[field_name] for field_name in _VISIBLE_FIELDS if field_name in volume}
