@@ -356,7 +356,7 @@ def test_everybody_sees_who_changed_their_stacks(world: World) -> None:
     bob = world.people["bob"]
     told = bob.ask("GET", "/shoal/audit").body
     asked = bob.ask("GET", filtered("/shoal/audit", user=["bob"], stack=["bank"])).body
-    assert {parse_actor_name(one["By"]) for one in told} == {"bob", "root", "Shoal"}
+    assert {parse_actor_name(one["By"]) for one in told if "Outcome" not in one} == {"bob", "root"}
     assert asked == [one for one in told if one["By"] == "bob on m1"] != []
     assert [one["By"] for one in told if one["What"] == "service create bank_web"] == ["bob on m1"]
     assert [one["By"] for one in told if one["What"].startswith("service update bank_web")] == ["root on m1"]

@@ -146,7 +146,8 @@ class TeamVolumeHandlers:
         if not reply.ok:
             raise reply.error
         volumes, team_volumes = reply.json()["Volumes"] or [], []
-        if path == DISK_USAGE_PATH and node.id == self._swarm.node_id:  # other nodes add them themselves
+        # Other nodes add them themselves.
+        if path == DISK_USAGE_PATH and node.id == self._swarm.unfiltered.node_id:
             volumes = await add_guarded_volumes(volumes, engine)
         for volume in volumes:
             if self._swarm.can_see_volume(volume["Name"], volume.get("Labels") or {}):

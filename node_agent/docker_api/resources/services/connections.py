@@ -123,8 +123,8 @@ class ConnectionHandlers:
         return (Route("POST", "/shoal/services/{id}/reach", self.reach, role="deploy"),)
 
     async def reach(self, request: ApiRequest) -> ApiResponse:
-        host, port = _parse_target(request.query.get("to"))
         visible = await self._swarm.read()
+        host, port = _parse_target(request.query.get("to"))
         source: Service = resolve_object(visible, Kind.SERVICE, request.params["id"])
         # To a team member, another team's service is only a name.
         connection = Connection(source, host, port, find_target(visible, source, host))
