@@ -176,6 +176,7 @@ def test_another_stack_gets_the_markers_and_gives_them_back(site):
 
 def test_every_marker_is_back_after_the_loss_of_all_hosts(site):
     cluster = site.cluster
+    attempt(site.old, "cluster", "backup", "run", status=0)  # earlier tests may have added volumes
     for name in ("w1", "m1"):
         cluster.daemons.pop(name).destroy()
     new, worker = cluster.add("new"), cluster.add("late")
