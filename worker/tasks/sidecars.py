@@ -28,6 +28,8 @@ class MainTask(Value, frozen=True, kw_only=True):
     state: MainState
     container_id: str = ""
     sandbox: SandboxPlan = SandboxPlan()
+    network_owner_id: str = ""
+    """If the task is itself a sidecar, the container whose network namespace it has joined."""
 
 
 def with_shared_namespaces(plan: ContainerPlan, main: MainTask, namespaces: tuple[str, ...]) -> ContainerPlan:
@@ -45,6 +47,6 @@ def with_shared_namespaces(plan: ContainerPlan, main: MainTask, namespaces: tupl
         plan = replace(plan, run=run_options)
     if NETWORK in namespaces:
         # Engines reject additional networks on a container that shares a network namespace.
-        network = EngineNetwork(name=container_mode)
+        network = EngineNetwork(name=CONTAINER_MODE_PREFIX + (main.network_owner_id or main.container_id))
         plan = replace(plan, sandbox=replace(main.sandbox, networks=(network,)))
     return plan

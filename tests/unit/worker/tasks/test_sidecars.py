@@ -92,3 +92,12 @@ def test_sidecar_joins_only_the_shared_namespaces() -> None:
     beside_processes = with_shared_namespaces(plan, main, ("pid", "ipc"))
     assert beside_processes.sandbox == own
     assert beside_processes.run == RunOptions(pid="container:c7", ipc="container:c7")
+
+
+def test_debugger_of_a_sidecar_joins_the_network_of_its_main_task() -> None:
+    """On containerd, only the container that created a network namespace has a name for it."""
+    plan = ContainerPlan(name="debug.1", labels={}, spec=ContainerSpec(image="app"), sandbox=SandboxPlan())
+    sidecar = MainTask(state=MainState.RUNNING, container_id="side", network_owner_id="main")
+    joined = with_shared_namespaces(plan, sidecar, ("network", "pid"))
+    assert joined.sandbox.networks == (EngineNetwork(name="container:main"),)
+    assert joined.run == RunOptions(pid="container:side")
