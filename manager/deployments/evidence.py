@@ -288,7 +288,7 @@ class _Review:
         if result.error or visits.is_excused(snapshot, deployment, route.site):
             check.excused_at = self._now
         self._message = visits.describe_failure(route, result)
-        period = visits.get_confirmation_period(snapshot, deployment, route.site, result.status)
+        period = visits.get_confirmation_period(snapshot, deployment, route.site, result)
         overdue = check.result_at - check.first_result_at - period
         is_excused = check.result_at < check.excused_at + CONFIRMATION_PERIOD
         # Visitors that keep getting errors will soon be enough for the judge.

@@ -15,6 +15,7 @@ from manager.queries.services.stopped import is_stopped
 from manager.releases.facts import (
     CODE_CACHE_PERIOD,
     CONFIRMATION_PERIOD,
+    MAINTENANCE_STATUS,
     MIN_SUCCESSES,
     SLOW_START_PERIOD,
     STARTING_STATUSES,
@@ -116,10 +117,17 @@ def get_handover_delay(snapshot: Snapshot, deployment: Deployment) -> float:
     return PROPAGATION_DELAY if has_old_task else STABILITY_PERIOD
 
 
-def get_confirmation_period(snapshot: Snapshot, deployment: Deployment, site: Service, status: int) -> float:
+def get_confirmation_period(
+    snapshot: Snapshot, deployment: Deployment, site: Service, result: CheckResult
+) -> float:
+    """Return the seconds for which a route must keep failing.
+
+    An application that migrates its schema on start may answer 503 meanwhile, or leave requests waiting.
+    """
     revision = snapshot.revisions[deployment.id]
     may_be_starting = (
-        status in STARTING_STATUSES
+        result.status in (*STARTING_STATUSES, MAINTENANCE_STATUS)
+        or not (result.has_answered or result.error)
         or may_be_upgrading_data(snapshot, revision)
         or may_await_backend(snapshot, revision, site)
     )

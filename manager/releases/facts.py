@@ -50,6 +50,7 @@ SLOW_START_PERIOD = DEFAULT_PROGRESS_DEADLINE / SECOND
 """Seconds that errors must last if the application may still be starting, or upgrading its data."""
 STARTING_STATUSES = (502, 504)
 """A web server sends these while the application behind it starts."""
+MAINTENANCE_STATUS = 503
 CODE_CACHE_PERIOD = 3.0
 """Seconds for which an application may run old files. PHP checks them every two seconds by default."""
 _VISIT_PERIOD = REPORT_DELAY + SAMPLE_SECONDS
@@ -60,7 +61,6 @@ _LOG_DELAY = 2.0
 """Seconds within which a node has read a request's log line."""
 _STEADY_VISITS, _QUIET_REPORTS = 3, 5
 """A site that had requests in three recent reports has lost its visitors only after five without any."""
-_MAINTENANCE = 503
 
 Reports = Sequence[tuple[TrafficSample, RequestCounts]]
 """A service's requests, oldest first."""
@@ -157,14 +157,14 @@ def _list_reports(traffic: TrafficHistory, site: Service, released_at: float) ->
 def has_earlier_maintenance(counts: RequestCounts, released_at: float) -> bool:
     """Return True if a path has been responding with 503 since before the release."""
     paths = counts.known_paths.values()
-    return any(path.status == _MAINTENANCE and 0 < path.failing_since < released_at for path in paths)
+    return any(path.status == MAINTENANCE_STATUS and 0 < path.failing_since < released_at for path in paths)
 
 
 def drop_maintenance(reports: Reports) -> Reports:
     """Return the reports without the paths that respond with 503, which an application does on purpose."""
 
     def drop(counts: RequestCounts) -> RequestCounts:
-        paths = {key: path for key, path in counts.known_paths.items() if path.status != _MAINTENANCE}
+        paths = {key: path for key, path in counts.known_paths.items() if path.status != MAINTENANCE_STATUS}
         return replace(counts, known_paths=paths)
 
     return [(sample, drop(counts) if counts.known_paths else counts) for sample, counts in reports]

@@ -98,7 +98,7 @@ async def test_release_that_breaks_a_quiet_site_fails_and_is_undone_on_request(r
     before, after = case
     await launch(rig, site(before))
     took = await time_release(rig, site(after), rollback_on_failure=True)
-    assert 20 < took < (70 if after == "hangs" else 30)
+    assert 20 < took < 30 if after == "500" else 600 < took < 720
     await sleep(10)
     assert (rig.serving("app"), rig.states) == ([before], ["successful", "failed", "successful"])
     assert mentions(rig.snapshot.deployments["shop/2"].message, "shop_app", "a.test/")
@@ -209,6 +209,20 @@ async def test_application_gets_time_to_start(rig, case):
     nodes.status = {"slow first request": None, "gateway errors": 502}.get(case, 500)
     nodes.delay = 45 if case == "slow first request" else 0.01
     await sleep({"slow first request": 30, "brief errors": 15}.get(case, 500))
+    assert rig.states[-1] == "running"
+    nodes.status, nodes.delay = None, 0.01
+    await sleep(65)
+    assert (rig.serving("app"), rig.states, rig.deployment.code) == (["v2"], ["successful"] * 2, "")
+
+
+@pytest.mark.parametrize("case", ["503", "hangs"])
+@with_rig
+async def test_release_that_migrates_on_start_is_not_undone(rig, case):
+    nodes = await launch(rig, site("v1"))
+    await rig.deploy(site("v2"), rollback_on_failure=True)
+    await sleep(0.1)
+    nodes.status, nodes.delay = (503, 0.01) if case == "503" else (None, 300)
+    await sleep(300)
     assert rig.states[-1] == "running"
     nodes.status, nodes.delay = None, 0.01
     await sleep(65)
