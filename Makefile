@@ -165,10 +165,10 @@ test-security-profiles: setup-demo  ## Release: Compare Shoal's containerd secur
 	@packaging/engines.sh newest
 	$(PY) -m pytest -q integration/engines/test_containerd_bundle.py
 
-VM_TESTS ?= cluster host memory arm64
+VM_TESTS ?= cluster failover host memory arm64
 
 # Without a mount namespace, programs that start meanwhile would hold the mounts of the disks.
-test-vm: setup-vm  ## Long suites: Test on stock Debian VMs with systemd (root) [SUITE=bookworm|trixie] [VM_TESTS=cluster|host|memory|arm64]
+test-vm: setup-vm setup-postgres  ## Long suites: Test on stock Debian VMs with systemd (root) [SUITE=bookworm|trixie] [VM_TESTS=cluster|failover|host|memory|arm64]
 	for part in $(VM_TESTS); do NIGHTLY=$(NIGHTLY) unshare --mount $(ALONE) integration.vm.stock_$$part || exit 1; done
 
 test-vm-%:
@@ -191,7 +191,7 @@ test-used-machine: setup-smoke  ## Long suites: Run the demo and the tests on a 
 
 # Stages that mostly wait, or use one core, run side by side. Beside soak, the databases of test-apps fail their checks.
 RELEASE_STAGES = soak+test-guides test-week+test-backup-faults+test-haproxy+chaos test-rollouts \
-	test-apps+test-vm-cluster+test-vm-host test-vm-memory+test-vm-arm64 sim test-used-machine
+	test-apps+test-vm-cluster+test-vm-host test-vm-failover test-vm-memory+test-vm-arm64 sim test-used-machine
 NIGHTLY_STAGES = soak test-apps test-week test-backup-faults chaos test-rollouts sim test-vm-cluster \
 	$(addprefix test-engine-,20 26 28-containerd containerd)
 RUN_STAGES = $(SEEDED) SEED=$(SEED) NIGHTLY=$(NIGHTLY) $(PY) -m testkit.runner.suites --need-engine $(or $(STAGES),$(1)) \

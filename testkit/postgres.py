@@ -10,9 +10,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import count, cycle
 from pathlib import Path
+from typing import Protocol
 
 from testkit.cluster_rig import Daemon
 from testkit.images import busybox_archive, shared_libraries
+from testkit.netlab import Host
 from testkit.waits import wait_until
 
 HOME = max(Path("/usr/lib/postgresql").glob("[1-9][0-9]"), default=Path("/usr/lib/postgresql"))
@@ -64,10 +66,20 @@ _TIMEOUTS = "tcp_user_timeout=5000 keepalives_idle=1 keepalives_interval=1"
 """Without keepalives, a client whose server is lost in the middle of a query waits for two hours."""
 
 
+class Node(Protocol):
+    """Where clients run, and the address that they connect to."""
+
+    @property
+    def host(self) -> Host: ...
+
+    @property
+    def address(self) -> str: ...
+
+
 class PostgresClients:
     """Clients of the published port of a PostgreSQL service, which rotate through the nodes in `through`."""
 
-    def __init__(self, manager: Daemon, through: Sequence[Daemon] = ()) -> None:
+    def __init__(self, manager: Node, through: Sequence[Node] = ()) -> None:
         self._host = manager.host
         self._addresses = cycle([daemon.address for daemon in through or [manager]])
         self._numbers = count()

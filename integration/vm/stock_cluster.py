@@ -1,40 +1,29 @@
 """`make test-vm`: from a laptop to HTTPS on stock Debian hosts, then an upgrade and reboots under traffic.
 
-The laptop is a network namespace. It types the README's commands, and reaches the virtual machines only over
-their common switch. The addresses count as public, so the cluster uses the kernel's WireGuard. The first host
-has Docker, and cloud-init is about to enable ufw on it. `NIGHTLY=1` adds a second host, which has no engine. They
-download everything else as a user's hosts would.
+The laptop types the README's commands. The first host has Docker, and cloud-init is about to enable ufw on it.
+`NIGHTLY=1` adds a second host, which has no engine.
 """
 
 import http.client
-import json
 import os
 import shutil
-import socket
-import ssl
 import sys
 import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from integration.vm.stock_steps import RUNNING, check_haproxy_service, claim, run_on_debian, step
+from integration.vm.stock_site import ADDRESSES, HOSTNAME, Site, check_node, create_site, wait_until_healthy
+from integration.vm.stock_steps import RUNNING, claim, run_on_debian, step
 from testkit.images import busybox_archive
-from testkit.laptop import Laptop, install_client
-from testkit.netlab import Lab, run_parallel
-from testkit.pebble import Pebble, pebble
 from testkit.stock_debian import StockDebian
 from testkit.waits import wait_until
 
-NODES = {"one": "198.51.100.1"} | ({"two": "198.51.100.2"} if os.environ.get("NIGHTLY") else {})
+NODES = ADDRESSES if os.environ.get("NIGHTLY") else {"one": ADDRESSES["one"]}
 REPLICAS = 2
-LAPTOP = "198.51.100.9"
-HOSTNAME = "app.example.org"
-REQUEST_TIMEOUT = 30.0
 REQUEST_INTERVAL = 0.5
 MAX_TRAFFIC_SECONDS = 7200
 REMOVE_ENGINE = """\
@@ -62,12 +51,6 @@ ufw allow 22/tcp && ufw --force enable
 END
 """
 """cloud-init reads only local files, and enables the firewall only after something has begun to wait for it."""
-USE_TEST_DNS = f"""\
-device=$(ip -o route get {LAPTOP} | cut -d' ' -f3)
-resolvectl dns "$device" {LAPTOP}
-resolvectl domain "$device" '~{HOSTNAME.partition(".")[2]}'
-resolvectl default-route "$device" false
-"""
 DOCKERFILE = """\
 FROM scratch
 ADD root.tar /
@@ -84,31 +67,6 @@ services:
       web: [{HOSTNAME}=80]
       readiness: {{tcp: 80}}
 """
-
-
-@dataclass
-class Site:
-    shoal: Laptop
-    ca: Pebble
-    hosts: dict[str, StockDebian]
-
-    def collect(self, script: str) -> dict[str, str]:
-        return {name: host.run(script) for name, host in self.hosts.items()}
-
-    def fetch(self, node: str, tls: ssl.SSLContext) -> str:
-        """Request a page through the node, and return the hostname of the replica that served it."""
-        with self.shoal.host.inside():
-            plain = socket.create_connection((NODES[node], 443), REQUEST_TIMEOUT)
-        with plain, closing(http.client.HTTPConnection(HOSTNAME)) as connection:
-            connection.sock = tls.wrap_socket(plain, server_hostname=HOSTNAME)
-            connection.request("GET", "/hostname")
-            response = connection.getresponse()
-            if response.status != 200:
-                raise http.client.HTTPException(f"status {response.status}")
-            return response.read().decode().strip()
-
-    def trust_ca(self) -> ssl.SSLContext:
-        return ssl.create_default_context(cafile=self.ca.issuer())
 
 
 class Request(NamedTuple):
@@ -156,40 +114,6 @@ def check_requests(requests: list[Request]) -> None:
     print(f"    {len(requests)} requests, none failed")
 
 
-@contextmanager
-def create_site(suite: str, directory: Path) -> Iterator[Site]:
-    with ExitStack() as stack:
-        lab = stack.enter_context(Lab("vm"))
-        hosts = {}
-        with step(f"create the disks with Debian {suite}"):
-            for name, address in NODES.items():
-                (directory / name).mkdir()
-                hosts[name] = StockDebian(suite, directory / name)
-                stack.callback(hosts[name].kill)
-                hosts[name].connect(lab, name, f"{address}/28")
-        with step("install cloud-init on the first host, and remove the engine from any other"):
-            for name, host in hosts.items():
-                host.prepare(INSTALL_CLOUD_INIT if name == "one" else REMOVE_ENGINE)
-        with step("install the client"):
-            venv, _ = install_client(directory)
-            shoal = Laptop(lab.host("laptop", f"{LAPTOP}/28"), directory, venv, hosts["one"].key)
-        ca = stack.enter_context(pebble(shoal.host, (), directory / "ca", serves_neighbors=True))
-        ca.point(HOSTNAME, NODES["one"])
-        with step("boot"):
-            run_parallel(StockDebian.power_on, hosts.values())
-            if "two" in hosts:
-                hosts["two"].wait_for_boot()
-        for name, host in hosts.items():
-            host.run(USE_TEST_DNS)
-            shoal.trust(NODES[name], host_key=host.run("cat /etc/ssh/ssh_host_ed25519_key.pub") + "\n")
-        try:
-            yield Site(shoal, ca, hosts)
-        except BaseException:
-            for host in hosts.values():
-                print(host.read_journal())
-            raise
-
-
 def create_cluster(site: Site) -> None:
     acme = ("--acme-email", "me@example.org", "--acme-server", site.ca.url, "--acme-root", str(site.ca.root))
     output = site.shoal("cluster", "create", f"root@{NODES['one']}", "--open-firewall", *acme)
@@ -199,12 +123,6 @@ def create_cluster(site: Site) -> None:
     rules = site.hosts["one"].run("ufw status")
     claim("the firewall that cloud-init enabled allows WireGuard", held="7946/udp" in rules, shown=rules)
     check_node(site, "one")
-
-
-def check_node(site: Site, name: str) -> None:
-    (node,) = json.loads(site.shoal("node", "inspect", name))
-    claim("the mesh uses the kernel", held=node["Shoal"]["WireGuard"]["Driver"] == "kernel")
-    check_haproxy_service(site.hosts[name], "inactive", "disabled")
 
 
 def deploy(site: Site) -> None:
@@ -279,18 +197,16 @@ def reboot(site: Site) -> None:
     check_requests(
         [item for item in requests if item.end < down_at[item.node] or item.start > back_at[item.node]]
     )
-    # An emulated machine can freeze for longer than a peer's probe waits.
-    wait_until(lambda: is_healthy(site), what="the cluster is healthy", seconds=120, every=5)
-
-
-def is_healthy(site: Site) -> bool:
-    with site.shoal.start("status") as process:
-        print(process.communicate()[0], end="", flush=True)
-    return process.returncode == 0
+    wait_until_healthy(site)
 
 
 def run_steps(suite: str, directory: Path) -> None:
-    with create_site(suite, directory) as site:
+    def prepare(name: str, host: StockDebian) -> None:
+        host.prepare(INSTALL_CLOUD_INIT if name == "one" else REMOVE_ENGINE)
+
+    with create_site(suite, directory, NODES, prepare) as site:
+        if "two" in NODES:
+            site.hosts["two"].wait_for_boot()
         for title, action in (
             ("shoal cluster create", create_cluster),
             ("shoal up", deploy),
