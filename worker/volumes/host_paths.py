@@ -12,9 +12,11 @@ import os
 import posixpath
 import shutil
 import stat
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
+
+from msgspec.structs import replace
 
 from shoal_common.aio import blocking_thread
 from shoal_common.api.errors import InvalidArgument, Unavailable
@@ -101,15 +103,10 @@ async def has_files(store: VolumeStore, name: str) -> bool:
     if (volume := await store.find(name)) is None:
         return False
     try:
-        size, _ = await asyncio.to_thread(_scan_visible_directory, volume.path)
+        info = await asyncio.to_thread(_scan_directory, volume.path, 1)
     except OSError:
         return True
-    return bool(size)
-
-
-def _scan_visible_directory(path: str) -> tuple[int, int]:
-    os.scandir(path).close()  # an unreadable directory would otherwise appear empty
-    return _scan_directory(path, 1)
+    return info.has_data
 
 
 async def find_changed_file(path: str, since: int) -> str:
@@ -177,11 +174,8 @@ def _inspect_path(path: str, mounts: Sequence[MountEntry], max_files: int) -> Ho
         status = os.stat(path)
         share = resolve_network_share(os.path.realpath(path), mounts)
         if stat.S_ISDIR(status.st_mode):
-            os.scandir(path).close()  # an unreadable directory would otherwise appear empty
-            size, latest_ctime = _scan_directory(path, max_files)
-            return HostPathInfo(
-                kind="folder", size=size, share=share, changed=max(latest_ctime, status.st_ctime_ns)
-            )
+            info = _scan_directory(path, max_files)
+            return replace(info, share=share, changed=max(info.changed, status.st_ctime_ns))
     except FileNotFoundError, NotADirectoryError:
         return HostPathInfo()
     except OSError as error:
@@ -191,14 +185,16 @@ def _inspect_path(path: str, mounts: Sequence[MountEntry], max_files: int) -> Ho
     return HostPathInfo(kind="file", size=status.st_size, share=share, changed=status.st_ctime_ns)
 
 
-def _scan_directory(root: str, max_files: int) -> tuple[int, int]:
-    """Return the total size of a directory's files and their latest ctime, in nanoseconds.
+def _scan_directory(root: str, max_files: int) -> HostPathInfo:
+    """Return the total size of a directory's first files, and their latest ctime. Raises OSError.
 
     Each file counts as at least one byte, because empty marker files are data too. `lost+found` is skipped,
     because every new filesystem has one. Uses ctime, because processes can backdate mtime.
     """
+    os.scandir(root).close()  # an unreadable directory would otherwise appear empty
     size = latest_ctime = 0
-    for path in islice(_walk_files(root), max_files):
+    files = _walk_files(root)
+    for path in islice(files, max_files):
         try:
             status = os.lstat(path)
         except OSError:
@@ -206,10 +202,12 @@ def _scan_directory(root: str, max_files: int) -> tuple[int, int]:
             continue
         size += max(1, status.st_size)
         latest_ctime = max(latest_ctime, status.st_ctime_ns)
-    return size, latest_ctime
+    # A limit of zero asks not to read the directory at all.
+    is_partial = not max_files or next(files, None) is not None
+    return HostPathInfo(kind="folder", size=size, changed=latest_ctime, is_partial=is_partial)
 
 
-def _walk_files(root: str) -> Iterable[str]:
+def _walk_files(root: str) -> Iterator[str]:
     for directory, subdirectories, names in os.walk(root):
         if directory == root and "lost+found" in subdirectories:
             subdirectories.remove("lost+found")

@@ -12,7 +12,12 @@ from shoal_common.api.stacks.project_data import HostPathInfo
 from shoal_common.kernel.mountinfo import parse_mountinfo
 from testkit.assertions import raises_code
 from testkit.kernel_mounts import empty_share
-from worker.volumes.host_paths import ensure_host_directory, inspect_host_paths, resolve_network_share
+from worker.volumes.host_paths import (
+    MAX_FILES_FOR_SIZE,
+    ensure_host_directory,
+    inspect_host_paths,
+    resolve_network_share,
+)
 
 NFS = b"""22 1 8:1 / / rw - ext4 /dev/sda1 rw
 40 22 0:50 / /mnt/media rw - nfs4 nas:/films rw
@@ -94,3 +99,13 @@ async def test_an_idle_automount_is_a_share_at_the_first_look(tmp_path, monkeypa
 
         monkeypatch.setattr(os, "stat", mount_and_stat)
         assert (await inspect_host_paths([str(nas)]))[str(nas)].share == "nas:/export"
+
+
+async def test_a_scan_that_omits_files_says_so(tmp_path: Path) -> None:
+    for number in range(MAX_FILES_FOR_SIZE):
+        (tmp_path / str(number)).touch()
+    path = str(tmp_path)
+    assert not (await inspect_host_paths([path]))[path].is_partial
+    (tmp_path / "last").touch()
+    assert (await inspect_host_paths([path]))[path].is_partial
+    assert not (await inspect_host_paths([path], ctime_paths=[path]))[path].is_partial
