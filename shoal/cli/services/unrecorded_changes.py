@@ -61,8 +61,9 @@ def _wait_for_run(session: Session, stack: str) -> Json:
 
 
 def _is_updating_since(service: Json, status: Json) -> bool:
+    """A finished rollback doesn't count, because the revision's version runs again."""
     update = service.get("UpdateStatus") or {}
-    if update.get("State") not in ("updating", "rollback_started"):
+    if update.get("State") not in ("updating", "paused", "rollback_started", "rollback_paused"):
         return False
     return datetime.fromisoformat(update["StartedAt"]) > datetime.fromisoformat(status["FinishedAt"])
 

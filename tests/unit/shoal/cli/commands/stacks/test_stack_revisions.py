@@ -16,6 +16,7 @@ from manager.controlapi.control import admit
 from node_agent.docker_api.http.listeners import bind_unix
 from node_agent.docker_api.http.server import ApiServer
 from node_agent.docker_api.resources.services.progress import ProgressHandlers
+from node_agent.docker_api.resources.services.services import ServiceHandlers
 from node_agent.docker_api.resources.stacks.stack_revisions import StackRevisionHandlers
 from node_agent.docker_api.teams.swarm import TeamSwarm
 from shoal.cli import main
@@ -24,13 +25,13 @@ from shoal_common.api.access.teams import Team, TeamRole, Teams
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import AsUser, CreateNetwork, CreateSecret, Outcome, RollbackStack
 from shoal_common.api.features import FEATURE_LEVEL
-from shoal_common.api.objects import Node, NodeStatus, Task
+from shoal_common.api.objects import Node, NodeStatus, Task, UpdateStatus
 from shoal_common.api.reports import TaskStatus
 from shoal_common.api.services.extensions import Extensions
 from shoal_common.api.services.hooks import Hook
 from shoal_common.api.specs import NetworkSpec, NodeSpec, Placement, SecretSpec
 from shoal_common.api.stacks.deployments import DeploymentState
-from shoal_common.api.states import NodeState, TaskState
+from shoal_common.api.states import NodeState, TaskState, UpdateState
 from testkit.api_client import send_request
 from testkit.assertions import assert_golden, mentions
 from tests.unit.manager.controlapi.stacks.stack_rig import LABELS, StackRig, spec
@@ -87,9 +88,11 @@ class Api(StackRig):
         async def serve():
             swarm = TeamSwarm(self, get_user_scope(self.now.cluster, user)) if user else self
             scope = {"unfiltered": self, "redact": swarm.redact_messages if user else None}
+            clock = SimpleNamespace(wall=lambda: 10**18)
             handlers = (
                 StackRevisionHandlers(swarm, user=user, **scope),
-                ProgressHandlers(swarm, SimpleNamespace(wall=lambda: 10**18), **scope),
+                ProgressHandlers(swarm, clock, **scope),
+                ServiceHandlers(swarm, clock, None, unfiltered=self),
             )
             routes = [route for handler in handlers for route in handler.routes()]
             server = ApiServer(routes, None, reserved_paths=None)
@@ -325,3 +328,14 @@ def test_stack_deployed_by_docker_has_no_history(tmp_path):
     api.run(api.put(spec("web")))
     assert api.request("GET", "deployments").body == []
     assert api.request("GET", "deployments/current").body["code"] == "no_revisions"
+
+
+@pytest.mark.parametrize(
+    ("state", "code"), [(UpdateState.PAUSED, 2), (UpdateState.ROLLBACK_PAUSED, 2), (UpdateState.COMPLETED, 0)]
+)
+def test_status_reports_a_later_update_that_has_already_stopped(api, state, code):
+    api.start_tasks()
+    service = api.service("web")
+    status = UpdateStatus(state=state, started_at=2 * 10**18, message="task failed")
+    api.apply(Put(object=replace(service, update_status=status), base=service.version))
+    assert api.shoal("status --wait shop").code == code
