@@ -250,3 +250,14 @@ def test_listings_show_both_containers_of_a_stalled_update(blog):
     assert "httpd" in top
     for listing in (("ps",), ("images",), ("stats", "--no-stream")):
         assert len(site.run("project", *listing).splitlines()) == 3
+
+
+def test_project_backup_includes_a_volume_without_a_primary_node(blog):
+    site = Site("agents", "", blog.manager)
+    agent = IDLE | {"deploy": {"mode": "global"}, "volumes": ["state:/data"]}
+    site.deploy({"services": {"agent": agent}, "volumes": {"state": {}}})
+    write(site, agent="monday")
+    assert "agents_state@m1" in attempt(site, "project", "backup", status=0)
+    write(site, agent="tuesday")
+    attempt(site, "project", "restore", "--yes", status=0)
+    assert read(site, "agent") == ["monday"]

@@ -11,6 +11,7 @@ from shoal.cli.commands.volumes.volume_backup import back_up_together
 from shoal.cli.framework.command import Command, Names, Waits
 from shoal.cli.prompts import YES
 from shoal.cli.session import Session
+from shoal.client.connection.client import Json
 from shoal.client.errors import CliError
 from shoal.client.flags.parser import ParsedArguments
 from shoal.client.flags.service import DETACH
@@ -33,6 +34,12 @@ def _select_services(session: Session, parsed: ParsedArguments) -> DeployedProje
     return project._replace(services={target.service: project.services[target.service] for target in targets})
 
 
+def _has_data(volume: Json) -> bool:
+    if volume.get("Home"):
+        return bool(volume.get("HasData"))
+    return any(copy["Replicas"] for copy in volume.get("Copies", ()))
+
+
 def _backup(session: Session, parsed: ParsedArguments) -> None:
     project, records = _select_services(session, parsed), session.client.list("/shoal/volumes")
     volumes = {
@@ -40,11 +47,11 @@ def _backup(session: Session, parsed: ParsedArguments) -> None:
         for service in project.services.values()
         for volume in select_volumes(service, records)
     }
-    names = [name for name, volume in volumes.items() if volume.get("Home") and volume.get("HasData")]
+    names = [name for name, volume in volumes.items() if _has_data(volume)]
     for name in sorted(volumes.keys() - names):
-        session.warn_once(f"WARNING: volume {name} is skipped, because it is not sticky or has no data yet")
+        session.warn_once(f"WARNING: volume {name} is skipped, because it has no data on the nodes")
     if not names:
-        raise CliError(f"nothing to back up: no sticky volume has data of {', '.join(project.services)}")
+        raise CliError(f"nothing to back up: no local volume has data of {', '.join(project.services)}")
     back_up_together(session, names, is_detached=parsed.flags.is_enabled("detach"))
 
 
