@@ -10,7 +10,7 @@ import pyrage
 import pytest
 from msgspec.structs import replace
 
-from manager.controlapi.cluster.clusters import check_cluster_spec
+from manager.controlapi.cluster.clusters import check_cluster_spec, update
 from manager.store.snapshot import Snapshot
 from node_agent.host_tools.recovery.restore import read_archive
 from node_agent.snapshots.controller import SnapshotController, get_snapshot_settings, next_snapshot_delay
@@ -21,6 +21,7 @@ from shoal_common.aio.supervise import background
 from shoal_common.api.access.root_ca import RootCA
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import ClusterSpec, EncryptionConfig
+from shoal_common.api.commands import UpdateCluster
 from shoal_common.api.errors import ConflictingFields, NoLeader
 from shoal_common.api.objects import Volume
 from shoal_common.api.storage.snapshot_settings import (
@@ -190,3 +191,21 @@ async def test_autolock_leaves_no_plain_snapshot_unreported(tmp_path):
         await clock.advance(10)
         assert swarm.said[-1] == ""
     assert [pyrage.decrypt(path.read_bytes(), [identity]) for path in plain.parent.iterdir()] == [content]
+
+
+def test_the_update_that_begins_unencrypted_snapshots_warns(tmp_path):
+    swarm = Swarm(tmp_path)
+
+    def list_warnings(**labels):
+        cluster = swarm.now.cluster
+        spec = replace(cluster.spec, labels={**cluster.spec.labels, **labels})
+        warnings = update(
+            swarm.now, UpdateCluster(request_id="r", version=cluster.version, spec=spec)
+        ).warnings
+        swarm.label(**labels)
+        return " ".join(warnings)
+
+    assert not list_warnings(**{SNAPSHOT_INTERVAL_LABEL: "off"})
+    assert mentions(list_warnings(**{SNAPSHOT_INTERVAL_LABEL: "1h"}), "--snapshot-key")
+    assert not list_warnings(unrelated="change")
+    assert not list_warnings(**{SNAPSHOT_KEY_LABEL: str(pyrage.x25519.Identity.generate().to_public())})
