@@ -44,6 +44,7 @@ from node_agent.process import system
 from node_agent.state.damage import CorruptFileError
 from node_agent.state.directory import NodeMetadata, StateDirectory, read_identity
 from node_agent.state.key_files import KeyFiles
+from shoal_common.api.access.teams import REVIVED_CREDENTIALS
 from shoal_common.api.changes import ChangeSet, encode_entry
 from shoal_common.api.contracts import ManagerReport
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound, ShoalError
@@ -202,6 +203,8 @@ def restore_cluster(
     elif managers and not overrules:
         report(PEERS_UNCHECKED_WARNING)
     report(f"restoring cluster {manifest.cluster_id} as of {manifest.created}, index {manifest.raft_index}")
+    if cluster.teams and cluster.teams.teams:
+        report(REVIVED_CREDENTIALS)
     # An interrupted restore may have left a partial log.
     state.remove_swarm_state()
     tunnel = _build_wireguard_settings(snapshot, cluster, node_id, target)

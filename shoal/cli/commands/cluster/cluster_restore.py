@@ -26,6 +26,7 @@ from shoal.client.recovery_file import read_recovery_file
 from shoal.client.util.humanize import format_decimal_size, format_time_ago, utc_now
 from shoal.client.waiting import Waiter
 from shoal.deploy.progress import Target
+from shoal_common.api.access.teams import REVIVED_CREDENTIALS
 from shoal_common.api.storage.cluster_backups import RecoveryFile
 from shoal_common.api.storage.sticky_paths import is_host_path
 from shoal_common.text.escape import escape_control_chars
@@ -97,11 +98,10 @@ def follow_restore(session: Session, flags: Flags) -> None:
     errors += (
         f"volume {volume['Name']}: {volume['Message']}" for volume in status["Volumes"] if volume["Message"]
     )
-    unplaced = status["UnplacedServices"]
     targets = {
         name: Target(service_id)
         for name, service_id in sorted(status["Services"].items())
-        if name not in unplaced
+        if name not in status["UnplacedServices"]
     }
     try:
         if targets and not errors:
@@ -113,8 +113,19 @@ def follow_restore(session: Session, flags: Flags) -> None:
     if errors:
         lines = ["the restore is incomplete:", *errors, "Fix the cause, then run the same command again."]
         raise CliError("\n".join(map(escape_control_chars, lines)))
-    if unplaced:
+    check_placed(status)
+
+
+def check_placed(status: Json) -> None:
+    """Raise ConvergenceError if a service or a copy of a volume still waits for a node."""
+    if unplaced := status["UnplacedServices"]:
         raise ConvergenceError(f"{format_count(len(unplaced), 'service')} cannot be placed")
+    if waiting := _list_volumes(status, "no node"):
+        raise ConvergenceError(f"no node can take {escape_control_chars(', '.join(waiting))}")
+
+
+def _list_volumes(status: Json, state: str) -> list[str]:
+    return [volume["Name"] for volume in status["Volumes"] if volume["State"] == state]
 
 
 def _format_progress(status: Json) -> tuple[str, str]:
@@ -193,7 +204,7 @@ def _print_next_steps(session: Session, status: Json) -> None:
 
 
 def _iter_next_steps(status: Json) -> Iterator[str]:
-    for name in (volume["Name"] for volume in status["Volumes"] if volume["State"] == "no backup"):
+    for name in _list_volumes(status, "no backup"):
         if is_host_path(name):
             # A task is rejected on a node that lacks the path, and may still wait for another one.
             yield (
@@ -202,7 +213,7 @@ def _iter_next_steps(status: Json) -> Iterator[str]:
             )
         else:
             yield f"To start without the data of {name}, run `{Suggestion('volume forget', name)}`."
-    for name in (volume["Name"] for volume in status["Volumes"] if volume["State"] == "no node"):
+    for name in _list_volumes(status, "no node"):
         yield (
             f"Each node that could take {name} has another copy, or can't run its service. It is restored "
             f"when a suitable node joins. To give it up, run `{Suggestion('volume forget', name)}`."
@@ -211,6 +222,7 @@ def _iter_next_steps(status: Json) -> Iterator[str]:
         options = repeat_flag("--label-add", map("=".join, labels.items()))
         yield f"To give a node the labels of {name}, run `{Suggestion('node update', *options, 'NODE')}`."
     if status.get("HasTeams"):
+        yield REVIVED_CREDENTIALS
         yield (
             "A backup has no daemon settings. For team members and CI to connect, set team-hosts in "
             "/etc/shoal/daemon.json on the managers, and restart shoald."
