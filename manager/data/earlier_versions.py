@@ -2,11 +2,12 @@
 
 from posixpath import normpath
 
-from manager.data.mounts import SCRATCH_DIRECTORIES, get_sticky_label
+from manager.data.mounts import get_sticky_label
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Task
 from shoal_common.api.specs import Mount, ServiceSpec
 from shoal_common.api.storage.databases import list_data_mounts
+from shoal_common.api.storage.scratch_mounts import SCRATCH_DIRECTORIES
 from shoal_common.api.storage.volume_options import is_local_volume
 
 

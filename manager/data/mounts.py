@@ -31,8 +31,8 @@ from shoal_common.api.storage.databases import (
     has_one_replica,
     is_exempt,
     list_server_mounts,
-    recognize_database,
 )
+from shoal_common.api.storage.scratch_mounts import is_scratch
 from shoal_common.api.storage.sticky_paths import is_subpath, sticky_path_error
 from shoal_common.api.storage.volume_options import get_host_path, is_local_volume
 from shoal_common.api.storage.volume_replicas import SYNC_INTERVAL_LABEL
@@ -41,8 +41,6 @@ from shoal_common.template.values import Struct
 
 NEVER = 1 << 62
 """Far-future timestamp, in nanoseconds."""
-SCRATCH_DIRECTORIES = frozenset({"/tmp", "/var/tmp", "/var/cache/nginx", "/var/log/nginx"})
-"""Only these exact paths, because Kafka and Loki keep real data below /tmp."""
 OPT_OUT = f"{STICKY_LABEL}=false"
 """The label with which a service or a volume fails over without its data."""
 _PER_TASK = re.compile(r"\.Task\.(?:ID|Name)")
@@ -375,12 +373,6 @@ def _is_proxy(container: ContainerSpec) -> bool:
     """Their volumes hold certificates that they can obtain again, and every site would wait with them."""
     name = get_image_name(container)
     return name in ("traefik", "caddy") or name.startswith("caddy-")
-
-
-def is_scratch(mount: Mount, container: ContainerSpec) -> bool:
-    return (
-        posixpath.normpath(mount.target) in SCRATCH_DIRECTORIES or recognize_database(container).saves_nothing
-    )
 
 
 def list_mount_targets(container: ContainerSpec) -> list[str]:

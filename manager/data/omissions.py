@@ -10,7 +10,6 @@ from manager.data.mounts import (
     Storage,
     describe_data,
     get_sticky_label,
-    is_scratch,
     resolve_host_path,
     resolve_volume_name,
 )
@@ -24,6 +23,7 @@ from shoal_common.api.reports import VolumeKind
 from shoal_common.api.services.replicas import RUN_OF
 from shoal_common.api.specs import Mode, Mount, service_mode
 from shoal_common.api.storage.claims import Claim
+from shoal_common.api.storage.scratch_mounts import is_scratch
 from shoal_common.api.storage.sticky_paths import is_host_path, is_subpath, is_system_path
 from shoal_common.api.storage.system_paths import is_node_setting
 from shoal_common.api.storage.system_paths import is_system_path as exists_on_every_node

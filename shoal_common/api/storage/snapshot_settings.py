@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from shoal_common.api.cluster_spec import ClusterSpec
 from shoal_common.api.specs import SECOND
 from shoal_common.api.values import Value
 from shoal_common.text.stored_durations import parse_stored_duration
@@ -59,3 +60,16 @@ def snapshot_settings_from_labels(labels: Mapping[str, str]) -> SnapshotSettings
     return SnapshotSettings(
         every=seconds, keep=int(keep), directory=directory, key=labels.get(SNAPSHOT_KEY_LABEL, "")
     )
+
+
+def defeats_autolock(spec: ClusterSpec) -> bool:
+    """Return True if scheduled snapshots expose the secrets and the key that autolock protects."""
+    return spec.encryption_config.auto_lock_managers and has_unencrypted_snapshots(spec)
+
+
+def has_unencrypted_snapshots(spec: ClusterSpec) -> bool:
+    try:
+        snapshots = snapshot_settings_from_labels(spec.labels)
+    except ValueError:
+        return False  # invalid settings disable the schedule
+    return snapshots is not None and not snapshots.key

@@ -11,7 +11,7 @@ from manager.dispatcher.service_endpoints import drain_endpoint
 from manager.loops.leader_loop import StoreDelta
 from manager.web.open_ports import plan_upgraded_ports
 from node_agent.docker_api.resources.views.views import service_to_json
-from shoal.client.upgrade_steps import list_upgrade_steps
+from shoal.client.upgrade_steps import OldCluster, find_upgrade_steps, parse_service
 from shoal_common.api.changes import Put
 from shoal_common.api.cluster_spec import TRAEFIK_LABELS
 from shoal_common.api.commands import UpdateService
@@ -239,7 +239,9 @@ OLD_CLUSTER = with_cluster(CLUSTER, level=LEVEL_3_0 - 1)
 @pytest.mark.parametrize(("rule", "port"), list(product((*RULES, "public"), (*BYPASSES, *HARMLESS[:4]))))
 def test_the_upgrade_lists_every_port_that_it_closes(rule, port):
     before = store(build(rule, port), OLD_CLUSTER)
-    steps = list_upgrade_steps([service_to_json(before.services["wiki"], before, version=(1, 47))])
+    service = parse_service(service_to_json(before.services["wiki"], before, version=(1, 47)))
+    found = find_upgrade_steps(OldCluster(services=[service]))
+    steps = [finding for step, findings in found.items() if "ports" in step.title for finding in findings]
     assert bool(steps) == (rule in RULES and port in BYPASSES)
     if steps:
         assert not is_closed(before)

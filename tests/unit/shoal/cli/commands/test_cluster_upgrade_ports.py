@@ -6,7 +6,7 @@ import pytest
 
 from shoal.cli.commands.cluster import cluster_upgrade
 from shoal.cli.session import Session
-from shoal.client.upgrade_steps import UpgradeStep
+from shoal.client.upgrade_steps import Finding
 from shoal_common.api.labels import OPEN_PORTS_LABEL
 from tests.unit.shoal.cli.test_prompts import Keyboard, Screen
 
@@ -42,7 +42,7 @@ def test_the_offer(typed, flag, earlier, is_kept):
     out, stdin = (StringIO(), BytesIO()) if typed is None else (Screen(), Keyboard(typed))
     session = Connected(host=None, tls=None, env={}, config_dir="", out=out, err=out, stdin=stdin)
     session.assume_yes = flag == "yes"
-    steps = [UpgradeStep("Ports", ("wiki",), ("wiki",))]
-    cluster_upgrade._offer_open_ports(session, steps, is_chosen=flag == "web-open-port")
+    findings = [Finding("Ports", ("wiki",), ("wiki",))]
+    cluster_upgrade._offer_open_ports(session, findings, is_chosen=flag == "web-open-port")
     assert swarm.labels == ({OPEN_PORTS_LABEL: "wiki"} if is_kept else {})
     assert ("web_open_port: true" in " ".join(out.getvalue().split())) == is_kept
