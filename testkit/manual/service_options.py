@@ -27,16 +27,25 @@ class _Row(NamedTuple):
     key: str
     default: str
     effect: str
-    teams: str
+    is_for_teams: bool
 
 
 def tabulate_options() -> str:
-    return format_table(("Flag", "Label", "Key", "Default", "Change", "Teams"), _iter_rows(OPTIONS))
+    rows = list(_iter_rows(OPTIONS))
+    table = format_table(
+        ("Flag", "Label", "Key", "Default", "Change"),
+        ((row.flag, row.label, row.key, row.default, row.effect) for row in rows),
+    )
+    *others, last = (row.flag for row in rows if not row.is_for_teams)
+    restricted = f"{', '.join(others)} and {last}"
+    return f"{table}\n\n[Team members](../guides/teams.md) can use all of them except {restricted}."
 
 
 def tabulate_container_options() -> str:
     """These options have no defaults of their own, and a change always replaces the tasks."""
-    rows = ((row.flag, row.label, row.key, row.teams) for row in _iter_rows(RUN_OPTIONS))
+    rows = (
+        (row.flag, row.label, row.key, "Yes" if row.is_for_teams else "No") for row in _iter_rows(RUN_OPTIONS)
+    )
     return format_table(("Flag", "Label", "Key", "Teams"), rows)
 
 
@@ -49,7 +58,7 @@ def _iter_rows(options: Iterable[Option]) -> Iterator[_Row]:
                 key=f"`{part.key or '.'.join(path).replace('-', '_')}`",
                 default=_describe_default(part),
                 effect=_EFFECTS[part.effect or option.effect or Effect.NEW_TASKS],
-                teams="Yes" if option.for_teams else "No",
+                is_for_teams=option.for_teams,
             )
 
 
