@@ -32,6 +32,7 @@ from manager.web.traffic import REPORT_DELAY, TrafficHistory
 from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.ids import Id
 from shoal_common.api.network.traffic_checks import CheckResult, ProbePeers, TrafficCheck, VisitRoute
+from shoal_common.api.services.progress import STABILITY_PERIOD
 from shoal_common.api.specs import SECOND
 from shoal_common.api.stacks.deployments import SITE_DOWN, VISIT_FAILED, Deployment, DeploymentState
 
@@ -122,7 +123,7 @@ def require_evidence(
         evidence.healthy_at, evidence.after = healthy_at, {}
     if healthy_at < inf:
         review.probe_mesh()
-        review.visit_routes(traffic)
+        review.visit_routes(traffic, timers.healthy_since)
     if review.is_waiting and deployment.state is DeploymentState.SUCCESSFUL:
         deployment = replace(stored, deadline=0)
     return replace(step, deployment=review.apply(deployment), wake_at=min(step.wake_at, review.wake_at))
@@ -237,12 +238,16 @@ class _Review:
         in_turn = filter(None, chain.from_iterable(zip_longest(*by_service)))
         return [*dict.fromkeys(in_turn)][:MAX_PROBES]
 
-    def visit_routes(self, traffic: TrafficHistory) -> None:
+    def visit_routes(self, traffic: TrafficHistory, healthy_since: Mapping[str, float]) -> None:
         """Wait for the routes that are expected to work, and note those that fail."""
         snapshot, deployment, evidence = self._snapshot, self._deployment, self._evidence
         awaited, failing = {*evidence.expected, *(evidence.before or ())}, dict[str, str]()
         if not evidence.after.keys() & awaited and any(route.address in awaited for route in self.routes):
-            begins_at = evidence.healthy_at + visits.get_handover_delay(snapshot, deployment)
+            handovers = (
+                healthy_since[name] + visits.get_handover_delay(snapshot, deployment, name)
+                for name in deployment.services
+            )
+            begins_at = max(handovers, default=evidence.healthy_at + STABILITY_PERIOD)
             if self._now < begins_at:
                 self.is_waiting, self.wake_at = True, min(self.wake_at, begins_at)
                 return

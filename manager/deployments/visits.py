@@ -105,16 +105,15 @@ def find_earlier_record(snapshot: Snapshot, deployment: Deployment) -> Deploymen
 
 
 # -- after it ------------------------------------------------------------------------------------------------
-def get_handover_delay(snapshot: Snapshot, deployment: Deployment) -> float:
-    """Return the seconds after the services became healthy in which the previous version may still answer."""
-    if snapshot.revisions[deployment.id].summary.files:
+def get_handover_delay(snapshot: Snapshot, deployment: Deployment, name: str) -> float:
+    """Return the seconds after a service became healthy in which its previous version may still answer."""
+    tasks = snapshot.tasks_of(deployment.services[name]).values()
+    running = [task for task in tasks if task.state is TaskState.RUNNING]
+    has_new_files = name in snapshot.revisions[deployment.id].summary.files
+    # A later task has started only after the files arrived.
+    if has_new_files and any(task.created_at <= deployment.created_at for task in running):
         return CODE_CACHE_PERIOD
-    has_old_task = any(
-        task.state is TaskState.RUNNING and not task.is_desired
-        for key in deployment.services.values()
-        for task in snapshot.tasks_of(key).values()
-    )
-    return PROPAGATION_DELAY if has_old_task else STABILITY_PERIOD
+    return STABILITY_PERIOD if all(task.is_desired for task in running) else PROPAGATION_DELAY
 
 
 def get_confirmation_period(

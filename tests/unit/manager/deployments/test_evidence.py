@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.queries.services.verdicts import is_proven
+from manager.releases.facts import CODE_CACHE_PERIOD
 from node_agent.docker_api.resources.stacks.stack_revisions import deployment_to_json
 from shoal_common.api.commands import CreateSecret
 from shoal_common.api.errors import FeatureLevelTooLow, InvalidValue, Unavailable
@@ -28,6 +29,7 @@ from testkit.assertions import mentions
 from tests.remedies.admission import of_service, status
 from tests.unit.manager.deployments.rig import service, with_rig
 from tests.unit.manager.deployments.test_docker_runs import deploy as deploy_with_docker
+from tests.unit.manager.deployments.test_file_deliveries import EDIT, deployed, mounting
 from tests.unit.manager.deployments.test_update_errors import start
 
 pytestmark = pytest.mark.slow
@@ -161,6 +163,17 @@ async def test_good_release_takes_two_visits_and_hardly_longer(rig, case):
     rig.check_traffic = None
     await rig.change_leader()
     assert checked < await time_release(rig, *define("v3")) + 0.1
+
+
+@pytest.mark.parametrize("case", ["kept task", "new task"])
+@with_rig
+async def test_visit_waits_for_a_code_cache_only_in_a_task_that_has_seen_the_old_files(rig, case):
+    nodes = await launch(rig, site("v1"))
+    async with deployed(rig):
+        nodes.visits.clear()
+        took = await time_release(rig, mounting("web", "v1" if case == "kept task" else "v2"), trees=(EDIT,))
+        assert (nodes.visits, rig.states[-1]) == (["a.test/"] * 2, "successful")
+        assert (took >= CODE_CACHE_PERIOD) == (case == "kept task"), took
 
 
 @with_rig
