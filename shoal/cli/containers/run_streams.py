@@ -14,14 +14,13 @@ from shoal.cli.containers.attach import AttachOptions, exit_code_for_start_error
 from shoal.cli.session import Session
 from shoal.client.connection.client import get_or_none
 from shoal.client.errors import ApiError, CliError
-from shoal.client.waiting import Pace, Waiter
+from shoal.client.waiting import QUICK, Waiter
 from shoal.deploy.deployed import TERMINAL_STATES, ProjectTask
 from shoal_common.api.services.start_on_attach import KILL_ON_DISCONNECT
 from shoal_common.text.escape import escape_control_chars
 
 _EXIT_NOT_RUN = 125
 """Exit code if the command did not run, as in `docker run`."""
-_POLL_INTERVAL = 0.1
 _REPORT_INTERVAL = 3.0
 """Seconds between checks for why the container has not started."""
 _NOT_HELD_STATUSES = (404, 409)
@@ -91,7 +90,7 @@ def _check_started(session: Session, task: ProjectTask) -> bool:
 def _poll_task(session: Session, service_id: str, *, quiet: bool) -> Iterator[ProjectTask]:
     """Yield the job's task again and again, and report why it is waiting."""
     report_at, last_reason = time.monotonic() + _REPORT_INTERVAL, ""
-    waiter = Waiter(session, pace=Pace.every(_POLL_INTERVAL))
+    waiter = Waiter(session, pace=QUICK)
     while True:
         reason = ""
         for task in waiter.poll(lambda: session.client.list("/tasks", {"service": [service_id]})):

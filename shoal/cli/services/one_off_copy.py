@@ -13,10 +13,10 @@ from shoal.client.connection.client import Json
 from shoal.client.flags.parser import Flags
 from shoal_common.api.services.replicas import AUTO_REMOVE, CONTAINER_NAME_LABEL, RUN_SOURCE
 from shoal_common.api.services.service_options import OPTIONS, Inheritor, iter_uninherited_options
-from shoal_common.api.services.templates import TemplateContext, TemplateError, expand_template
 from shoal_common.template.escaping import escape_template
-from shoal_common.template.values import Struct
 from stack_specs.names import NAMESPACE_LABEL
+lazy from shoal_common.api.services.templates import TemplateContext, TemplateError, expand_template
+lazy from shoal_common.template.values import Struct
 
 _PROXY_LABEL = re.compile(r"traefik\..*|caddy(_\d+)?(\..*)?", re.IGNORECASE)
 _ACTION = re.compile(r"\{\{[^{}$]*\}\}")
@@ -66,11 +66,11 @@ def _select_options(options: Json) -> Json:
 def _bind_to_service(text: str, service: Json) -> str:
     """Expand the placeholders that describe the service, which would otherwise describe the job."""
     spec = service["Spec"]
-    fields = Struct({"ID": service["ID"], "Name": spec["Name"], "Labels": spec["Labels"]})
-    context = TemplateContext(data={"Service": fields})
 
     def expand(action: re.Match[str]) -> str:
         if ".Service" in action[0]:
+            fields = Struct({"ID": service["ID"], "Name": spec["Name"], "Labels": spec["Labels"]})
+            context = TemplateContext(data={"Service": fields})
             with suppress(TemplateError):  # the node expands the others
                 return escape_template(expand_template(action[0], context, where="service"))
         return action[0]
