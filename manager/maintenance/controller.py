@@ -39,6 +39,10 @@ def _get_active_operation(snapshot: Snapshot) -> Maintenance | None:
     return operation if has_current else None
 
 
+def _get_upgrading_node(operation: Maintenance) -> Id:
+    return operation.upgrade.current if operation.upgrade else ""
+
+
 class MaintenanceController:
     def __init__(
         self,
@@ -62,16 +66,19 @@ class MaintenanceController:
         step, started_at = None, 0.0
         while True:
             snapshot, now = self._store.snapshot, self._clock.monotonic()
+            has_moved_on = False
             with self.stall_detector.track_pass():
                 if (operation := _get_active_operation(snapshot)) is not None:
                     if step != (operation.id, operation.step):
                         step, started_at = (operation.id, operation.step), now
-                    await self._reconcile(snapshot, operation, elapsed=now - started_at)
+                    has_moved_on = await self._reconcile(snapshot, operation, elapsed=now - started_at)
             del snapshot  # the wait can last for months, and would keep this version of the store in memory
-            await self._clock.sleep(PASS_INTERVAL)
+            if not has_moved_on:
+                await self._clock.sleep(PASS_INTERVAL)
             await self._store.latest.wait_until(lambda snapshot: _get_active_operation(snapshot) is not None)
 
-    async def _reconcile(self, snapshot: Snapshot, operation: Maintenance, *, elapsed: float) -> None:
+    async def _reconcile(self, snapshot: Snapshot, operation: Maintenance, *, elapsed: float) -> bool:
+        """Return True if an upgrade has finished or selected a node, so that more work is due."""
         view, is_overdue = self._get_view(), elapsed * SECOND > operation.timeout
         if operation.upgrade is None:
             plan = plan_reboot(snapshot, operation, view, is_overdue=is_overdue)
@@ -82,7 +89,7 @@ class MaintenanceController:
         for node_id, order in plan.orders.items():
             self._send_order(node_id, order)
         if not await try_commit((*store_operation(snapshot, after), *plan.changes), self._proposer):
-            return
+            return False
         if after.has_ended:
             log.info("%s %s", after.noun, after.state)
         elif (after.state, after.node_id, after.message) != (
@@ -100,3 +107,4 @@ class MaintenanceController:
         if plan.transfer_leadership:
             with suppress(Unavailable):
                 await self._transfer_leadership()
+        return _get_upgrading_node(after) != _get_upgrading_node(operation)

@@ -7,9 +7,13 @@ from manager.controlapi.cluster.maintenance import list_managers
 from manager.diagnostics.checks.cluster.maintenance import check_maintenance
 from manager.dispatcher.nodes import restart_grace_period
 from manager.loops.features import plan_feature_level
+from manager.maintenance.controller import PASS_INTERVAL, MaintenanceController
 from manager.maintenance.reboot import find_reboot_obstacle
 from manager.maintenance.rolling import LeaderView, find_node_blocker, store_operation
 from manager.maintenance.upgrade import MAX_CONCURRENT_PREPARATIONS, find_upgrade_obstacle, plan_upgrade
+from manager.store.store import Store
+from shoal_common.aio.clock import ManualClock
+from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put
 from shoal_common.api.commands import CancelMaintenance, CancelUpgrade, RebootNodes, UpgradeCluster
 from shoal_common.api.errors import Conflict, FailedPrecondition
@@ -23,6 +27,7 @@ from shoal_common.api.operations.upgrades import (
 )
 from shoal_common.api.states import NODE_TOO_OLD_MESSAGE
 from testkit.assertions import mentions, raises_code
+from testkit.fakes.memory_proposer import MemoryProposer
 from tests.unit.manager.maintenance.test_reboot import RebootWorld
 
 PACKAGE = Package(version="1.10.0", build_id="new", feature_level=FEATURE_LEVEL + 1, sha256="0" * 64)
@@ -97,6 +102,31 @@ def test_followers_go_first_then_the_leader_then_the_workers(managers, order):
     world.upgrade()
     assert world.find("upgrade_in_progress")
     assert (world.run(), world.switched, list(world.operation.done)) == ("completed", order, order)
+
+
+async def test_the_next_node_is_switched_without_a_pause():
+    world, clock, store, orders = UpgradeWorld(), ManualClock(), Store(), []
+    world.upgrade()
+    world.run_until_switched(1)
+    world.step()
+    assert (world.operation.upgrade.current, world.get_state("n2")) == ("n2", ("new", "settled"))
+    proposer, voters = MemoryProposer(store, clock), list_managers(world.now)
+    objects = (world.now.cluster, *world.now.nodes.values())
+    await proposer.propose([Put(object=replace(item, version=0)) for item in objects])
+    view = LeaderView(
+        leader_id="n1", voters=voters, replicating=voters, has_heartbeat=bool, is_network_ready=bool
+    )
+    controller = MaintenanceController(
+        store,
+        proposer,
+        clock,
+        get_view=lambda: view,
+        transfer_leadership=None,
+        send_order=lambda node_id, order: orders.append((node_id, order.action)),
+    )
+    async with background(controller.run):
+        await clock.advance(PASS_INTERVAL / 2)
+        assert orders == [("n3", UpgradeAction.SWITCH)]
 
 
 def test_a_node_that_cannot_prepare_halts_the_upgrade_before_any_restart():
