@@ -164,7 +164,7 @@ def _find_servers_without_restart(cluster: OldCluster) -> Iterator[Finding]:
 
 
 def _find_contested_directories(cluster: OldCluster) -> Iterator[Finding]:
-    guessed, shared, moved = [], [], []
+    guessed, shared, moved = [], [], list[str]()
     for service in (service for service in cluster.services if service.is_replicated):
         database = recognize_database(service.container)
         for directory in database.list_directories(Protection.EXCLUSIVE_DIRECTORY):
