@@ -18,7 +18,8 @@ from worker.engines.docker.client import EngineClient
 from worker.engines.docker.responses import EngineResponse
 
 _MASKING_LABELS = (SECRET_VARIABLES_LABEL, DEFAULT_DRIVER_LABEL)
-_SAFE_PS_ARGS = ("", "-ef", "-efww", "aux", "auxww")
+SAFE_PS_OPTIONS = frozenset({"", "-e", "-ef", "-efww", "ax", "aux", "-aux", "auxww"})
+"""The options of `top` that show no environment. Many others do, such as `e` and `-o environ`."""
 
 
 def is_inspection(request: EngineRequest) -> bool:
@@ -52,7 +53,7 @@ def mask_inspection(reply: EngineResponse) -> EngineResponse:
 async def check_process_listing(request: EngineRequest, client: EngineClient) -> None:
     """Raise Forbidden for options of `top` with which ps might print secret variables, as `e` does."""
     if not _is_container_request(request, "top") or all(
-        value in _SAFE_PS_ARGS for name, value in request.query.pairs if name == "ps_args"
+        value in SAFE_PS_OPTIONS for name, value in request.query.pairs if name == "ps_args"
     ):
         return
     reply = await client.request("GET", f"{request.path.rpartition('/')[0]}/json")

@@ -27,6 +27,7 @@ from node_agent.docker_api.http.messages import (
 from node_agent.docker_api.http.routing import Route
 from node_agent.docker_api.passthrough.remote_containers import RemoteContainers
 from node_agent.docker_api.passthrough.scoped_proxy import ALLOWED_CONTAINER_REQUESTS, ALLOWED_EXEC_REQUESTS
+from node_agent.docker_api.passthrough.secret_masks import SAFE_PS_OPTIONS
 from node_agent.docker_api.resources.cluster.system import SystemHandlers
 from node_agent.docker_api.resources.requests import convert_json
 from node_agent.docker_api.teams.own_teams import team_labels
@@ -53,8 +54,6 @@ _VISIBLE_INFO_FIELDS = (
 )
 """`docker info` fields that team members can see."""
 _VISIBLE_SWARM_FIELDS = ("NodeID", "LocalNodeState", "ControlAvailable", "Error", "Nodes", "Managers")
-_PLAIN_PS_OPTIONS = frozenset({"", "-e", "-ef", "ax", "aux", "-aux"})
-"""Many others make `ps` print the environment, such as `e` and `-o environ`."""
 _NODE_OBJECT_PATHS = ("/images/{name:*}/json", "/plugins/{name:*}/json")
 
 
@@ -128,7 +127,7 @@ class TeamContainerHandlers:
         """List a container's processes. The engine gets only the options that were checked."""
         options = request.query.get("ps_args")
         await self._swarm.authorize_container_read(request.params["id"])
-        if options not in _PLAIN_PS_OPTIONS:
+        if options not in SAFE_PS_OPTIONS:
             await self._swarm.authorize_container_access(request.params["id"])
         return await self._route_to_container(
             request, EnginePassthrough(query=urlencode({"ps_args": options}))

@@ -10,6 +10,7 @@ from unittest.mock import MagicMock
 import pytest
 from aiohttp import ClientSession
 
+from node_agent.docker_api.passthrough.secret_masks import SAFE_PS_OPTIONS
 from shoal.client.connection.endpoint import parse_endpoint
 from shoal.console.api_allowlist import is_allowed_read
 from shoal.console.api_client import DaemonClient
@@ -151,7 +152,7 @@ async def test_container_reveals_its_environment_only_to_those_who_can_exec(tmp_
 
 async def test_viewer_lists_processes_and_deployer_chooses_the_options(tmp_path):
     async with access_rig(tmp_path) as rig:
-        for user, options in ((VIEWER, ""), (VIEWER, "aux"), (DEPLOYER, "eww")):
+        for user, options in (*((VIEWER, safe) for safe in SAFE_PS_OPTIONS), (DEPLOYER, "eww")):
             assert (await rig.send(user, "GET", f"/containers/{SHOP.container}/top?ps_args={options}"))[
                 0
             ] == 200
