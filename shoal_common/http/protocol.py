@@ -6,9 +6,10 @@ could disagree about where a request ends (RFC 9112, sections 6 and 11.2).
 
 import re
 from collections.abc import Iterable
-from functools import lru_cache
 from http import HTTPStatus
 from typing import NamedTuple, Protocol
+
+from shoal_common.http.chunked import join_complete_chunks
 
 MAX_HEAD_BYTES = 1024 * 1024
 """Same limit as Go. Build requests carry their arguments and labels in the target, and credentials for many
@@ -295,9 +296,6 @@ class UntilEof:
         pass
 
 
-_MAX_SIZE_LINE_BYTES = 18
-
-
 class Chunked:
     """Chunked transfer coding (RFC 9112, section 7.1). Extensions and trailers are ignored."""
 
@@ -320,9 +318,9 @@ class Chunked:
                 self._at_end_of_chunk = not self._remaining
                 parts.append(part)
             elif not (self._at_end_of_chunk or self._in_trailers) and (
-                chunks := _consume_complete_chunks(buffer)
+                payload := _consume_complete_chunks(buffer)
             ):
-                parts += chunks
+                parts.append(payload)
             elif not self._consume_line(buffer):
                 break
         if eof and not self.done:
@@ -354,26 +352,11 @@ class Chunked:
         return True
 
 
-def _consume_complete_chunks(buffer: bytearray) -> list[bytes]:
-    """Remove all complete chunks from the buffer and return their payloads.
-
-    Fast path for engine logs, which have one chunk per line and arrive in bursts.
-    """
-    chunks, offset, size = [], 0, len(buffer)
-    while (start := buffer.find(b"\r\n", offset, offset + _MAX_SIZE_LINE_BYTES) + 2) > 1:
-        end = start + _parse_chunk_size(bytes(buffer[offset : start - 2]))
-        if end == start or end + 2 > size or buffer[end : end + 2] != b"\r\n":
-            break
-        chunks.append(bytes(buffer[start:end]))
-        offset = end + 2
-    del buffer[:offset]
-    return chunks
-
-
-@lru_cache(maxsize=1024)
-def _parse_chunk_size(line: bytes) -> int:
-    """Return the chunk size, or 0 for the last chunk and for any line that is not a bare size."""
-    return int(line, 16) if re.fullmatch(rb"[0-9A-Fa-f]{1,15}", line) else 0
+def _consume_complete_chunks(buffer: bytearray) -> bytes:
+    """Remove all complete chunks from the buffer and return their payload."""
+    payload, size = join_complete_chunks(buffer)
+    del buffer[:size]
+    return payload
 
 
 def _consume_bytes(buffer: bytearray, size: int) -> bytes:

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Self
 
+from shoal_common.http.chunked import join_complete_chunks
+
 MAX_LINE_BYTES = 65536
 MAX_HEADERS = 200
 _NO_RESPONSE = "connection closed without a response"
@@ -52,6 +54,10 @@ class Body:
         if self.finished:
             return b""
         if self._chunked and self._remaining == 0:
+            payload, size = join_complete_chunks(self._stream.peek())
+            if payload:
+                self._stream.read(size)
+                return payload
             self._read_chunk_header()
             if self.finished:
                 return b""

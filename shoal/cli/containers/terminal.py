@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from shoal.cli.containers.detach_keys import DetachKeyFilter
-from shoal.client.connection.client import iter_frames
+from shoal.client.connection.client import iter_output
 from shoal.client.connection.http import Response
 from shoal.client.errors import CliError
 
@@ -96,7 +96,7 @@ def copy_output(response: Response, *, framed: bool) -> None:
     `framed` demultiplexes the two streams, as required when there is no TTY.
     """
     if framed:
-        for stream, chunk in iter_frames(response):
+        for stream, chunk in iter_output(response):
             _write_output(2 if stream == 2 else 1, chunk)
         return
     while chunk := response.read1():

@@ -10,12 +10,14 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, cycle, groupby
+from itertools import cycle, groupby
+from operator import attrgetter
 from threading import Lock
 from typing import NamedTuple
 
 from shoal.cli.project.streams import merge_streams
 from shoal.cli.session import Session
+from shoal.client import log_decoder
 from shoal.client.connection.client import Client, Json, get_or_none, iter_frame_batches, iter_frames
 from shoal.client.errors import CliError
 from shoal.client.log_decoder import NODE_ID_KEY, TASK_ID_KEY, LineAssembler, parse_log_context
@@ -72,6 +74,11 @@ class LogLine(NamedTuple):
     """Empty if it was not requested. Like `task_id`, it is unknown for a service with a TTY."""
 
 
+type LogBatches = Iterator[Sequence[LogLine]]
+"""Lines that arrive together stay together, because a thread switch and a write for each would dominate."""
+_get_origin = attrgetter("service", "slot", "label", "stream")
+
+
 class LogPosition:
     """Records how far followed logs were printed, so that a final read can print the rest.
 
@@ -83,21 +90,26 @@ class LogPosition:
         self._printed: dict[tuple[str, str, int], tuple[bytes, int]] = {}
         self._lock, self._is_following = Lock(), True
 
-    def record(self, lines: Iterable[LogLine]) -> Iterator[LogLine]:
+    def record(self, batches: LogBatches) -> LogBatches:
         """Yield the followed lines, until another thread starts the final read."""
-        for line in lines:
+        for lines in batches:
             with self._lock:
                 if not self._is_following:
                     return
-                key = line.service, line.task_id, line.stream
-                timestamp, count = self._printed.get(key, (b"", 0))
-                self._printed[key] = line.timestamp, count + 1 if line.timestamp == timestamp else 1
-                yield line  # with the lock held, so that the final read waits until it is printed
+                for line in lines:
+                    key = line.service, line.task_id, line.stream
+                    timestamp, count = self._printed.get(key, (b"", 0))
+                    self._printed[key] = line.timestamp, count + 1 if line.timestamp == timestamp else 1
+                yield lines  # with the lock held, so that the final read waits until they are printed
 
-    def skip_printed(self, lines: Iterable[LogLine]) -> Iterator[LogLine]:
+    def skip_printed(self, batches: LogBatches) -> LogBatches:
         """Yield the lines of the final read that `record` has not yielded."""
         with self._lock:
             self._is_following = False
+        for lines in batches:
+            yield [*self._select_unprinted(lines)]
+
+    def _select_unprinted(self, lines: Iterable[LogLine]) -> Iterator[LogLine]:
         for line in lines:
             key = line.service, line.task_id, line.stream
             timestamp, count = self._printed.get(key, (b"", 0))
@@ -112,7 +124,7 @@ def show_logs(
     project: DeployedProject,
     targets: Sequence[ProjectTarget],
     options: LogOptions,
-    select: Callable[[Iterable[LogLine]], Iterator[LogLine]] = iter,
+    select: Callable[[LogBatches], LogBatches] = iter,
 ) -> None:
     """Print the log lines that `select` yields. With `follow`, continue until the streams end."""
     by_service: dict[str, set[str]] = {}
@@ -130,20 +142,21 @@ def show_logs(
     readers = [
         partial(_stream_service_logs, project.services[name], name, options, replaced) for name in by_service
     ]
-    for line in select(merge_streams(session, readers)):
-        slots = by_service[line.service]
-        # The API cannot filter logs by slot, so filter client-side.
-        if "" not in slots and line.slot not in slots:
-            continue
-        prefix = ""
-        if options.show_prefix:
-            name = f"{line.service}-{line.slot}" if line.slot else line.service
-            width = max(width, len(name))
-            name += f" ({line.label})" if line.label else ""
-            prefix = f"{escape_control_chars(name):<{width}}  | "
-            if use_color:
-                prefix = f"\x1b[{colors[line.service]}m{prefix}\x1b[0m"
-        _write_line(session, line, prefix)
+    for lines in select(merge_streams(session, readers)):
+        for (service, slot, label, stream), group in groupby(lines, _get_origin):
+            slots = by_service[service]
+            # The API cannot filter logs by slot, so filter client-side.
+            if "" not in slots and slot not in slots:
+                continue
+            prefix = ""
+            if options.show_prefix:
+                name = f"{service}-{slot}" if slot else service
+                width = max(width, len(name))
+                name += f" ({label})" if label else ""
+                prefix = f"{escape_control_chars(name):<{width}}  | "
+                if use_color:
+                    prefix = f"\x1b[{colors[service]}m{prefix}\x1b[0m"
+            _write_lines(session, stream, [line.text for line in group], prefix)
 
 
 def _fetch_replaced_task_ids(
@@ -198,7 +211,7 @@ def print_log_tail(session: Session, task: Json, name: str, count: int) -> None:
         else:
             lines = [(stream, line) for stream, frame in iter_frames(response) for line in frame.splitlines()]
         for stream, text in [*_shorten_stack_traces(lines)][-count:]:
-            _write_line(session, LogLine(name, "", stream, text + b"\n"), f"{escape_control_chars(name)}  | ")
+            _write_lines(session, stream, [text + b"\n"], f"{escape_control_chars(name)}  | ")
 
 
 def _shorten_stack_traces(lines: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
@@ -210,24 +223,24 @@ def _shorten_stack_traces(lines: Iterable[tuple[int, bytes]]) -> Iterator[tuple[
         yield from run
 
 
-def _write_line(session: Session, line: LogLine, prefix: str) -> None:
-    """Print a log line, escaping control characters on a terminal."""
-    target = session.err if line.stream == 2 else session.out
+def _write_lines(session: Session, stream: int, lines: Sequence[bytes], prefix: str) -> None:
+    """Print log lines with a single write, escaping control characters on a terminal."""
+    target = session.err if stream == 2 else session.out
     if target.isatty():
-        text = line.text.decode("utf-8", "replace").rstrip("\r\n")
-        target.write(prefix + escape_control_chars(text, keep="\t") + "\n")
+        texts = (line.decode("utf-8", "replace").rstrip("\r\n") for line in lines)
+        target.write("".join(prefix + escape_control_chars(text, keep="\t") + "\n" for text in texts))
         target.flush()
         return
     # Flush the text layer before writing to the underlying buffer.
     target.flush()
-    target.buffer.write(prefix.encode() + line.text)
+    target.buffer.write(prefix.encode().join([b"", *lines]))
     target.flush()
     session.flush()
 
 
 def _stream_service_logs(
     service: Json, name: str, options: LogOptions, replaced: Collection[str], client: Client
-) -> Iterator[LogLine]:
+) -> LogBatches:
     """Yield a service's log lines, excluding those of `replaced` tasks."""
     has_tty = bool(service["Spec"]["TaskTemplate"]["ContainerSpec"].get("TTY"))
     query: dict[str, object] = {"stdout": True, "stderr": True, "tail": options.tail, **options.time_range}
@@ -250,23 +263,23 @@ def _stream_service_logs(
             while chunk := response.read1():
                 # The last element may be a partial line.
                 *lines, pending = (pending + chunk).split(b"\n")
-                for text in lines:
-                    yield LogLine(name, "", 1, text + b"\n")
+                yield [LogLine(name, "", 1, text + b"\n") for text in lines]
             if pending:
-                yield LogLine(name, "", 1, pending + b"\n")
+                yield [LogLine(name, "", 1, pending + b"\n")]
             return
         assembler = LineAssembler(has_timestamps=has_timestamps)
         slots, labels = _SlotCache(client, service), _LabelCache(client, service)
-        complete = (
-            (stream, assembler.add(stream, frame))
-            for frames in iter_frame_batches(response)
-            for stream, frame in frames
-        )
-        for stream, line in chain(complete, assembler.flush()):
-            if line is not None and (task_id := line.details[TASK_ID_KEY]) not in replaced:
-                text = line.timestamp + b" " + line.text if options.timestamps else line.text
-                slot, label = slots.lookup(line.context), labels.lookup(task_id)
-                yield LogLine(name, slot, stream, text, label, task_id, line.timestamp)
+
+        def attribute(lines: Iterable[tuple[int, log_decoder.LogLine | None]]) -> Iterator[LogLine]:
+            for stream, line in lines:
+                if line is not None and (task_id := line.details[TASK_ID_KEY]) not in replaced:
+                    text = line.timestamp + b" " + line.text if options.timestamps else line.text
+                    slot, label = slots.lookup(line.context), labels.lookup(task_id)
+                    yield LogLine(name, slot, stream, text, label, task_id, line.timestamp)
+
+        for frames in iter_frame_batches(response):
+            yield [*attribute((stream, assembler.add(stream, frame)) for stream, frame in frames)]
+        yield [*attribute(assembler.flush())]
 
 
 class _LabelCache:

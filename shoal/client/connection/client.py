@@ -12,6 +12,8 @@ import json
 import re
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, NoReturn, Protocol
 lazy import ssl
 
@@ -325,6 +327,13 @@ def iter_frames(response: StreamingResponse) -> Iterator[tuple[int, bytes]]:
     """
     for batch in iter_frame_batches(response):
         yield from batch
+
+
+def iter_output(response: StreamingResponse) -> Iterator[tuple[int, bytes]]:
+    """Like `iter_frames`, but join the consecutive frames of a stream that arrive together."""
+    for batch in iter_frame_batches(response):
+        for stream, frames in groupby(batch, itemgetter(0)):
+            yield stream, b"".join(payload for _, payload in frames)
 
 
 def iter_frame_batches(response: StreamingResponse) -> Iterator[list[tuple[int, bytes]]]:

@@ -9,7 +9,7 @@ from shoal.cli.containers import terminal
 from shoal.cli.containers.resolve_target import inspect_container
 from shoal.cli.framework.command import Command, Names
 from shoal.cli.session import Session
-from shoal.client.connection.client import Json, get_or_none, iter_frames
+from shoal.client.connection.client import Json, get_or_none, iter_output
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import SWITCH, TEXT, Flag, Flags, ParsedArguments
 from shoal.client.flags.timestamps import parse_time_range
@@ -69,7 +69,7 @@ def _logs(session: Session, parsed: ParsedArguments) -> None:
             terminal.copy_output(response, framed=False)
         else:
             is_empty = True
-            for stream, chunk in iter_frames(response):
+            for stream, chunk in iter_output(response):
                 is_empty = False
                 _write_log_chunk(session, stream, chunk)
             if is_empty and not flags.has_any("since", "until") and flags.text("tail") != "0":

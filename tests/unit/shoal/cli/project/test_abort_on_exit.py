@@ -1,5 +1,7 @@
 """A test run succeeds only if one of its own containers started and exited with 0."""
 
+from itertools import batched
+
 import pytest
 
 from shoal.cli.project import abort_on_exit
@@ -126,5 +128,7 @@ def test_interrupted_run_is_a_failure(shoal, monkeypatch, flags):
 def test_final_read_prints_each_remaining_line_once(followed, rotated):
     lines = [LogLine("tests", "1", 1, b"%d" % n, timestamp=b"%d" % at) for n, at in enumerate((1, 2, 2, 3))]
     position = LogPosition()
-    assert [*position.record(lines[:followed]), *position.skip_printed(lines[rotated:])] == lines
-    assert not [*position.record(lines[followed:])]
+    printed = [*position.record(batched(lines[:followed], 2, strict=False))]
+    printed += position.skip_printed(batched(lines[rotated:], 2, strict=False))
+    assert [line for batch in printed for line in batch] == lines
+    assert not [*position.record(iter([lines[followed:]]))]

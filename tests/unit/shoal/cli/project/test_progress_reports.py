@@ -61,7 +61,9 @@ def test_log_of_a_failed_task_shows_the_error_above_a_long_stack_trace(
     session.client.stream = lambda _, query: nullcontext(log[-query["tail"] :])
     monkeypatch.setattr(logs, "iter_frames", lambda lines: [(2, line.encode()) for line in lines])
     shown = []
-    monkeypatch.setattr(logs, "_write_line", lambda _, line, __: shown.append(line.text.decode().strip()))
+    monkeypatch.setattr(
+        logs, "_write_lines", lambda _, __, lines, ___: shown.append(lines[0].decode().strip())
+    )
     failures._print_task_log(session, MagicMock(task="t1"), "web")
     trace = [*[frame.strip()] * 3, "(77 more stack frames)"]
     assert shown == [*["starting"] * 6, "Cannot find module", "Require stack:", *trace, *["details"] * 8]

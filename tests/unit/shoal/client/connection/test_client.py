@@ -20,7 +20,7 @@ from shoal.cli.commands.events import format_event
 from shoal.cli.framework.command import CommandGroup
 from shoal.cli.main import RootCommand, create_session, run
 from shoal.client import log_decoder
-from shoal.client.connection.client import Client, iter_frames, iter_json_stream, percent_encode
+from shoal.client.connection.client import Client, iter_frames, iter_json_stream, iter_output, percent_encode
 from shoal.client.connection.contexts import Context, ContextStore
 from shoal.client.connection.endpoint import TlsConfig, parse_endpoint, resolve_endpoint
 from shoal.client.connection.http import HttpError
@@ -180,6 +180,22 @@ def test_frames_are_put_together_however_they_are_cut() -> None:
     said = b"\1\0\0\0\0\0\0\2hi" + b"\2\0\0\0\0\0\0\0" + b"\1\0\0\0\0\0\0\5there"
     for cut in range(1, len(said)):
         assert list(iter_frames(Arriving(said[:cut], said[cut:]))) == [(1, b"hi"), (2, b""), (1, b"there")]
+
+
+def test_frames_of_one_stream_that_arrive_together_are_joined_in_order() -> None:
+    a, b, c, d = (bytes([stream, 0, 0, 0, 0, 0, 0, 1]) + b"x" for stream in (1, 1, 2, 1))
+    assert list(iter_output(Arriving(a + b + c + d, a))) == [(1, b"xx"), (2, b"x"), (1, b"x"), (1, b"x")]
+
+
+def test_chunks_that_arrive_together_are_read_at_once() -> None:
+    raw = b"3\r\na\r\n\r\n" * 100 + b"0\r\n\r\n"
+    assert [*iter(body(raw, chunked=True).read1, b"")] == [b"a\r\n" * 100]
+    for size in range(1, 20):
+        stream = io.BufferedReader(io.BytesIO(raw + b"next"), size)
+        assert (Body(stream, length=None, chunked=True).read(), stream.read()) == (b"a\r\n" * 100, b"next")
+    for end in range(len(raw) - 20, len(raw)):
+        with pytest.raises(HttpError):
+            body(raw[:end], chunked=True).read()
 
 
 class BreaksOff(socketserver.StreamRequestHandler):
