@@ -71,7 +71,7 @@ async def splice(client: AsyncConnection, engine: AsyncConnection) -> None:
 
 async def _pump(source: AsyncConnection, sink: AsyncConnection) -> None:
     try:
-        await relay_body(source, sink, UntilEof())
+        await relay_body(source, sink, UntilEof(), is_interactive=True)
     except PeerDisconnected:
         # `splice` is also notified, and stops the other direction.
         return

@@ -15,7 +15,7 @@ import uvloop
 
 from shoal_common.http.connection import AsyncConnection, HangupMonitor, PeerDisconnected
 from shoal_common.http.protocol import FixedLength, IncompleteBody, UntilEof
-from shoal_common.http.relay import relay_body
+from shoal_common.http.relay import MAX_PAUSE_NS, MIN_PAUSE_NS, TARGET_READ_SIZE, adjust_pause, relay_body
 from testkit.waits import WAIT_TIMEOUT
 
 SAID = bytes(range(256)) * 40_000
@@ -180,3 +180,29 @@ async def test_without_descriptors_all_is_read_and_written(line: Line) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     source.close()
     sink.close()
+
+
+@pytest.mark.slow
+@on_both_loops
+async def test_small_writes_are_spliced_unless_the_stream_is_interactive(line: Line) -> None:
+    source, sink = await line.wires()
+    before = open_descriptors()
+    for is_interactive in (True, False):
+        relay = asyncio.create_task(relay_body(source, sink, UntilEof(), is_interactive=is_interactive))
+        for number in range(100):
+            message = bytes([number]) * 1000
+            await line.say(message, ends=False)
+            assert await line.hear(len(message)) == message
+        assert (open_descriptors() == before) is is_interactive
+        await ended(relay)
+    source.close()
+    sink.close()
+
+
+@pytest.mark.parametrize("pause_ns", [MIN_PAUSE_NS, MAX_PAUSE_NS])
+@pytest.mark.parametrize("bytes_per_ns", [0.001, 0.5, 2, 10])
+def test_pause_settles_where_the_writer_does_not_block(pause_ns: int, bytes_per_ns: float) -> None:
+    socket_buffer = 208 * 1024
+    for _ in range(20):
+        pause_ns = adjust_pause(pause_ns, min(socket_buffer, int(pause_ns * bytes_per_ns)))
+    assert pause_ns == pytest.approx(min(MAX_PAUSE_NS, TARGET_READ_SIZE / bytes_per_ns), rel=0.01)
