@@ -82,9 +82,11 @@ def _parse_line(source: int, message: bytes) -> LogLine:
     """Split a message into its timestamp and text."""
     # Fast path for Docker's format. A regex is too slow for a million lines per second.
     if message[29:31] == b"Z ":
-        with suppress(ValueError):
+        try:
             timestamp = parse_utc_second(message[:19]) + int(message[20:29])
             return LogLine(source=source, timestamp=timestamp, line=message[31:])
+        except ValueError:  # `suppress` would take a third of the time
+            pass
     match = _TIMESTAMP.match(message)
     if match is not None:
         # Long lines are split at arbitrary points, so container output can resemble a timestamp.
