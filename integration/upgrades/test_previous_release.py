@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from integration.faults.rig import IMAGE, running
-from shoal.client.upgrade_steps import list_upgrade_steps
+from shoal.client.upgrade_steps import OldCluster, find_upgrade_steps, parse_service
 from shoal_common.api.features import FEATURE_LEVEL
 from testkit.cluster_rig import REPOSITORY, Cluster
 from testkit.commands import run
@@ -82,8 +82,9 @@ def test_upgrade_fails_no_request_and_restarts_no_container(cluster, tmp_path):
     containers = running(cluster)
     assert level(manager) < FEATURE_LEVEL
     wait_until(lambda: count_open_ports() == 2, what="both ports bypass the address restriction")
-    (step,) = list_upgrade_steps(manager.get("/services"))
-    assert step.lines == ("shop_wiki: port 8001 (wiki.test)", "shop_wiki: port 8002 (wiki.test)")
+    steps = find_upgrade_steps(OldCluster(services=[*map(parse_service, manager.get("/services"))]))
+    (closing,) = (finding for findings in steps.values() for finding in findings if finding.closed_services)
+    assert closing.objects == ["shop_wiki: port 8001 (wiki.test)", "shop_wiki: port 8002 (wiki.test)"]
 
     load = {"target": "/", "keep_alive_clients": 0, "one_shot_clients": 1, "pause": 0.2, "timeout": 30}
     with (
