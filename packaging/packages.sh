@@ -191,7 +191,7 @@ for group in ${groups:-node}; do
             SHOAL_NO_SERVICE_START=1 install keepalived
             ;;
         bench)
-            install wrk
+            install wrk nghttp2-client
             TEST_SERVERS="iperf3 nginx-light"
             install_test_servers
             ;;

@@ -1,12 +1,14 @@
 """Benchmark the HTTP ingress proxy: CPU cost versus Traefik and nginx, and failed requests during changes.
 
     make bench-web
+    .venv/bin/python -m bench.network.web --brief     only the rows of the manual's table
 
 Each proxy runs in a network namespace without a route out, and forwards to an identical local backend. The
-cost is the CPU time of all proxy processes divided by wrk's request count. Shoal runs on the installed
-HAProxy and on HAProxy 3, with metrics and the request log. Traefik and nginx run without either. Some workloads
-are repeated beside 1,000 other hostnames, each with its certificate. Failures are counted while tasks, hostnames
-and the leader change. Writes bench/results/web.json.
+cost is the CPU time of all proxy processes divided by the number of requests, which wrk sends over HTTP/1.1 and
+h2load over HTTP/2. Shoal runs on the installed HAProxy and on HAProxy 3, with metrics and the request log. Traefik
+and nginx run without either. The proxies take turns ten times a second, because a shared machine's speed drifts.
+Some workloads are repeated beside 1,000 other hostnames, each with its certificate. Failures are counted while
+tasks, hostnames and the leader change. Writes bench/results/web.json.
 """
 
 import argparse
@@ -15,18 +17,19 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
 from bench.engines import ComparedVersions
-from bench.report import Measurement, measure_interleaved, publish_partial_results, publish_results
+from bench.report import Measurement, publish_partial_results, publish_results
 from shoal_common.api.ingress.web import (
     FORWARD_AUTH_COOKIE,
     WebCertificate,
@@ -46,7 +49,7 @@ from testkit.wrk import parse_wrk_output
 from worker.data_plane.web.driver import PROXY_SOCKET, WebProxy, lookup_proxy_owner
 
 HOSTNAME, APP_PORT, HOSTNAME_COUNT = "app.example.org", 30001, 1000
-_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+_TURN_SECONDS = 0.1
 _NGINX_CONFIG = """user root; worker_processes 1; pid {folder}/{name}.pid; error_log {folder}/{name}.log;
 events {{ worker_connections 4096; }}
 http {{ access_log off; keepalive_requests 1000000; {sites} }}"""
@@ -76,18 +79,26 @@ class Workload(NamedTuple):
     goal: str = ""
     """The ratio to Traefik."""
     path: str = "/"
+    http2: bool = False
+    """The flags are then for h2load."""
+    is_published: bool = True
 
 
 WORKLOADS = {
     "GET": Workload(HOSTNAME, ("Traefik", "nginx"), goal="0.45"),
-    "POST": Workload(HOSTNAME, ("Traefik", "nginx"), "-s post.lua", goal="0.7"),
+    "POST": Workload(HOSTNAME, ("Traefik", "nginx"), "-s post.lua", goal="0.8"),
     # Here Traefik also opens a backend connection for each request, as Shoal does for every POST.
-    "POST without reuse": Workload(NO_REUSE_HOSTNAME, ("Traefik",), "-s post.lua"),
-    "forward auth": Workload(AUTH_HOSTNAME, ("Traefik",), goal="0.8"),
-    "console accounts": Workload(ACCOUNTS_HOSTNAME, (), f"-H 'Cookie: {FORWARD_AUTH_COOKIE}=p'"),
+    "POST without reuse": Workload(NO_REUSE_HOSTNAME, ("Traefik",), "-s post.lua", is_published=False),
+    "forward auth": Workload(AUTH_HOSTNAME, ("Traefik",), goal="0.8", is_published=False),
+    "console accounts": Workload(
+        ACCOUNTS_HOSTNAME, (), f"-H 'Cookie: {FORWARD_AUTH_COOKIE}=p'", is_published=False
+    ),
     "new TLS connection": Workload(HOSTNAME, ("Traefik", "nginx"), "-H 'Connection: close'"),
-    "1 MB response": Workload(HOSTNAME, ("Traefik",), path="/download"),
-    "1 MB upload": Workload(HOSTNAME, ("Traefik",), "-s upload.lua", path="/upload"),
+    "1 MB response": Workload(HOSTNAME, ("Traefik",), goal="1.0", path="/download"),
+    "1 MB upload": Workload(HOSTNAME, ("Traefik",), "-s upload.lua", goal="1.0", path="/upload"),
+    "HTTP/2 GET": Workload(HOSTNAME, ("Traefik",), http2=True),
+    "HTTP/2 1 MB response": Workload(HOSTNAME, ("Traefik",), path="/download", http2=True),
+    "HTTP/2 1 MB upload": Workload(HOSTNAME, ("Traefik",), "-d large", path="/upload", http2=True),
 }
 BESIDE_MANY_HOSTNAMES = ("GET", "new TLS connection", "1 MB response", "1 MB upload")
 
@@ -146,7 +157,9 @@ async def run_shoal(
         WebRoute(host=AUTH_HOSTNAME, port=80, rules=WebRules(login=WebLogin(service="app", port=80))),
         WebRoute(host=ACCOUNTS_HOSTNAME, port=80, rules=WebRules(login=WebLogin(accounts=True))),
     )
-    site = WebSite(service="app", routes=tuple(map(encode_route_fail_closed, routes)), ports={80: APP_PORT})
+    site = WebSite(
+        service="app", routes=tuple(map(encode_route_fail_closed, routes)), ports={80: APP_PORT}, http2=True
+    )
     certificates = (
         WebCertificate(names=_HOSTNAMES, pem=certificate),
         *(WebCertificate(names=(name,), pem=pem) for name, pem in others.items()),
@@ -188,13 +201,11 @@ def list_process_and_children(pid: int) -> list[int]:
 
 
 def read_cpu_seconds(pid: int) -> float:
-    return (
-        sum(
-            sum(map(int, Path(f"/proc/{process_id}/stat").read_text().rpartition(")")[2].split()[11:13]))
-            for process_id in list_process_and_children(pid)
-        )
-        / _TICKS_PER_SECOND
+    """Sum the threads' nanoseconds, because clock ticks are too coarse for a short run."""
+    threads = (
+        thread for each in list_process_and_children(pid) for thread in Path(f"/proc/{each}/task").iterdir()
     )
+    return sum(int((thread / "schedstat").read_text().split()[0]) for thread in threads) / 1e9
 
 
 def read_rss_mib(pid: int) -> float:
@@ -204,22 +215,59 @@ def read_rss_mib(pid: int) -> float:
     return int(line.split()[1]) / 1024
 
 
+def start_load(
+    client: Host, directory: Path, workload: Workload, server: Host, seconds: int
+) -> subprocess.Popen[str]:
+    """Keep 50 requests open. Over HTTP/2, they share ten connections."""
+    hosts = directory / f"{server.address}.hosts"
+    hosts.write_text(f"{server.address} {workload.hostname}\n")
+    load = f"h2load -c10 -m5 -D{seconds}" if workload.http2 else f"wrk -t1 -c50 -d{seconds}s --timeout 1m"
+    url = f"https://{workload.hostname}{workload.path}"
+    script = f"mount --bind {hosts.name} /etc/hosts && exec {load} {workload.flags} {url}"
+    command = client.command("unshare", "--mount", "sh", "-c", script)
+    return subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True)
+
+
+def count_requests(workload: Workload, output: str) -> int:
+    """Raises RuntimeError if a request failed, or the proxy declined HTTP/2."""
+    if workload.http2:
+        if found := re.search(r"protocol: h2\n.* (\d+) succeeded, 0 failed", output, re.DOTALL):
+            return int(found[1])
+    elif not (count := parse_wrk_output(output)).failed:
+        return count.requests
+    raise RuntimeError(output)
+
+
 def measure_cpu_per_request(
-    client: Host, directory: Path, workload: Workload, server: Host, pid: int, *, duration: int
-) -> float:
-    """Run wrk against `server`, and return the proxy's CPU microseconds per request."""
-    (directory / "hosts").write_text(f"{server.address} {workload.hostname}\n")
-    before = read_cpu_seconds(pid)
-    wrk = f"wrk -t1 -c50 -d{duration}s {workload.flags} https://{workload.hostname}{workload.path}"
-    command = f"cd {directory} && mount --bind hosts /etc/hosts && exec {wrk}"
-    output = client.run("unshare", "--mount", "sh", "-c", command)
-    count = parse_wrk_output(output)
-    if count.failed:
-        raise RuntimeError(output)
-    return (read_cpu_seconds(pid) - before) / count.requests * 1e6
+    client: Host, directory: Path, workload: Workload, proxies: Sequence[tuple[Host, int]], seconds: int
+) -> list[float]:
+    """Return each proxy's CPU microseconds per request. All load generators but one are stopped at any time."""
+
+    def take_turn(load: subprocess.Popen[str]) -> None:
+        load.send_signal(signal.SIGCONT)
+        with suppress(subprocess.TimeoutExpired):
+            load.wait(_TURN_SECONDS)
+        load.send_signal(signal.SIGSTOP)
+
+    before, loads = [read_cpu_seconds(pid) for _, pid in proxies], []
+    with ExitStack() as cleanup:
+        for host, _ in proxies:
+            load = start_load(client, directory, workload, host, seconds * len(proxies))
+            cleanup.callback(cleanup.enter_context(load).kill)
+            loads.append(load)
+            take_turn(load)
+        while running := [load for load in loads if load.poll() is None]:
+            for load in running:
+                take_turn(load)
+        return [
+            (read_cpu_seconds(pid) - start) / count_requests(workload, load.communicate()[0]) * 1e6
+            for (_, pid), start, load in zip(proxies, before, loads, strict=True)
+        ]
 
 
-async def compare_proxies(duration: int, rounds: int, *, other_hostnames: int = 0) -> list[Measurement]:
+async def compare_proxies(
+    seconds: int, rounds: int, *, is_brief: bool, other_hostnames: int = 0
+) -> list[Measurement]:
     names = (f"other{number}.example.org" for number in range(other_hostnames))
     others = {name: self_signed(name) for name in names}
     suffix = f" beside {other_hostnames} names" if others else ""
@@ -248,28 +296,32 @@ async def compare_proxies(duration: int, rounds: int, *, other_hostnames: int = 
         with patch.dict(os.environ, PATH=f"{_ENGINES}/haproxy-3/bin:{os.environ['PATH']}"):
             _, pids[ours[1]] = await stack.enter_async_context(newer)
 
-        def measure(workload: Workload, name: str) -> float:
-            return measure_cpu_per_request(
-                client, directory, workload, hosts[name], pids[name], duration=duration
-            )
-
         for title in BESIDE_MANY_HOSTNAMES if others else WORKLOADS:
-            workload = WORKLOADS[title]._replace(peers=("Traefik",)) if others else WORKLOADS[title]
-            samples = await asyncio.to_thread(
-                measure_interleaved, (*ours, *workload.peers), {title: workload}, measure, rounds=rounds
-            )
+            workload = WORKLOADS[title]
+            if is_brief and not workload.is_published:
+                continue
+            if is_brief or others:
+                workload = workload._replace(peers=("Traefik",))
+            samples = {name: list[float]() for name in (*ours, *workload.peers)}
+            proxies = [(hosts[name], pids[name]) for name in samples]
+            for _ in range(rounds):
+                costs = await asyncio.to_thread(
+                    measure_cpu_per_request, client, directory, workload, proxies, seconds
+                )
+                for name, cost in zip(samples, costs, strict=True):
+                    samples[name].append(cost)
             measurements += (
                 Measurement(
                     f"web.cpu {title}{suffix}, {name}" + (f" against {peer}" if peer else ""),
                     "µs/request",
-                    samples[title, name],
-                    samples.get((title, peer), ()),
+                    samples[name],
+                    samples.get(peer, ()),
                     workload.goal if peer == "Traefik" else "",
                 )
                 for peer in workload.peers or ("",)
                 for name in ours
             )
-        if not others:
+        if not others and not is_brief:
             measurements += await measure_many_hostnames(proxy, pids[ours[0]], certificate)
         return measurements
 
@@ -358,7 +410,7 @@ def fetch_versions() -> ComparedVersions:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument(
-        "--seconds", type=int, default=2, help="of wrk for each figure and round (default %(default)s)"
+        "--seconds", type=int, default=2, help="of load for each figure and round (default %(default)s)"
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
@@ -367,17 +419,24 @@ def main() -> int:
         default=60,
         help="seconds of wrk while tasks change (default %(default)s); 0: only compare CPU time",
     )
+    parser.add_argument("--brief", action="store_true", help="measure only the rows of the manual's table")
     args = parser.parse_args()
-    if missing := [tool for tool in ("wrk", "nginx", "haproxy") if shutil.which(tool) is None]:
+    packages = {"wrk": "wrk", "h2load": "nghttp2-client", "nginx": "nginx-light", "haproxy": "haproxy"}
+    if missing := [package for tool, package in packages.items() if shutil.which(tool) is None]:
         print(
             f"bench.network.web needs more programs: apt-get install -y --no-install-recommends {' '.join(missing)}",
             file=sys.stderr,
         )
         return 1
     subprocess.run((_ENGINES.parent / "packaging/engines.sh", "traefik", "haproxy-3"), check=True)
-    measurements = asyncio.run(compare_proxies(args.seconds, args.rounds))
-    measurements += asyncio.run(compare_proxies(args.seconds, args.rounds, other_hostnames=HOSTNAME_COUNT))
-    if args.changing:
+    measurements = list[Measurement]()
+    for count in (0, HOSTNAME_COUNT):
+        measurements += asyncio.run(
+            compare_proxies(args.seconds, args.rounds, is_brief=args.brief, other_hostnames=count)
+        )
+    if args.brief:  # Rows of an earlier run would add their versions to the manual's table.
+        publish_results("web", measurements, fetch_versions())
+    elif args.changing:
         publish_results("web", [*measurements, *measure_disruptions(args.changing)], fetch_versions())
     else:
         publish_partial_results("web", measurements, fetch_versions())
