@@ -929,7 +929,7 @@ async def test_a_request_that_an_application_does_not_answer_fails_and_nobody_se
 async def test_large_and_many_headers_pass_in_both_directions(host: Host, proxy: WebProxy) -> None:
     await proxy.configure([site(CHAT, "chat.example.org")], WebProxyConfig(certificates=(CERTIFICATE,)))
     many = b"".join(b"X-Field-%d: x\r\n" % number for number in range(200))
-    cookie = "a=" + "x" * 30_000
+    cookie = "a=" + "x" * 42_000  # 46 KB with the other fields
     flags = [
         "-H",
         f"Cookie: {cookie}",
