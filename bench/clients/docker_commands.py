@@ -5,8 +5,9 @@ Both sides use the same client and engine.
     make bench-docker_commands ENGINE=28
     .venv/bin/python -m bench.clients.docker_commands --rounds 1
 
-Prints three tables:
+Prints four tables:
 
+- bulk transfers through Shoal's socket, and through the socket of the same engine
 - a single node on each side
 - Docker behind HAProxy in TCP mode, which shows the overhead of any proxy between client and engine
 - five nodes, with the same engines accessed through Shoal and directly
@@ -29,6 +30,7 @@ from bench.storage import log_reading
 from testkit.certificates import Authority
 from testkit.cluster_rig import Cluster
 from testkit.commands import run
+from testkit.images import busybox_archive
 from testkit.netlab import Engine, Lab, run_parallel
 from testkit.registry import log_in, serve_registry
 from testkit.waits import wait_until
@@ -275,6 +277,24 @@ def bench_single_node(rounds: int, table: Table) -> ComparedVersions:
         return get_versions(sides)
 
 
+def bench_transfers(rounds: int, table: Table) -> ComparedVersions:
+    """Measure the cost of the relay alone: both sides use the same engine, container and image."""
+    with (
+        tempfile.TemporaryDirectory(prefix="shoal-everyday-") as name,
+        Cluster("everyday", Path(name), network="10.94.0") as cluster,
+    ):
+        directory = Path(name)
+        daemon = cluster.bring_up(managers=1, workers=0, archive=busybox_archive(directory), image=IMAGE)
+        nodes = [
+            Node(SystemUnderTest("docker", socket, "none", ()), directory)
+            for socket in (daemon.socket, daemon.engine_socket)
+        ]
+        prepare_containers(nodes[1])
+        rows = {row: measure for row, measure in SINGLE_NODE_BENCHMARKS.items() if f"{MIB} MiB" in row}
+        measure_rows(rows, ", same engine", rounds, nodes, table)
+        return ComparedVersions(fetch_version_label(daemon), "the engine's own socket")
+
+
 def bench_haproxy_relay(rounds: int, table: Table) -> ComparedVersions:
     """Run the benchmarks with Shoal's highest relative overhead, with HAProxy in place of Shoal."""
     with tempfile.TemporaryDirectory(prefix="shoal-everyday-") as name, Lab("everyday") as lab:
@@ -381,6 +401,7 @@ def enable_tls_listener(engine: Engine, directory: Path) -> tuple[str, ...]:
 
 
 PARTS = {
+    "transfers": ("Shoal", bench_transfers),
     "one": ("Shoal", bench_single_node),
     "relay": ("HAProxy", bench_haproxy_relay),
     "five": ("Shoal", bench_five_nodes),

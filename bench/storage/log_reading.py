@@ -27,23 +27,25 @@ LINES_PER_SECOND, FOLLOW_SECONDS = 50_000, 10
 Command = tuple[str, ...]
 
 
+def start_reader(command: Command) -> subprocess.Popen[bytes]:
+    """Start a client whose output is a pipe. `SHOAL` needs the import path, because it skips `site`."""
+    libraries = (path for path in sys.path if "site-packages" in path)
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(ROOT), *libraries))}
+    return subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, cwd=ROOT)
+
+
 def count_lines(*commands: Command) -> tuple[list[int], float]:
     """Run the readers concurrently. Return their line counts and the total elapsed seconds."""
     start = time.perf_counter()
-    environment = {
-        **os.environ,
-        "PYTHONPATH": f"{ROOT}:{os.pathsep.join(path for path in sys.path if 'site-packages' in path)}",
-    }
-    readers = [
-        (subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, cwd=ROOT), subprocess.PIPE)
-        for command in commands
+    readers = [start_reader(command) for command in commands]
+    counters = [
+        subprocess.Popen(("wc", "-l"), stdin=reader.stdout, stdout=subprocess.PIPE) for reader in readers
     ]
-    counters = [subprocess.Popen(("wc", "-l"), stdin=reader.stdout, stdout=pipe) for reader, pipe in readers]
-    for reader, _ in readers:
+    for reader in readers:
         assert reader.stdout is not None
         reader.stdout.close()
     line_counts = [int(counter.communicate()[0]) for counter in counters]
-    for reader, _ in readers:
+    for reader in readers:
         if reader.wait():
             raise AssertionError(f"a reader ended with exit status {reader.returncode}")
     return line_counts, time.perf_counter() - start
