@@ -69,6 +69,8 @@ prepare_venv() {
     "$python" -m venv "$prefix"
 }
 
+list_installed_version() { echo "$prefix"/lib/python*/site-packages/shoal-*.dist-info; }
+
 install_files() {
     . packaging/python.sh
     set -- "$prefix/bin/python"
@@ -86,9 +88,10 @@ install_files() {
     require_compiler "$prefix/bin/python"
     touch -c "$prefix"/lib/python*/site-packages/shoal_common/version.py # a running daemon now loads no more modules
     if [ -n "$wheel" ]; then
+        installed=$(list_installed_version)
         pip_install "$wheel"
         # pip skips a wheel whose version is installed, although the build may differ.
-        [ -e "$prefix/lib/incomplete" ] || pip_install --force-reinstall --no-deps "$wheel"
+        [ "$(list_installed_version)" != "$installed" ] || pip_install --force-reinstall --no-deps "$wheel"
     else
         "$prefix/bin/python" packaging/vendor.py shoal/console/vendor # in the checkout, so that copies for other hosts include it
         rm -rf build # pip would reuse stale files from another version

@@ -62,20 +62,39 @@ select_python() {
 
 run_uv() { UV_PYTHON_INSTALL_DIR=$managed "$managed/uv" --no-cache --directory / python "$@" $PYTHON_VERSION; }
 
-# Installs uv with the first of the given interpreters that has pip.
+# Installs uv with the pip of one of the given interpreters.
 fetch_uv() {
     echo "Installing Python $PYTHON_VERSION in $directory"
+    rm -rf "$managed/.venv" "$managed/.download"
+    find_venv "$@" || create_venv "$managed/.venv" "$@"
+    "$candidate" -m pip install --quiet --disable-pip-version-check --only-binary :all: --target "$managed/.download" "uv==$pin" ||
+        fail "cannot download uv $pin, which installs Python $PYTHON_VERSION. Let this host reach a package index, or set index-url in /etc/pip.conf"
+    sync "$managed/.download/bin/uv"
+    mv "$managed/.download/bin/uv" "$managed/uv"
+    rm -rf "$managed/.venv" "$managed/.download"
+}
+
+# Sets `candidate` to an interpreter of a virtual environment with pip, as in an upgrade. Creating one takes seconds.
+find_venv() {
+    for candidate in "$@"; do
+        if "$candidate" -c 'import ssl, sys; sys.exit(sys.prefix == sys.base_prefix)' 2>/dev/null &&
+            "$candidate" -m pip --version >/dev/null 2>&1; then return; fi
+    done
+    return 1
+}
+
+# create_venv DIRECTORY CANDIDATE...
+# Sets `candidate` to the interpreter of the new environment.
+create_venv() {
+    venv=$1
+    shift
     if ! find_python_with_pip "$@"; then
         install_packages python
         find_python_with_pip "$@" ||
             fail "cannot install Python $PYTHON_VERSION without a python3 that has the module venv. Install it as root (Debian: apt-get install python3-venv)"
     fi
-    "$candidate" -m venv --clear "$managed/.venv"
-    "$managed/.venv/bin/python" -m pip install --quiet --disable-pip-version-check --only-binary :all: "uv==$pin" ||
-        fail "cannot download uv $pin, which installs Python $PYTHON_VERSION. Let this host reach a package index, or set index-url in /etc/pip.conf"
-    sync "$managed/.venv/bin/uv"
-    mv "$managed/.venv/bin/uv" "$managed/uv"
-    rm -rf "$managed/.venv"
+    "$candidate" -m venv "$venv"
+    candidate=$venv/bin/python
 }
 
 find_python_with_pip() {
