@@ -1,6 +1,6 @@
 """Benchmarks, by subject. `make bench-NAME` runs the module NAME of any package, and `results/` has their results.
 
-    availability   failures, pauses, updates and drains
+    availability   failures, pauses, updates, drains and upgrades
     clients        the CLI, the Docker CLI, Compose projects, releases, a used server, a large cluster and the console
     consensus      Raft, its storage, and the transports between nodes
     network        load balancing, DNS, encryption and HTTP ingress

@@ -12,7 +12,7 @@ from pathlib import Path
 from testkit.commands import run
 from testkit.containerd_rig import find_containerd
 from testkit.laptop import Laptop, install_client
-from testkit.netlab import Host, Lab
+from testkit.netlab import Host, Lab, run_parallel
 from testkit.releases import extract_release
 from testkit.ssh_host import SshHost
 
@@ -83,6 +83,29 @@ class Cloud:
         run((pip, "install", "--no-compile", "--no-index", *pins, "-f", wheels, str(wheel)), timeout=900)
         wheel.unlink()
         return partial(self.shoal, program=str(venv / "bin/shoal"))
+
+    def create_cluster(self, client: Callable[..., str], *names: str) -> None:
+        """Rent the first servers, and form a cluster. Those whose names begin with `m` are managers.
+
+        The others get a copy of the first one's installation, as from a disk image, which saves most of the time.
+        """
+        first, *_ = map(self.rent, names)
+        client("cluster", "create", f"root@{first.address}", "--advertise-addr", "10.0.0.11")
+        paths = "opt/shoal* usr/local/bin/shoal* etc/systemd/system/shoald.*"
+        first.run(f"cd /; tar -cf var/lib/shoal/installation.tar {paths}")
+        (self.directory / names[0] / "state/installation.tar").move_into(self._downloads)
+
+        def add(name: str) -> None:
+            server = self.servers[name]
+            server.run("tar -xf /opt/wheels/installation.tar -C /")
+            client("node", "add", f"root@{server.address}", *["--manager"] * name.startswith("m"))
+
+        run_parallel(add, names[1:])
+
+    def list_containers(self) -> dict[str, list[str]]:
+        """Return the first process of each container, which has the PID 1 in its own namespace."""
+        script = r"grep -lsP '^NSpid:\t\d+\t1$' /proc/[0-9]*/status || true"
+        return {name: server.run(script).split() for name, server in self.servers.items()}
 
     def close_ports(self, *ports: int) -> None:
         """Of the ports that any cluster may need, close exactly these. Of 7946, only UDP is closed."""

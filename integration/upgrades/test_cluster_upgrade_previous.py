@@ -1,12 +1,12 @@
 """`shoal cluster upgrade` takes three managers and a worker from the previous release, under traffic.
 
-The cluster runs a project, a stack and a Git sync, which must all outlast the upgrade and their next
-deployment. The tests run in order, each on the previous result.
+The cluster runs a project, a stack, a Git sync, and a stack from Docker's CLI with PostgreSQL. They must all outlast
+the upgrade and their next deployment. The tests run in order, each on the previous result.
 """
 
 import re
 import shutil
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 
 import pytest
@@ -17,11 +17,12 @@ from testkit.cloud_lab import Cloud
 from testkit.git_server import Repository, serve_repository
 from testkit.images import busybox_archive
 from testkit.netlab import Lab
+from testkit.postgres import INSTALL, PostgresClients, is_installed, postgres_archive
 from testkit.releases import PREVIOUS_RELEASE, REFUSED_RELEASE
 from testkit.traffic import HOST_NAME, Traffic
 from testkit.waits import wait_until
 
-pytestmark = test_provision.pytestmark
+pytestmark = [*test_provision.pytestmark, pytest.mark.skipif(not is_installed(), reason=f"needs `{INSTALL}`")]
 DOCKERFILE = """\
 FROM scratch
 ADD root.tar /
@@ -71,10 +72,42 @@ services:
 volumes: {{data: {{labels: {{owner: shop}}}}}}
 secrets: {{key: {{file: conf/key}}}}
 """
+STACK_FILE = f"""\
+services:
+  queue:
+    image: localhost/box
+    init: true
+    command: sh -c 'echo queue >/jobs/index.html; exec httpd -f -h /jobs'
+    hostname: queue
+    secrets: [key]
+    volumes: [jobs:/jobs]
+    x-shoal: {{web: [queue.{HOST_NAME}=80]}}
+volumes: {{jobs: }}
+secrets: {{key: {{file: conf/key}}}}
+"""
 STACK_FILES = {
-    "stack.yml": f"services: {{queue: {{image: localhost/box, {IDLE}, volumes: ['jobs:/jobs']}}}}\nvolumes: {{jobs: }}",
+    "stack.yml": STACK_FILE,
     "production.yml": "services: {queue: {deploy: {restart_policy: {delay: 1s}}, ulimits: {core: 0}}}",
 }
+DOCKER_STACK_FILE = f"""\
+services:
+  postgres:
+    image: localhost/postgres:15
+    command: sh /start
+    hostname: postgres
+    environment: {{PGDATA: /data}}
+    ports: ["5432:5432"]
+    secrets: [password]
+    volumes: [data:/data]
+  admin:
+    image: localhost/box
+    init: true
+    command: sh -c 'echo admin >/index.html; exec httpd -f -h /'
+    secrets: [password]
+    deploy: {{labels: {{io.shoal.web: admin.{HOST_NAME}=80}}}}
+volumes: {{data: }}
+secrets: {{password: {{file: /etc/debian_version}}}}
+"""
 SYNCED_FILE = f"services: {{docs: {{image: localhost/box, {IDLE}, volumes: ['./www:/www:ro']}}}}"
 DEPLOY_STACK = ("stack", "deploy", "--detach=false", "-c", "stack.yml", "-c", "production.yml", "tools")
 
@@ -109,6 +142,12 @@ def release(cloud, client, text):
     client("up", "-d", "--build")
 
 
+def deploy_with_docker(cloud):
+    docker = "/opt/wheels/docker -H unix:///run/shoal/shoal.sock"
+    command = f"{docker} stack deploy --detach=false -c - books >&2"
+    cloud.servers["m1"].run(command, stdin=DOCKER_STACK_FILE.encode())
+
+
 def visit(cloud):
     """Return the pages that the hostname and the published port serve on all nodes."""
     return {
@@ -118,31 +157,40 @@ def visit(cloud):
     }
 
 
-def list_containers(cloud):
-    """Return the first process of each container, which has the PID 1 in its own namespace."""
-    script = r"grep -lsP '^NSpid:\t\d+\t1$' /proc/[0-9]*/status || true"
-    return {name: server.run(script).split() for name, server in cloud.servers.items()}
-
-
 def list_builds(cloud):
     return {name: server.run("cat /opt/shoal/lib/shoal-build-id") for name, server in cloud.servers.items()}
 
 
 @contextmanager
-def undisturbed_application(cloud):
+def undisturbed_application(cloud, other_hosts=()):
     """Send requests through every node. None may fail, and no container may restart."""
-    containers, addresses = list_containers(cloud), [server.address for server in cloud.servers.values()]
+    containers, addresses = cloud.list_containers(), [server.address for server in cloud.servers.values()]
     load = partial(Traffic, cloud.shoal.host, addresses, one_shot_clients=1, pause=0.3)
-    with (
-        load(port=8000, target="/cgi-bin/relay", keep_alive_clients=0) as published,
-        load(port=80, target="/", keep_alive_clients=1) as ingress,
-    ):
+    loads = [
+        load(port=8000, target="/cgi-bin/relay", keep_alive_clients=0),
+        load(port=80, target="/", keep_alive_clients=1),
+        *(load(port=80, target="/", keep_alive_clients=0, host_name=host, pause=1) for host in other_hosts),
+    ]
+    with ExitStack() as stack:
+        for traffic in loads:
+            stack.enter_context(traffic)
         yield
-    print(f"{len(published.samples)} relayed requests, {len(ingress.samples)} through HTTP ingress")
-    for traffic in (published, ingress):
+    print(f"{sum(len(traffic.samples) for traffic in loads)} requests")
+    for traffic in loads:
         assert traffic.failures == []
         assert {sample.via for sample in traffic.samples} == set(addresses)
-    assert list_containers(cloud) == containers
+    assert cloud.list_containers() == containers
+
+
+@contextmanager
+def undisturbed_stacks(cloud):
+    """Also visit the stacks' hostnames, and write to the database over one connection."""
+    database = PostgresClients(cloud.shoal, [*cloud.servers.values()])
+    with database.writers(), undisturbed_application(cloud, (f"queue.{HOST_NAME}", f"admin.{HOST_NAME}")):
+        yield
+    print(f"{len(database.acknowledged)} transactions")
+    assert database.acknowledged == list(range(len(database.acknowledged)))  # a failure would leave a gap
+    assert database.lost() == set()
 
 
 @contextmanager
@@ -165,19 +213,23 @@ def test_the_previous_release_sets_up_a_cluster(cloud, old_client, repository):
         (app / name).parent.mkdir(exist_ok=True)
         (app / name).write_text(text)
     (app / "relay").chmod(0o755)
-    cloud.open_port(8000)
-    m1, m2, m3, w1 = map(cloud.rent, ("m1", "m2", "m3", "w1"))
-    old_client("cluster", "create", f"root@{m1.address}", "--advertise-addr", "10.0.0.11")
-    for server, *flags in ((m2, "--manager"), (m3, "--manager"), (w1,)):
-        old_client("node", "add", f"root@{server.address}", *flags)
+    shutil.copy(postgres_archive(cloud.directory), app / "postgres.tar")
+    (app / ".dockerignore").write_text("postgres.tar")
+    shutil.copy(shutil.which("docker"), cloud.directory / "wheels")
+    for port in (8000, 5432):
+        cloud.open_port(port)
+    cloud.create_cluster(old_client, "m1", "m2", "m3", "w1")
+    old_client("swarm", "update", "--share-images")
     old_client("import", "--change", "ENV PATH=/bin", "root.tar", "localhost/box")
+    old_client("import", "--change", "ENV PATH=/bin", "postgres.tar", "localhost/postgres:15")
     for text in ("one", "two"):
         release(cloud, old_client, text)
     old_client(*DEPLOY_STACK)
+    deploy_with_docker(cloud)
     old_client("up", "--git", f"{repository.url}#main:compose.yaml")
     wait_until(lambda: visit(cloud) == {"two"}, what="every node serves the release", every=1)
     wait_until(
-        lambda: sum(map(len, list_containers(cloud).values())) == 7,
+        lambda: sum(map(len, cloud.list_containers().values())) == 9,
         what="the first release has stopped",
         every=1,
     )
@@ -200,7 +252,7 @@ def test_a_rejected_manager_returns_to_the_previous_release(cloud):
     # On a busy machine, any manager may have become the leader.
     name = re.search(r"(\w+) \(manager\)", cloud.shoal("cluster", "upgrade", "--dry-run"))[1]
     builds = list_builds(cloud)
-    with undisturbed_application(cloud), failing_self_test(cloud.servers[name]):
+    with undisturbed_stacks(cloud), failing_self_test(cloud.servers[name]):
         assert says(cloud.shoal("cluster", "upgrade", status=1), "halted", name, "HTTP ingress", "restored")
     assert list_builds(cloud) == builds
     cloud.shoal("cluster", "upgrade", "--cancel")
@@ -208,7 +260,7 @@ def test_a_rejected_manager_returns_to_the_previous_release(cloud):
 
 def test_the_upgrade_fails_no_request_and_restarts_no_container(cloud):
     builds = list_builds(cloud)
-    with undisturbed_application(cloud):
+    with undisturbed_stacks(cloud):
         assert says(cloud.shoal("cluster", "upgrade"), "w1: upgraded", "complete")
         cloud.shoal("status")
     assert set(list_builds(cloud).values()).isdisjoint(builds.values())
@@ -218,14 +270,16 @@ def test_the_old_client_cannot_downgrade_the_cluster(cloud, old_client):
     assert says(old_client("cluster", "upgrade", status=1), "newer version", "Upgrade the client")
 
 
-def test_unchanged_deployments_restart_nothing_with_either_client(cloud, old_client, repository):
-    containers = list_containers(cloud)
-    for client in (cloud.shoal, old_client):
-        client("up", "-d")
-        client(*DEPLOY_STACK)
-        commit = repository.push("Change nothing")
-        assert commit[:7] in client("stack", "sync", "ops")
-        assert list_containers(cloud) == containers
+def test_unchanged_deployments_disturb_nothing_with_any_client(cloud, old_client, repository):
+    with undisturbed_stacks(cloud):
+        deploy_with_docker(cloud)
+        for client in (cloud.shoal, old_client):
+            client("up", "-d")
+            client(*DEPLOY_STACK)
+            commit = repository.push("Change nothing")
+            assert commit[:7] in client("stack", "sync", "ops")
+        cloud.shoal("stack", "status", "--wait", "books")
+        cloud.shoal("status")
 
 
 def test_revisions_from_before_the_upgrade_are_restored(cloud, repository):
