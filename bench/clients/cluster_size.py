@@ -51,6 +51,7 @@ COMMANDS = (
     "audit",
     "project ls",
     "service ls",
+    "service ps app0_web",
     "service why app0_web",
     "secret ls",
     "stack status app0",
