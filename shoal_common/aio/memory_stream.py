@@ -10,7 +10,9 @@ class _Pipe:
     """One direction of a stream pair, with its unread data."""
 
     def __init__(self) -> None:
-        self.buffer = bytearray()
+        self.chunks: list[bytes] = []
+        """Kept apart, so that a reader that keeps up gets each one without a copy."""
+        self.size = 0
         self.at_eof = False
         self.on_reader_close: Callable[[], None] | None = None
         """Writer's callback, called when the reading end closes."""
@@ -32,18 +34,19 @@ class MemoryStream:
 
     async def read(self) -> bytes:
         pipe = self._inbound
-        while not (pipe.buffer or pipe.at_eof):
+        while not (pipe.size or pipe.at_eof):
             await pipe.wait()
-        data = bytes(pipe.buffer)
-        pipe.buffer.clear()
+        data = b"".join(pipe.chunks)
+        pipe.chunks, pipe.size = [], 0
         pipe.notify()
         return data
 
     async def send(self, data: bytes) -> None:
         pipe = self._outbound
-        pipe.buffer += data
+        pipe.chunks.append(bytes(data))
+        pipe.size += len(data)
         pipe.notify()
-        while len(pipe.buffer) > self._buffer_size and not pipe.is_reader_closed:
+        while pipe.size > self._buffer_size and not pipe.is_reader_closed:
             await pipe.wait()
         if pipe.is_reader_closed:
             raise ConnectionError("stream closed by peer")

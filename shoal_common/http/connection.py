@@ -237,9 +237,7 @@ class AsyncConnection(asyncio.Protocol):
         """Return all buffered data, waiting for at least one byte. Return b"" on EOF."""
         if not self.buffer:
             await self.fill()
-        data = bytes(self.buffer)
-        self.buffer.clear()
-        return data
+        return self.buffer.take_bytes()
 
     # -- writing ---------------------------------------------------------------------------------------------
 

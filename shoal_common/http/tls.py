@@ -65,8 +65,11 @@ class TlsCodec:
         if not self.handshake_done:
             self._pending_writes.append(plaintext)
         elif len(plaintext) > _MAX_WRITE_SIZE:
-            starts = range(0, len(plaintext), _MAX_WRITE_SIZE)
-            return b"".join([self.encrypt(plaintext[start : start + _MAX_WRITE_SIZE]) for start in starts])
+            view, records = memoryview(plaintext), []
+            for start in range(0, len(view), _MAX_WRITE_SIZE):
+                self._write(view[start : start + _MAX_WRITE_SIZE])
+                records.append(self.take_output())
+            return b"".join(records)
         else:
             self._write(plaintext)
         return self.take_output()
@@ -98,7 +101,7 @@ class TlsCodec:
             self._send_close_notify()
         return True
 
-    def _write(self, plaintext: bytes) -> None:
+    def _write(self, plaintext: bytes | memoryview) -> None:
         view = memoryview(plaintext)
         while view:
             # OpenSSL may do partial writes.

@@ -287,16 +287,16 @@ async def test_a_copy_whose_other_side_leaves_ends_with_an_error(tmp_path: Path)
     with pytest.raises(EngineError):
         await sending
     with pytest.raises(Unavailable):
-        await RsyncCopier().receive(str(target), _says(b""), HOW)
+        await RsyncCopier().receive(str(target), await _says(b""), HOW)
     with pytest.raises(EngineError):
         await RsyncCopier().receive(
-            str(target), _says(encode_json_line(SenderGreeting(capabilities="LsfxCIvu"))), HOW
+            str(target), await _says(encode_json_line(SenderGreeting(capabilities="LsfxCIvu"))), HOW
         )
 
 
-def _says(data: bytes) -> MemoryStream:
+async def _says(data: bytes) -> MemoryStream:
     here, there = memory_stream_pair()
-    there._outbound.buffer += data
+    await there.send(data)
     there.write_eof()
     return here
 
