@@ -20,6 +20,7 @@ from manager.store.store import Store
 from manager.volumes.backups.nodes import RepositoryBackup
 from manager.volumes.cluster_backups.restored_state import SavedCluster
 from shoal_common.aio.clock import Clock
+from shoal_common.aio.supervise import scoped_task
 from shoal_common.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from shoal_common.api.network.wireguard import WIREGUARD_LABEL
 from shoal_common.api.operations.membership import InitRequest, RestoreRequest
@@ -31,7 +32,7 @@ from shoal_common.api.storage.cluster_backups import (
     state_entry_name,
 )
 from shoal_common.api.storage.snapshot_archive import ArchiveReader, CorruptArchive
-from shoal_common.api.storage.volume_backups import CREDENTIALS_REJECTED, INDEX_DAMAGED
+from shoal_common.api.storage.volume_backups import CREDENTIALS_REJECTED, INDEX_DAMAGED, BackupStore
 from shoal_common.formats import age
 from worker.interfaces import EngineError
 from worker.volumes.backup.restic import BackupEntry, Restic
@@ -72,18 +73,23 @@ async def fetch_saved_cluster(request: RestoreRequest, clock: Clock, *, feature_
     async with _open_restic(clock) as restic:
         entries = await restic.list_backups(store, "", "")
         entry = _select_state(entries, name, request.backup)
-        damaged = () if request.backup else await restic.find_damaged_snapshots(store)
-        try:
-            encrypted = await restic.read_dump(store, entry)
-        except RepositoryDamaged as error:
-            if error.code == INDEX_DAMAGED:
-                raise
-            raise RepositoryDamaged(
-                f"{error}. List the older ones with `shoal cluster backup ls --recovery-file FILE`, and "
-                "select one with --backup"
-            ) from error
+        async with scoped_task(_read_state(restic, store, entry)) as reading:
+            damaged = () if request.backup else await restic.find_damaged_snapshots(store, intact=entries)
+            encrypted = await reading
     snapshot = await asyncio.to_thread(_decode_state, encrypted, key, feature_level)
     return SavedCluster(request, snapshot, entry.backup, list_available_backups(entries, entry), damaged)
+
+
+async def _read_state(restic: Restic, store: BackupStore, entry: BackupEntry) -> bytes:
+    try:
+        return await restic.read_dump(store, entry)
+    except RepositoryDamaged as error:
+        if error.code == INDEX_DAMAGED:
+            raise
+        raise RepositoryDamaged(
+            f"{error}. List the older ones with `shoal cluster backup ls --recovery-file FILE`, and "
+            "select one with --backup"
+        ) from error
 
 
 def list_available_backups(entries: Sequence[BackupEntry], state: BackupEntry) -> Sequence[RepositoryBackup]:

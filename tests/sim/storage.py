@@ -144,6 +144,9 @@ class Copier:
         free = 0 if self._host.is_disk_full else 1 << 40
         return DirectoryInfo(VOLUME_SIZE, VOLUME_SIZE, free, is_empty=read_contents(directory).write == EMPTY)
 
+    async def measure_free_space(self, directory):
+        return (await self.inspect(directory)).free
+
     async def measure_disk_usage(self, *directories):
         return VOLUME_SIZE * len(directories)
 
@@ -237,7 +240,7 @@ class Restic:
     async def list_backups(self, store, swarm, volume):
         return [entry for entry, _ in self._backups.values() if volume in ("", entry.volume)]
 
-    async def find(self, store, swarm, volume, backup_id):
+    async def recall(self, store, swarm, volume, backup_id, related):
         if backup_id not in self._backups:
             raise EngineError(
                 f"backup {backup_id} not found", code="not_found", kind="backup", name=backup_id

@@ -157,7 +157,7 @@ class ClusterBackupHandler:
         if image is not None and image.is_complete:
             await self._fetcher.tag_restored(image, reference)
             return
-        entry = await self._restic.find(request.store, "", "", request.backup)
+        entry = await self._restic.recall(request.store, "", "", request.backup, request.related)
         # Without a lock, the worst that a concurrent prune can do is to fail this attempt.
         async with (
             self._fetcher.track(reference),

@@ -13,9 +13,10 @@ and its files. The sender always produces changes that can be applied either way
 import asyncio
 import os
 import re
+import shutil
 import socket
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -61,6 +62,9 @@ class RsyncCopier:
         )
         # With many small files, disk usage exceeds the apparent size.
         return DirectoryInfo(size=size, apparent_size=max(size, apparent_size), free=free, is_empty=is_empty)
+
+    async def measure_free_space(self, directory: str) -> int:
+        return (await asyncio.to_thread(shutil.disk_usage, directory)).free
 
     async def measure_disk_usage(self, *directories: str) -> int:
         return await _run_du(directories) if directories else 0
@@ -125,16 +129,16 @@ def _stat_directory(directory: str) -> tuple[bool, int]:
 
 
 # -- in-place updates ----------------------------------------------------------------------------------------
-async def _can_update_in_place(directory: str, *, has_holes: bool) -> bool:
-    """Return True if `--inplace` gives an exact copy.
+async def _can_update_in_place(directory: str, greeting: Awaitable[SenderGreeting]) -> bool:
+    """Return True if `--inplace` gives an exact copy. Scans the directory while the sender scans its own.
 
     It writes only the changed blocks, and needs no space for a second copy of a large file. However, it also
     writes through hard links that the source no longer has.
     """
-    if has_holes and await _read_version() < _SPARSE_IN_PLACE_VERSION:
-        return False
     async with spawn_subprocess(_build_find_command(directory, "-links", "+1", "-print", "-quit")) as child:
-        return not await child.stdout.read()
+        if await child.stdout.read():
+            return False
+    return not (await greeting).has_holes or await _read_version() >= _SPARSE_IN_PLACE_VERSION
 
 
 async def _read_version() -> tuple[int, ...]:
@@ -319,10 +323,9 @@ async def _receive(directory: str, peer: ByteStream, options: CopyOptions, basis
     Raises Unavailable if the stream is interrupted, or EngineError.
     """
     reader = JsonLineReader(peer)
-    greeting = await reader.read_message(SenderGreeting)
-    if greeting is None:
-        raise Unavailable("transfer was interrupted", code="stream_interrupted")
-    in_place = not options.is_new and await _can_update_in_place(directory, has_holes=greeting.has_holes)
+    async with scoped_task(_read_greeting(reader)) as reading:
+        in_place = not options.is_new and await _can_update_in_place(directory, reading)
+        greeting = await reading
     local_socket, child_socket = socket.socketpair()
     _, connection = await asyncio.get_running_loop().connect_accepted_socket(AsyncConnection, local_socket)
 
@@ -348,6 +351,12 @@ async def _receive(directory: str, peer: ByteStream, options: CopyOptions, basis
                         raise _build_error(child.stderr_tail, exit_code)
     finally:
         connection.abort()
+
+
+async def _read_greeting(reader: JsonLineReader) -> SenderGreeting:
+    if (greeting := await reader.read_message(SenderGreeting)) is None:
+        raise Unavailable("transfer was interrupted", code="stream_interrupted")
+    return greeting
 
 
 async def _pump(source: AsyncConnection, sink: ByteStream, on_bytes: Callable[[int], None]) -> None:

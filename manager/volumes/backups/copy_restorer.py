@@ -15,7 +15,7 @@ from manager.data.volumes import format_node_name
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
 from manager.volumes.backups import copy_restores as plan
-from manager.volumes.backups.nodes import BackupExecutor, get_repository_fields
+from manager.volumes.backups.nodes import BackupExecutor, get_repository_fields, list_related_backups
 from manager.volumes.backups.restores import PHASE_TIMEOUTS, record_damage, require_restore, update_progress
 from manager.volumes.jobs import STEP_RETRY_DELAY, VolumeJobRunner
 from shoal_common.aio.clock import Clock
@@ -125,6 +125,7 @@ class CopyRestorer:
             restore="" if is_pending(copy) else job.id,
             staged=job.id,
             skips_damaged=job.skips_damaged,
+            related=list_related_backups(self._store.snapshot),
         )
 
         def report() -> Sequence[Change]:

@@ -201,6 +201,8 @@ class BackupRead(RepositoryRequest, frozen=True, kw_only=True):
     """The ID under which the node keeps the backup's files."""
     skips_damaged: bool = False
     """Omit the files that cannot be read, instead of failing."""
+    related: tuple[str, ...] = ()
+    """Backups that may be requested next, which the node can look up along with this one."""
 
 
 class StageRestore(BackupRead, frozen=True, tag="stage-restore"):
@@ -327,6 +329,8 @@ class LoadImage(RepositoryRequest, frozen=True, kw_only=True, tag="load-image"):
 
     backup: str
     image: str
+    related: tuple[str, ...] = ()
+    """See `BackupRead.related`."""
 
 
 class CheckImage(RepositoryRequest, frozen=True, kw_only=True, tag="check-image"):

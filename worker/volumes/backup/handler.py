@@ -7,8 +7,8 @@ restic without being stored on the node.
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from itertools import groupby
 from pathlib import Path
@@ -53,6 +53,7 @@ from worker.interfaces import (
 )
 from worker.subprocesses import run_subprocess
 from worker.volumes.backup.restic import BackupEntry, BackupProgressCallback, Restic, RestoredFiles
+from worker.volumes.backup.restic_errors import RepositoryDamaged
 from worker.volumes.file_swap import VolumeFiles
 from worker.volumes.snapshot_runner import VolumeSnapshotter
 
@@ -153,9 +154,11 @@ class BackupRequestHandler:
                 case ops.BackUp():
                     backup, stderr, omitted = await self._backup(request, on_progress)
                 case ops.StageRestore():
-                    backup, stderr, omitted = await self._stage(request, on_progress)
+                    async with self._rule_out_removal(request):
+                        backup, stderr, omitted = await self._stage(request, on_progress)
                 case ops.Restore():
-                    backup, stderr, omitted = await self._restore(request, on_progress)
+                    async with self._rule_out_removal(request):
+                        backup, stderr, omitted = await self._restore(request, on_progress)
                 case ops.SavePrevious():
                     backup, stderr, omitted = await self._save_previous(request, on_progress)
                 case ops.RemoveBackup():
@@ -330,11 +333,25 @@ class BackupRequestHandler:
         return OperationResult()
 
     # -- restores --------------------------------------------------------------------------------------------
+    async def _find_entry(self, request: ops.BackupRead) -> BackupEntry:
+        return await self._restic.recall(
+            request.store, request.swarm, request.name, request.backup, request.related
+        )
+
+    @asynccontextmanager
+    async def _rule_out_removal(self, request: ops.BackupRead) -> AsyncIterator[None]:
+        """Report a backup that was removed after it was listed as missing, and not as damaged."""
+        try:
+            yield
+        except RepositoryDamaged:
+            await self._restic.find(request.store, request.swarm, request.name, request.backup)
+            raise
+
     async def _stage(self, request: ops.StageRestore, on_progress: BackupProgressCallback) -> _Outcome:
         """Read the backup while the volume is in use, and keep its files for `_restore`."""
         files = await self._find_volume_files(request.name, request.restore)
         await self._clean_up(files)
-        entry = await self._restic.find(request.store, request.swarm, request.name, request.backup)
+        entry = await self._find_entry(request)
         if entry.backup.is_dump or not request.staged:
             await self._restic.read_back(request.store, entry, on_progress)
             return _Outcome(entry.backup)
@@ -359,7 +376,7 @@ class BackupRequestHandler:
     async def _restore_from_repository(
         self, request: ops.Restore, files: VolumeFiles, on_progress: BackupProgressCallback
     ) -> _Outcome:
-        entry = await self._restic.find(request.store, request.swarm, request.name, request.backup)
+        entry = await self._find_entry(request)
         backup = entry.backup
         if backup.is_dump and not request.command:
             raise InvalidArgument(
@@ -458,7 +475,7 @@ class BackupRequestHandler:
     ) -> None:
         """Raise EngineError if the backup does not fit beside the current data."""
         needed = await self._restic.estimate_restore_size(request.store, entry)
-        free = (await self._copier.inspect(str(files.directory))).free
+        free = await self._copier.measure_free_space(str(files.directory))
         if free >= needed:
             return
         sparse_hint = ""

@@ -75,6 +75,9 @@ _MAX_BACKUP_ATTEMPTS = 5
 """Attempts to make when restic skips a file without giving a cause."""
 _MAX_LOCK_RETRY_INTERVAL = 10.0
 """In seconds."""
+_LISTING_LIFETIME = 300.0
+"""Seconds for which `recall` uses a listing."""
+_MAX_RECALLED_ENTRIES = 1000
 _MAX_NAMED_FILES = 20
 """The log has the names of all damaged files."""
 _TEMPORARY_DIR = Path("/tmp")
@@ -132,6 +135,12 @@ class RestoredFiles(NamedTuple):
     """Describes the damaged files that were skipped, and the links that lost their targets."""
 
 
+class _Listing(NamedTuple):
+    url: str = ""
+    expires_at: float = 0.0
+    entries: Mapping[str, BackupEntry] = {}
+
+
 BackupProgressCallback = Callable[[int, int, str], None]
 """Called with the bytes done, the total bytes, and the reason for any delay.
 
@@ -155,9 +164,18 @@ class Restic:
         self._cache_dir = cache_dir
         self._clock = clock
         self._lock_timeout = lock_timeout
+        self._last_listing = _Listing()
+        self._versions: Mapping[tuple[int, int] | None, tuple[int, int]] = {}
+        """The last version that was read, under the result of `_identify_program`."""
 
     async def check_version(self) -> tuple[int, int]:
         """Return the installed restic version. Raises EngineError if it is missing or too old."""
+        program = await asyncio.to_thread(_identify_program)
+        if program is None or program not in self._versions:
+            self._versions = {program: await self._read_version()}
+        return self._versions[program]
+
+    async def _read_version(self) -> tuple[int, int]:
         async with spawn_subprocess(("restic", "version")) as child:
             output = (await child.stdout.read()).decode("utf-8", "replace")
         match = _VERSION_PATTERN.match(output)
@@ -513,6 +531,26 @@ class Restic:
             )
         return matching[-1]
 
+    async def recall(
+        self, store: BackupStore, swarm: Id, volume: str, backup_id: str, related: Sequence[str] = ()
+    ) -> BackupEntry:
+        """Like `find`, but use the last listing if possible. Otherwise, list the `related` backups too.
+
+        Each restic process spends half a second on deriving its key. A backup never changes, but the one that
+        this returns may have been removed.
+        """
+
+        def look_up() -> BackupEntry | None:
+            url, expires_at, entries = self._last_listing
+            is_valid = url == store.url and self._clock.monotonic() < expires_at
+            return entries.get(backup_id) if is_valid else None
+
+        ids = sorted(filter(_ID_PATTERN.fullmatch, {backup_id, *related}))
+        if look_up() is None and backup_id in ids and len(ids) > 1:
+            with suppress(EngineError):  # another backup's damage must not affect this one
+                await self._list_snapshots(store, *ids)
+        return look_up() or await self.find(store, swarm, volume, backup_id)
+
     async def list_backups(self, store: BackupStore, swarm: Id, volume: str) -> Sequence[BackupEntry]:
         """List backups, oldest first. An empty `swarm` or `volume` matches all. Raises EngineError."""
         tags = _build_tag_filter(swarm, volume)
@@ -531,14 +569,24 @@ class Restic:
             output = await child.stdout.read()
             if (exit_code := await child.wait()) or has_failed:
                 raise parse_restic_error(child.stderr_tail, exit_code, store)
-        return _parse_snapshots(output)
+        entries = _parse_snapshots(output)
+        newest = {entry.backup.id: entry for entry in entries[-_MAX_RECALLED_ENTRIES:]}
+        self._last_listing = _Listing(store.url, self._clock.monotonic() + _LISTING_LIFETIME, newest)
+        return entries
 
     async def _list_snapshot_ids(self, store: BackupStore) -> Sequence[str]:
         return (await self._run(store, "list", "snapshots", "--no-lock")).decode().split()
 
-    async def find_damaged_snapshots(self, store: BackupStore) -> Sequence[str]:
-        """Return the full IDs of the snapshots that exist, but that restic omits from its listings."""
+    async def find_damaged_snapshots(
+        self, store: BackupStore, intact: Sequence[BackupEntry] = ()
+    ) -> Sequence[str]:
+        """Return the full IDs of the snapshots that exist, but that restic omits from its listings.
+
+        `intact` are those that the caller has just read from the server, and not from the cache.
+        """
         ids = await self._list_snapshot_ids(store)
+        if {full_id[:SHORT_ID_LENGTH] for full_id in ids} <= {entry.backup.id for entry in intact}:
+            return ()
         readable = {entry.backup.id for entry in await self._list_snapshots(store, "--no-cache")}
         if unreadable := {full_id for full_id in ids if full_id[:SHORT_ID_LENGTH] not in readable}:
             unreadable.intersection_update(await self._list_snapshot_ids(store))  # some may have expired
@@ -956,6 +1004,14 @@ def _parse_file_error(line: str) -> _FileError | None:
     if str(file_error.error.get("message")).endswith(os.strerror(errno.ENOENT).lower()):
         return None
     return file_error
+
+
+def _identify_program() -> tuple[int, int] | None:
+    """Return a value that changes when restic is replaced, or None if it is missing."""
+    with suppress(OSError):
+        status = os.stat(shutil.which("restic") or "")
+        return status.st_ino, status.st_ctime_ns
+    return None
 
 
 def _has_pending_input(child: Subprocess) -> bool:
