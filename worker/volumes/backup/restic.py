@@ -165,6 +165,8 @@ class Restic:
         self._clock = clock
         self._lock_timeout = lock_timeout
         self._last_listing = _Listing()
+        self._recall_lock = asyncio.Lock()
+        """Lets restores that start together share one listing."""
         self._versions: Mapping[tuple[int, int] | None, tuple[int, int]] = {}
         """The last version that was read, under the result of `_identify_program`."""
 
@@ -548,7 +550,9 @@ class Restic:
         ids = sorted(filter(_ID_PATTERN.fullmatch, {backup_id, *related}))
         if look_up() is None and backup_id in ids and len(ids) > 1:
             with suppress(EngineError):  # another backup's damage must not affect this one
-                await self._list_snapshots(store, *ids)
+                async with self._recall_lock:
+                    if look_up() is None:
+                        await self._list_snapshots(store, *ids)
         return look_up() or await self.find(store, swarm, volume, backup_id)
 
     async def list_backups(self, store: BackupStore, swarm: Id, volume: str) -> Sequence[BackupEntry]:

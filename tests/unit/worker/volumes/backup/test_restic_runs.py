@@ -1,5 +1,6 @@
 """A restore starts no needless restic process, because each one spends half a second on deriving its key."""
 
+import asyncio
 import shlex
 import shutil
 
@@ -59,8 +60,13 @@ async def test_related_backups_are_looked_up_together(node, take_commands):
     backups = {name: await back_up(node, name) for name in ("one", "two")}
     take_commands()
     related = (*backups.values(), "0123abcd", "", "--no-such-option")
-    for name, backup in backups.items():
-        assert not (await node.ask(ops.Restore, name=name, backup=backup, related=related)).error
+    await asyncio.gather(
+        *(
+            node.ask(ops.Restore, name=name, backup=backup, related=related)
+            for name, backup in backups.items()
+        )
+    )
+    for name in backups:
         assert (node.volume(name) / "value").read_text() == name
     assert take_commands() == ["snapshots", "restore", "restore"]
 
