@@ -24,7 +24,7 @@ MAX_COLLECTED_BLOCKS = 1_000_000
 A manager needs 800,000 for about 15,000 tasks, where a collection takes about 60 ms. Full histories of
 events, audit records and request IDs take the rest. With them, a server with 50 projects has about 850,000.
 """
-_M_ARENA_MAX = -8
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _LIBC = ctypes.CDLL(None)
 
 
@@ -32,6 +32,13 @@ def use_single_arena() -> None:
     """Call before starting threads. They rarely contend for the arena, because most hold Python's GIL."""
     if hasattr(_LIBC, "mallopt"):
         _LIBC.mallopt(_M_ARENA_MAX, 1)
+
+
+def reuse_freed_buffers() -> None:
+    """Leave it to `trim_heap` to release a stream's buffers, or each chunk would fault its pages in again."""
+    if hasattr(_LIBC, "mallopt"):
+        _LIBC.mallopt(_M_MMAP_THRESHOLD, 4 << 20)
+        _LIBC.mallopt(_M_TRIM_THRESHOLD, 16 << 20)
 
 
 def trim_heap() -> None:

@@ -88,9 +88,9 @@ class SendWindow:
     async def acquire_up_to(self, count: int) -> int:
         """Consume up to `count` bytes of credit and return the amount consumed.
 
-        Waits for min(count, CHUNK_SIZE) bytes to avoid sending many small chunks.
+        Waits for `count` bytes or a sixteenth of the window, to avoid sending many small chunks.
         """
-        while self._available.value < min(count, CHUNK_SIZE):
+        while self._available.value < min(count, max(CHUNK_SIZE, self._size // 16)):
             await self._available.wait_change(self._available.revision)
         acquired = min(count, self._available.value)
         self._available.set(self._available.value - acquired)

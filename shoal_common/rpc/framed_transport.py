@@ -43,6 +43,8 @@ DEFAULT_TCP_TIMEOUT = 2
 """Seconds before the kernel drops the connection to a dead peer. Comparable to the gRPC keepalive."""
 _TIMEOUT_ROUND_TRIPS, _MAX_TCP_TIMEOUT = 64, 20
 """Added to the timeout, because TCP doubles its wait each time that the same packet is lost."""
+_MIN_UPDATE_INTERVAL = 0.05
+"""Seconds between updates of the timeout. Each takes five system calls, too many for every frame."""
 _BACKLOG_BYTES = 4096
 _SILENCE_MS = 5000
 """Time without a packet after which a transfer no longer counts as moving."""
@@ -70,7 +72,7 @@ class FramedStream:
         connection.allow_half_close = False
         connection.on_peer_close(_ignore_disconnect)  # disconnects are only detected if a callback is set
         self._tcp_timeout = tcp_timeout
-        self._active_until = float("-inf")
+        self._active_until = self._next_update_at = float("-inf")
         self._update_tcp_timeout()
 
     def _read_tcp_info(self) -> tuple[int, ...] | None:
@@ -86,8 +88,11 @@ class FramedStream:
             _enable_tcp_keepalive(self._connection.sock, self._tcp_timeout // 2, timeout)
 
     def _record_large_frame(self) -> None:
-        self._active_until = asyncio.get_running_loop().time() + 1
-        self._update_tcp_timeout()
+        now = asyncio.get_running_loop().time()
+        self._active_until = now + 1
+        if now >= self._next_update_at:
+            self._next_update_at = now + _MIN_UPDATE_INTERVAL
+            self._update_tcp_timeout()
 
     def is_sending(self) -> bool:
         """See `shoal_common.rpc.transfers`. The kernel's buffer hides the progress from `write`."""

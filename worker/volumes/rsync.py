@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from shoal_common.aio.byte_stream import ByteStream
+from shoal_common.aio.byte_stream import MAX_CHUNK_SIZE, ByteStream
 from shoal_common.aio.json_lines import JsonLineReader, encode_json_line
 from shoal_common.aio.supervise import scoped_task
 from shoal_common.api.errors import Unavailable
@@ -44,6 +44,11 @@ _EXIT_FILES_VANISHED = 24
 """Source files were deleted during the transfer, which is normal while a task is running."""
 _SPARSE_IN_PLACE_VERSION = (3, 3)
 """With `--sparse --inplace`, earlier versions keep the old data where a file now ends with zeros."""
+_RSYNC_WRITE_SIZE = 32_000
+"""rsync writes at least this much at a time while it streams data."""
+_BATCH_SIZE = MAX_CHUNK_SIZE - 4 * _RSYNC_WRITE_SIZE
+_BATCH_PAUSE = 0.002
+"""Seconds without output after which a smaller batch is sent."""
 _ENVIRONMENT = {"RSYNC_PROTECT_ARGS": "0"}
 _MTIME_GRANULARITY = 0.02
 """Seconds by which an mtime can lag the wall clock, because the kernel uses a coarse clock."""
@@ -327,6 +332,8 @@ async def _receive(directory: str, peer: ByteStream, options: CopyOptions, basis
         in_place = not options.is_new and await _can_update_in_place(directory, reading)
         greeting = await reading
     local_socket, child_socket = socket.socketpair()
+    # A whole chunk then takes one write.
+    local_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MAX_CHUNK_SIZE)
     _, connection = await asyncio.get_running_loop().connect_accepted_socket(AsyncConnection, local_socket)
 
     async def forward_input() -> None:
@@ -360,7 +367,13 @@ async def _read_greeting(reader: JsonLineReader) -> SenderGreeting:
 
 
 async def _pump(source: AsyncConnection, sink: ByteStream, on_bytes: Callable[[int], None]) -> None:
-    while data := await source.read():
+    while source.buffer or await source.fill():
+        # rsync lets only two writes queue up, and each message costs three daemons some fixed work.
+        with suppress(TimeoutError):
+            while _RSYNC_WRITE_SIZE <= len(source.buffer) < _BATCH_SIZE:
+                if not await source.fill(timeout=_BATCH_PAUSE):
+                    break
+        data = await source.read()
         await sink.send(data)
         on_bytes(len(data))
 

@@ -58,13 +58,14 @@ asyncio.run(asyncio.wait_for(main(), 60))
 """
 TRIM = """
 from concurrent.futures import ThreadPoolExecutor
-from node_agent.process.memory import trim_heap, use_single_arena
+from node_agent.process.memory import reuse_freed_buffers, trim_heap, use_single_arena
 
 def count_resident_pages():
     with open("/proc/self/statm") as file:
         return int(file.read().split()[1])
 
 use_single_arena()
+reuse_freed_buffers()
 start = count_resident_pages()
 buffers = [b"x" * 65536 for _ in range(500)]
 del buffers[:-1]  # the last one keeps the heap from shrinking
@@ -73,10 +74,20 @@ trim_heap()
 assert count_resident_pages() - start < retained / 4
 
 with ThreadPoolExecutor(1) as pool:
-    for _ in range(2):  # glibc maps the first buffer separately, and then raises its threshold
-        pool.submit(lambda: len(b"x" * (24 << 20))).result()
+    pool.submit(lambda: len([b"x" * (3 << 20) for _ in range(4)])).result()
     trim_heap()
     assert count_resident_pages() - start < retained / 4
+"""
+STREAM = """
+import resource
+from node_agent.process.memory import reuse_freed_buffers
+
+reuse_freed_buffers()
+before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+for _ in range(100):
+    window = [b"x" * 500_000 for _ in range(8)]
+    del window
+assert resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before < 5000
 """
 
 
@@ -95,3 +106,8 @@ def test_old_cycles_are_freed_unless_the_heap_is_large():
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
 def test_freed_buffers_are_returned_to_the_kernel():
     run_script(TRIM)
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
+def test_buffers_of_a_stream_are_faulted_in_only_once():
+    run_script(STREAM)
