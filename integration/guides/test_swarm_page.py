@@ -1,7 +1,7 @@
 """The commands in docs/swarm.md print what the page shows, and its updates lose no order.
 
-Only the addresses, the join token, and the images and packages from the internet are substituted. The test
-has its own cluster, so it can run alone.
+Only the addresses, the join token, the backups' directory, and the images and packages from the internet are
+substituted. The test has its own cluster, so it can run alone.
 """
 
 import os
@@ -30,7 +30,7 @@ SUBSTITUTIONS = {
     "python:3.15": f"{REGISTRY}/{read_tagged_name('python')}",
     "RUN pip install flask gunicorn psycopg2-binary\n": "",
 }
-REPEATABLE = re.compile(r"docker (\w+ ls|service (logs|inspect))\b")
+REPEATABLE = re.compile(r"docker (\w+ ls|service (logs|inspect|ps))\b")
 """Commands that a reader would repeat until the output is there. All others run exactly once."""
 
 
@@ -113,16 +113,27 @@ def placing_orders(client, nodes):
     assert failures == []
 
 
-def test_swarm_page(cluster, tmp_path):
+def test_swarm_page(cluster, tmp_path, tmp_path_factory):
     nodes, outside = list(cluster.daemons.values()), cluster.client()
-    page, reader = extract_page("swarm.md", tmp_path, SUBSTITUTIONS), Reader(cluster, tmp_path)
+    backups = {"/mnt/backups": str(tmp_path_factory.mktemp("backups"))}
+    page, reader = extract_page("swarm.md", tmp_path, SUBSTITUTIONS | backups), Reader(cluster, tmp_path)
     for heading in ("Create a swarm", "Build the application", "Deploy a stack", "Run the scheduled job"):
         reader.follow(page.pop(heading))
 
     old_url = (tmp_path / "db_url").read_text().strip()
     (database,) = nodes[0].tasks("shop_db")
-    with placing_orders(outside, nodes) as orders:
+    with placing_orders(outside, nodes) as early_orders:
         reader.follow(page.pop("Update the application"))
+        reader.follow(page.pop("Limit egress"))
+    assert [task["ID"] for task in nodes[0].tasks("shop_db")] == [database["ID"]]
+
+    # The database stops for the last changes, so an order may fail meanwhile.
+    reader.follow(page.pop("Drain the database's node"))
+    old_node, (database,) = database["NodeID"], nodes[0].tasks("shop_db")
+    assert database["NodeID"] != old_node
+
+    with placing_orders(outside, nodes) as orders:
+        reader.follow(page.pop("Try a migration on a copy"))
         reader.follow(page.pop("Rotate the password"))
         refusal = reader.run("node1", f"shoal exec shop_db psql {old_url} -c 'select 1'", status=2)
         assert "authentication failed" in refusal
@@ -131,7 +142,7 @@ def test_swarm_page(cluster, tmp_path):
     reader.run("node1", "shoal stack status --wait shop")
     history = reader.run("node1", "shoal stack history --format '{{.Source}} {{.State}}' shop").splitlines()
     assert [line for line in history if not line.startswith("WARNING")] == [
-        f"docker {state}" for state in ("successful", "failed", "successful", "successful")
+        f"docker {state}" for state in ("successful", "successful", "failed", "successful", "successful")
     ]
     assert "Cluster is healthy" in reader.run("node1", "shoal status")
 
@@ -141,10 +152,12 @@ def test_swarm_page(cluster, tmp_path):
 
     reader.follow(page.pop("Leave Shoal"))
     assert not page
-    assert {*orders} <= {*re.findall(r"^(\d+)\t", (tmp_path / "shop.sql").read_text(), re.MULTILINE)}
+    saved = re.findall(r"^(\d+)\t", (tmp_path / "shop.sql").read_text(), re.MULTILINE)
+    assert {*early_orders, *orders} <= {*saved}
     assert [node.get("/info")["Swarm"]["LocalNodeState"] for node in nodes] == ["inactive"] * 3
     wait_until(lambda: not any(list(node.task_containers()) for node in nodes), what="no containers remain")
-    assert sum("shop_data" in node.engine("volume", "ls", "-q").split() for node in nodes) == 1
+    copies = sum("shop_data" in node.engine("volume", "ls", "-q").split() for node in nodes)
+    assert copies == 2, "the data, and the copy that the drain left"
     with outside.inside():
         wait_until(
             lambda: not any(is_listening((node.address, 8080)) for node in nodes), what="8080 is closed"
