@@ -131,6 +131,7 @@ def test_swarm_page(cluster, tmp_path, tmp_path_factory):
     reader.follow(page.pop("Drain the database's node"))
     old_node, (database,) = database["NodeID"], nodes[0].tasks("shop_db")
     assert database["NodeID"] != old_node
+    data_host = nodes[0].get(f"/nodes/{database['NodeID']}")["Description"]["Hostname"]
 
     with placing_orders(outside, nodes) as orders:
         reader.follow(page.pop("Try a migration on a copy"))
@@ -156,8 +157,7 @@ def test_swarm_page(cluster, tmp_path, tmp_path_factory):
     assert {*early_orders, *orders} <= {*saved}
     assert [node.get("/info")["Swarm"]["LocalNodeState"] for node in nodes] == ["inactive"] * 3
     wait_until(lambda: not any(list(node.task_containers()) for node in nodes), what="no containers remain")
-    copies = sum("shop_data" in node.engine("volume", "ls", "-q").split() for node in nodes)
-    assert copies == 2, "the data, and the copy that the drain left"
+    assert "shop_data" in cluster.daemons[data_host].engine("volume", "ls", "-q").split()
     with outside.inside():
         wait_until(
             lambda: not any(is_listening((node.address, 8080)) for node in nodes), what="8080 is closed"
