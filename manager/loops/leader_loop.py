@@ -2,6 +2,9 @@
 
 Store changes and timers only enqueue keys. The controller always plans against the latest snapshot, and
 replans after a write conflict.
+
+Changes and timers must enqueue all work, so a periodic resync that finds any has found a fault. The loop
+commits the repair, and counts and logs the finding, which fails the simulation.
 """
 
 import logging
@@ -25,7 +28,9 @@ from shoal_common.api.objects import Service
 log = logging.getLogger(__name__)
 
 RESYNC_INTERVAL = 30.0
-"""Seconds between full resyncs, which run in batches and recover from missed events."""
+"""Seconds between resyncs, which run in batches and recover from missed events."""
+
+MISSED_WORK_MESSAGE = "%s: a resync found %d missed changes, and makes them now (%d such resyncs)"
 
 MAX_KEYS_PER_PASS = 500
 
@@ -62,6 +67,8 @@ class Proposal(Struct, frozen=True, gc=False):
     changes: Sequence[Change]
     on_commit: Callable[[], None] = lambda: None
     """Callback for controller state that must only be updated after the changes are committed."""
+    is_missed: bool | None = None
+    """Whether a resync has found these changes. If None, it has if nothing else woke the loop."""
 
 
 class Controller[K](Protocol):
@@ -120,6 +127,12 @@ class DeferringController(Protocol):
         ...
 
 
+class TimelessController:
+    """A controller that plans from the snapshot alone, so resyncing a snapshot twice would find nothing."""
+
+    next_deadline = NEVER
+
+
 class WorkQueue[K]:
     """Deduplicating FIFO queue of controller keys."""
 
@@ -153,6 +166,10 @@ class LeaderLoop[K]:
         self._batch_size = MAX_KEYS_PER_PASS
         """Keys per pass. Reduced until the next resync if a change set exceeds the log entry size limit."""
         self._next_resync = clock.monotonic()
+        self._is_only_resyncing = False
+        """Since the loop last had no work, only a resync has happened."""
+        self._findings = 0
+        self._resynced_version = 0
         self._last_snapshot: Snapshot | None = None
         self._can_defer = controller.can_defer if isinstance(controller, DeferringController) else None
 
@@ -160,7 +177,7 @@ class LeaderLoop[K]:
         # Until then a controller could stop a task, but not create its replacement.
         await self._store.latest.wait_until(lambda snapshot: not has_old_level(snapshot))
         # Force a resync, because the controller may have lost keys if the previous run crashed.
-        self._last_snapshot = None
+        self._last_snapshot, self._is_only_resyncing = None, False
         while True:
             revision = self._store.latest.revision
             with self.stall_detector.track_pass():
@@ -171,9 +188,13 @@ class LeaderLoop[K]:
             # A store change during the pass may have produced new keys.
             if not keys and revision == self._store.latest.revision:
                 await self._wait_for_work()
+                is_due = self._clock.monotonic() >= self._next_resync
+                self._is_only_resyncing = is_due and self._controller.next_deadline == NEVER
 
     def _dispatch_changes(self, snapshot: Snapshot) -> None:
         """Notify the controller of store changes since the last pass, and resync if needed."""
+        if self._is_only_resyncing and self._has_relevant_change(snapshot):
+            self._is_only_resyncing = False
         before, self._last_snapshot = self._last_snapshot, snapshot
         delta = None
         if before is not None:
@@ -184,13 +205,20 @@ class LeaderLoop[K]:
         if delta is None or self._clock.monotonic() >= self._next_resync:
             self._next_resync = self._clock.monotonic() + RESYNC_INTERVAL
             self._batch_size = MAX_KEYS_PER_PASS
-            self._controller.resync(snapshot)
+            is_repeat = delta is not None and snapshot.version == self._resynced_version
+            if not (is_repeat and isinstance(self._controller, TimelessController)):
+                self._resynced_version = snapshot.version
+                self._controller.resync(snapshot)
 
     async def _reconcile(self, keys: Sequence[K]) -> None:
         """Plan and commit the changes for a batch of keys."""
         proposal = self._controller.plan(self._store.snapshot, keys)
         if proposal.changes:
             self._spurious_wakeups = 0
+            if self._is_only_resyncing if proposal.is_missed is None else proposal.is_missed:
+                self._findings += 1
+                log.warning(MISSED_WORK_MESSAGE, self._controller.name, len(proposal.changes), self._findings)
+            self._is_only_resyncing = False
             await self._propose(proposal, keys)
         # Occasional conflicts are normal under write load. Back off if they persist.
         await self._clock.sleep(

@@ -27,6 +27,9 @@ Clients remove a stack's services sequentially. Stopping tasks in the meantime w
 removals.
 """
 
+MAX_POLL_INTERVAL = 3.0
+"""Seconds within which every rule that waits for something outside the store looks again."""
+
 MAX_OBSERVED_PER_PASS = 5_000
 """Tasks that a new leader observes per pass, which takes about 30 ms."""
 
@@ -135,10 +138,12 @@ class Orchestrator:
         return keys or self._dequeue_resync(limit)
 
     def _dequeue_resync(self, limit: int) -> list[ReconcileKey]:
-        """A service with a timer may be polling. What a resync finds before the next poll wasn't missed."""
+        """A service whose timer is near may be polling. What a resync finds before a poll wasn't missed."""
         if not (keys := self._resync.queue.pop_batch(limit)):
             return []
-        waiting = {key if isinstance(key, str) else key[0] for key in (*self._deadlines, *self._removed)}
+        soon = self._clock.monotonic() + MAX_POLL_INTERVAL
+        polling = (key for key, deadline in self._deadlines.items() if deadline <= soon)
+        waiting = {key if isinstance(key, str) else key[0] for key in (*polling, *self._removed)}
         self.enqueue(key for key in keys if key in waiting)
         unprompted = [key for key in keys if key not in waiting]
         self._is_resyncing = bool(unprompted)
@@ -157,13 +162,11 @@ class Orchestrator:
         )
         for deadline, key in result.timers:
             self._set_timer(deadline, key)
-        if self._is_resyncing and result.changes:
-            self._resync.report(len(result.changes))
         is_unprompted = self._is_resyncing and not result.changes
         (self._resync.queue if is_unprompted else self._queue).add(result.deferred)
         finished = [key for key in keys if isinstance(key, str) and key not in result.deferred]
         # Wait for the commit, because a rejected proposal is replanned with the same keys.
-        return Proposal(result.changes, on_commit=lambda: self._volatile.mark_reconciled(finished))
+        return Proposal(result.changes, lambda: self._volatile.mark_reconciled(finished), self._is_resyncing)
 
     @property
     def next_deadline(self) -> float:

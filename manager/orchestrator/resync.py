@@ -1,10 +1,9 @@
 """The orchestrator's periodic check that no change has gone unnoticed.
 
-Changes and timers enqueue all work, so a resync that finds any has found a fault. It repairs and reports it,
-and the simulation fails. Each resync checks a part of a large cluster, after all other work.
+Each resync checks a part of a large cluster, after all other work. Its keys have a queue of their own, so
+that `manager.loops.leader_loop` can report what it finds even while the cluster is busy.
 """
 
-import logging
 from bisect import bisect_right
 
 from manager.loops.leader_loop import WorkQueue
@@ -13,8 +12,6 @@ from manager.orchestrator.slot_table import MAX_RESYNCED_SLOTS
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 
-log = logging.getLogger(__name__)
-
 RESYNCS_PER_ROUND = 10
 MIN_TASKS_PER_RESYNC = 500
 
@@ -22,7 +19,6 @@ MIN_TASKS_PER_RESYNC = 500
 class Resync:
     def __init__(self) -> None:
         self.queue = WorkQueue[ReconcileKey]()
-        self.findings = 0
         self._last_checked: Id = ""
 
     def select_services(self, snapshot: Snapshot) -> list[Id]:
@@ -39,9 +35,3 @@ class Resync:
             selected.append(service_id)
             self._last_checked = service_id
         return selected
-
-    def report(self, count: int) -> None:
-        self.findings += 1
-        log.warning(
-            "a resync found %d missed changes, and makes them now (%d such resyncs)", count, self.findings
-        )

@@ -8,17 +8,16 @@ from collections.abc import Iterable, Sequence
 from manager.data.mounts import describe_service_data
 from manager.data.needs import has_mounts
 from manager.data.recording import Subject, iter_slots, list_subjects, plan_claims
-from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
+from manager.loops.leader_loop import Proposal, StoreDelta, TimelessController, WorkQueue
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Volume
 from shoal_common.api.specs import replica_count
 
 
-class ClaimController:
+class ClaimController(TimelessController):
     name = "claim controller"
     tables = ("cluster", "services", "tasks", "volumes", "claims")
-    next_deadline = NEVER
 
     def __init__(self) -> None:
         self._pending = WorkQueue[Subject]()
@@ -65,6 +64,9 @@ class ClaimController:
         if replica_count(service.spec) == 1:
             tasks = snapshot.select_tasks(service.id, lambda task: task.is_desired)
             self._pending.add(sorted({*iter_slots(snapshot, tasks)}))
+
+    def can_defer(self, service: Service) -> bool:
+        return not has_mounts(service.spec.task_template.container)
 
     def resync(self, snapshot: Snapshot) -> None:
         self.enqueue(list_subjects(snapshot))

@@ -7,15 +7,14 @@ from collections.abc import Iterable, Sequence
 
 from manager.data.mounts import is_sticky_by_default
 from manager.data.volume_records import has_used_volumes, iter_pinned_task_ids, reconcile_volumes
-from manager.loops.leader_loop import NEVER, Proposal, StoreDelta, WorkQueue
+from manager.loops.leader_loop import Proposal, StoreDelta, TimelessController, WorkQueue
 from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 
 
-class VolumeController:
+class VolumeController(TimelessController):
     name = "volume controller"
     tables = ("cluster", "tasks")
-    next_deadline = NEVER
 
     def __init__(self) -> None:
         self._pending = WorkQueue[Id]()

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from unittest.mock import patch
 
 from shoal_common.api.commands import RemoveService
 from shoal_common.api.errors import ShoalError
@@ -11,6 +12,7 @@ from tests.sim.invariants.convergence import explain_divergence, find_leak, get_
 from tests.sim.invariants.drains import check_drain
 from tests.sim.invariants.failover import FailoverChecker
 from tests.sim.invariants.reports import explain_disagreement
+from tests.sim.invariants.resyncs import ResyncingLoop
 from tests.sim.invariants.status import StatusChecker
 from tests.sim.invariants.violation import Violation
 from tests.sim.reboots import wait_for_reboots
@@ -25,7 +27,7 @@ CHECK_INTERVAL = 1.0
 
 def simulate(script, output=None):
     """Return the world after the run. Raises Violation, or any exception that the product did not handle."""
-    with create_world(script.settings, output) as world:
+    with create_world(script.settings, output) as world, patch("manager.manager.LeaderLoop", ResyncingLoop):
         world.loop.run(_run(world, script.steps))
         world.counts["simulated seconds"] = round(world.loop.now - START_TIME)
         world.final_digest = world.digest.hexdigest()

@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from msgspec import Struct
 
-from manager.orchestrator import resync
+from manager.loops.leader_loop import MISSED_WORK_MESSAGE
 from manager.raft.bootstrap import bootstrap
 from manager.raft.core.configuration import Member, MemberId
 from shoal_common.api.access.root_ca import JoinTokens
@@ -309,7 +309,7 @@ class _LogHandler(logging.Handler):
             violation = Violation("no-traceback", f"{daemon.host.name} logged: {record.getMessage()}")
             violation.__cause__ = record.exc_info[1]
             self._world.fail(violation)
-        if record.name == resync.__name__:
+        if record.msg is MISSED_WORK_MESSAGE:
             self._world.fail(Violation("no-missed-work", f"{daemon.host.name} logged: {record.getMessage()}"))
 
 

@@ -88,7 +88,9 @@ class SecretVersionController:
         updates = plan_version_rollout(snapshot, service_ids)
         self.enqueue(updates.deferred)
         if GC_KEY in keys:
-            return Proposal([*updates.changes, *plan_version_gc(snapshot)])
+            # Only a resync collects garbage, so that isn't missed work.
+            changes = [*updates.changes, *plan_version_gc(snapshot)]
+            return Proposal(changes, is_missed=None if updates.changes else False)
         return Proposal(updates.changes)
 
     def _defer_if_needed(self, snapshot: Snapshot, service: Service) -> bool:

@@ -11,6 +11,7 @@ from manager.load.autoscaler.controller import Autoscaler
 from manager.loops.leader_loop import MAX_DEFERRAL, MAX_DEFERRED_ENTRIES, NEVER, LeaderLoop, StoreDelta
 from manager.orchestrator.secret_versions.controller import SecretVersionController
 from manager.store.store import Store
+from manager.volumes.claim_controller import ClaimController
 from shoal_common.aio.clock import ManualClock
 from shoal_common.aio.supervise import background
 from shoal_common.api.changes import Put, Remove
@@ -26,6 +27,7 @@ from tests.sim.services import _REFERENCE_STATE, KEYS, add_setting, build_servic
 CONTROLLERS = {
     "allocator": lambda _: Allocator(),
     "autoscaler": lambda clock: Autoscaler(clock, UsageCache()),
+    "claims": lambda _: ClaimController(),
     "secret versions": SecretVersionController,
 }
 LABELS = (

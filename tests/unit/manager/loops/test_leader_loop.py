@@ -17,6 +17,7 @@ from manager.loops.leader_loop import (
     LeaderLoop,
     Proposal,
     StoreDelta,
+    TimelessController,
 )
 from manager.store.snapshot import Snapshot
 from manager.store.store import Store
@@ -225,3 +226,31 @@ async def test_writes_at_the_pace_of_replication_are_throttled() -> None:
             await leader.clock.advance(0)
             await leader.clock.advance(1.5 * MIN_THROTTLE_DELAY)
     assert leader.stage.looks < 0.6 * writes
+
+
+@pytest.mark.parametrize("is_missed", [True, False])
+async def test_a_change_that_only_a_resync_finds_is_reported(caplog, is_missed) -> None:
+    leader = Leader()
+    if is_missed:
+        leader.stage.tables = ("secrets",)
+        leader.stage.on_change = lambda *_: None
+    async with background(leader.loop.run):
+        await leader.clock.advance(1)
+        await leader.add("a")
+        await leader.clock.advance(2 * RESYNC_INTERVAL)
+    assert leader.numbered == ["a"]
+    assert [record.args for record in caplog.records] == [("numbers", 1, 1)] * is_missed
+
+
+async def test_a_timeless_controller_resyncs_each_snapshot_once() -> None:
+    class TimelessNumbers(Numbers, TimelessController):
+        pass
+
+    leader = Leader()
+    controller = TimelessNumbers(leader.clock)
+    async with background(LeaderLoop(controller, leader.store, leader.proposer, leader.clock).run):
+        await leader.clock.advance(2.5 * RESYNC_INTERVAL)
+        assert controller.sweeps == 1
+        await leader.add("a")
+        await leader.clock.advance(3 * RESYNC_INTERVAL)
+        assert controller.sweeps == 2

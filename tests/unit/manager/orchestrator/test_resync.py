@@ -15,18 +15,20 @@ from tests.unit.manager.orchestrator.conftest import World, web
 
 
 @pytest.mark.parametrize("is_notified", [True, False])
-def test_only_a_missed_change_is_reported_and_it_is_repaired(caplog, is_notified):
+def test_only_a_missed_change_is_reported_and_it_is_repaired(is_notified):
     world, orchestrator = World(), Orchestrator(ManualClock(), lambda: "new")
     orchestrator.on_change(before := world.now, None)
     world.create(web(replicas=1))
     if is_notified:
         orchestrator.on_change(world.now, StoreDelta(before, world.now.changes_since(before)))
     orchestrator.resync(world.now)
+    findings = 0
     while keys := orchestrator.dequeue(10):
-        if changes := orchestrator.plan(world.now, keys).changes:
-            world.do(*changes)
+        if (proposal := orchestrator.plan(world.now, keys)).changes:
+            world.do(*proposal.changes)
+            findings += proposal.is_missed
     assert [*world.now.tasks] == ["new"]
-    assert len(caplog.records) == (not is_notified)
+    assert findings == (not is_notified)
 
 
 @pytest.mark.slow
