@@ -51,10 +51,12 @@ HOOK_OMITTED = "pre_start_omitted"
 
 def join_run(snapshot: Snapshot, command: RunCommand, admission: Admission, author: Author) -> Admission:
     """Make an admitted command a part of its run, if it has one and is about a service of that stack."""
-    before, ref = snapshot.services.get(command.id), command.run
+    if (ref := command.run) is None:
+        return admission
+    before = snapshot.services.get(command.id)
     puts = (change.object for change in admission.changes if isinstance(change, Put))
     after = next((item for item in puts if isinstance(item, Service) and item.id == command.id), None)
-    if ref is None or not all(
+    if not all(
         is_revisioned(service) and service.spec.labels.get(STACK_LABEL) == ref.stack
         for service in filter(None, (before, after))
     ):

@@ -7,7 +7,7 @@ import re
 from testkit.fakes.fake_swarm import run_fake_swarm
 from testkit.scale.work_counter import count_calls
 
-MAX_CALLS = 1200
+MAX_CALLS = 1150
 """A little above the count. Raise it only for work that every creation needs."""
 CREATIONS = 15
 
