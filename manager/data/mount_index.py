@@ -28,14 +28,15 @@ class MountIndex:
     A planner that changes only those records, once for each of many volumes, can therefore keep its index.
     """
 
-    _latest: ClassVar[MountIndex | None] = None
+    _latest: ClassVar[dict[bool, MountIndex]] = {}
+    """By `Snapshot.is_filtered`. If a team member's view evicted the index, writes would rebuild it."""
 
     @classmethod
     def of(cls, snapshot: Snapshot) -> MountIndex:
         """Return the snapshot's index, which is the previous one unless its inputs have changed."""
-        index = cls._latest
+        index = cls._latest.get(snapshot.is_filtered)
         if index is None or not all(map(operator.is_, index.inputs, cls._get_inputs(snapshot), strict=True)):
-            index = cls._latest = cls(snapshot, index.fixed if index else {})
+            index = cls._latest[snapshot.is_filtered] = cls(snapshot, index.fixed if index else {})
         return index
 
     @staticmethod

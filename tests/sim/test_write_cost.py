@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.data.mount_index import MountIndex
+from manager.store.snapshot import Snapshot
 from node_agent.docker_api.resources.images.shared_images import _find_registry_pin
 from shoal_common.api import commands
 from shoal_common.api.cluster_spec import TRAEFIK_LABELS
@@ -145,6 +146,7 @@ def test_writes_do_not_read_unrelated_services(has_hostnames):
             await world.execute(create(name, image=image, web=serve(name) if has_hostnames else None))
         await asyncio.sleep(3)
         MountIndex.of(world.snapshot)  # Later indexes reuse the entries of unchanged services.
+        MountIndex.of(Snapshot(is_filtered=True))  # a team member's view
         with record_reads() as reads:
             _find_registry_pin(world.snapshot, "localhost/app")
             for command in iter_writes(world):
