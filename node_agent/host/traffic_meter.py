@@ -60,7 +60,8 @@ class TrafficMeter:
         if measured := previous.keys() & self._totals.keys():
             if self._unreported is None or now - self._unreported_since > MAX_REPORT_AGE:
                 self._unreported, self._unreported_since = {}, self._measured_at
-            changes = {id_: _subtract(self._totals[id_], previous[id_]) for id_ in measured}
+            changed = (id_ for id_ in measured if self._totals[id_] != previous[id_])
+            changes = {id_: _subtract(self._totals[id_], previous[id_]) for id_ in changed}
             active = {
                 id_: counts
                 for id_, counts in changes.items()

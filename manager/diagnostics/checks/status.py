@@ -64,6 +64,7 @@ from manager.diagnostics.checks.storage.volume_replicas import check_volume_repl
 from manager.diagnostics.checks.storage.volumes import check_volumes
 from manager.diagnostics.problem import Problem
 from manager.load.utilization_history import Forecast
+from manager.store.memo import cache_latest
 from manager.store.snapshot import Snapshot
 from manager.web.traffic import TrafficHistory
 from shoal_common.aio.time_slicing import run_at_once
@@ -82,6 +83,12 @@ class ClusterStatus(Struct, frozen=True, kw_only=True, gc=False):
     services: int
     scan: SlotScan
     """During a grace period, its unavailable services are not among the problems."""
+
+
+@cache_latest
+def _get_timeless_results(*_: object) -> dict[object, Sequence[Problem]]:
+    """Each manager polls its status, and a quiet cluster has the same snapshot each time."""
+    return {}
 
 
 def build_cluster_status(
@@ -109,6 +116,7 @@ def build_cluster_status(
     """
     scan = scan or run_at_once(scan_slots(snapshot, at))
     services = scan.examined
+    with_settings = replace(snapshot, cluster=full_snapshot.cluster) if full_snapshot else snapshot
 
     def unless_partial(problems: Iterable[Problem]) -> Iterable[Problem]:
         """Skip a check whose problems are about neither services nor nodes."""
@@ -120,6 +128,13 @@ def build_cluster_status(
         if not (problems and scan.is_partial):
             return problems
         return check(sorted(snapshot.services.values(), key=lambda service: service.spec.name))
+
+    def timeless[*Args](check: Callable[[*Args], Iterable[Problem]], *arguments: *Args) -> Sequence[Problem]:
+        """Run a check that reads only the snapshot and the services, unless it has already seen them."""
+        results = _get_timeless_results(snapshot, full_snapshot, services)
+        if check not in results:
+            results[check] = [*check(*arguments)]
+        return results[check]
 
     task_problems = chain(
         check_services(snapshot, scan, at),
@@ -140,24 +155,24 @@ def build_cluster_status(
         *check_single_copies(snapshot, single_copies or {}),
         *grouped(lambda some: check_single_platforms(snapshot, some, single_copies or {})),
         *(note for note in unpullable if note.ids[0] in snapshot.services),
-        *check_replica_identity(snapshot, services),
-        *check_lost_tasks(snapshot, services),
+        *timeless(check_replica_identity, snapshot, services),
+        *timeless(check_lost_tasks, snapshot, services),
         *check_disruption_budgets(snapshot, services, at),
         *check_roles(snapshot, services, at),
-        *unless_partial(check_volumes(snapshot)),
-        *check_external_volumes(snapshot, services),
-        *check_separate_copies(snapshot, services),
-        *check_image_volumes(snapshot, services),
+        *(() if scan.is_partial else timeless(check_volumes, snapshot)),
+        *timeless(check_external_volumes, snapshot, services),
+        *timeless(check_separate_copies, snapshot, services),
+        *timeless(check_image_volumes, snapshot, services),
         *unless_partial(check_volume_replicas(snapshot, at)),
-        *unless_partial(check_backups(replace(snapshot, cluster=(full_snapshot or snapshot).cluster), at)),
+        *unless_partial(check_backups(with_settings, at)),
         *unless_partial(check_cluster_backups(snapshot, at)),
         *check_port_conflicts(snapshot),
         *check_task_ports(snapshot, scan, at),
         *unless_partial(check_networks(snapshot)),
-        *unless_partial(check_subnets(snapshot)),
+        *(() if scan.is_partial else timeless(check_subnets, snapshot)),
         *check_ingress_nodes(snapshot),
         *check_forward_auth(full_snapshot or snapshot, services),
-        *check_open_ports(full_snapshot or snapshot, services),
+        *timeless(check_open_ports, full_snapshot or snapshot, services),
         *check_traefik_labels(snapshot),
         *check_manager_count(snapshot),
         *grouped(lambda some: check_host_access(snapshot, some)),
@@ -166,7 +181,7 @@ def build_cluster_status(
         *unless_partial(check_dns_records(snapshot)),
         *unless_partial(check_console(snapshot, at)),
         *unless_partial(check_user_certificates(snapshot, at)),
-        *check_second_servers(snapshot),
+        *timeless(check_second_servers, snapshot),
         *check_gitops_stacks(snapshot),
         *unless_partial(check_variables(snapshot, full_snapshot or snapshot)),
         *check_image_updates(services, at),

@@ -1,8 +1,8 @@
 """Single-pass scan of all tasks that finds and classifies unhealthy slots. No I/O."""
 
 from collections import Counter
-from collections.abc import Collection, Sequence
-from itertools import pairwise
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import chain, pairwise
 
 from msgspec import Struct
 
@@ -17,6 +17,7 @@ from manager.queries.lifecycle.dependencies import creation_order
 from manager.queries.lifecycle.policies import CRASH_LOOP_THRESHOLD, is_updating
 from manager.queries.lifecycle.working_version import has_crashed, takes_traffic
 from manager.store.indexes import Slot, slot_of
+from manager.store.memo import cache_latest
 from manager.store.snapshot import Snapshot
 from shoal_common.aio.time_slicing import Steps, iter_batches
 from shoal_common.api.ids import Id
@@ -80,13 +81,14 @@ def scan_slots(snapshot: Snapshot, now: int, only: Collection[Id] | None = None)
     selected = (
         snapshot.services.values() if only is None else [*filter(None, map(snapshot.services.get, only))]
     )
-    of_selected = (task for service in selected for task in snapshot.tasks_of(service.id).values())
+    service_ids = snapshot.indexes.by_service if only is None else [service.id for service in selected]
+    scanned = chain.from_iterable(snapshot.select_tasks(key, _may_matter) for key in service_ids)
     down_node_ids = {node.id for node in snapshot.nodes.values() if node.status.state is NodeState.DOWN}
     ready_tasks, serving = 0, Counter[Id]()
     suspect_slots: dict[Id, set[Slot]] = {}
     mismatches: dict[Id, Task] = {}
     running, shutdown = TaskState.RUNNING, TaskState.SHUTDOWN
-    for batch in iter_batches(snapshot.tasks.values() if only is None else of_selected):
+    for batch in iter_batches(scanned):
         for task in batch:
             status = task.status
             mismatch = status.port_mismatch
@@ -125,7 +127,7 @@ def scan_slots(snapshot: Snapshot, now: int, only: Collection[Id] | None = None)
             issues.failing += issues.retrying
     unavailable = (key for key, counts in replicas.items() if counts.expected and not serving[key])
     return SlotScan(
-        examined=sorted(selected, key=lambda service: service.spec.name),
+        examined=_sort_all(snapshot.services) if only is None else _sort_by_name(selected),
         is_partial=only is not None,
         ready_tasks=ready_tasks,
         services=services,
@@ -133,6 +135,21 @@ def scan_slots(snapshot: Snapshot, now: int, only: Collection[Id] | None = None)
         unavailable_services=tuple(sorted(snapshot.services[key].spec.name for key in unavailable)),
         replicas=replicas,
     )
+
+
+def _sort_by_name(services: Iterable[Service]) -> Sequence[Service]:
+    return sorted(services, key=lambda service: service.spec.name)
+
+
+@cache_latest
+def _sort_all(services: Mapping[Id, Service]) -> Sequence[Service]:
+    """Checks reuse their results for the same list."""
+    return _sort_by_name(services.values())
+
+
+def _may_matter(task: Task) -> bool:
+    """Most tasks are history that the managers have shut down."""
+    return task.is_desired or task.state is not TaskState.SHUTDOWN
 
 
 def has_crash_loop(snapshot: Snapshot, service: Service, now: int) -> bool:

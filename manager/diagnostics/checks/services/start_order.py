@@ -23,6 +23,7 @@ from manager.queries.lifecycle.dependencies import (
 )
 from manager.queries.lifecycle.policies import is_updating
 from manager.queries.lifecycle.sidecar_slots import explain_missing_sidecar_tasks, get_sidecar_template
+from manager.store.memo import cache_latest
 from manager.store.sidecars import find_main_service
 from manager.store.snapshot import Snapshot
 from shoal_common.api.objects import Service
@@ -43,7 +44,7 @@ def annotate_blocked_services(
     """Yield `problems` annotated with the services they block, then a problem for each other stuck
     dependency.
     """
-    blocked = _group_by_root_dependency(snapshot, examined)
+    blocked = dict(_group_by_root_dependency(snapshot, examined))
     for problem in problems:
         services: list[Service] = []
         for service_id in problem.ids:
@@ -102,6 +103,7 @@ def annotate_blocked_services(
         )
 
 
+@cache_latest
 def _group_by_root_dependency(
     snapshot: Snapshot, services: Sequence[Service]
 ) -> dict[str, tuple[Blocker, list[Service]]]:
