@@ -221,7 +221,5 @@ def test_earlier_tasks_are_loaded_only_by_the_page_that_shows_them(page, first):
     first.shoal("service", "update", "--no-resolve-image", "--force", "twice")
     with page.expect_response(lambda response: "/api/tasks" in response.url) as listed:
         page.goto("/services/twice")
-    service = first.get("/services/twice")["ID"]
-    states = [task["Status"]["State"] for task in listed.value.json() if task["ServiceID"] == service]
-    assert states == ["running"]
+    assert [(task["Status"]["State"], task["Alike"]) for task in listed.value.json()] == [("running", [])]
     expect(page.locator("table[aria-label='Previous tasks'] tbody tr")).to_have_count(1)

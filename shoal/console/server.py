@@ -59,6 +59,11 @@ A list of 5,000 tasks is 3.7 MB and compresses tenfold in 35 ms, a large gain ov
 under a millisecond and still benefit on slow links.
 """
 READ_ONLY_MESSAGE = "Changes are disabled because the console was started with --read-only."
+_PAGES_WITH_ALL_TASKS = ("/", "/services", "/nodes")
+"""Several other pages begin with only their own tasks. See `filterTasks` in main.js."""
+_PRELOAD_TASKS = (
+    '<link rel="preload" as="fetch" crossorigin href="/api/tasks?brief=1&amp;notable=1&amp;packed=1">'
+)
 _FORWARDED_REQUEST_HEADERS = ("Content-Type", "X-Registry-Auth", "X-Shoal-Extensions")
 _FORWARDED_RESPONSE_HEADERS = ("content-type", "shoal-index")
 CURRENT_SESSION: ContextVar[BrowserSession] = ContextVar("VISITOR")
@@ -131,6 +136,7 @@ class Console:
         user_json = html.escape(json.dumps(session.user or await self._fetch_user(session.daemon)))
         text = (PAGE_DIR / "index.html").read_text(encoding="utf-8").replace(NONCE_PLACEHOLDER, nonce)
         text = text.replace("CHANGES", "no" if session.read_only else "yes")  # controls action buttons
+        text = text.replace("TASKS", _PRELOAD_TASKS if request.path in _PAGES_WITH_ALL_TASKS else "")
         text = text.replace("PLACE", self._authenticator.mode)
         text = text.replace("FIRST", get_initial_bundle(PAGE_DIR, request.path)).replace(
             "VERSION", self._version

@@ -1,6 +1,6 @@
 import { NOW, equal, model, node, service, task } from "./check.js";
 import { tilesOf } from "/js/map/tiles.js";
-import { createModel, withObject } from "/js/model.js";
+import { createModel, modelOf, withObject } from "/js/model.js";
 
 const event = (kind, action, id) => ({
   Type: kind,
@@ -134,4 +134,47 @@ export async function test_heartbeats_redraw_only_when_a_tile_changes_with_time(
     [2, "starts", "waits"],
     [6, "serves", "waits"],
   ]);
+}
+
+export async function test_tasks_that_the_first_page_left_out_are_added_with_the_events_since() {
+  const [own, other] = [task("web", "m1", 1), task("db", "m1", 1)];
+  const followed = [];
+  let hear;
+  const api = {
+    get: async () => ({ Name: "m1" }),
+    list: async (path) => {
+      if (!path.startsWith("/tasks")) return { index: 7, value: [] };
+      return path.includes("filters") ? { index: 7, value: [own] } : { index: 8, value: [own, other] };
+    },
+  };
+  const live = { subscribe: (name, { after }, items) => (followed.push(after), (hear = items), () => {}) };
+  const made = createModel({ api, live });
+  await made.start({ service: ["web"] });
+  equal([...made.now.tasks.keys()], [own.ID]);
+  hear([event("task", "remove", other.ID)]);
+  await made.complete();
+  equal([...made.now.tasks.keys()], [own.ID, other.ID]);
+  equal(followed, [7, 8]); // so the removal at index 9 arrives again
+  made.stop();
+}
+
+export async function test_all_tasks_are_read_if_the_first_page_names_an_unknown_service() {
+  const other = task("db", "m1", 1);
+  const api = {
+    get: async () => ({ Name: "m1" }),
+    list: async (path) => {
+      if (path.includes("filters")) throw new Error("service web not found");
+      return { index: 7, value: path.startsWith("/tasks") ? [other] : [] };
+    },
+  };
+  const made = createModel({ api, live: { subscribe: () => () => {} } });
+  await made.start({ service: ["web"] });
+  equal([made.now.touch, ...made.now.tasks.keys()], ["live", other.ID]);
+  made.stop();
+}
+
+export function test_a_packed_row_stands_for_similar_tasks() {
+  const first = task("web", "m1", 1);
+  const { tasks } = modelOf({ tasks: [{ ...first, Alike: [["other", 2, "m2", 1000]] }] });
+  equal(tasks.get("other"), { ...tasks.get(first.ID), id: "other", slot: 2, node: "m2", since: 1000 });
 }

@@ -5,7 +5,7 @@ filters run only on those tasks.
 """
 
 import heapq
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from functools import cache
 from itertools import chain
 
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from manager.data.volumes import list_switching_tasks
 from manager.queries.lifecycle.drift import make_up_to_date_predicate
-from manager.store.indexes import slot_of
+from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
 from node_agent.docker_api.http.filters import Filters
 from node_agent.docker_api.http.messages import ApiRequest, ApiResponse, json_response
@@ -47,7 +47,8 @@ class TaskHandlers:
         """List the tasks that match Docker's filters, in creation order.
 
         The Shoal extension `brief` omits their specs, and `current` the ended tasks that have a successor.
-        `notable` omits those only from slots in which no task has ended by itself.
+        `notable` omits those only from slots in which no task has ended by itself. `packed` is like `brief`,
+        but unsorted, and with one row for similar tasks.
         """
         filters = request.query.get_filters(
             "id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"
@@ -62,6 +63,9 @@ class TaskHandlers:
         if "node" in filters and (held := show_switching_tasks(snapshot)):
             candidates = (held.get(task.id, task) for task in candidates)
         matches = _build_predicate(filters, snapshot, self._swarm.node_id) if filters else None
+        if request.query.get_bool("packed"):
+            rows = await run_with_pauses(task_views.pack_tasks(filter(matches, candidates), snapshot))
+            return await encode_list_response(rows, snapshot)
         tasks = await run_with_pauses(_filter_and_sort(candidates, matches))
         if request.query.get_bool("brief"):
             return await encode_list_response(
@@ -118,22 +122,33 @@ def _iter_all_tasks(snapshot: Snapshot, service_id: Id) -> Iterable[Task]:
     return snapshot.tasks_of(service_id).values()
 
 
-def _iter_current_tasks(snapshot: Snapshot, service_id: Id) -> Iterator[Task]:
+def _iter_current_tasks(snapshot: Snapshot, service_id: Id) -> Iterable[Task]:
     """Omit the history of each slot that has an active task."""
     live = [*snapshot.select_tasks(service_id, lambda task: not task.state.is_terminal)]
     active = {slot_of(task) for task in live if task.is_desired}
-    yield from live
-    ended = snapshot.select_tasks(service_id, lambda task: task.state.is_terminal)
-    yield from (task for task in ended if slot_of(task) not in active)
+    others = _list_tasks_outside(snapshot, service_id, active)
+    return [*live, *(task for task in others if task.state.is_terminal)]
 
 
 def _iter_notable_tasks(snapshot: Snapshot, service_id: Id) -> Iterable[Task]:
     """Omit the history of each slot that has an active task, if the managers have shut all of it down."""
     tasks = [*snapshot.select_tasks(service_id, lambda task: task.state is not TaskState.SHUTDOWN)]
     quiet = {slot_of(task) for task in tasks if task.is_desired}
-    quiet -= {slot_of(task) for task in tasks if task.state.is_terminal}
-    stopped = snapshot.select_tasks(service_id, lambda task: task.state is TaskState.SHUTDOWN)
-    return [*tasks, *(task for task in stopped if slot_of(task) not in quiet)]
+    quiet -= {slot_of(task) for task in snapshot.select_tasks(service_id, _has_ended_by_itself)}
+    others = _list_tasks_outside(snapshot, service_id, quiet)
+    return [*tasks, *(task for task in others if task.state is TaskState.SHUTDOWN)]
+
+
+def _has_ended_by_itself(task: Task) -> bool:
+    return task.state.is_terminal and task.state is not TaskState.SHUTDOWN
+
+
+def _list_tasks_outside(snapshot: Snapshot, service_id: Id, slots: Set[Slot]) -> Sequence[Task]:
+    """Return the service's tasks in other slots. If the index shows that there are none, no task is read."""
+    tasks = snapshot.tasks_of(service_id)
+    if sum(map(len, map(snapshot.indexes.by_slot.__getitem__, slots))) == len(tasks):
+        return ()
+    return [task for task in tasks.values() if slot_of(task) not in slots]
 
 
 def _build_predicate(filters: Filters, snapshot: Snapshot, local_node_id: str) -> Callable[[Task], bool]:

@@ -5,7 +5,7 @@ thousands of tasks. Lists therefore encode the shared parts once (`EncodedViewCa
 less can request the brief format.
 """
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 from functools import partial
 
 import msgspec
@@ -23,6 +23,7 @@ from node_agent.docker_api.resources.views.views import (
     task_network_to_json,
     task_spec_to_json,
 )
+from shoal_common.aio.time_slicing import Steps, iter_batches
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Attachment, Service, Task, Template
 from shoal_common.api.reports import ContainerStatus
@@ -35,6 +36,7 @@ from shoal_common.api.services.exit_reasons import (
 from shoal_common.api.states import TaskState
 from shoal_common.text.timestamps import format_rfc3339
 
+_RUNNING = TaskState.RUNNING
 _encoder = msgspec.json.Encoder()
 ViewProvider = Callable[[Hashable, Callable[[], Json]], object]
 """Returns the view for a key. Several tasks may share the result."""
@@ -156,6 +158,39 @@ def task_to_brief_json(task: Task, snapshot: Snapshot) -> Json:
     if service is not None and _is_job(service):
         view["JobIteration"] = {"Index": task.job_iteration}
     return view
+
+
+def pack_tasks(tasks: Iterable[Task], snapshot: Snapshot) -> Steps[list[Json]]:
+    """Return brief rows, in which `Alike` lists the ID, slot, node and time in ms of otherwise equal tasks.
+
+    Nearly all current tasks simply run, and their rows would take several times longer to build and parse.
+    """
+    rows: list[Json] = []
+    alike: dict[object, list[tuple[Id, int, Id, int]]] = {}
+    for batch in iter_batches(tasks):
+        for task in batch:
+            status = task.status
+            key = task.service_id, task.template_version
+            is_plain = _simply_runs(task)
+            if is_plain and key in alike:
+                alike[key].append((task.id, task.slot, task.node_id, status.timestamp // 1_000_000))
+                continue
+            rows.append(row := task_to_brief_json(task, snapshot))
+            if is_plain and "Role" not in row["Shoal"] and "JobIteration" not in row:
+                row["Alike"] = alike[key] = []
+        yield len(batch)
+    return rows
+
+
+def _simply_runs(task: Task) -> bool:
+    """Return True if the task itself has nothing to add to its brief row."""
+    status = task.status
+    return (
+        status.state is task.desired_state is _RUNNING
+        and status.ready
+        and not (status.err or status.files_error or status.warning or status.port_mismatch)
+        and not (task.is_reserve or task.stop_reason or (status.container and status.container.exit_code))
+    )
 
 
 # -- shared fields -------------------------------------------------------------------------------------------

@@ -91,6 +91,14 @@ function route(address) {
   return { page: "", parameters: {} };
 }
 
+/** Return the filters for the tasks that a page shows: null if it shows none, and undefined for all. */
+function filterTasks({ page, parameters: { name, deploy } }) {
+  if (page === "service" || page === "node") return { [page]: [name] };
+  if (page === "stacks" && name) return { label: [`com.docker.stack.namespace=${name}`] };
+  if (page === "stacks") return deploy === undefined ? undefined : null;
+  return ["volumes", "events", "audit"].includes(page) ? null : undefined;
+}
+
 /** Decode a part of an address. An invalid encoding is used as it is. */
 function decoded(word) {
   try {
@@ -103,6 +111,7 @@ function decoded(word) {
 async function show() {
   const { page, parameters } = route(new URL(location.href));
   const mine = ++shown;
+  const completing = mine > 1 && model.complete();
   const waits = setTimeout(
     () => mine === shown && root.prepend(element("p", { class: "soft opening", role: "status" }, "Loading…")),
     PATIENCE,
@@ -112,6 +121,7 @@ async function show() {
     : page
       ? await loaded(`pages/${page}.js`).catch(() => ({ show: showLost }))
       : { show: showNothing };
+  await completing;
   clearTimeout(waits);
   if (mine !== shown) return;
   leave();
@@ -185,6 +195,7 @@ async function findAnything() {
   document.body.append(dialog);
   dialog.showModal();
   palette = palette.catch(loadPalette);
+  await model.complete();
   const { fillPalette } = await palette.catch(() => ({
     fillPalette: () =>
       dialog.append(element("p", { class: "failed" }, "Failed to load search. Reload the page.")),
@@ -369,5 +380,5 @@ keys(
 if (mayChange) followRemovals(api, live);
 if (isOfSwarm || !seesAll) watchAccess(api, model);
 model.listen(drawTouch);
-model.start();
+model.start(filterTasks(route(new URL(location.href))));
 show();

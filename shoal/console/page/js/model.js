@@ -12,15 +12,18 @@ import { reasonText } from "./words.js";
 /**
  * The lists of a model, the largest first, as index.html requests it before this module is loaded. `brief`
  * leaves out four fifths of a task's data, and `notable` the earlier tasks that only `withHistory` reads.
+ * `packed` sends one row for similar tasks.
  */
 const LISTS = {
-  tasks: "/tasks?brief=1&notable=1",
+  tasks: "/tasks?brief=1&notable=1&packed=1",
   services: "/services",
   nodes: "/nodes",
   networks: "/networks",
   secrets: "/secrets",
   configs: "/configs",
 };
+/** Milliseconds after which a model that began with only the first page's tasks reads the others. */
+const REST_DELAY = 500;
 /** Milliseconds without an event, after which the page shows that it may be out of date. */
 const SILENCE = 3000;
 const KINDS = {
@@ -37,7 +40,7 @@ const ENDED = new Set(["complete", "shutdown", "failed", "rejected", "orphaned",
 /** Return the model of these lists: {nodes: [...], services: [...], ...}. Pure. */
 export function modelOf(lists, { name = "", index = 0, heard = 0 } = {}) {
   const services = byId(lists.services);
-  const rows = (lists.tasks ?? []).map((task) => taskOf(task, services));
+  const rows = unpackTasks(lists.tasks ?? [], services);
   const others = Object.fromEntries(Object.keys(LISTS).map((kind) => [kind, byId(lists[kind])]));
   const leader = (lists.nodes ?? []).find((node) => node.ManagerStatus?.Leader)?.ID ?? "";
   return {
@@ -56,6 +59,17 @@ export function modelOf(lists, { name = "", index = 0, heard = 0 } = {}) {
 }
 
 const byId = (list) => new Map((list ?? []).map((one) => [one.ID ?? one.Id, one]));
+
+/** Return all tasks of a packed list in the form of the model. Pure. */
+function unpackTasks(list, services) {
+  const rows = [];
+  for (const task of list) {
+    const row = taskOf(task, services);
+    rows.push(row);
+    for (const [id, slot, node, since] of task.Alike ?? []) rows.push({ ...row, id, slot, node, since });
+  }
+  return rows;
+}
 
 /** Return a task from the API's list in the form of the model. Pure. */
 export function taskOf(task, services) {
@@ -207,6 +221,8 @@ export function createModel({ api, live, goesOn = false }) {
   let again;
   let unseen = new Set();
   let isStopped = false;
+  /** While the model lacks tasks that the first page doesn't show: {reading}. */
+  let partial;
 
   function become(next) {
     now = next;
@@ -220,15 +236,20 @@ export function createModel({ api, live, goesOn = false }) {
     });
   }
 
-  async function start() {
+  /** `filters`: those of the tasks to read first, or null for none. By default, all are read at once. */
+  async function start(filters) {
+    const mine = (partial = filters === undefined ? undefined : {});
     isStopped = false;
     clearTimeout(again);
     close();
     try {
       const [info, ...lists] = await Promise.all([
         api.get("/info"),
-        ...Object.values(LISTS).map((path) => api.list(path)),
+        ...Object.values(LISTS).map((path) =>
+          mine && path === LISTS.tasks ? listSomeTasks(filters) : api.list(path),
+        ),
       ]);
+      if (mine && mine !== partial) return; // a later start reads everything
       const index = Math.min(...lists.map((list) => list.index));
       become(
         modelOf(Object.fromEntries(Object.keys(LISTS).map((kind, at) => [kind, lists[at].value])), {
@@ -239,9 +260,37 @@ export function createModel({ api, live, goesOn = false }) {
       );
       follow();
       histories.forEach(readHistory);
+      if (mine) setTimeout(complete, REST_DELAY);
     } catch (refused) {
-      lose(refused, start);
+      // A filter is refused if its name is unknown or ambiguous.
+      if (!mine) lose(refused, () => start());
+      else if (mine === partial) await start();
     }
+  }
+
+  const listSomeTasks = (filters) =>
+    filters
+      ? api.list(`${LISTS.tasks}&filters=${encodeURIComponent(JSON.stringify(filters))}`)
+      : { index: Infinity, value: [] };
+
+  /** Read the tasks that `start` has left out. */
+  async function complete() {
+    if (partial) await (partial.reading ??= now.heard ? readRest(partial) : start());
+  }
+
+  async function readRest(mine) {
+    const list = await api.list(LISTS.tasks).catch(() => undefined);
+    if (mine !== partial || isStopped) return;
+    if (!list) return start();
+    partial = undefined;
+    const tasks = new Map(now.tasks);
+    for (const row of unpackTasks(list.value, now.services)) {
+      const before = tasks.get(row.id);
+      tasks.set(row.id, before?.desired === row.desired ? { ...row, told: before.told } : row);
+    }
+    const isBehind = list.index < now.index;
+    become({ ...now, tasks, index: Math.min(now.index, list.index) });
+    if (isBehind) follow(); // repeats the events that the list is older than
   }
 
   /**
@@ -367,6 +416,7 @@ export function createModel({ api, live, goesOn = false }) {
       return () => histories.delete(history);
     },
     start,
+    complete,
     /** Ask for nothing more until the next `start`. */
     stop() {
       isStopped = true;
