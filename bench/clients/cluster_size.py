@@ -2,29 +2,40 @@
 
     make bench-cluster_size
     python -m bench.clients.cluster_size --profile    # also print what the large cluster's manager spends on each
+    python -m bench.clients.cluster_size --release    # also compare the large cluster with the previous release's
 
 Each cluster has one real manager, and the simulated workers of `bench.scalability.rollouts`. A stack has five
 services with 50 replicas in all, a hostname, a secret and a volume, and each slot has a full task history. Both
 clusters run at once, and their samples alternate. A page is loaded afresh, and timed until it shows a text
 from its data.
+
+`--release` saves its rows as `large_cluster`: the commands, and the CPU time of both leaders while they are idle
+at the same time.
 """
 
 import argparse
+import os
 import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from playwright.sync_api import Page, sync_playwright
 
-from bench.report import Measurement, measure_interleaved, publish_results
+from bench.report import Measurement, measure_interleaved, print_results, publish_results
 from bench.scalability.rollout_cluster import probe, rollout_cluster, wait_for
+from bench.source_trees import export_commit
+from manager.queries.lifecycle.working_version import PROBATION_PERIOD
 from testkit.cluster_rig import REPOSITORY, Daemon
+from testkit.commands import CommandFailed
 from testkit.console_rig import BROWSER_FLAGS, CHROMIUM, console
+from testkit.netlab import run_parallel
+from testkit.releases import PREVIOUS_RELEASE, RELEASES, run_own_client
 
 
 class Size(NamedTuple):
@@ -34,6 +45,7 @@ class Size(NamedTuple):
 
 SIZES = {"large": Size(workers=100, stacks=100), "small": Size(workers=3, stacks=2)}
 TASKS_PER_STACK, REVISIONS = 50, 4
+CONCURRENT_DEPLOYS = 6
 STACK_FILE = """
 x-app: &app {image: "localhost/app:1", secrets: [password], depends_on: [db]}
 services:
@@ -76,6 +88,8 @@ PAGES = {
     "/audit": "app1",
 }
 """The text that ends each page's measurement. The map's ends with its tiles."""
+_NO_OVERLAY = "traffic through node m1 is lost"
+"""The manager soon notices that simulated workers have no overlay network."""
 _SHOWN_AT_JS = """(text) =>
   document.querySelector(text ? "main" : "#map .lane .tile")?.textContent.includes(text) && performance.now()"""
 
@@ -83,18 +97,28 @@ _SHOWN_AT_JS = """(text) =>
 def deploy(manager: Daemon, stack: str, revision: int, *, detach: bool) -> None:
     file = manager.folder / f"{stack}.yml"
     file.write_text(STACK_FILE.replace("STACK", stack).replace("REVISION", str(revision)))
-    manager.shoal("stack", "deploy", f"--detach={detach}".lower(), "-c", str(file), stack)
+    arguments = ("stack", "deploy", f"--detach={detach}".lower(), "-c", str(file), stack)
+    try:
+        if manager.source == REPOSITORY:
+            manager.shoal(*arguments)
+        else:
+            run_own_client(manager, *arguments)
+    except CommandFailed as error:
+        if _NO_OVERLAY not in error.output:
+            raise
 
 
 @contextmanager
-def used_cluster(size: Size) -> Iterator[Daemon]:
+def used_cluster(size: Size, source: Path = REPOSITORY) -> Iterator[Daemon]:
     """Yield the manager of a cluster whose stack app0 has several revisions."""
-    with rollout_cluster(REPOSITORY, managers=1, nodes=size.workers, heartbeat="") as cluster:
+    with rollout_cluster(source, managers=1, nodes=size.workers, heartbeat="") as cluster:
+        probe(cluster.leader, "stop_watching_stalls")
         (cluster.leader.folder / "password.txt").write_text("swordfish")
         for revision in range(REVISIONS):
             deploy(cluster.leader, "app0", revision, detach=False)
-        for number in range(1, size.stacks):
-            deploy(cluster.leader, f"app{number}", 0, detach=True)
+        with ThreadPoolExecutor(CONCURRENT_DEPLOYS) as pool:
+            others = (f"app{number}" for number in range(1, size.stacks))
+            list(pool.map(lambda name: deploy(cluster.leader, name, 0, detach=True), others))
         wait_for(lambda: cluster.read("running") >= size.stacks * TASKS_PER_STACK)
         probe(cluster.leader, "add_history")
         cluster.settle()
@@ -103,10 +127,11 @@ def used_cluster(size: Size) -> Iterator[Daemon]:
 
 def time_command(manager: Daemon, command: str) -> float:
     shoal = (str(Path(sys.executable).with_name("shoal")), "-H", manager.url, *shlex.split(command))
+    env = {**os.environ, "PYTHONPATH": str(manager.source)}
     start = time.perf_counter()
-    result = subprocess.run(shoal, cwd=manager.folder, capture_output=True, text=True, check=False)
+    result = subprocess.run(shoal, cwd=manager.folder, env=env, capture_output=True, text=True, check=False)
     # The status has a problem, because simulated workers have no overlay network.
-    if result.returncode and (command != "status" or result.stderr):
+    if result.returncode and ("status" not in command or result.stderr):
         raise RuntimeError(f"{command}: {result.stderr}")
     return (time.perf_counter() - start) * 1000
 
@@ -120,19 +145,17 @@ def time_page(page: Page, origin: str, path: str) -> float:
 
 def compare(
     managers: Mapping[str, Daemon], metric: str, run: Callable[[str, str], float], options: argparse.Namespace
-) -> Measurement:
-    """`run` takes the metric and the name of a size."""
+) -> dict[str, Sequence[float]]:
+    """Return the samples of each cluster. `run` takes the metric and the name of a cluster."""
     probe(managers["large"], "reset", options.profile)
-    samples = measure_interleaved([*SIZES], {metric: metric}, run, rounds=options.rounds)
+    samples = measure_interleaved([*managers], {metric: metric}, run, rounds=options.rounds)
     if options.profile:
         functions = probe(managers["large"], "read_profile")["profile"]
         print(f"{metric}:", ", ".join(f"{function} {number}" for function, number in functions), flush=True)
-    return Measurement(metric, "ms", samples[metric, "large"], samples[metric, "small"])
+    return {name: samples[metric, name] for name in managers}
 
 
-def measure(managers: Mapping[str, Daemon], options: argparse.Namespace) -> Iterator[Measurement]:
-    for command in COMMANDS:
-        yield compare(managers, command, lambda line, size: time_command(managers[size], line), options)
+def measure_pages(managers: Mapping[str, Daemon], options: argparse.Namespace) -> Iterator[Measurement]:
     with ExitStack() as stack:
         playwright = stack.enter_context(sync_playwright())
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=BROWSER_FLAGS)
@@ -144,17 +167,57 @@ def measure(managers: Mapping[str, Daemon], options: argparse.Namespace) -> Iter
             page.goto("about:blank")
             tabs[size] = page, running.origin
         for path in PAGES:
-            yield compare(managers, path, lambda target, size: time_page(*tabs[size], target), options)
+            samples = compare(managers, path, lambda target, size: time_page(*tabs[size], target), options)
+            yield Measurement(path, "ms", samples["large"], samples["small"], "ratio <= 2")
+
+
+def measure_idle(ours: Daemon, theirs: Daemon, seconds: float) -> Measurement:
+    """The window should be a multiple of a minute, so that it has the same share of each periodic job."""
+    before = [probe(leader, "read")["cpu"] for leader in (ours, theirs)]
+    time.sleep(seconds)
+    after = [probe(leader, "read")["cpu"] for leader in (ours, theirs)]
+    now, earlier = ([1000 * (end - start) / seconds] for start, end in zip(before, after, strict=True))
+    return Measurement("idle leader", "ms/s", now, earlier, "ratio <= 0.65")
+
+
+def measure(managers: Mapping[str, Daemon], options: argparse.Namespace) -> None:
+    time.sleep(options.settle)
+    idle = [measure_idle(managers["large"], managers["release"], options.idle)] if options.release else []
+    commands = {
+        command: compare(managers, command, lambda line, name: time_command(managers[name], line), options)
+        for command in COMMANDS
+    }
+
+    def list_commands(peer: str) -> list[Measurement]:
+        return [Measurement(line, "ms", times["large"], times[peer]) for line, times in commands.items()]
+
+    publish = print_results if options.no_save else publish_results
+    if options.release:
+        publish("large_cluster", [*idle, *list_commands("release")])
+    pages = measure_pages({size: managers[size] for size in SIZES}, options)
+    publish("cluster_size", [*list_commands("small"), *pages])
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--profile", action="store_true")
+    parser.add_argument("--release", action="store_true", help="compare with the previous release too")
+    parser.add_argument("--idle", type=float, default=60, help="seconds for which idle leaders are measured")
+    parser.add_argument(
+        "--settle", type=float, default=PROBATION_PERIOD, help="seconds until the last probation has ended"
+    )
+    parser.add_argument("--stacks", type=int, default=SIZES["large"].stacks, help="of the large cluster")
+    parser.add_argument("--no-save", action="store_true")
     options = parser.parse_args()
+    large = SIZES["large"]._replace(stacks=options.stacks)
     with ExitStack() as stack:
-        managers = {name: stack.enter_context(used_cluster(size)) for name, size in SIZES.items()}
-        publish_results("cluster_size", [*measure(managers, options)])
+        clusters = {"large": used_cluster(large), "small": used_cluster(SIZES["small"])}
+        if options.release:
+            release = stack.enter_context(export_commit(RELEASES[PREVIOUS_RELEASE]))
+            clusters["release"] = used_cluster(large, release)
+        managers = run_parallel(stack.enter_context, clusters.values())
+        measure(dict(zip(clusters, managers, strict=True)), options)
 
 
 if __name__ == "__main__":

@@ -41,7 +41,7 @@ class Probe:
     def __init__(self) -> None:
         self._root = f"{os.environ['PYTHONPATH']}/"
         self._found: dict[str, Any] = {}
-        self._stall = 0.0
+        self._stall, self._is_watching = 0.0, True
         self._samples, self._recent, self._stalled_in = Counter[str](), Counter[str](), Counter[str]()
 
     async def run_beside(self, daemon: Coroutine[Any, Any, Any]) -> Any:
@@ -57,7 +57,7 @@ class Probe:
             server.close()
 
     async def _watch_stalls(self) -> None:
-        while True:
+        while self._is_watching:
             before, self._recent = time.thread_time(), Counter()
             await asyncio.sleep(TICK)
             if (used := time.thread_time() - before) > self._stall:
@@ -103,6 +103,10 @@ class Probe:
             signal.signal(signal.SIGPROF, self._sample)
             signal.siginterrupt(signal.SIGPROF, False)
             signal.setitimer(signal.ITIMER_PROF, SAMPLE_INTERVAL, SAMPLE_INTERVAL)
+
+    async def stop_watching_stalls(self) -> None:
+        """Stop the timer, whose wakeups would count as an idle daemon's work."""
+        self._is_watching = False
 
     async def release_memory(self) -> None:
         """Do what the daemon does every 30 s, so that a reading doesn't depend on its moment."""

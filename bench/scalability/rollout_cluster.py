@@ -112,11 +112,10 @@ def rollout_cluster(source: Path, *, managers: int, nodes: int, heartbeat: str) 
     """Run the managers from the checkout in `source`."""
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    tag = f"{'roll' if source == REPOSITORY else 'other'}{nodes}"  # so that both can run at once
     with (
         tempfile.TemporaryDirectory(prefix="rollouts-", ignore_cleanup_errors=True) as folder,
-        Cluster(
-            f"roll{nodes}", Path(folder), program=_build_program("probed_daemon.py"), source=source
-        ) as cluster,
+        Cluster(tag, Path(folder), program=_build_program("probed_daemon.py"), source=source) as cluster,
     ):
         first, identities = cluster.bring_up(managers=managers, workers=0), f"{folder}/identities"
         if heartbeat:
