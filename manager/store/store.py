@@ -3,6 +3,7 @@
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator
+from typing import Final
 
 from manager.store import frames
 from manager.store.apply import ChangeRejection
@@ -25,23 +26,19 @@ class Store:
     """
 
     def __init__(self, snapshot: Snapshot = EMPTY_SNAPSHOT) -> None:
-        self._latest = WatchedValue(snapshot)
+        self.latest: Final = WatchedValue(snapshot)
+        """The latest snapshot as a watchable value, for loops that also wait on other events."""
         self._watch_queues: list[deque[Snapshot]] = []
         self._is_notified = True
         """True if readers have been notified of the latest snapshot."""
 
     @property
     def snapshot(self) -> Snapshot:
-        return self._latest.value
-
-    @property
-    def latest(self) -> WatchedValue[Snapshot]:
-        """The latest snapshot as a watchable value, for loops that also wait on other events."""
-        return self._latest
+        return self.latest.value
 
     def snapshots(self) -> AsyncIterator[Snapshot]:
         """Yield the current snapshot, then the latest one after each change. Updates may be coalesced."""
-        return self._latest.values()
+        return self.latest.values()
 
     async def watch_all(self) -> AsyncGenerator[Snapshot]:
         """Yield the current snapshot and every later one, for consumers that report each change.
@@ -60,7 +57,7 @@ class Store:
                 if queue:
                     await asyncio.sleep(0)
                 else:
-                    revision = await self._latest.wait_change(revision)
+                    revision = await self.latest.wait_change(revision)
         finally:
             # Queues with the same content are equal, so `remove` could take another consumer's.
             self._watch_queues = [other for other in self._watch_queues if other is not queue]
@@ -68,9 +65,9 @@ class Store:
     def _publish(self, snapshot: Snapshot) -> None:
         for queue in self._watch_queues:
             queue.append(snapshot)
-        self._latest.set_silently(snapshot)
+        self.latest.set_silently(snapshot)
         # Coalesce all entries applied in one event loop iteration into a single wakeup.
-        if self._is_notified and self._latest.has_waiters:
+        if self._is_notified and self.latest.has_waiters:
             self._is_notified = False
             asyncio.get_running_loop().call_soon(self._notify_readers)
 
@@ -80,14 +77,14 @@ class Store:
         Deferred by one event loop iteration, so that the client that requested the change is served first.
         """
         self._is_notified = True
-        self._latest.notify()
+        self.latest.notify()
 
     def apply(self, index: int, payload: bytes) -> ChangeRejection | None:
         """Apply one committed entry.
 
         Raises msgspec.DecodeError if the entry is malformed. The daemon must then stop rather than skip it.
         """
-        snapshot, rejection = apply_entry(self._latest.value, index, decode_entry(payload))
+        snapshot, rejection = apply_entry(self.latest.value, index, decode_entry(payload))
         self._publish(snapshot)
         return rejection
 
@@ -96,7 +93,7 @@ class Store:
 
         Frames are encoded lazily, but do not reflect later changes.
         """
-        return frames.encode(self._latest.value)
+        return frames.encode(self.latest.value)
 
     def restore(self, payloads: Iterable[bytes]) -> None:
         """Atomically replace the state with a serialized snapshot.
