@@ -5,7 +5,7 @@
     stack   `docker stack deploy` of a new, a changed and an unchanged file. Every service changes, and serves
             its version on a host port. A release has arrived when a visitor gets it from all of them.
     wait    `docker stack deploy --detach=false`, which monitors each service in turn, here for one second
-    up      `shoal up -d` of a site with a hostname and its backend, and of one changed line in a built image
+    up      `shoal up -d` of a quiet site and its backend, and of one changed line in a built image
 
 Each system is one node with its own engine, and they take turns.
 """
@@ -153,7 +153,8 @@ def measure_up(step: Round) -> Iterator[Sample]:
             "backend": define_server(backend),
         }
         (shop.directory / "compose.yaml").write_text(json.dumps({"services": services}))
-        return step.time(partial(step.up, shop), site, [shop.port])[0]
+        # With a visitor, `up` would wait for the next report of its requests.
+        return step.time(partial(step.up, shop), site, ())[0]
 
     if not shop.directory.exists():
         shop.directory.mkdir()
