@@ -111,6 +111,7 @@ def list_cases(cluster: Cluster, swarm: Engine) -> Iterator[tuple[str, Mapping[s
         commands = build_commands(manager, cluster.daemons[node], swarm, name)
         for baseline in ("engine", "swarm"):
             wait_for_last_lines(commands[baseline], 1)
+        cases: list[tuple[str, Callable[[int, Command], float], int, Command]]
         cases = [(f"{lines:,} lines", time_readers, lines, ())]
         if lines == MANY_LINES:
             cases.append((f"--tail {FEW_LINES}", time_readers, FEW_LINES, ("--tail", str(FEW_LINES))))
