@@ -131,7 +131,8 @@ def time_command(manager: Daemon, command: str) -> float:
     start = time.perf_counter()
     result = subprocess.run(shoal, cwd=manager.folder, env=env, capture_output=True, text=True, check=False)
     # The status has a problem, because simulated workers have no overlay network.
-    if result.returncode and ("status" not in command or result.stderr):
+    is_problem = _NO_OVERLAY in result.stdout + result.stderr or (command == "status" and not result.stderr)
+    if result.returncode and not is_problem:
         raise RuntimeError(f"{command}: {result.stderr}")
     return (time.perf_counter() - start) * 1000
 
