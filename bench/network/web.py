@@ -6,9 +6,9 @@
 Each proxy runs in a network namespace without a route out, and forwards to an identical local backend. The
 cost is the CPU time of all proxy processes divided by the number of requests, which wrk sends over HTTP/1.1 and
 h2load over HTTP/2. Shoal runs on the installed HAProxy and on HAProxy 3, with metrics and the request log. Traefik
-and nginx run without either. The proxies take turns ten times a second, because a shared machine's speed drifts.
-Some workloads are repeated beside 1,000 other hostnames, each with its certificate. Failures are counted while
-tasks, hostnames and the leader change. Writes bench/results/web.json.
+and nginx run without either. With small requests, the proxies take turns ten times a second, because a shared
+machine's speed drifts. Some workloads are repeated beside 1,000 other hostnames, each with its certificate. Failures
+are counted while tasks, hostnames and the leader change. Writes bench/results/web.json.
 """
 
 import argparse
@@ -265,6 +265,20 @@ def measure_cpu_per_request(
         ]
 
 
+def schedule_runs(workload: Workload, names: Sequence[str], rounds: int) -> Iterator[Sequence[str]]:
+    """Yield the proxies that share each run. The order rotates between rounds.
+
+    Large bodies get uninterrupted runs, because stopping the client amid them raises Traefik's cost more than ours.
+    """
+    for number in range(rounds):
+        offset = number % len(names)
+        order = [*names[offset:], *names[:offset]]
+        if workload.path == "/":
+            yield order
+        else:
+            yield from ([name] for name in order)
+
+
 async def compare_proxies(
     seconds: int, rounds: int, *, is_brief: bool, other_hostnames: int = 0
 ) -> list[Measurement]:
@@ -303,12 +317,12 @@ async def compare_proxies(
             if is_brief or others:
                 workload = workload._replace(peers=("Traefik",))
             samples = {name: list[float]() for name in (*ours, *workload.peers)}
-            proxies = [(hosts[name], pids[name]) for name in samples]
-            for _ in range(rounds):
+            for group in schedule_runs(workload, list(samples), rounds):
+                proxies = [(hosts[name], pids[name]) for name in group]
                 costs = await asyncio.to_thread(
                     measure_cpu_per_request, client, directory, workload, proxies, seconds
                 )
-                for name, cost in zip(samples, costs, strict=True):
+                for name, cost in zip(group, costs, strict=True):
                     samples[name].append(cost)
             measurements += (
                 Measurement(
