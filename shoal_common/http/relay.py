@@ -113,8 +113,11 @@ class _Splice:
                 cleanup.callback(os.close, self._timer)
             except OSError as error:
                 raise DescriptorsExhausted from error
-            with suppress(OSError):  # a smaller pipe also works
+            try:
                 fcntl.fcntl(self._pipe_write, fcntl.F_SETPIPE_SZ, _PIPE_SIZE)
+            except OSError:
+                # A smaller pipe also works, but with pauses its size would limit the throughput.
+                self._min_read_for_pause = _PIPE_SIZE
             # Unlike TCP, a Unix socket does not grow its buffer, so the sink would block every 200 KiB.
             if sink.is_unix:
                 with suppress(OSError):
