@@ -246,7 +246,7 @@ def measure_cpu_per_request(
     def take_turn(load: subprocess.Popen[str]) -> None:
         load.send_signal(signal.SIGCONT)
         with suppress(subprocess.TimeoutExpired):
-            load.wait(_TURN_SECONDS)
+            load.wait(_TURN_SECONDS if len(proxies) > 1 else None)
         load.send_signal(signal.SIGSTOP)
 
     before, loads = [read_cpu_seconds(pid) for _, pid in proxies], []
