@@ -202,7 +202,7 @@ async def test_a_full_repository_is_named_as_the_cause(node, tmp_path):
     (node.volume("data") / "file").write_bytes(os.urandom(2 << 20))
     shutil.move(node.repository, tmp_path / "original")
     node.repository.mkdir()
-    with small_disk(node.repository, "size=1m"):
+    with small_disk(node.repository, "size=1m,nr_inodes=1000"):
         shutil.copytree(tmp_path / "original", node.repository, dirs_exist_ok=True)
         assert (await node.ask(ops.BackUp)).code == "backup_repository_full"
         fill(node.repository)  # now even the lock fails
