@@ -10,7 +10,7 @@ from integration.conftest import IMAGE
 from integration.deployments.test_request_errors import start_cluster
 from testkit.assertions import fails_with
 from testkit.certificates import self_signed
-from testkit.commands import CommandFailed
+from testkit.commands import CommandFailed, run
 from testkit.traffic import Traffic
 from testkit.waits import wait_until
 
@@ -263,3 +263,17 @@ def test_backend_protocol_follows_the_tasks(manager):
         manager.shoal("service", "update", "--env-add=V=v2", "tls")
         assert fetch(manager, 80, "tls.test") == "v2"
     print(f"{len(traffic.failures)} of {len(traffic.samples)} requests failed at the switch")
+
+
+@pytest.mark.usefixtures("tidy")
+def test_dockers_cli_ends_an_update_only_when_the_new_version_serves(manager):
+    script = '[ $VERSION = v1 ] || sleep 8; exec nc -ll -p 80 -e sh -c "$0"'
+    manager.docker(
+        *("service", "create", "--detach", "--no-resolve-image", "--name=slow", "--env=VERSION=v1"),
+        *("--label=io.shoal.readiness.tcp=80", "--update-order=start-first", "--update-monitor=1s"),
+        *("--publish=8099:80", "--stop-grace-period=0s", IMAGE, "sh", "-c", script, SERVER),
+    )
+    fetch = manager.host.command("curl", "-sf", "-m", "5", f"{manager.address}:8099")
+    wait_until(lambda: run(fetch) == "v1", what="the first version serves")
+    manager.docker("service", "update", "--no-resolve-image", "--env-add=VERSION=v2", "slow")
+    assert run(fetch) == "v2"

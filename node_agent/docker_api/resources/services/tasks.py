@@ -12,6 +12,7 @@ from itertools import chain
 from msgspec.structs import replace
 
 from manager.data.volumes import list_switching_tasks
+from manager.queries.availability.readiness_checks import get_check
 from manager.queries.lifecycle.drift import make_up_to_date_predicate
 from manager.store.indexes import Slot, slot_of
 from manager.store.snapshot import Snapshot
@@ -26,7 +27,7 @@ from shoal_common.aio.time_slicing import Steps, iter_batches, run_with_pauses
 from shoal_common.api.errors import InvalidArgument, NotFound
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task
-from shoal_common.api.states import Kind, TaskState
+from shoal_common.api.states import Kind, TaskState, UpdateState
 
 _DESIRED_STATES = ("running", "shutdown", "accepted", "ready", "complete", "remove")
 
@@ -62,6 +63,8 @@ class TaskHandlers:
         )
         if "node" in filters and (held := show_switching_tasks(snapshot)):
             candidates = (held.get(task.id, task) for task in candidates)
+        if "_up-to-date" in filters:
+            candidates = (_show_readiness(snapshot, task) for task in candidates)
         matches = _build_predicate(filters, snapshot, self._swarm.node_id) if filters else None
         if request.query.get_bool("packed"):
             rows = await run_with_pauses(task_views.pack_tasks(filter(matches, candidates), snapshot))
@@ -97,6 +100,24 @@ def show_switching_tasks(snapshot: Snapshot) -> dict[Id, Task]:
         for node in snapshot.nodes.values()
         for task in list_switching_tasks(snapshot, node)
     }
+
+
+def _show_readiness(snapshot: Snapshot, task: Task) -> Task:
+    """In an update, a task that fails its readiness check counts as starting, like an unhealthy one in Swarm.
+
+    Docker's CLI reports success once the up-to-date tasks run, although the old version would still serve.
+    """
+    service = snapshot.services.get(task.service_id)
+    if (
+        task.state is TaskState.RUNNING
+        and not task.is_ready
+        and service is not None
+        and service.update_status is not None
+        and service.update_status.state is UpdateState.UPDATING
+        and get_check(service, task.template_version) is not None
+    ):
+        return replace(task, status=replace(task.status, state=TaskState.STARTING, message="not ready"))
+    return task
 
 
 def _filter_and_sort(tasks: Iterable[Task], matches: Callable[[Task], bool] | None) -> Steps[Iterable[Task]]:
