@@ -94,6 +94,15 @@ class Round(NamedTuple):
         deploy = ("stack", "deploy", "--resolve-image=never", "-c", str(file), *flags, "stack")
         return self.time(partial(self.docker, *deploy), version, ports)
 
+    def wait_for_updates(self) -> None:
+        """Swarm rejects a deployment as "out of sequence" if an update ends during it."""
+
+        def is_updating() -> bool:
+            services = get(self.system.socket, "/services")
+            return any(item.get("UpdateStatus", {}).get("State") == "updating" for item in services)
+
+        wait_until(lambda: not is_updating(), what="the updates have ended", seconds=120)
+
     def remove_stack(self) -> None:
         self.docker("stack", "rm", "stack")
         wait_until(
@@ -131,6 +140,7 @@ def measure_stack(step: Round) -> Iterator[Sample]:
         yield f"{kind} stack of {step.services}, command", ended
         if kind != "unchanged":
             yield f"{kind} stack of {step.services}, served", served
+            step.wait_for_updates()
     step.remove_stack()
 
 
