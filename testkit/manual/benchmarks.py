@@ -11,9 +11,9 @@ Result = Mapping[str, Any]
 """One metric, as `bench.report` saves it."""
 
 
-def read_results(name: str) -> dict[str, Result]:
-    results = json.loads((ROOT / "bench" / "results" / f"{name}.json").read_text())
-    return {result["metric"]: result for result in results}
+def read_results(*names: str) -> dict[str, Result]:
+    files = (ROOT / "bench" / "results" / f"{name}.json" for name in names)
+    return {result["metric"]: result for file in files for result in json.loads(file.read_text())}
 
 
 def format_figure(result: Result, field: str = "value") -> str:
@@ -34,9 +34,12 @@ def describe_runs(results: Iterable[Result]) -> str:
     return f"Versions: {list_values('ours_is', 'peer_is')}.\nMachine: {list_values('machine')}."
 
 
-def tabulate(name: str, titles: Mapping[str, str], *, peer: str = "") -> str:
-    """Return a row for each metric in `titles`, with a column for the peer if there is one."""
-    results = read_results(name)
+def tabulate(names: str, titles: Mapping[str, str], *, peer: str = "") -> str:
+    """Return a row for each metric in `titles`, with a column for the peer if there is one.
+
+    `names` are those of the result files, separated by spaces.
+    """
+    results = read_results(*names.split())
     columns = {"Shoal": "value", peer: "peer"} if peer else {"Result": "value"}
     rows = (
         (title, *(format_figure(results[metric], field) for field in columns.values()), results[metric]["n"])
@@ -111,8 +114,9 @@ def ingress() -> str:
         "1 MB upload": "Upload of 1 MB",
     }
     titles |= {
-        f"{key} beside 1000 names": f"{titles[key]}, 1,000 hostnames" for key in titles if key != "POST"
+        f"{key} beside 1000 names": f"{titles[key]}, 1,000 hostnames" for key in titles if "1 MB" in key
     }
+    titles |= {f"HTTP/2 {key}": f"{titles[key]}, HTTP/2" for key in ("GET", "1 MB response", "1 MB upload")}
 
     def format_row(key: str) -> list[str]:
         old, new = (
@@ -124,6 +128,43 @@ def ingress() -> str:
         ("Request", "Shoal, HAProxy 2", "Shoal, HAProxy 3", "Traefik"), map(format_row, titles)
     )
     return f"{table}\n\n{describe_runs(results.values())}"
+
+
+def transfers() -> str:
+    titles = {
+        "`load`, 300 MiB, same engine": "`docker load` of 300 MiB",
+        "`exec`, 300 MiB out, same engine": "`docker exec` with 300 MiB of output",
+        "docker logs, local, 200,000 lines": "`docker logs` of 200,000 lines",
+        "docker service logs, remote, 200,000 lines": "The same with `docker service logs`, from another node",
+        "shoal service logs, remote, 10 lines": "`shoal service logs` of 10 lines",
+    }
+    return tabulate("docker_commands log_interfaces", titles, peer="Docker")
+
+
+def stack_commands() -> str:
+    titles = {
+        "first stack of 3, served": "`docker stack deploy` of three new services, against Swarm",
+        "changed stack of 3, served": "The same for an update",
+        "service run, against compose run, 3 services": "`service run`, against `docker compose run`",
+        "exec --image, against docker run, 3 services": "`exec --image`, against `docker run`",
+        "egress.connect by address": "A new connection with `egress`, and without",
+        "egress.connect by name, new address": "The same to a name with a new address",
+    }
+    return tabulate("deployments_swarm task_commands egress", titles, peer="Baseline")
+
+
+def data_transfers() -> str:
+    titles = {
+        "first backup, large": "First backup of 300 MB",
+        "unchanged backup, large": "The same, unchanged",
+        "restore, large": "Its restore",
+        "project restore": "`project restore --from`, five small volumes",
+        "cluster restore": "`cluster restore`, eight small volumes",
+        "move, large": "Move of 300 MB",
+        "downtime in move, large": "Its downtime",
+        "downtime in docker drain, tiny": "Downtime in a drain of a small volume",
+    }
+    return tabulate("data_transfers", titles, peer="restic or rsync")
 
 
 def failover() -> str:
