@@ -180,13 +180,7 @@ class FramedClient:
 
     def start_call(self, method: Callable[..., object], stream: FramedStream) -> BidiCall:
         """Start a bidirectional streaming call."""
-
-        def release(stream: FramedStream) -> None:
-            idle = self._idle.setdefault(method, [])
-            idle.append(stream)
-            asyncio.get_running_loop().call_later(STREAM_IDLE_TIMEOUT, close_if_idle, idle, stream)
-
-        return BidiCall(stream, release)
+        return BidiCall(stream, lambda used: keep_for_reuse(self._idle.setdefault(method, []), used))
 
     async def unary(self, method: Callable[..., object], stream: FramedStream, request: bytes) -> bytes:
         """Make a unary call and return the encoded response.
@@ -222,10 +216,19 @@ def close_streams(idle: list[FramedStream]) -> None:
         idle.pop().cancel()
 
 
-def close_if_idle(idle: list[FramedStream], stream: FramedStream) -> None:
-    if stream in idle:
-        idle.remove(stream)
-        stream.cancel()
+def keep_for_reuse(idle: list[FramedStream], stream: FramedStream) -> None:
+    """Add the stream to `idle`, and close it once it has been there for `STREAM_IDLE_TIMEOUT`."""
+
+    def close_if_idle() -> None:
+        if stream in idle:
+            idle.remove(stream)
+            stream.cancel()
+
+    # The timer of an earlier call would make a node that is polled repeat its TLS handshake.
+    if stream.idle_timer is not None:
+        stream.idle_timer.cancel()
+    idle.append(stream)
+    stream.idle_timer = asyncio.get_running_loop().call_later(STREAM_IDLE_TIMEOUT, close_if_idle)
 
 
 def _raise_for_error(reply: Reply) -> None:

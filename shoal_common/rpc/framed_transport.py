@@ -68,6 +68,8 @@ class FramedStream:
     def __init__(self, connection: AsyncConnection, *, tcp_timeout: int = DEFAULT_TCP_TIMEOUT) -> None:
         self._connection = connection
         self._has_read = False
+        self.idle_timer: asyncio.TimerHandle | None = None
+        """Closes a client's stream that isn't used again."""
         # Treat EOF from the peer as a full close.
         connection.allow_half_close = False
         connection.on_peer_close(_ignore_disconnect)  # disconnects are only detected if a callback is set

@@ -14,11 +14,10 @@ from shoal_common.http.tls import TlsCodec
 from shoal_common.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET, get_bootstrap_address, get_bootstrap_socket
 from shoal_common.rpc.framed_client import (
     FRAMED_RETRY_INTERVAL,
-    STREAM_IDLE_TIMEOUT,
     BidiCall,
-    close_if_idle,
     close_streams,
     create_client_tls_context,
+    keep_for_reuse,
     request_upgrade,
 )
 from shoal_common.rpc.framed_transport import SESSION_METHOD, FramedStream
@@ -81,8 +80,7 @@ class SessionDialer:
         return None
 
     def _release(self, stream: FramedStream) -> None:
-        self._idle.append(stream)
-        asyncio.get_running_loop().call_later(STREAM_IDLE_TIMEOUT, close_if_idle, self._idle, stream)
+        keep_for_reuse(self._idle, stream)
 
     async def _open(self) -> None:
         """Open a stream and add it to the idle list, if the manager accepts the upgrade."""

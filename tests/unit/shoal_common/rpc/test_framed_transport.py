@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -35,6 +36,7 @@ from shoal_common.rpc.bootstrap import BOOTSTRAP_PORT_OFFSET
 from shoal_common.rpc.bootstrap_server import BootstrapServer
 from shoal_common.rpc.call_stats import CallStats
 from shoal_common.rpc.client import RpcClient, RpcError
+from shoal_common.rpc.framed_client import keep_for_reuse
 from shoal_common.rpc.framed_server import FramedServer
 from shoal_common.rpc.identity import Identity, create_csr, generate_private_key
 from shoal_common.rpc.server import RpcServer
@@ -408,3 +410,12 @@ async def test_console_streams_use_grpc(stats, caplog):
         assert await converse(remote, StreamChunk(end=True), method=Console.visit) == [StreamChunk(end=True)]
     assert list(stats.started) == [("Console.visit", "grpc")]
     assert not fallback_warnings(caplog)
+
+
+async def test_a_stream_that_is_used_again_gets_a_whole_idle_period():
+    idle, stream = [], MagicMock(idle_timer=None)
+    keep_for_reuse(idle, stream)
+    first = idle.pop().idle_timer
+    keep_for_reuse(idle, stream)
+    assert (first.cancelled(), stream.idle_timer.cancelled(), idle) == (True, False, [stream])
+    stream.idle_timer.cancel()
