@@ -32,7 +32,6 @@ from bench.scalability.rollout_cluster import probe, rollout_cluster, wait_for
 from bench.source_trees import export_commit
 from manager.queries.lifecycle.working_version import PROBATION_PERIOD
 from testkit.cluster_rig import REPOSITORY, Daemon
-from testkit.commands import CommandFailed
 from testkit.console_rig import BROWSER_FLAGS, CHROMIUM, console
 from testkit.netlab import run_parallel
 from testkit.releases import PREVIOUS_RELEASE, RELEASES, run_own_client
@@ -88,8 +87,6 @@ PAGES = {
     "/audit": "app1",
 }
 """The text that ends each page's measurement. The map's ends with its tiles."""
-_NO_OVERLAY = "traffic through node m1 is lost"
-"""The manager soon notices that simulated workers have no overlay network."""
 _SHOWN_AT_JS = """(text) =>
   document.querySelector(text ? "main" : "#map .lane .tile")?.textContent.includes(text) && performance.now()"""
 
@@ -98,14 +95,10 @@ def deploy(manager: Daemon, stack: str, revision: int, *, detach: bool) -> None:
     file = manager.folder / f"{stack}.yml"
     file.write_text(STACK_FILE.replace("STACK", stack).replace("REVISION", str(revision)))
     arguments = ("stack", "deploy", f"--detach={detach}".lower(), "-c", str(file), stack)
-    try:
-        if manager.source == REPOSITORY:
-            manager.shoal(*arguments)
-        else:
-            run_own_client(manager, *arguments)
-    except CommandFailed as error:
-        if _NO_OVERLAY not in error.output:
-            raise
+    if manager.source == REPOSITORY:
+        manager.shoal(*arguments)
+    else:
+        run_own_client(manager, *arguments)
 
 
 @contextmanager
@@ -130,10 +123,8 @@ def time_command(manager: Daemon, command: str) -> float:
     env = {**os.environ, "PYTHONPATH": str(manager.source)}
     start = time.perf_counter()
     result = subprocess.run(shoal, cwd=manager.folder, env=env, capture_output=True, text=True, check=False)
-    # The status has a problem, because simulated workers have no overlay network.
-    is_problem = _NO_OVERLAY in result.stdout + result.stderr or (command == "status" and not result.stderr)
-    if result.returncode and not is_problem:
-        raise RuntimeError(f"{command}: {result.stderr}")
+    if result.returncode:
+        raise RuntimeError(f"{command}: {result.stdout}{result.stderr}")
     return (time.perf_counter() - start) * 1000
 
 

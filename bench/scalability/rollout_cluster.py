@@ -16,8 +16,13 @@ from typing import Any
 
 from testkit.api_client import send_request
 from testkit.cluster_rig import REPOSITORY, Cluster, Daemon
+from worker.data_plane.plan.published_ports import PROBE_PORT
 
 TIMEOUT = 3600.0
+_ANSWER_PROBES = f"""add table ip workers {{
+    chain output {{ type filter hook output priority -300; tcp dport {PROBE_PORT} reject with tcp reset; }}
+}}"""
+"""Simulated workers have no overlay network. Unless their probes are answered, every service is degraded."""
 
 
 def _build_program(name: str) -> tuple[str, ...]:
@@ -128,6 +133,7 @@ def rollout_cluster(source: Path, *, managers: int, nodes: int, heartbeat: str) 
                 "ip", "neigh", "add", "10.99.0.254", "lladdr", "02:00:00:00:00:fe", "dev", "eth0"
             )
             manager.host.run("ip", "route", "add", "10.100.0.0/16", "via", "10.99.0.254")
+            manager.host.run("nft", _ANSWER_PROBES)
         first.docker("network", "create", "-d", "overlay", "--subnet", "10.64.0.0/16", "app")
         probe(cluster.leader(), "add_nodes", nodes, identities)
         command = cluster.client().command(
