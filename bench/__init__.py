@@ -1,7 +1,7 @@
 """Benchmarks, by subject. `make bench-NAME` runs the module NAME of any package, and `results/` has their results.
 
     availability   failures, pauses, updates, drains and upgrades
-    clients        the CLI, the Docker CLI, Compose projects, releases, a used server, a large cluster and the console
+    clients        the CLI, the Docker CLI, Compose projects, releases, a large cluster and the console
     consensus      Raft, its storage, and the transports between nodes
     network        load balancing, DNS, encryption and HTTP ingress
     resources      a node's CPU time and memory

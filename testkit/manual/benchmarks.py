@@ -59,17 +59,15 @@ def downtime() -> str:
         failed, wait = (results[f"{key}: {metric}"]["value"] for metric in ("failed", "longest wait"))
         return f"{f'**{failed}**' if failed else 0} ({wait:.1f} s)"
 
-    tables = [
-        format_table(
-            (f"The application listens after {seconds} s", *map(str.title, downtime_benchmark.SYSTEMS)),
-            (
-                (row.title, *(format_cell(system, name, seconds) for system in downtime_benchmark.SYSTEMS))
-                for name, row in downtime_benchmark.ROWS.items()
-            ),
-        )
-        for seconds in downtime_benchmark.START_SECONDS
-    ]
-    return "\n\n".join((*tables, describe_runs(results.values())))
+    seconds = downtime_benchmark.START_SECONDS[0]
+    table = format_table(
+        (f"The application listens after {seconds} s", *map(str.title, downtime_benchmark.SYSTEMS)),
+        (
+            (row.title, *(format_cell(system, name, seconds) for system in downtime_benchmark.SYSTEMS))
+            for name, row in downtime_benchmark.ROWS.items()
+        ),
+    )
+    return f"{table}\n\n{describe_runs(results.values())}"
 
 
 def release() -> str:
@@ -83,22 +81,25 @@ def release() -> str:
     return tabulate("release", titles, peer="Baseline")
 
 
-def used_server() -> str:
-    titles = {
-        "unchanged up, engine": "The engine's CPU time for an unchanged `up`, with 500 other images and with 5",
-        "service why, daemon": "The daemon's CPU time for `service why`, beside 5,000 pending tasks and beside none",
-    }
-    return tabulate("used_server", titles, peer="Empty server")
-
-
 def cluster_size() -> str:
     results = read_results("cluster_size")
+    commands = (
+        "status",
+        "project ls",
+        "service ls",
+        "service why",
+        "stack history",
+        "stack deploy",
+        "node update --dry",
+    )
+    pages = ("/", "/services", "/services/app0_web", "/stacks/app0", "/nodes/host-1", "/volumes")
     rows = (
         (
             f"Console: `{metric}`" if metric.startswith("/") else f"`{metric}`",
             *(format_figure(result, field) for field in ("peer", "value")),
         )
         for metric, result in results.items()
+        if metric.startswith(commands) or metric in pages
     )
     table = format_table(("Command or page", "100 replicas", "5,000 replicas"), rows)
     return f"{table}\n\n{describe_runs(results.values())}"
