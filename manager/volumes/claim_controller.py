@@ -13,6 +13,7 @@ from manager.store.snapshot import Snapshot
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Service, Volume
 from shoal_common.api.specs import replica_count
+from shoal_common.api.states import TaskState
 
 
 class ClaimController(TimelessController):
@@ -62,7 +63,8 @@ class ClaimController(TimelessController):
         if service is None or not has_mounts(service.spec.task_template.container):
             return
         if replica_count(service.spec) == 1:
-            tasks = snapshot.select_tasks(service.id, lambda task: task.is_desired)
+            # The writer may be a stopped task, whose successor hasn't started.
+            tasks = snapshot.select_tasks(service.id, lambda task: task.desired_state < TaskState.REMOVE)
             self._pending.add(sorted({*iter_slots(snapshot, tasks)}))
 
     def can_defer(self, service: Service) -> bool:
