@@ -171,6 +171,7 @@ def test_roles_change_only_as_confirmed_and_open_pages_follow(open_page: Callabl
     lea.get_by_label("New password").fill(PASSWORD)
     lea.keyboard.press("Enter")
     expect(lea.get_by_role("link", name="lea, view in shop")).to_be_visible()
+    expect(table_entries(eve, "Users").last).to_contain_text("Active")  # the row's buttons change with that
     set_role(eve, "lea", "lead", "Change role to lead")
     expect(table_entries(eve, "Users").last).to_contain_text("lead in shop")
 
