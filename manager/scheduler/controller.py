@@ -163,11 +163,11 @@ def may_free_capacity(snapshot: Snapshot, previous: Snapshot, changes: Changes) 
         return True
     for task_id in changes.tasks:
         old, task = previous.tasks.get(task_id), snapshot.tasks.get(task_id)
-        # An unassigned task held no resources.
-        if old is None or not old.node_id:
+        if old is None:
             continue
+        # Even an unassigned task may have had room kept for it, on the node that has its data.
         if task is None or task.state.is_terminal or task.desired_state is not old.desired_state:
             return True
-        if settles_directory(snapshot, old, task):
+        if old.node_id and settles_directory(snapshot, old, task):
             return True
     return False
