@@ -165,6 +165,9 @@ def measure_pages(managers: Mapping[str, Daemon], options: argparse.Namespace) -
 
 def measure_idle(ours: Daemon, theirs: Daemon, seconds: float) -> Measurement:
     """The window should be a multiple of a minute, so that it has the same share of each periodic job."""
+    for leader in (ours, theirs):
+        # A worker that has tried gRPC under the load of the setup would keep pinging on that connection.
+        leader.host.run("ss", "--kill", "state", "established", "( sport = :2377 )")
     before = [probe(leader, "read")["cpu"] for leader in (ours, theirs)]
     time.sleep(seconds)
     after = [probe(leader, "read")["cpu"] for leader in (ours, theirs)]

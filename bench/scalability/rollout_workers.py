@@ -27,7 +27,7 @@ from shoal_common.api.ids import Id
 from shoal_common.api.images.images import ImageOffer
 from shoal_common.api.reports import ContainerStatus, TaskStatus
 from shoal_common.api.states import TaskState
-from shoal_common.rpc import loop, tls
+from shoal_common.rpc import loop
 from shoal_common.rpc.identity import Identity
 from testkit.scale.scale_process import (
     CONNECT_BATCH_SIZE,
@@ -40,8 +40,6 @@ from testkit.scale.scale_process import (
 from testkit.virtual_nodes import make_node_description
 from worker.engine_proxy import StreamRequestHandler
 from worker.reporter import StatusReporter
-
-_GRPC_IDLE_TIMEOUT = ("grpc.client_idle_timeout_ms", 15_000)
 
 
 class SteppingTasks(SimulatedTasks):
@@ -178,7 +176,4 @@ async def _serve(address: str, path: str) -> None:
 
 def run() -> None:
     logging.disable(logging.WARNING)  # every node would report each election
-    # A node that has fallen back to gRPC under the load of the setup would ping for 30 more minutes.
-    channel_options = tls.channel_options
-    vars(tls)["channel_options"] = lambda *peer: [*channel_options(*peer), _GRPC_IDLE_TIMEOUT]
     loop.run(_serve(*sys.argv[1:]))
