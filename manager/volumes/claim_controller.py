@@ -18,7 +18,7 @@ from shoal_common.api.states import TaskState
 
 class ClaimController(TimelessController):
     name = "claim controller"
-    tables = ("cluster", "services", "tasks", "volumes", "claims")
+    tables = ("cluster", "nodes", "services", "tasks", "volumes", "claims")
 
     def __init__(self) -> None:
         self._pending = WorkQueue[Subject]()
@@ -27,7 +27,8 @@ class ClaimController(TimelessController):
         if delta is None:
             return
         before, changes = delta.before, delta.changes
-        if changes.cluster and before.feature_level != snapshot.feature_level:
+        has_lost_node = any(node_id not in snapshot.nodes for node_id in changes.nodes)
+        if has_lost_node or (changes.cluster and before.feature_level != snapshot.feature_level):
             self.resync(snapshot)
         tasks = [*filter(None, map(snapshot.tasks.get, changes.tasks))]
         self._pending.add(sorted({*iter_slots(snapshot, tasks)}))
