@@ -256,8 +256,8 @@ def test_project_backup_includes_a_volume_without_a_primary_node(blog):
     site = Site("agents", "", blog.manager)
     agent = IDLE | {"deploy": {"mode": "global"}, "volumes": ["state:/data"]}
     site.deploy({"services": {"agent": agent}, "volumes": {"state": {}}})
-    write(site, agent="monday")
+    write(site, agent="saved")
     assert "agents_state@m1" in attempt(site, "project", "backup", status=0)
-    write(site, agent="tuesday")
+    write(site, agent="changed")
     attempt(site, "project", "restore", "--yes", status=0)
-    assert read(site, "agent") == ["monday"]
+    assert read(site, "agent") == ["saved"]
