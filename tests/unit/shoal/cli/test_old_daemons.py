@@ -30,6 +30,8 @@ class Manager(http.server.BaseHTTPRequestHandler):
             "/shoal/status": {"Troubles": [], "Notes": []},
             "/nodes": [{"Description": {"Hostname": "m3"}, "Status": {"State": "down"}}],
             "/version": {"Version": "28.5.0"},
+            "/swarm": {"Spec": {}},
+            "/shoal/cluster/backup": {},
         }
         body = json.dumps(documents.get(path, []))
         if path == "/metrics":
