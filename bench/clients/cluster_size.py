@@ -25,6 +25,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from playwright.sync_api import Error as PageError
 from playwright.sync_api import Page, sync_playwright
 
 from bench.report import Measurement, measure_interleaved, print_results, publish_results
@@ -83,8 +84,8 @@ PAGES = {
     "/stacks?deploy=app0": "No changes",
     "/nodes/host-1": "Running for",
     "/volumes": "app1_data",
-    "/events": "app1",
-    "/audit": "app1",
+    "/events": "Revision",
+    "/audit": "app",
 }
 """The text that ends each page's measurement. The map's ends with its tiles."""
 _SHOWN_AT_JS = """(text) =>
@@ -130,7 +131,11 @@ def time_command(manager: Daemon, command: str) -> float:
 
 def time_page(page: Page, origin: str, path: str) -> float:
     page.goto(origin + path, wait_until="commit")
-    shown_at = float(page.wait_for_function(_SHOWN_AT_JS, arg=PAGES[path], polling=20).json_value())
+    try:
+        shown_at = float(page.wait_for_function(_SHOWN_AT_JS, arg=PAGES[path], polling=20).json_value())
+    except PageError as error:
+        error.add_note(f"{path} lacks {PAGES[path]!r}, and shows: {page.inner_text('body')[:2000]}")
+        raise
     page.goto("about:blank")
     return shown_at
 
