@@ -101,7 +101,8 @@ def cluster_size() -> str:
         for metric, result in results.items()
         if metric.startswith(commands) or metric in pages
     )
-    table = format_table(("Command or page", "100 replicas", "5,000 replicas"), rows)
+    idle = ("The idle leader's CPU time", "", format_figure(read_results("large_cluster")["idle leader"]))
+    table = format_table(("Command or page", "100 replicas", "5,000 replicas"), (*rows, idle))
     return f"{table}\n\n{describe_runs(results.values())}"
 
 
@@ -260,6 +261,14 @@ def simulated_nodes() -> str:
         "leader_load.return_s": "All connections drop, until every node has reconnected",
     }
     return tabulate("leader_load", titles)
+
+
+def upgrade() -> str:
+    titles = {
+        "whole command": "The whole command",
+        "restart and trial of a node": "A node's restart and trial",
+    }
+    return tabulate("upgrade", titles)
 
 
 def volume_moves() -> str:
