@@ -93,14 +93,21 @@ class PendingEviction(Struct, frozen=True, kw_only=True, gc=False):
 
 
 def list_stopping_tasks(snapshot: Snapshot, node: Node) -> list[PendingEviction]:
-    """Return the tasks that are shutting down on a node."""
+    """Return the tasks that are shutting down on a node, and those that the next pass stops or replaces.
+
+    A client may ask before the orchestrator has seen the drain.
+    """
+    tasks = snapshot.tasks_on(node.id)
+    leaving = dry_run.find_changing_slots(
+        snapshot, {slot_of(task) for task in tasks.values() if task.is_desired}
+    )
     return [
         PendingEviction(
             task=task, name=f"{service.spec.name}.{task.slot or node.id}", reason="stopping", is_held=False
         )
-        for _, task in sorted(snapshot.tasks_on(node.id).items())
+        for _, task in sorted(tasks.items())
         if (service := snapshot.services.get(task.service_id))
-        and not task.is_desired
+        and (not task.is_desired or slot_of(task) in leaving)
         and may_be_running(snapshot, task)
     ]
 

@@ -12,7 +12,7 @@ from math import inf
 
 from manager.data.volumes import may_be_pinned
 from manager.orchestrator.context import ReconcileContext
-from manager.orchestrator.decisions import Decision, Wait, WaitReason
+from manager.orchestrator.decisions import Create, Decision, Stop, Wait, WaitReason
 from manager.orchestrator.encoding import encode
 from manager.orchestrator.moves import lost_replicas
 from manager.orchestrator.restarts import is_slot_occupied
@@ -61,6 +61,17 @@ def find_waits(snapshot: Snapshot, slots: Iterable[Slot], at: int = 0) -> dict[I
         for service, own in _group_by_service(snapshot, slots)
         for decision in _decide(service, own, context)
         if isinstance(decision, Wait)
+    }
+
+
+def find_changing_slots(snapshot: Snapshot, slots: Iterable[Slot]) -> set[Slot]:
+    """Return the slots in which a task is about to be created or stopped."""
+    context = _make_context(snapshot, 0)
+    return {
+        slot_of(decision.task)
+        for service, own in _group_by_service(snapshot, slots)
+        for decision in _decide(service, own, context)
+        if isinstance(decision, Create | Stop)
     }
 
 

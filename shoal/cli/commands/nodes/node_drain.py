@@ -106,6 +106,8 @@ def follow_drain(
             wait_for_drain_moves(session, waiter, node_id)
         if detach is False:
             wait_for_evictions(session, waiter, node_id)
+            # Until the leader has acted on the drain, the old tasks make their services look healthy.
+            wait_for_evictions(session, waiter, node_id, {"stopping": True})
         else:
             _warn_pending_evictions(session, waiter, node_id, name)
     done = f"node {name} was set to drain"

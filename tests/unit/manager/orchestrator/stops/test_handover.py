@@ -179,3 +179,17 @@ def test_task_on_a_hung_engine_is_still_listed_as_stopping(world: World) -> None
     drain(world, old)
     set_engine(world, old, is_hung=True)
     assert [one.task.id for one in list_stopping_tasks(world.now, world.now.nodes[old.node_id])] == [old.id]
+
+
+def test_task_is_listed_as_stopping_before_the_orchestrator_has_seen_the_drain(world: World) -> None:
+    old = start(world)
+
+    def list_ids() -> list[str]:
+        return [one.task.id for one in list_stopping_tasks(world.now, world.now.nodes[old.node_id])]
+
+    assert list_ids() == []
+    world.change_node(old.node_id, availability=Availability.DRAIN)
+    assert world.now.tasks[old.id].is_desired
+    assert list_ids() == [old.id]
+    world.settle()
+    assert list_ids() == []
