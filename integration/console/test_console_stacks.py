@@ -175,7 +175,7 @@ def test_what_could_not_be_removed_is_said_though_the_stack_is_gone(browser: Bro
             if row["Spec"]["Name"].startswith("shop_")
         ]
         served.script(lambda daemon: [daemon.remove("services", row) for row in services])
-        expect(page.locator(".stands")).to_have_text("Stack removed. All stacks")
+        expect(page.locator(".stands")).to_have_text("Stack removed. All stacks, or volumes that it has left")
         held[0].fulfill(json={"removed": False, "warnings": ["Failed to remove network shop_default"]})
         expect(page.locator(".deeds > .failed")).to_have_text("Failed to remove network shop_default")
         page.close()

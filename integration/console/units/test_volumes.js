@@ -81,6 +81,13 @@ export function test_a_row_says_how_a_move_or_restore_ended() {
   equal(said({ LastMove: { At: at, Error: "" }, Move: { target: "w3" } }).w1, plainly);
 }
 
+export function test_a_volume_without_a_primary_node_shows_the_backup_of_each_copy() {
+  const backup = { At: "2026-01-01T12:00:00Z", Doubt: "it is nearly empty" };
+  const copies = [{ NodeID: "w1", Replicas: [], Backup: backup }];
+  const badges = said({ Home: undefined, OldCopies: [], Copies: copies }, (row) => row.status[1]);
+  equal(badges, { w1: "Backup suspect", w3: "Unused" });
+}
+
 export function test_what_is_done_with_a_volume_can_be_stopped() {
   const names = (more) => {
     const [row] = rowsOf(

@@ -73,6 +73,12 @@ const isStale = ({ OldCopies: copies = [] }, id) => copies.some((one) => one.Nod
 const writersOf = (volume, id) =>
   isStale(volume, id) ? undefined : volume.Copies?.find((one) => one.NodeID === id);
 
+/** A volume without a primary node has a backup for each node's copy. */
+function withBackupsOf(volume, id) {
+  const copy = volume?.Home ? undefined : volume?.Copies?.find((one) => one.NodeID === id);
+  return copy ? { ...volume, Backup: copy.Backup, BackupError: copy.BackupError } : volume;
+}
+
 /**
  * True if nothing needs what a node has of a volume: a task, a service, a move, or the one whose second copy
  * it is.
@@ -97,7 +103,7 @@ export function rowsOf(known, found, { nodes, services }, now) {
   const there = new Set();
   const rows = [];
   const add = (id, name, node, size, missing) => {
-    const volume = by.get(name);
+    const volume = withBackupsOf(by.get(name), id);
     const home = volume?.Home;
     const isHome = !home || home.NodeID === id;
     const tasks = (volume?.Tasks ?? []).filter((task) => (task.NodeID ? task.NodeID === id : isHome));
