@@ -107,8 +107,16 @@ def describe_missing_dependency(snapshot: Snapshot, service: Service) -> str:
     """Return why a new version of the service would wait for one that does not exist, or an empty string."""
     for dependency in service.extensions.depends_on:
         if snapshot.get_by_name(Kind.SERVICE, dependency.service) is None:
-            return f"{WAITING_FOR_SERVICE}{dependency.service}, which does not exist"
+            sibling = find_stack_sibling(snapshot, service, dependency.service)
+            hint = f" (did you mean {sibling}?)" if sibling else ""
+            return f"{WAITING_FOR_SERVICE}{dependency.service}, which does not exist{hint}"
     return ""
+
+
+def find_stack_sibling(snapshot: Snapshot, service: Service, name: str) -> str:
+    """Return the full name of the service that the stack's file calls `name`, or an empty string."""
+    stack = service.spec.labels.get(STACK_LABEL)
+    return f"{stack}_{name}" if stack and snapshot.get_by_name(Kind.SERVICE, f"{stack}_{name}") else ""
 
 
 def find_blocking_dependency(snapshot: Snapshot, service: Service) -> Blocker | None:

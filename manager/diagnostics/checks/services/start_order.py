@@ -17,6 +17,7 @@ from manager.jobs.states import get_active_run
 from manager.queries.lifecycle.dependencies import (
     Blocker,
     find_blocker,
+    find_stack_sibling,
     get_failed_pre_start_job,
     is_behind_failed_hook,
     should_release_resources,
@@ -87,10 +88,11 @@ def annotate_blocked_services(
             )
         if not exists:
             reason = f"service {dependency.name} does not exist"
+            text = f"Create {dependency.name}, or remove the dependency from {format_name_list(names)}"
+            if sibling := find_stack_sibling(snapshot, services[0], dependency.name):
+                text = f"Give {format_name_list(names)} the dependency's full name, {sibling}"
             remediation = Remediation(
-                code="create_dependency",
-                text=f"Create {dependency.name}, or remove the dependency from {format_name_list(names)}",
-                details={"service": dependency.name},
+                code="create_dependency", text=text, details={"service": dependency.name}
             )
         yield Problem(
             type_key=f"waits-for {dependency.name}",

@@ -20,6 +20,7 @@ from shoal_common.api.services.hooks import Hook
 from shoal_common.api.specs import (
     IPAM,
     SECOND,
+    STACK_LABEL,
     ContainerSpec,
     DiscreteResource,
     DriverConfig,
@@ -707,6 +708,18 @@ def test_what_a_service_cannot_have_is_told() -> None:
         "allocation failed and dependency missing",
         [(one.title, one.reason) for one in troubles(world)],
     )
+
+
+def test_dependency_without_its_stack_prefix_is_reported_with_the_full_name() -> None:
+    world, labels = World(), {STACK_LABEL: "shop"}
+    world.create(replace(web(name="shop_db"), labels=labels), "s2")
+    world.create(
+        replace(web(name="shop_web"), labels=labels),
+        extensions=Extensions(depends_on=(Dependency(service="db"),)),
+    )
+    world.settle()
+    (problem,) = troubles(world)
+    assert problem.remediation.text == "Give shop_web the dependency's full name, shop_db"
 
 
 def test_a_failed_job_is_told_once_with_all_that_waits_for_it() -> None:
