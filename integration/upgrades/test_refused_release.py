@@ -126,6 +126,8 @@ def test_old_worker_is_refused_by_upgraded_managers(start, refused, previous):
         restart_as(previous, manager)
         wait_until(lambda: level(manager) == FEATURE_LEVEL - 1, what="the manager runs the previous release")
 
+        manager.stop()
+        wait_until(lambda: "no response from any manager" in worker.log.read_text(), what="the worker waits")
         upgrade_stopped(manager)
         wait_until_reported(manager, "w1")
         wait_until(lambda: NODE_HINT in worker.log.read_text(), what="the worker logs the way up")
