@@ -209,8 +209,9 @@ def test_a_hook_a_move_and_a_new_leader_do_not_prevent_a_failover(rig: Rig) -> N
     rig.create(*VOLUME, *STOPS, "--pre-start", "true")
     rig.replicate()
     assert rig.admin.get("/shoal/status")["Troubles"] == []
-    rig.partition()
-    rig.admin.shoal("volume", "move", "--detach", "data", rig.admin.name)
+    rig.cluster.lab.unplug(rig.primary.name)
+    rig.admin.shoal("volume", "move", "--detach", "data", rig.admin.name)  # refused once the node is down
+    rig.wait_down()
     rig.problem("volume_primary_lost", "failover will start after")
     rig.restart_leader()
     rig.assert_failed_over()
