@@ -21,6 +21,21 @@ from testkit.waits import engine_start_lock, wait_until
 pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 
+def load_images(node, archive):
+    """Fill the engine while the node has no state, so that no task starts without its image."""
+    data, saved = node.folder / "data", node.folder / "saved"
+    data.rename(saved)
+    data.mkdir()
+    (saved / "engine").move_into(data)
+    with engine_start_lock():
+        node.start()
+    node.engine("load", "-i", str(archive))
+    node.stop()
+    run(("rm", "-rf", *(str(path) for path in data.iterdir() if path.name != "engine")))
+    for path in saved.iterdir():
+        path.move_into(data)
+
+
 @contextmanager
 def start_node(release=""):
     """Start a node that reaches the samples' images, with a release's state or with none."""
@@ -32,11 +47,11 @@ def start_node(release=""):
         node = cluster.add("m1")
         if release:
             unpack(SAMPLES / release, "m1", node.folder / "data")
+        if (SAMPLES / release / "images.tar.xz").exists():
+            load_images(node, unpack(SAMPLES / release, "images", Path(name)) / "images.tar")
         with serve_registry([node.host], unpack(SAMPLES, "registry", Path(name) / "registry")):
             with engine_start_lock():
                 node.start()
-            if (SAMPLES / release / "images.tar.xz").exists():
-                node.engine("load", "-i", str(unpack(SAMPLES / release, "images", Path(name)) / "images.tar"))
             if release:
                 wait_until(lambda: level(node) == FEATURE_LEVEL, what="the feature level has risen")
             yield node
