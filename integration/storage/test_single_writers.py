@@ -233,7 +233,7 @@ def test_the_timeline_tells_of_an_outage_of_the_only_manager_and_of_a_failover(s
     positions = [text.find(line) for line in story]
     assert -1 not in positions, text
     assert positions == sorted(positions), text
-    assert "update idle_" not in text
+    assert "update idle_" not in text, text
     (outage,) = (item for item in json.loads(read("--format", "json"))["Entries"] if story[0] in item["Text"])
     assert outage["Seconds"] == pytest.approx(downtime, abs=10)
 

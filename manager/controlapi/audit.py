@@ -59,7 +59,7 @@ from shoal_common.api.commands import (
     UpdateService,
 )
 from shoal_common.api.ids import Id
-from shoal_common.api.objects import Config, Network, Node, Object, Secret, Service, Volume
+from shoal_common.api.objects import Config, Network, Node, Object, Secret, Service, Stack, Volume
 from shoal_common.api.specs import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from shoal_common.api.states import Kind
 
@@ -108,7 +108,9 @@ def build_audit_entry(
 
 
 def _is_unchanged(snapshot: Snapshot, written: Object) -> bool:
-    """`docker stack deploy` resubmits every object of the stack."""
+    """`docker stack deploy` resubmits every object of the stack, and the stack records that run."""
+    if isinstance(written, Stack):
+        return True
     if isinstance(written, Service) and (before := snapshot.services.get(written.id)):
         return replace(written, history=before.history) == before  # the store maintains the history
     return written in (snapshot.secrets.get(written.id), snapshot.configs.get(written.id))

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.access.teams.scope import filter_snapshot, get_user_scope
+from node_agent.docker_api.resources.views.audit_records import list_records
 from node_agent.docker_api.resources.views.revision_outcomes import get_outcome
 from node_agent.docker_api.resources.views.views import service_to_json
 from shoal_common.api.access.teams import Team, TeamRole, Teams
@@ -188,6 +189,7 @@ async def test_first_deployment_is_not_held_and_an_unchanged_one_makes_no_revisi
     await run.finish()
     await deploy(rig, service("web"))
     assert rig.states == ["successful"]
+    assert list_records(rig.snapshot)[-1].action == "service update shop_web (unchanged)"
     await rig.execute(RemoveStack(request_id=rig.generate_id(), name="shop"))
     await deploy(rig, service("web"))
     assert (len(rig.snapshot.stacks), len(rig.snapshot.revisions)) == (0, 0)
