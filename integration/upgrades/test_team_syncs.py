@@ -10,7 +10,7 @@ from testkit.commands import CommandFailed
 from testkit.git_server import Repository, serve_repository
 from testkit.images import saved_image
 from testkit.registry import REGISTRY, log_in, push, serve_registry
-from testkit.releases import extract_release
+from testkit.releases import extract_release, run_own_client
 from testkit.waits import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.engine, pytest.mark.soak, pytest.mark.timeout(600)]
@@ -60,22 +60,24 @@ def test_upgrade_exempts_only_the_syncs_that_exceed_the_restrictions(archive, tm
         manager = start(cluster.add("m1"))
         manager.import_image("shoal-lab", archive, "ENV PATH=/bin")
         manager.enter_by_api("init", AdvertiseAddr=manager.address)
-        manager.shoal("team", "create", "shop", "--stack", "shop-*")
+        run_own_client(manager, "team", "create", "shop", "--stack", "shop-*")
         # The builds start from an image that no registry offers, so the team must already have it.
-        manager.shoal("service", "create", "-d", "--replicas", "0", "--name", "shop-base_image", "shoal-lab")
+        run_own_client(
+            manager, "service", "create", "-d", "--replicas", "0", "--name", "shop-base_image", "shoal-lab"
+        )
         stack.enter_context(serve_repository(repository, host=manager.host))
         stack.enter_context(serve_registry([manager.host], directory / "registry"))
         push(manager.host, saved_image(directory, "any", {"Env": ["PATH=/bin"]}), "private/base:1")
 
         def up(name, *flags):
-            manager.shoal(
-                "up", "--git", f"{repository.url}#main:{name}/compose.yaml", "--every", "0s", *flags
+            run_own_client(
+                manager, "up", "--git", f"{repository.url}#main:{name}/compose.yaml", "--every", "0s", *flags
             )
 
         commit("one")
         for name in services:
             up(name)
-        manager.shoal("stack", "pause", "shop-network")
+        run_own_client(manager, "stack", "pause", "shop-network")
         containers = {name: manager.tasks(f"{name}_web")[0]["ID"] for name in services}
         # A commit that isn't deployed yet earns no exemption.
         commit("two", {"shop-late": build(network="host")})
