@@ -23,7 +23,7 @@ from manager.orchestrator import dry_run
 from manager.orchestrator.decisions import TURN_WAITS, Stop, Wait, WaitReason
 from manager.queries.availability.reserves import is_relied_on
 from manager.queries.lifecycle.deadlines import format_timeout, get_progress_timeout, is_job
-from manager.queries.lifecycle.dependencies import get_wait_reason
+from manager.queries.lifecycle.dependencies import find_blocking_dependency, get_wait_reason
 from manager.queries.lifecycle.drift import is_node_down
 from manager.queries.lifecycle.evictions import get_time_left, should_move_start_first
 from manager.scheduler import plan as scheduler
@@ -165,11 +165,15 @@ def preview_drain(
             ),
         )
 
-    moved = _predict_volume_moves(moving, tasks) if node.status.state is NodeState.READY else {}
+    moved = (
+        _predict_volume_moves(moving, tasks, course.before_deadlines)
+        if node.status.state is NodeState.READY
+        else {}
+    )
     stopped = Counter(
         effect.task.service_id
         for effect in moved.values()
-        if effect.outcome is TaskOutcome.MOVES and _is_serving(snapshot, effect.task)
+        if effect.volumes and _is_serving(snapshot, effect.task)
     )
 
     if not order:
@@ -252,6 +256,7 @@ class _Course:
         self._slots = set(map(slot_of, tasks))
         self._ids = (f"successor-{number:08}" for number in count(1))
         self._play(0)
+        self.before_deadlines = self.snapshot
         # The deadlines pass in their order, because a task that stops can keep a dependent from moving.
         for time_left in sorted(
             {get_time_left(snapshot, wait.task, FAR_FUTURE) for wait in self.waits.values()}
@@ -439,8 +444,13 @@ def _predict_copies(snapshot: Snapshot, node_id: Id) -> Iterator[DrainedCopy]:
             )
 
 
-def _predict_volume_moves(snapshot: Snapshot, tasks: Sequence[Task]) -> dict[Id, DrainedTask]:
-    """Return the outcomes of the tasks that wait for moves, once those have started."""
+def _predict_volume_moves(
+    snapshot: Snapshot, tasks: Sequence[Task], at_switch: Snapshot
+) -> dict[Id, DrainedTask]:
+    """Return the outcomes of the tasks that wait for moves, once those have started.
+
+    A move stops its tasks even if a dependency that is down in `at_switch` keeps them from starting again.
+    """
     effects, task_ids = {}, {task.id for task in tasks}
     for task in tasks:
         if not is_awaiting_volume_move(snapshot, task):
@@ -452,7 +462,7 @@ def _predict_volume_moves(snapshot: Snapshot, tasks: Sequence[Task]) -> dict[Id,
         volumes = (snapshot.volumes[name] for name in names if name in snapshot.volumes)
         target = next((volume.move.target for volume in volumes if volume.move), "")
         obstacles = (explain_blocked_evacuation(snapshot, name) for name in names)
-        effects[task.id] = DrainedTask(
+        effect = DrainedTask(
             task=task,
             name=_format_task_name(snapshot, task),
             outcome=TaskOutcome.MOVES if target else TaskOutcome.STAYS,
@@ -460,6 +470,11 @@ def _predict_volume_moves(snapshot: Snapshot, tasks: Sequence[Task]) -> dict[Id,
             volumes=tuple(names) if target else (),
             reason=f"moves with volume {', '.join(names)}" if target else next(filter(None, obstacles), ""),
         )
+        if target and (blocker := find_blocking_dependency(at_switch, snapshot.services[task.service_id])):
+            effect = replace(
+                effect, outcome=TaskOutcome.WAITS, reason=f"{effect.reason}, then {blocker.reason}"
+            )
+        effects[task.id] = effect
     return effects
 
 

@@ -24,8 +24,16 @@ from shoal_common.api.commands import CancelVolumeMove, CreateService, MoveVolum
 from shoal_common.api.errors import FailedPrecondition, StaleSnapshot
 from shoal_common.api.features import LEVEL_3_0
 from shoal_common.api.labels import DRAIN_FORCE, DRAIN_ORDER
-from shoal_common.api.services.extensions import Extensions
-from shoal_common.api.specs import SECOND, EndpointSpec, Mount, PortConfig, ReplicatedJobMode, ServiceMode
+from shoal_common.api.services.extensions import Dependency, Extensions
+from shoal_common.api.specs import (
+    SECOND,
+    EndpointSpec,
+    Mount,
+    Placement,
+    PortConfig,
+    ReplicatedJobMode,
+    ServiceMode,
+)
 from shoal_common.api.states import Availability, Kind, NodeState, TaskState
 from shoal_common.api.storage import volume_operations as ops
 from shoal_common.api.storage.carry_limit import CARRY_LIMIT_LABEL, parse_carry_limit
@@ -35,6 +43,7 @@ from shoal_common.api.storage.volumes import DRAIN_VOLUMES, VolumeJobResult
 from testkit.assertions import mentions, raises_code
 from tests.remedies.admission import status
 from tests.unit.manager.data.test_claims import ClaimWorld, labeled
+from tests.unit.manager.orchestrator.conftest import web
 from tests.unit.manager.volumes.test_default_pins import FILES, app, on
 from tests.unit.manager.volumes.test_single_databases import nodes_of, postgres, volume
 from tests.unit.manager.volumes.volume_world import VolumeWorld
@@ -160,6 +169,20 @@ each_carried = pytest.mark.parametrize("spec", CARRIED.values(), ids=CARRIED)
 
 
 # -- what is carried -----------------------------------------------------------------------------------------
+async def test_preview_says_that_a_moved_task_waits_for_its_dependency(world):
+    old = world.deploy(app())
+    service = world.now.services[old.service_id]
+    world.create(web(name="cache", placement=Placement(constraints=("node.labels.cache==1",))), "cache")
+    needs_cache = Extensions(depends_on=(Dependency(service="cache", condition="service_healthy"),))
+    world.do(Put(object=replace(service, extensions=needs_cache), base=service.version))
+    preview = world.preview(old.node_id)
+    (effect,) = preview.tasks
+    assert (effect.outcome, preview.services[0].min_running) == (TaskOutcome.WAITS, 0)
+    assert mentions(effect.reason, "moves with volume", "waiting for service cache")
+    await world.drain(old.node_id)
+    assert world.alive() == []
+
+
 @each_carried
 @pytest.mark.parametrize("labels", [{}, {DRAIN_VOLUMES: "move"}], ids=["plain", "on request"])
 async def test_data_follows_its_task_through_several_drains(world, spec, labels):
