@@ -395,6 +395,11 @@ async def set_availability(world, node, availability):
 
 
 @step(api.UpdateNode, weight=0)
+async def label_node(world, node, labels):
+    await update_node(world, find_host(world, node).id, labels=labels)
+
+
+@step(api.UpdateNode, weight=0)
 async def activate_workers(world):
     for host in world.hosts[world.settings.managers :]:
         await update_node(world, host.id, availability=Availability.ACTIVE, labels={})

@@ -214,7 +214,7 @@ def test_status_names_the_services_that_wait_for_a_held_release():
         ("dependent-outlasts-drain", "volume web-data is on h2, which is drained"),
         ("drain-deadlines-in-order", "('shop_api.1', 'stays')"),
         ("drain-competes-for-room", "draining h1"),
-        ("restore-waits-for-sidecar", "restore of volume queue-wal finished: node h1 is drained"),
+        ("restore-waits-for-sidecar", "restore of volume queue-wal finished: no service mounts"),
         ("replicas-share-sidecar-volume", "volume web-data is being moved to"),
     ],
 )
