@@ -207,11 +207,12 @@ class TestDefaults:
 class TestUndecidedCluster:
     def test_the_upgrade_offers_wireguard(self, cloud):
         cloud.close_ports()
-        old_client, first = cloud.install_release(PREVIOUS_RELEASE), cloud.rent("old1")
+        old_client, first = cloud.install_release("1.5.0"), cloud.rent("old1")
         # That release did without WireGuard if it listened on one address.
         old_client("cluster", "create", f"root@{first.address}", "--listen-addr", f"{first.address}:2377")
         old_client("node", "add", f"root@{cloud.rent('old2').address}")
         old_client("up", "-d")
+        cloud.install_release(PREVIOUS_RELEASE)("cluster", "upgrade")
         assert says(
             cloud.shoal("cluster", "upgrade"), "complete", "unencrypted", "7946/udp", "--wireguard=false"
         )
