@@ -61,7 +61,7 @@ def _iter_stored_data(snapshot: Snapshot, node: Node) -> Iterator[str]:
 def list_left_data(snapshot: Snapshot, effect: DrainedTask) -> list[str]:
     """Return the volumes and host paths whose data the task will not find on its next node."""
     task = effect.task
-    if effect.outcome is not TaskOutcome.MOVES:
+    if effect.outcome is not TaskOutcome.MOVES and not effect.volumes:
         return []
     names = _omit(list_local_data(snapshot, task), *effect.volumes, *get_pinned_volumes(snapshot, task))
     if task.node_id or not names:

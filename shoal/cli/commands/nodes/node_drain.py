@@ -71,7 +71,7 @@ def explain_left_data(preview: Sequence[Json]) -> str:
 
 
 def explain_stranded_tasks(preview: Sequence[Json], name: str) -> str:
-    """Return a warning about the tasks that no other node can run, or ""."""
+    """Return a warning about the tasks that stop and can't start again, or ""."""
     waiting = [task for task in preview if task["Outcome"] == "waits"]
     if not (tasks := [task["Name"] for task in waiting]):
         return ""
@@ -79,6 +79,8 @@ def explain_stranded_tasks(preview: Sequence[Json], name: str) -> str:
     can_opt_out = any(opt_out in task.get("Reason", "") for task in waiting)
     if len(tasks) > _MAX_NAMED_TASKS:
         tasks[_MAX_NAMED_TASKS - 1 :] = [f"{len(tasks) - _MAX_NAMED_TASKS + 1} more"]
+    if all(task.get("NodeID") for task in waiting):  # their volumes move, but a dependency is down
+        return escape_control_chars(f"{join_names(tasks)} will stay down: {waiting[0]['Reason']}")
     return escape_control_chars(
         f"{join_names(tasks)} will stay down, with no other node to run on. For the cause, run "
         f"`{Suggestion('status')}`. To move tasks with their volumes, run "

@@ -5,7 +5,7 @@ from itertools import count
 import pytest
 
 from shoal.cli.commands.nodes import node
-from shoal.cli.commands.nodes.node_drain import follow_drain, wait_for_evictions
+from shoal.cli.commands.nodes.node_drain import explain_stranded_tasks, follow_drain, wait_for_evictions
 from shoal.cli.services.restarts import Affected
 from shoal.client.errors import ApiError, CliError
 from shoal.client.flags.parser import TEXT, Flag, parse_args
@@ -94,3 +94,8 @@ def test_drain_names_the_opt_out_if_it_would_help():
 
 def test_drain_proceeds_without_a_preview():
     assert drain(ApiError(404, "page not found")) == ["w1"]
+
+
+def test_task_that_moves_with_its_volume_is_not_told_to_move_it():
+    task = {"Name": "web.1", "Outcome": "waits", "NodeID": "n2", "Reason": "waiting for service db"}
+    assert explain_stranded_tasks([task], "w1") == "web.1 will stay down: waiting for service db"
