@@ -55,23 +55,13 @@ def plan_slots(
 
 def find_waits(snapshot: Snapshot, slots: Iterable[Slot], at: int = 0) -> dict[Id, Wait]:
     """Return what the tasks of the slots wait for, by task."""
-    context = _make_context(snapshot, at)
-    return {
-        decision.task.id: decision
-        for service, own in _group_by_service(snapshot, slots)
-        for decision in _decide(service, own, context)
-        if isinstance(decision, Wait)
-    }
+    return {item.task.id: item for item in _iter_decisions(snapshot, slots, at) if isinstance(item, Wait)}
 
 
 def find_changing_slots(snapshot: Snapshot, slots: Iterable[Slot]) -> set[Slot]:
     """Return the slots in which a task is about to be created or stopped."""
-    context = _make_context(snapshot, 0)
     return {
-        slot_of(decision.task)
-        for service, own in _group_by_service(snapshot, slots)
-        for decision in _decide(service, own, context)
-        if isinstance(decision, Create | Stop)
+        slot_of(item.task) for item in _iter_decisions(snapshot, slots, 0) if isinstance(item, Create | Stop)
     }
 
 
@@ -129,6 +119,12 @@ def find_update_refusal(snapshot: Snapshot, service: Service) -> BudgetDecision 
 def _make_context(snapshot: Snapshot, at: int, generate_id: IdGenerator = str) -> ReconcileContext:
     volatile, timestamp = VolatileState(leader_since=-inf), ClockReading(monotonic=0, wall=at)
     return ReconcileContext(snapshot, timestamp=timestamp, volatile=volatile, generate_id=generate_id)
+
+
+def _iter_decisions(snapshot: Snapshot, slots: Iterable[Slot], at: int) -> Iterator[Decision]:
+    context = _make_context(snapshot, at)
+    for service, own in _group_by_service(snapshot, slots):
+        yield from _decide(service, own, context)
 
 
 def _group_by_service(snapshot: Snapshot, slots: Iterable[Slot]) -> Iterator[tuple[Service, Iterable[Slot]]]:
