@@ -76,7 +76,8 @@ const writersOf = (volume, id) =>
 /** A volume without a primary node has a backup for each node's copy. */
 function withBackupsOf(volume, id) {
   const copy = volume?.Home ? undefined : volume?.Copies?.find((one) => one.NodeID === id);
-  return copy ? { ...volume, Backup: copy.Backup, BackupError: copy.BackupError } : volume;
+  if (!copy?.Backup && !copy?.BackupError) return volume;
+  return { ...volume, Backup: copy.Backup, BackupError: copy.BackupError };
 }
 
 /**
