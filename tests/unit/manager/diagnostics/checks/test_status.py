@@ -718,8 +718,7 @@ def test_dependency_without_its_stack_prefix_is_reported_with_the_full_name() ->
         extensions=Extensions(depends_on=(Dependency(service="db"),)),
     )
     world.settle()
-    (problem,) = troubles(world)
-    assert problem.remediation.text == "Give shop_web the dependency's full name, shop_db"
+    assert only(world).remediation.text == "Give shop_web the dependency's full name, shop_db"
 
 
 def test_a_failed_job_is_told_once_with_all_that_waits_for_it() -> None:
