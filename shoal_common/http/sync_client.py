@@ -210,15 +210,16 @@ class Connection:
             raise
         if isinstance(body, Iterator):
             self._send_stream(body, is_chunked=is_chunked)
-        status, reason = self._read_status_line()
+        version, status, reason = self._read_status_line()
         while status < 200:
             self._read_headers()
-            status, reason = self._read_status_line()
+            version, status, reason = self._read_status_line()
+        implied = {"connection": "close"} if version == "HTTP/1.0" else {}
         return Response(
             self,
             status=status,
             reason=reason,
-            headers=self._read_headers(),
+            headers=implied | self._read_headers(),
             stream=self._stream,
             has_body=method != "HEAD",
         )
@@ -259,13 +260,13 @@ class Connection:
         self._stream.close()
         self._sock.close()
 
-    def _read_status_line(self) -> tuple[int, str]:
-        """Read the status line and return (status code, reason)."""
+    def _read_status_line(self) -> tuple[str, int, str]:
+        """Read the status line and return (version, status code, reason)."""
         version, _, rest = _read_line(self._stream, self.make_error).decode("latin-1").strip().partition(" ")
         code, _, reason = rest.partition(" ")
         if not version.startswith("HTTP/1.") or not code.isdecimal():
             raise self.make_error(f"malformed HTTP response {version[:40]!r}")
-        return int(code), reason
+        return version, int(code), reason
 
     def _read_headers(self) -> dict[str, str]:
         """Read up to MAX_HEADERS headers, with lowercase names."""

@@ -6,6 +6,7 @@ import base64
 import io
 import json
 import resource
+import socket
 import socketserver
 import ssl
 import threading
@@ -28,7 +29,7 @@ from shoal.client.errors import CliError
 from shoal.client.flags.parser import Flags
 from shoal.client.images import digests, registry_auth
 from shoal.client.services import extensions
-from shoal_common.http.sync_client import Body
+from shoal_common.http.sync_client import Body, Connection
 from shoal_common.text.images import without_digest
 from shoal_common.text.registries import HUB_LOGIN_KEY
 from testkit.assertions import GoldenTable
@@ -128,6 +129,15 @@ def test_a_body_of_known_length_leaves_the_next_answer_alone() -> None:
     stream = io.BufferedReader(io.BytesIO(b"helloNEXT"))
     assert Body(stream, length=5, chunked=False).read() == b"hello"
     assert stream.read() == b"NEXT"
+
+
+@pytest.mark.parametrize(("version", "is_reusable"), [(b"1.0", False), (b"1.1", True)])
+def test_only_http_1_1_keeps_a_connection_by_default(version, is_reusable):
+    ours, theirs = socket.socketpair()
+    with theirs:
+        theirs.sendall(b"HTTP/%b 200 OK\r\nContent-Length: 2\r\n\r\n{}" % version)
+        with Connection(ours).request("GET", "/", {}, None) as response:
+            assert (response.read(), response.reusable) == (b"{}", is_reusable)
 
 
 def test_chunks_come_as_they_are_sent() -> None:
