@@ -14,7 +14,8 @@ def test_drain_blames_only_the_services_that_it_broke(shoal):
     shoal(f"{test_waiting.CREATE} broken -d {pinned} unready")
     shoal(f"{test_waiting.CREATE} pinned {pinned} web")
     shoal(f"{test_waiting.CREATE} spread --replicas 2 web")
-    lines = shoal("node update --availability drain --detach=false w1", code=2).splitlines()
+    output = shoal("node update --availability drain --detach=false w1", code=2)
+    lines = [line for line in output.splitlines() if not line.endswith(": stopping")]  # without the progress
     assert mentions(lines[0], "broken", "already unhealthy")
     assert lines[1].endswith("but pinned did not become healthy")
     assert mentions(lines[2], "pinned", "no suitable node")
