@@ -12,6 +12,7 @@ The scheduler assigns a volume's primary node when it places the first task. Thi
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -36,17 +37,23 @@ from shoal_common.api.stacks.volume_stacks import get_implied_stack
 from shoal_common.api.storage.claims import Claim
 
 
-def reconcile_volumes(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterator[Put]:
-    """Yield the volume record updates implied by the given tasks."""
+def reconcile_volumes(snapshot: Snapshot, task_ids: Iterable[Id]) -> tuple[list[Put], list[Id]]:
+    """Return the volume record updates implied by the given tasks, and the tasks to try again after those.
+
+    A change set updates a record only once, so the volume's other tasks must wait for the next.
+    """
     users: VolumeUsers | None = None
-    seen = set()
+    changes: dict[str, list[Put]] = {}
+    postponed = []
     for task_id in task_ids:
         task = snapshot.tasks.get(task_id)
         if task is None or not has_used_volumes(task):
             continue
         owners = _find_anonymous_volume_owners(snapshot, task)
         for name in get_pinned_volumes(snapshot, task):
-            if name in seen:
+            if name in changes:
+                if changes[name]:
+                    postponed.append(task_id)
                 continue
             volume, owner = snapshot.volumes.get(name), owners.get(name)
             # Once `has_data` is set, only a missing owner, the stacks and the hostnames are updated.
@@ -55,11 +62,9 @@ def reconcile_volumes(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterator[Pu
                 updated = replace(_record_stack(snapshot, volume, task), task_hostnames=hostnames)
                 updated, claims = (updated, []) if owner is None else record_owner(snapshot, updated, owner)
                 if updated != volume or claims:
-                    seen.add(name)
-                    yield Put(object=updated, base=volume.version)
-                    yield from claims
+                    changes[name] = [Put(object=updated, base=volume.version), *claims]
                 continue
-            seen.add(name)
+            changes[name] = []
             if volume is None:
                 # Built lazily because it scans all templates.
                 users = users or VolumeUsers(snapshot)
@@ -79,8 +84,8 @@ def reconcile_volumes(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterator[Pu
                 task_hostnames=_record_hostname(snapshot, volume, task),
             )
             updated, claims = (updated, []) if owner is None else record_owner(snapshot, updated, owner)
-            yield Put(object=updated, base=volume.version)
-            yield from claims
+            changes[name] = [Put(object=updated, base=volume.version), *claims]
+    return [*chain.from_iterable(changes.values())], postponed
 
 
 def _record_stack(snapshot: Snapshot, volume: Volume, task: Task) -> Volume:

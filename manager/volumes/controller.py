@@ -14,7 +14,7 @@ from shoal_common.api.ids import Id
 
 class VolumeController(TimelessController):
     name = "volume controller"
-    tables = ("cluster", "tasks")
+    tables = ("cluster", "nodes", "tasks")
 
     def __init__(self) -> None:
         self._pending = WorkQueue[Id]()
@@ -23,8 +23,9 @@ class VolumeController(TimelessController):
         if delta is None:
             return
         may_pin = bool(snapshot.volumes or snapshot.stacks) or is_sticky_by_default(snapshot)
-        if may_pin and delta.changes.cluster:
-            self.resync(snapshot)  # a cluster setting may have made all volumes sticky
+        # A cluster setting may have made all volumes sticky.
+        if may_pin and (delta.changes.cluster or _has_new_volume_stacks(snapshot, delta)):
+            self.resync(snapshot)
         for task_id in sorted(delta.changes.tasks):
             task = snapshot.tasks.get(task_id)
             # The first record of a cluster can also be a stateful service's image volume.
@@ -41,4 +42,17 @@ class VolumeController(TimelessController):
         return self._pending.pop_batch(limit)
 
     def plan(self, snapshot: Snapshot, keys: Sequence[Id]) -> Proposal:
-        return Proposal([*reconcile_volumes(snapshot, keys)])
+        changes, postponed = reconcile_volumes(snapshot, keys)
+        self.enqueue(postponed)
+        return Proposal(changes)
+
+
+def _has_new_volume_stacks(snapshot: Snapshot, delta: StoreDelta) -> bool:
+    """Return True if a node has changed its report of the stacks in its volumes' labels."""
+    pairs = (
+        (delta.before.nodes.get(node_id), snapshot.nodes.get(node_id)) for node_id in delta.changes.nodes
+    )
+    return any(
+        new is not None and new.description.volume_stacks != (old.description.volume_stacks if old else {})
+        for old, new in pairs
+    )

@@ -345,7 +345,8 @@ def test_recording_the_volumes_of_many_replicas_takes_linear_work(monkeypatch):
     world.settle()
     lookups = Mock(wraps=get_replica_mounts)
     monkeypatch.setattr("manager.data.mounts.get_replica_mounts", lookups)
-    assert len([*reconcile_volumes(world.now, world.now.tasks)]) == 2 * 40  # a record and its owner's claim
+    changes, _ = reconcile_volumes(world.now, world.now.tasks)
+    assert len(changes) == 2 * 40  # a record and its owner's claim
     assert lookups.call_count <= 4 * 40
 
 

@@ -124,7 +124,7 @@ class VolumeWorld(World):
         raise AssertionError("the cluster never comes to rest")
 
     def keep(self) -> bool:
-        changes = [*reconcile_volumes(self.now, sorted(iter_pinned_task_ids(self.now)))]
+        changes, _ = reconcile_volumes(self.now, sorted(iter_pinned_task_ids(self.now)))
         if changes:
             self.do(*changes)
         if claims := plan_claims(self.now, list_subjects(self.now))[0]:

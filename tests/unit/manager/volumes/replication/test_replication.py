@@ -402,7 +402,7 @@ async def test_an_anonymous_volume_that_is_reported_later_is_replicated_with_the
         (task,) = swarm.store.snapshot.tasks.values()
         adopted = replace(task.status, anonymous_volumes={"/data/configdb": "generated"})
         await swarm.propose(TaskChange(id=task.id, status=adopted))
-        await swarm.propose(*reconcile_volumes(swarm.store.snapshot, [task.id]))
+        await swarm.propose(*reconcile_volumes(swarm.store.snapshot, [task.id])[0])
         await swarm.clock.advance(POLL_INTERVAL)
         assert swarm.second("generated").node_id == swarm.second().node_id
 
