@@ -19,6 +19,7 @@ from manager.store.snapshot import Snapshot
 from shoal_common.aio.clock import Clock
 from shoal_common.aio.time_slicing import Steps, iter_batches
 from shoal_common.api.ids import Id, IdGenerator
+from shoal_common.api.specs import SECOND
 
 REMOVAL_DEBOUNCE, MAX_REMOVAL_DELAY = 0.025, 0.5
 """Seconds to defer stopping the tasks of removed services, measured from the last and the first removal.
@@ -29,6 +30,9 @@ removals.
 
 MAX_POLL_INTERVAL = 3.0
 """Seconds within which every rule that waits for something outside the store looks again."""
+
+MIN_CLOCK_STEP = 1.0
+"""Seconds by which the wall clock must jump for the timers of schedules to be set again."""
 
 MAX_OBSERVED_PER_PASS = 5_000
 """Tasks that a new leader observes per pass, which takes about 30 ms."""
@@ -66,6 +70,7 @@ class Orchestrator:
         self._removed: dict[ReconcileKey, None] = {}
         """Recently removed services whose task cleanup is deferred."""
         self._first_removal_at = self._removal_deadline = NEVER
+        self._clock_offset = clock.wall() / SECOND - clock.monotonic()
 
     def on_change(self, snapshot: Snapshot, delta: StoreDelta | None) -> None:
         """Update the volatile state and enqueue the affected services and slots.
@@ -76,14 +81,20 @@ class Orchestrator:
         self._volatile.tables.advance(snapshot)
         self._backlog.append(self._observe(snapshot, delta, timestamp))
         self._advance_backlog()
-        if delta is None:
+        if self._notice_clock_step(timestamp) or delta is None:
             self.enqueue(list_service_keys(snapshot))
+        if delta is None:
             return
         keys = find_affected_keys(snapshot, delta.before, delta.changes)
         self._debounce_removals(
             [key for key in keys if key in delta.before.services and key not in snapshot.services], timestamp
         )
         self.enqueue(key for key in keys if key not in self._removed)
+
+    def _notice_clock_step(self, timestamp: ClockReading) -> bool:
+        """Return True once after the wall clock has jumped, which the monotonic timers don't follow."""
+        previous, self._clock_offset = self._clock_offset, timestamp.wall / SECOND - timestamp.monotonic
+        return abs(self._clock_offset - previous) >= MIN_CLOCK_STEP
 
     def _observe(self, snapshot: Snapshot, delta: StoreDelta | None, timestamp: ClockReading) -> Steps[None]:
         if delta is None:

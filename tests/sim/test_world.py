@@ -252,3 +252,9 @@ def test_an_update_during_a_wait_for_clients_runs_no_third_version():
 
 def test_drain_keeps_one_of_several_replicas():
     assert "1 of 1 seeds passed" in run("--replay=tests/sim/scripts/drain-all-replicas.txt")
+
+
+@pytest.mark.slow
+def test_a_schedule_follows_a_step_of_the_clock():
+    output = run("--replay=tests/sim/scripts/clock-returns-before-run.txt", "--trace")
+    assert "RunState.RUNNING" in output.partition("all faults end")[2]
