@@ -29,7 +29,6 @@ PendingTaskKey = tuple[TemplateKey, Id]
 
 class Scheduler:
     name = "scheduler"
-    tables = ("tasks", "nodes", "volumes", "copies", "cluster")
     next_deadline = NEVER
 
     def __init__(self, clock: Clock) -> None:
@@ -47,6 +46,11 @@ class Scheduler:
         """Exited tasks whose resources are kept for their replacements."""
         self._failures = FailureTracker()
         self._feasibility_cache: FeasibilityCache | None = None
+
+    @property
+    def tables(self) -> tuple[str, ...]:
+        tables = ("tasks", "nodes", "volumes", "copies", "cluster")
+        return (*tables, "services") if self._unschedulable else tables
 
     def on_change(self, snapshot: Snapshot, delta: StoreDelta | None) -> None:
         if delta is None:
@@ -153,14 +157,20 @@ def filter_pending_tasks(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterable
 
 
 def may_free_capacity(snapshot: Snapshot, previous: Snapshot, changes: Changes) -> bool:
-    """Return True if a node, a volume or a cluster restore changed, or a task released resources."""
+    """Return True if something changed that a pending task may be waiting for."""
     if (
         changes.nodes
         or changes.volumes
         or changes.copies
         or snapshot.cluster_restore != previous.cluster_restore
+        or snapshot.settings != previous.settings
     ):
         return True
+    # A service's current specification decides whether its older tasks are pinned too.
+    for service_id in changes.services:
+        before, service = previous.services.get(service_id), snapshot.services.get(service_id)
+        if before is not None and (service is None or service.spec_version != before.spec_version):
+            return True
     for task_id in changes.tasks:
         old, task = previous.tasks.get(task_id), snapshot.tasks.get(task_id)
         if old is None:

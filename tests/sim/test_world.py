@@ -255,6 +255,14 @@ def test_drain_keeps_one_of_several_replicas():
 
 
 @pytest.mark.slow
-def test_a_schedule_follows_a_step_of_the_clock():
-    output = run("--replay=tests/sim/scripts/clock-returns-before-run.txt", "--trace")
-    assert "RunState.RUNNING" in output.partition("all faults end")[2]
+@pytest.mark.parametrize(
+    ("script", "last_event", "work"),
+    [
+        ("clock-returns-before-run", "all faults end", r"Put shop_db\.1"),
+        ("opt-out-frees-older-task", "update_service", r"db\.2\.\w+ v7 on h1: assigned"),
+    ],
+)
+def test_work_does_not_wait_for_a_resync(script, last_event, work):
+    """The run fails if a resync finds the work."""
+    output = run(f"--replay=tests/sim/scripts/{script}.txt", "--trace")
+    assert re.search(work, output.partition(last_event)[2])
