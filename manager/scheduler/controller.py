@@ -61,7 +61,9 @@ class Scheduler:
         self.enqueue(filter_pending_tasks(snapshot, sorted(changed - self._unschedulable.keys())))
         is_released = self._release_claims(snapshot)
         self._record_claims(snapshot, delta)
-        if self._unschedulable and (is_released or may_free_capacity(snapshot, delta.before, delta.changes)):
+        if self._unschedulable and (
+            is_released or may_affect_pending_tasks(snapshot, delta.before, delta.changes)
+        ):
             self._retry_unschedulable(snapshot, changed)
 
     def _record_claims(self, snapshot: Snapshot, delta: StoreDelta) -> None:
@@ -156,7 +158,7 @@ def filter_pending_tasks(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterable
             yield (task.service_id, task.template_version), task_id
 
 
-def may_free_capacity(snapshot: Snapshot, previous: Snapshot, changes: Changes) -> bool:
+def may_affect_pending_tasks(snapshot: Snapshot, previous: Snapshot, changes: Changes) -> bool:
     """Return True if something changed that a pending task may be waiting for."""
     if (
         changes.nodes
@@ -178,6 +180,8 @@ def may_free_capacity(snapshot: Snapshot, previous: Snapshot, changes: Changes) 
         # Even an unassigned task may have had room kept for it, on the node that has its data.
         if task is None or task.state.is_terminal or task.desired_state is not old.desired_state:
             return True
+        if task.node_id != old.node_id:
+            return True  # it frees nothing, but can change the reason that a pending task gives
         if old.node_id and settles_directory(snapshot, old, task):
             return True
     return False
