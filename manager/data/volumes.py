@@ -296,6 +296,16 @@ def has_fixed_primary(snapshot: Snapshot, volume: Volume) -> bool:
     return volume.has_data or bool(volume.primary_node and find_possible_writers(snapshot, volume))
 
 
+def _is_abandoned(snapshot: Snapshot, name: str, task: Task) -> bool:
+    """Return True if the task is left over from a copy that the volume's record has given up."""
+    volume, node = snapshot.volumes.get(name), snapshot.nodes.get(task.node_id)
+    if volume is None or volume.primary_node:
+        return False
+    return task.desired_state is TaskState.REMOVE or (
+        node is not None and has_stale_copy(snapshot, volume, node)
+    )
+
+
 def list_needed_data(snapshot: Snapshot, node_ids: Collection[Id]) -> list[str]:
     """Return the volumes and host paths of which these nodes have a copy that tasks would wait for."""
     return sorted(
@@ -610,6 +620,8 @@ class VolumeUsers:
         running: dict[Id, Task] = {}
         terminated: list[Task] = []
         for task in self.find_tasks(name):
+            if _is_abandoned(self._snapshot, name, task):
+                continue
             if task.node_id and not task.state.is_terminal:
                 running[task.node_id] = task
             elif task.node_id and task.status.container is not None:

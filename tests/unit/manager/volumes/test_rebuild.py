@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manager.controlapi.control import admit
+from manager.controlapi.storage.volume_moves import resolve_pinned_volume
 from manager.diagnostics.explain_task import suggest_volume_recovery
 from manager.store.apply import apply_change_set
 from shoal_common.api.changes import ChangeSet, Put
@@ -64,6 +65,18 @@ def test_lost_replica_starts_on_a_free_node_and_its_old_task_is_gone(spec):
     assert old.id not in world.now.tasks
     for name in before[2][1:]:
         assert [(copy.node_id, copy.until) for copy in world.volume(name).stale_copies] == [(lost, 0)]
+
+
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_backup_or_replication_does_not_bring_back_the_abandoned_copy(world, is_missing):
+    name = world.replicas()[2][1]
+    if is_missing:
+        world.do(Put(object=replace(world.volume(name), missing_since=1), base=world.volume(name).version))
+    world.do(*admit(world.now, command(2)).changes)
+    with pytest.raises(NotFound):
+        resolve_pinned_volume(world.now, name)
+    world.settle()
+    assert resolve_pinned_volume(world.now, name).primary_node == world.replicas()[2][0]
 
 
 def test_replica_on_a_live_node_stops_before_its_replacement_starts(world):
