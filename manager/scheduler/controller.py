@@ -50,7 +50,7 @@ class Scheduler:
     @property
     def tables(self) -> tuple[str, ...]:
         tables = ("tasks", "nodes", "volumes", "copies", "cluster")
-        return (*tables, "services") if self._unschedulable else tables
+        return (*tables, "services", "claims") if self._unschedulable else tables
 
     def on_change(self, snapshot: Snapshot, delta: StoreDelta | None) -> None:
         if delta is None:
@@ -164,6 +164,7 @@ def may_affect_pending_tasks(snapshot: Snapshot, previous: Snapshot, changes: Ch
         changes.nodes
         or changes.volumes
         or changes.copies
+        or changes.claims
         or snapshot.cluster_restore != previous.cluster_restore
         or snapshot.settings != previous.settings
     ):

@@ -127,6 +127,13 @@ class NodeSet:
             self._move_to_next_bucket(self._buckets, node_id, load)
         return named_resources
 
+    def keep_replica(self, task: Task) -> None:
+        """Count an outgoing task as a replica again, because its replacement has to wait."""
+        replica_counts = self.get_replica_counts(task.service_id)
+        if task.id in self._outgoing_ids and counts_as_replica(task):
+            self._outgoing_ids.remove(task.id)
+            replica_counts[task.node_id] = replica_counts.get(task.node_id, 0) + 1
+
     @staticmethod
     def _move_to_next_bucket(buckets: dict[int, list[Id]], node_id: Id, load: int) -> None:
         """Move a node to the next load bucket, where `iter_by_load` may visit it again."""

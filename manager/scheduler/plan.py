@@ -334,10 +334,10 @@ class _SchedulingPass:
         restore = self._snapshot.cluster_restore
         if restore and restore.holds_tasks and group_tasks[0].service_id not in restore.released_services:
             # With an error, the services that depend on these tasks would give up their own.
-            self.unschedulable += (task.id for task in group_tasks)
+            self._leave_pending(*group_tasks)
             return
         if awaits_removed_server(self._snapshot, template.spec.container):
-            self.unschedulable += (task.id for task in group_tasks)
+            self._leave_pending(*group_tasks)
             return
         picker = _NodePicker(group_tasks[0], requirements, self._node_set, self._failures)
         suspect_nodes = self._find_suspect_nodes(template, requirements)
@@ -699,9 +699,15 @@ class _SchedulingPass:
                         if each.is_reserve:
                             self.changes.append(Expect(kind=Kind.TASK, id=each.id, base=each.version))
                             self.changes.append(TaskChange(id=each.id, desired_state=TaskState.SHUTDOWN))
-                    self.unschedulable.append(task.id)
+                    self._leave_pending(task)
                     return True
         return False
+
+    def _leave_pending(self, *tasks: Task) -> None:
+        for task in tasks:
+            self.unschedulable.append(task.id)
+            for predecessor in self._predecessors.get(task.id, ()):
+                self._node_set.keep_replica(predecessor)
 
     def _wait_if_silent(self, task: Task, node_id: Id) -> bool:
         """Leave the task pending until its node is back or down. Return False if the node is not silent.
@@ -710,7 +716,7 @@ class _SchedulingPass:
         """
         if node_id not in self._node_set.feasibility_cache.silent:
             return False
-        self.unschedulable.append(task.id)
+        self._leave_pending(task)
         message = f"waiting for node {self._snapshot.nodes[node_id].called}, which is not responding"
         if task.status.message != message:
             status = replace(task.status, timestamp=0, message=message, err="")
@@ -723,7 +729,7 @@ class _SchedulingPass:
 
     def _mark_unschedulable(self, task: Task, reason: str) -> None:
         """Leave the task PENDING and record the user-visible reason, unless the reason is unchanged."""
-        self.unschedulable.append(task.id)
+        self._leave_pending(task)
         if task.status.err != reason:
             # A zero timestamp defaults to the log entry's timestamp, which saves log space.
             status = replace(task.status, timestamp=0, message=PENDING_MESSAGE, err=reason)
