@@ -110,7 +110,8 @@ def _configure_rootfs(root: Path, public_key: str) -> None:
     (root / "etc/hostname").write_text("stock\n")
     (root / "etc/systemd/network/20-wan.network").write_text("[Match]\nName=eth0\n[Network]\nDHCP=yes\n")
     run(("systemctl", f"--root={root}", "enable", "systemd-networkd", "systemd-resolved"))
-    (root / "etc/systemd/timesyncd.conf").write_text("[Time]\nFallbackNTP=\n")  # QEMU provides the time
+    # QEMU provides the time. With an empty list, Debian 12 still looks up the public servers.
+    (root / "etc/systemd/timesyncd.conf").write_text("[Time]\nFallbackNTP=127.0.0.1\n")
     (root / "var/log/journal").mkdir(exist_ok=True)
     for file in ("etc/ssl/certs/ca-certificates.crt", "etc/pip.conf"):
         if (Path("/") / file).exists():
