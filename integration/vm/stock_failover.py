@@ -14,7 +14,7 @@ from typing import NamedTuple
 from integration.vm.stock_site import ADDRESSES, Site, check_node, create_site, wait_until_healthy
 from integration.vm.stock_steps import RUNNING, claim, run_on_debian, step
 from testkit.netlab import Host, run_parallel
-from testkit.postgres import PORT, PostgresClients, postgres_archive
+from testkit.postgres import HOME, PORT, PostgresClients, postgres_archive
 from testkit.stock_debian import StockDebian
 from testkit.waits import wait_until
 from worker.data_plane.plan.object_names import WIREGUARD_DEVICE
@@ -34,6 +34,11 @@ services:
     ports: ["{PORT}:{PORT}"]
     stop_signal: SIGINT
     volumes: ["data:/data"]
+    healthcheck:  # an emulated CPU takes minutes to create the database
+      test: {HOME}/bin/pg_isready -h 127.0.0.1 -U postgres -t 60
+      interval: 20s
+      timeout: 2m
+      start_period: 15m
     x-shoal:
       on_disconnect: stop
 volumes:
