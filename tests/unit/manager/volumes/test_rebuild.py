@@ -79,6 +79,15 @@ def test_backup_or_replication_does_not_bring_back_the_abandoned_copy(world, is_
     assert resolve_pinned_volume(world.now, name).primary_node == world.replicas()[2][0]
 
 
+def test_forgotten_copy_is_not_located_by_a_task_that_awaits_its_restart(world):
+    (old,), name = live_tasks(world, 2), world.replicas()[2][1]
+    world.report(old.id, TaskState.FAILED, container=old.status.container)
+    world.do(*admit(world.now, SetVolumePrimary(request_id="forget", name=name, node_id="")).changes)
+    assert world.now.tasks[old.id].is_desired
+    with pytest.raises(NotFound):
+        resolve_pinned_volume(world.now, name)
+
+
 def test_replica_on_a_live_node_stops_before_its_replacement_starts(world):
     (old,) = live_tasks(world, 2)
     world.script = lambda task: None if task.id == old.id else runs(task)
