@@ -55,7 +55,7 @@ from worker.volumes.backup.handler import BackupRequestHandler
 from worker.volumes.cluster_backup_handler import ClusterBackupHandler
 from worker.volumes.file_swap import VolumeFiles
 from worker.volumes.host_paths import FILESYSTEM_TIMEOUT, ensure_host_file, inspect_host_paths
-from worker.volumes.locations import create_markers, locate_volume
+from worker.volumes.locations import create_markers, explain_foreign_storage, locate_volume
 from worker.volumes.snapshot_runner import VolumeSnapshotter
 
 STREAM_BUFFER_BYTES = 1 << 20
@@ -486,13 +486,9 @@ class VolumeRequestHandler:
 
     async def _collect_info(self, volume: LocalVolume, request: ops.Preflight) -> VolumeInfo:
         """Return the volume's details, or the reason why it cannot be transferred or backed up."""
-        if volume.driver != "local" or volume.options:
-            return VolumeInfo(
-                problem=(
-                    f"{describe_volume(volume.name)} is not stored locally and can be mounted from any node"
-                )
-            )
         is_backup = request.store is not None
+        if problem := explain_foreign_storage(volume, is_backup=is_backup):
+            return VolumeInfo(problem=problem)
         if is_backup:
             problem = await self._backups.explain_unavailable()
         else:

@@ -16,8 +16,21 @@ from shoal_common.api.storage.sticky_paths import is_subpath
 from shoal_common.api.storage.volume_options import get_bound_path
 from shoal_common.api.storage.volume_transfer import DataLocation
 from shoal_common.kernel.mountinfo import MountEntry, find_containing_mount
+from shoal_common.text.suggestion import Suggestion
 from worker.interfaces import LocalVolume
 from worker.volumes.host_paths import resolve_network_share
+
+
+def explain_foreign_storage(volume: LocalVolume, *, is_backup: bool) -> str:
+    """Return why the volume's files can't be read from the engine's directory, or "". No I/O."""
+    if volume.driver == "local" and not volume.options:
+        return ""
+    cause = f"volume {volume.name} has its own driver or mount options, so Shoal cannot"
+    if not is_backup:
+        select = Suggestion("volume set-primary", volume.name, "NODE")
+        return f"{cause} copy it. If another node has it with the same files, run `{select}`"
+    opt_out = Suggestion("volume backup --schedule off", volume.name)
+    return f"{cause} back it up or restore it. Back up its storage instead, and run `{opt_out}`"
 
 
 def classify_volume(

@@ -55,6 +55,7 @@ from worker.subprocesses import run_subprocess
 from worker.volumes.backup.restic import BackupEntry, BackupProgressCallback, Restic, RestoredFiles
 from worker.volumes.backup.restic_errors import RepositoryDamaged
 from worker.volumes.file_swap import VolumeFiles
+from worker.volumes.locations import explain_foreign_storage
 from worker.volumes.snapshot_runner import VolumeSnapshotter
 
 MAX_CONCURRENT_BACKUPS = 2
@@ -582,12 +583,8 @@ class BackupRequestHandler:
             volume = await self._volumes.find(name)
         if volume is None:
             raise NotFound(f"volume {name} not found", code="not_found", kind="volume", name=name)
-        if volume.driver != "local" or volume.options:
-            raise InvalidArgument(
-                f"volume {name} is not stored locally. Back it up on its storage server instead",
-                code="volume_not_local",
-                volume=name,
-            )
+        if problem := explain_foreign_storage(volume, is_backup=True):
+            raise InvalidArgument(problem, code="volume_not_local", volume=name)
         return VolumeFiles(volume.path, restore_id)
 
     async def _clean_up(self, files: VolumeFiles) -> None:

@@ -213,6 +213,15 @@ async def test_link_is_preserved_or_named_by_the_backup_and_the_restore(node: No
         assert "1 symbolic link (folder/latin)" in warning if is_altered else not warning
 
 
+async def test_a_volume_with_mount_options_fails_with_the_way_to_opt_out(node, monkeypatch):
+    async def find(name):
+        return LocalVolume(name=name, path=str(node.volume(name)), options={"o": "bind", "device": "/srv"})
+
+    monkeypatch.setattr(node, "find", find)
+    assert "`shoal volume backup --schedule off data`" in (await node.ask(ops.BackUp)).error
+    assert await node.list() == {}
+
+
 @pytest.mark.usefixtures("each_restic")
 async def test_files_come_back_as_they_were_on_any_node(node: Node, tmp_path: Path) -> None:
     volume = node.volume("data")
