@@ -32,6 +32,9 @@ from testkit.waits import wait_until
 
 IMAGE = "shoal-lab"
 KINDS = ("cluster", "nodes", "services", "templates", "tasks", "networks", "secrets", "configs")
+LATER_KINDS = (
+    "stacks", "volumes", "certificates", "revisions", "deployments", "environments", "claims", "copies",
+)  # fmt: skip
 STACK = """
 services:
   web:
@@ -73,6 +76,17 @@ services:
     x-shoal: {update_no_reserve: true}
 secrets: {key: {file: key}}
 """
+BILLING = """
+services:
+  api:
+    image: shoal-lab
+    init: true
+    command: sleep 100000
+    secrets: [token]
+    deploy:
+      labels: {io.shoal.egress: "pay.example:443", io.shoal.secret-env: API_TOKEN=token}
+secrets: {token: {external: true}}
+"""
 
 
 def main() -> None:
@@ -91,6 +105,7 @@ def main() -> None:
         add_level_16_objects(first, folder)
         add_level_17_objects(first, folder)
         add_level_19_objects(cluster, first, folder)
+        add_level_20_objects(first, folder)
         first.shoal("cluster", "snapshot", "save", str(target / "snapshot"))
         for daemon in cluster.daemons.values():
             daemon.stop()
@@ -401,6 +416,20 @@ def add_level_19_objects(cluster: Cluster, first: Daemon, directory: Path) -> No
         )
 
 
+def add_level_20_objects(first: Daemon, directory: Path) -> None:
+    """Add a run of Docker's CLI, a grant, new options and defaults, and the backups of further copies."""
+    first.docker("secret", "create", "token", "-", stdin=b"pay me")
+    (directory / "billing.yml").write_text(BILLING)
+    file = ("--compose-file", str(directory / "billing.yml"))
+    first.docker("stack", "deploy", "--detach=false", "--resolve-image", "never", *file, "billing")
+    first.shoal("team", "create", "--stack", "billing", "billing")
+    first.shoal("team", "grant", "billing", "billing")
+    first.shoal("swarm", "update", "--carry-limit", "2G", "--log-driver", "json-file")
+    first.shoal("service", "update", "--detach", "--web-http2", "--web-visit", "off", "wiki")
+    first.shoal("volume", "backup", "--schedule", "off", "uploads")
+    first.shoal("cluster", "backup", "run")
+
+
 def unpack(sample: Path, node: str, into: Path) -> Path:
     """The state folder that a node of a sample had."""
     with tarfile.open(sample / f"{node}.tar.xz") as archive:
@@ -429,7 +458,7 @@ def described(snapshot: Snapshot) -> dict[str, list[object]]:
     for kind in KINDS:
         table = {"": snapshot.cluster} if kind == "cluster" else getattr(snapshot, kind)
         found[kind] = msgspec.json.decode(msgspec.json.encode([table[key] for key in sorted(table)]))
-    for kind in ("stacks", "volumes", "certificates", "revisions", "deployments", "environments"):
+    for kind in LATER_KINDS:
         if table := getattr(snapshot, kind):  # the first formats have none
             found[kind] = msgspec.json.decode(msgspec.json.encode([table[key] for key in sorted(table)]))
     if snapshot.secret_history:  # of secrets and configs; the first formats have none
