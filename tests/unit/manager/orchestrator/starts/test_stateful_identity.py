@@ -242,6 +242,17 @@ def test_ordered_replicas_with_data_start_together_in_a_recreated_service():
     assert world.started() == [1, 2, 3]
 
 
+def test_a_waiting_replica_starts_as_soon_as_it_is_given_data():
+    world = CheckedWorld()
+    world.script = never_starts
+    world.create(database(replicas=2, has_volume=True), extensions=ORDERED)
+    world.settle()
+    assert world.started() == [1]
+    world.do(Put(object=Volume(id=replica_volume_name("data", 2), primary_node="n2", has_data=True)))
+    world.settle()
+    assert world.started() == [1, 2]
+
+
 def test_an_update_repairs_an_ordered_service_whose_first_replica_never_became_ready():
     world = CheckedWorld()
     world.script = lambda task: never_starts(task) if world.image(task) == "a" else runs(task)
