@@ -21,7 +21,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from manager.data.claims import get_anonymous_owner
+from manager.data.claims import get_anonymous_owner, get_stateful_owner
 from manager.data.external_volumes import is_on_shared_storage
 from manager.store.indexes import Slot, slot_of
 from manager.store.sidecars import find_main_service
@@ -67,10 +67,13 @@ def get_project_id(snapshot: Snapshot, template: Template) -> str:
 
 def has_replica_volumes(snapshot: Snapshot, template: Template) -> bool:
     """Return True for the template of a stateful service, or of a sidecar of one."""
-    if template.stateful:
-        return True
-    main = find_main_service(snapshot, template)
-    return main is not None and main.extensions.stateful
+    if template.stateful or not template.companion_of:
+        return template.stateful
+    if (main := find_main_service(snapshot, template)) is not None:
+        return main.extensions.stateful
+    # The tasks of a sidecar can outlive its main service, and so does the record of whose the volumes are.
+    owners = (get_stateful_owner(snapshot, mount.source) for mount in template.spec.container.mounts)
+    return any(owner is not None and owner.service_name == template.service_name for owner in owners)
 
 
 def keeps_anonymous_volumes(snapshot: Snapshot, template: Template, service_id: Id) -> bool:

@@ -248,6 +248,16 @@ def test_data_of_a_sidecar_is_protected_when_its_main_service_is_created_again(w
         world.deploy(with_mounts(db()), STATELESS, "s3")
 
 
+def test_sidecars_keep_their_own_volumes_while_they_outlive_the_main_service(world):
+    world.deploy(with_mounts(db()))
+    world.deploy(db("logs", name="agent"), Extensions(companion_of="db"), "s2")
+    world.script = lambda _: None
+    world.submit(RemoveService(id="s1", request_id="rm"))
+    users = VolumeUsers(world.now)
+    slots = {name: {task.slot for task in users.find_tasks(name)} for name in ("logs", "logs.2", "logs.3")}
+    assert slots == {"logs": {1}, "logs.2": {2}, "logs.3": {3}}
+
+
 def test_automatic_rollback_pauses_instead_of_hiding_data(world):
     config = UpdateConfig(failure_action="rollback")
     world.deploy(db(replicas=1, update_config=config), STATELESS)
