@@ -19,8 +19,10 @@ from manager.store.indexes import TemplateKey, slot_of
 from manager.store.snapshot import Changes, Snapshot
 from manager.store.usage import holds_resources
 from shoal_common.aio.clock import Clock
+from shoal_common.api.changes import Change, TaskChange
 from shoal_common.api.ids import Id
 from shoal_common.api.objects import Task
+from shoal_common.api.reports import TaskStatus
 from shoal_common.api.states import TaskState
 
 PendingTaskKey = tuple[TemplateKey, Id]
@@ -147,7 +149,15 @@ class Scheduler:
         for task_id in result.unschedulable:
             self._unschedulable[task_id] = templates[task_id]
         self.enqueue((templates[task_id], task_id) for task_id in result.deferred)
-        return Proposal(result.changes)
+        # Tasks that wait for a silent node hold its room only within a pass, so their reasons depend on
+        # which of them share one. A resync that changes only those has missed nothing.
+        is_rewording = self._feasibility_cache.silent and all(map(_leaves_pending, result.changes))
+        return Proposal(result.changes, is_missed=False if is_rewording else None)
+
+
+def _leaves_pending(change: Change) -> bool:
+    status = change.status if isinstance(change, TaskChange) else None
+    return isinstance(status, TaskStatus) and status.state is TaskState.PENDING
 
 
 def filter_pending_tasks(snapshot: Snapshot, task_ids: Iterable[Id]) -> Iterable[PendingTaskKey]:

@@ -260,6 +260,8 @@ def test_drain_keeps_one_of_several_replicas():
     [
         ("clock-returns-before-run", "all faults end", r"Put shop_db\.1"),
         ("opt-out-frees-older-task", "update_service", r"db\.2\.\w+ v7 on h1: assigned"),
+        ("hot-reload-ends-version", "rotate_file", r"Put web\.3\."),
+        ("waiting-task-holds-room", "all faults end", "insufficient resources"),
     ],
 )
 def test_work_does_not_wait_for_a_resync(script, last_event, work):
