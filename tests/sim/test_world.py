@@ -144,6 +144,11 @@ def test_status_names_the_services_that_wait_for_a_restored_database():
 
 
 @pytest.mark.slow
+def test_status_ends_for_a_service_that_waits_for_its_own_hook():
+    assert "1 of 1 seeds passed" in run("--replay=tests/sim/scripts/service-waits-for-own-hook.txt")
+
+
+@pytest.mark.slow
 def test_a_completed_update_is_not_completed_again():
     assert run("--replay=tests/sim/scripts/completed-update-loop.txt", "--trace").count(" entry ") < 1000
 

@@ -130,10 +130,11 @@ def _group_by_root_dependency(
             blocked[service.id] = (dependency, dependency_service.id)
     by_dependency: dict[str, tuple[Blocker, list[Service]]] = {}
     for service_id in blocked:
-        last = service_id
+        last, seen = service_id, {service_id}
         # Follow the chain: if web waits for api and api waits for a migration, the migration blocks both.
-        while blocked[last][1] in blocked:
-            last = blocked[last][1]
+        # It can lead back, because a hook's failure stands for its owner.
+        while (following := blocked[last][1]) in blocked and following not in seen:
+            seen.add(last := following)
         dependency, key = blocked[last]
         by_dependency.setdefault(key, (dependency, []))[1].append(snapshot.services[service_id])
     return by_dependency
