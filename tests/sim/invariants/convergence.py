@@ -237,13 +237,16 @@ def _was_apart_from_the_start(world, task):
         name in snapshot.volumes and snapshot.volumes[name].primary_node == main.node_id
         for name in get_pinned_volumes_with_sidecars(snapshot, main)
     )
-    # Only a move to the main task's node unites them. After that, no move may part them again.
+    # Only a move to the main task's node unites them. After that, no new move may part them again.
     has_joined = task.service_id in world.store_checker.joined_mains
     return (main.id in before.tasks or is_tied) and any(
-        first and current and main.node_id != current and (first == current or not has_joined)
+        first.primary_node
+        and current
+        and main.node_id != current
+        and (current in (first.primary_node, first.move and first.move.target) or not has_joined)
         for name in get_pinned_volumes(snapshot, task)
         if name in before.volumes and name in snapshot.volumes
-        for first, current in [(before.volumes[name].primary_node, snapshot.volumes[name].primary_node)]
+        for first, current in [(before.volumes[name], snapshot.volumes[name].primary_node)]
     )
 
 

@@ -36,6 +36,9 @@ async def check_drain(world):
         or not all(node.is_responsive for node in before.nodes.values())
     ):
         return
+    # Convergence doesn't wait for the move or restore of a blocked service's volume, which can stop others.
+    if any(volume.move or volume.restore for volume in before.volumes.values()):
+        return
     # Each failure of a task frees its reservation, and no preview can tell who gets that room.
     if any(_reserves_room(service) and find_obstacle(world, service) for service in list_services(before)):
         return
