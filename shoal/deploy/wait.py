@@ -176,10 +176,14 @@ class _ProgressSource:
 
 
 def _is_held_up_by_others(status: Json, selected: Collection[str]) -> bool:
-    """Return True if a deployment is held up by services that the command did not select."""
+    """Return True if a deployment is held up by services that the command did not select.
+
+    A failing route doesn't count, because it decides the outcome of the whole revision.
+    """
     return not status["RollbackOnFailure"] and any(
         row["IsChanged"]
         and row["State"] != ProgressState.HEALTHY
+        and row.get("Code") != VISIT_FAILED
         and row["Name"] not in selected
         and row.get("MainService") not in selected
         for row in status["Services"]

@@ -11,6 +11,7 @@ from shoal.client.errors import ApiError, CliError, ConvergenceError, DaemonUnav
 from shoal.client.waiting import OUTAGE_TIMEOUT, WaitLimit
 from shoal.deploy.progress import Progress, Target, Tracker, WaitOptions
 from shoal.deploy.wait import ServicesFailed, wait_for_deployment, wait_for_services
+from shoal_common.api.stacks.deployments import VISIT_FAILED
 from testkit.assertions import mentions
 
 
@@ -148,6 +149,15 @@ def wait_for(script, count=1, **options):
 def test_interrupted_wait_for_a_service_says_how_to_follow_it():
     with pytest.raises(Interrupted, match=r"continuing in background.\nUse `shoal service ps s0`"):
         wait_for(Script(KeyboardInterrupt()))
+
+
+def test_failing_route_of_an_unselected_service_still_fails_its_revision():
+    site = {"Name": "shop_site", "IsChanged": True, "State": "degraded", "Code": VISIT_FAILED}
+    fields = {"Services": [site], "RollbackOnFailure": False, "Code": VISIT_FAILED, "Message": "status 500"}
+    healthy = rows("healthy", Uptime=60)
+    script = Script(status("running", **fields), healthy, status("failed", **fields), healthy)
+    with pytest.raises(ConvergenceError, match="status 500"):
+        wait_for(script, stack="shop", revision=2, is_project=True)
 
 
 def test_monitor_periods_of_services_overlap():
