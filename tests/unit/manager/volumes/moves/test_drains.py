@@ -428,8 +428,9 @@ def test_volume_on_a_down_node_is_not_moved():
     world = DrainWorld()
     first = world.deploy(app())
     world.lose(first)
-    with raises_code(FailedPrecondition, "volume_node_down"):
+    with raises_code(FailedPrecondition, "volume_node_down") as caught:
         world.ask(MoveVolume(request_id="m", name="data", target=get_other_nodes(world, first)[0]))
+    assert "restore" not in str(caught.value), "the volume has no backup"
 
 
 # -- pins ----------------------------------------------------------------------------------------------------
