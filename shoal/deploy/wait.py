@@ -178,12 +178,11 @@ class _ProgressSource:
 def _is_held_up_by_others(status: Json, selected: Collection[str]) -> bool:
     """Return True if a deployment is held up by services that the command did not select.
 
-    A failing route doesn't count, because it decides the outcome of the whole revision.
+    The tasks of a degraded service are up. What remains is the verdict on the whole revision's traffic.
     """
     return not status["RollbackOnFailure"] and any(
         row["IsChanged"]
-        and row["State"] != ProgressState.HEALTHY
-        and row.get("Code") != VISIT_FAILED
+        and row["State"] not in (ProgressState.HEALTHY, ProgressState.DEGRADED)
         and row["Name"] not in selected
         and row.get("MainService") not in selected
         for row in status["Services"]

@@ -152,7 +152,7 @@ def test_interrupted_wait_for_a_service_says_how_to_follow_it():
 
 
 def test_failing_route_of_an_unselected_service_still_fails_its_revision():
-    site = {"Name": "shop_site", "IsChanged": True, "State": "degraded", "Code": VISIT_FAILED}
+    site = {"Name": "shop_site", "IsChanged": True, "State": "degraded"}
     fields = {"Services": [site], "RollbackOnFailure": False, "Code": VISIT_FAILED, "Message": "status 500"}
     healthy = rows("healthy", Uptime=60)
     script = Script(status("running", **fields), healthy, status("failed", **fields), healthy)
