@@ -157,7 +157,8 @@ class Orchestrator:
         waiting = {key if isinstance(key, str) else key[0] for key in (*polling, *self._removed)}
         self.enqueue(key for key in keys if key in waiting)
         unprompted = [key for key in keys if key not in waiting]
-        self._is_resyncing = bool(unprompted)
+        # A move's stop that polls for heartbeats is granted by the pass of any service.
+        self._is_resyncing = bool(unprompted) and not self._volatile.confirming_since
         return unprompted or self._queue.pop_batch(limit)
 
     def plan(self, snapshot: Snapshot, keys: Sequence[ReconcileKey]) -> Proposal:
