@@ -278,7 +278,6 @@ class StackDeploy(EntryPoint):
 
 class StackStatus(StackDeploy):
     commands = ("stack status",)
-    awaits_responses = False
 
     def roll_out(self) -> int:
         assert self.deploy(self.new, detach=True) == SUCCESS
@@ -290,7 +289,7 @@ class StackRollback(StackDeploy):
 
     commands = ("stack rollback",)
     impossible = NO_ERROR_LIMIT
-    checks_image, awaits_responses = True, False
+    checks_image = True
 
     def prepare(self) -> None:
         _put_release_first(self)

@@ -213,7 +213,7 @@ class ServicePromote(ServiceRestart):
 # -- projects ------------------------------------------------------------------------------------------------
 class ProjectRestart(Restart):
     commands: tuple[str, ...] = ("project restart",)
-    is_stack = True
+    is_stack = awaits_responses = True
     monitors = False
 
     def prepare(self) -> None:
@@ -234,6 +234,7 @@ class ProjectRestart(Restart):
 
 class ProjectStart(ProjectRestart):
     commands = ("project start",)
+    awaits_responses = False
 
     def restart(self) -> int:
         self.check("project", "stop")
@@ -242,6 +243,7 @@ class ProjectStart(ProjectRestart):
 
 class ProjectScale(ProjectRestart):
     commands = ("project scale",)
+    awaits_responses = False  # the old replica still responds
 
     @property
     def responses(self) -> set[str]:
