@@ -54,7 +54,7 @@ async def check_drain(world):
         await asyncio.sleep(0.5)
         for effect in effects:
             if (
-                (outcome := _observe(world.snapshot, effect.task))
+                (outcome := _observe(world.snapshot, effect.task, before))
                 is not effect.outcome
                 is not TaskOutcome.HELD
             ):
@@ -84,11 +84,14 @@ def _reserves_room(service):
     return resources is not None and resources.reservations not in (None, Reservations())
 
 
-def _observe(snapshot, task):
+def _observe(snapshot, task, before):
     """Return what has become of a task, or None while its replacement starts."""
     slot = [other for other in snapshot.tasks_of_slot(*slot_of(task)) if not other.state.is_terminal]
     others = [other for other in slot if other.id != task.id and other.is_reserve == task.is_reserve]
-    is_placed = any(other.node_id for other in others)
+    # A canary and the stable task of its slot don't replace each other.
+    is_placed = any(
+        other.node_id for other in others if other.canary_of == task.canary_of or other.id not in before.tasks
+    )
     if any(other.id == task.id for other in slot):
         return (
             None

@@ -3,11 +3,13 @@
 import re
 
 from manager.diagnostics.checks.status import build_cluster_status
+from shoal_common.api.specs import replica_count
 from shoal_common.api.states import Availability, Kind
 from tests.remedies.admission import assert_admitted
 from tests.remedies.commands import commands_in
 from tests.remedies.selections import assert_selections_agree
 from tests.sim.invariants.convergence import explain_outage, find_obstacle, list_services
+from tests.sim.services import get_definition
 
 ADVISORY_PROBLEMS = {
     # The outcome of an operation, which stays until the next one.
@@ -33,6 +35,14 @@ LATER_STEPS = re.compile(r"(`shoal [^`]+`)(?:,| and) then .*?(?=\. |$)", re.MULT
 def _is_advisory(world, problem):
     if problem.code == "volume_missing":
         return world.ledger.is_unverified(problem.ids[0])  # a user named a node that does not have it
+    if problem.code == "volume_empty":
+        # As documented, replicas that each have their own copy of a volume don't stay with it.
+        services = list_services(world.snapshot)
+        return any(
+            get_definition(service).get("files-volume") and replica_count(service.spec) > 1
+            for service in services
+            if problem.title.startswith(f"{service.spec.name}.")
+        )
     if problem.code == "volume_replica_outdated":
         # Drained nodes and stale copies can leave no node for a replica. Only a user can change that.
         nodes = world.snapshot.nodes.values()
