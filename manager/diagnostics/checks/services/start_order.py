@@ -134,7 +134,8 @@ def _group_by_root_dependency(
         # Follow the chain: if web waits for api and api waits for a migration, the migration blocks both.
         # It can lead back, because a hook's failure stands for its owner.
         while (following := blocked[last][1]) in blocked and following not in seen:
-            seen.add(last := following)
+            last = following
+            seen.add(last)
         dependency, key = blocked[last]
         by_dependency.setdefault(key, (dependency, []))[1].append(snapshot.services[service_id])
     return by_dependency
