@@ -243,7 +243,7 @@ class ProjectStart(ProjectRestart):
 
 class ProjectScale(ProjectRestart):
     commands = ("project scale",)
-    awaits_responses = False  # the old replica still responds
+    awaits_responses = False
 
     @property
     def responses(self) -> set[str]:
